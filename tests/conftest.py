@@ -26,7 +26,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.fixture
-def unreadable() -> Path:
+def unreadable():
     """A file of which the kernel says EIO, as it does of one on a disk that fails."""
     return Path("/proc/self/mem")
 

@@ -9,13 +9,13 @@ from tests.docker.host import EngineHost
 
 
 @pytest.fixture(scope="session")
-def engine_host() -> Iterator[EngineHost]:
+def engine_host():
     """One engine for the tests that do not break it."""
     yield from _host()
 
 
 @pytest.fixture
-def doomed_host() -> Iterator[EngineHost]:
+def doomed_host():
     """An engine of its own for a test that kills it."""
     yield from _host()
 

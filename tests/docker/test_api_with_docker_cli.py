@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -101,7 +101,7 @@ def make_image(engine: Docker, folder: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Docker]:
+def engine(tmp_path_factory):
     folder = tmp_path_factory.mktemp("engine")
     (folder / "resolv.conf").write_text("nameserver 127.0.0.1\n")
     with (folder / "log").open("wb") as log:
@@ -123,7 +123,7 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Docker]:
 
 
 @pytest.fixture(scope="module")
-def docker(engine: Docker, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Docker]:
+def docker(engine, tmp_path_factory):
     """The client on our socket."""
     path = tmp_path_factory.mktemp("api") / "s.sock"
     process = subprocess.Popen(
@@ -142,14 +142,14 @@ def docker(engine: Docker, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 
 @pytest.fixture
-def service(docker: Docker) -> Iterator[str]:
+def service(docker):
     """A service of two tasks."""
     docker("service", "create", "-d", "--name", "web", "--replicas", "2", IMAGE, "sleep", "99")
     yield "web"
     docker("service", "rm", "web")
 
 
-def test_version_and_info_show_both_the_engine_and_the_swarm(docker: Docker) -> None:
+def test_version_and_info_show_both_the_engine_and_the_swarm(docker):
     version = json.loads(docker("version", "--format", "{{json .Server}}"))
     assert version["ApiVersion"] == "1.55"
     assert {"Engine", "swarmlet"} <= {c["Name"] for c in version["Components"]}
@@ -158,7 +158,7 @@ def test_version_and_info_show_both_the_engine_and_the_swarm(docker: Docker) -> 
     assert info["Driver"]
 
 
-def test_containers_run_with_input_output_and_exit_status(docker: Docker) -> None:
+def test_containers_run_with_input_output_and_exit_status(docker):
     assert docker("run", "--rm", "--network", "none", IMAGE, "echo", "hello") == "hello"
     piped = docker("run", "--rm", "-i", "--network", "none", IMAGE, "cat", text="from stdin\n")
     assert piped == "from stdin"
@@ -166,7 +166,7 @@ def test_containers_run_with_input_output_and_exit_status(docker: Docker) -> Non
     assert "busybox" in docker("images")
 
 
-def test_exec_with_a_terminal(docker: Docker) -> None:
+def test_exec_with_a_terminal(docker):
     docker("run", "-d", "--name", "box", "--network", "none", IMAGE, "sleep", "99")
     assert docker("ps", "--format", "{{.Names}}") == "box"
     parent, child = pty.openpty()
@@ -192,7 +192,7 @@ def test_exec_with_a_terminal(docker: Docker) -> None:
     docker("rm", "-f", "box")
 
 
-def test_files_and_images_are_streamed_both_ways(docker: Docker, tmp_path: Path) -> None:
+def test_files_and_images_are_streamed_both_ways(docker, tmp_path):
     large = tmp_path / "large"
     large.write_bytes(os.urandom(5_000_000))
     docker("create", "--name", "files", "--network", "none", IMAGE, "true")
@@ -204,7 +204,7 @@ def test_files_and_images_are_streamed_both_ways(docker: Docker, tmp_path: Path)
     assert "Loaded image" in docker("load", "-i", str(tmp_path / "saved.tar"))
 
 
-def test_nodes(docker: Docker) -> None:
+def test_nodes(docker):
     assert "Leader" in docker("node", "ls")
     docker("node", "update", "--label-add", "zone=a", "n1")
     labels = docker("node", "inspect", "--format", "{{json .Spec.Labels}}", "self")
@@ -216,7 +216,7 @@ def test_nodes(docker: Docker) -> None:
     assert "Reachable" in docker("node", "inspect", "--pretty", "n1")
 
 
-def test_services_are_listed_scaled_and_inspected(docker: Docker, service: str) -> None:
+def test_services_are_listed_scaled_and_inspected(docker, service):
     assert docker("service", "ls", "--format", "{{.Name}} {{.Replicas}}") == "web 2/2"
     docker("service", "scale", "-d", f"{service}=3")
     assert docker("service", "ls", "--format", "{{.Replicas}}") == "3/3"
@@ -226,7 +226,7 @@ def test_services_are_listed_scaled_and_inspected(docker: Docker, service: str) 
     assert len(docker("node", "ps", "self", "-q").split()) == 3
 
 
-def test_create_update_and_rollback_wait_until_they_converge(docker: Docker) -> None:
+def test_create_update_and_rollback_wait_until_they_converge(docker):
     created = docker("service", "create", "--name", "wait", "--replicas", "2", IMAGE, "sleep", "9")
     assert "converged" in created
     assert docker("service", "update", "--env-add", "A=b", "wait").startswith("wait")
@@ -234,14 +234,14 @@ def test_create_update_and_rollback_wait_until_they_converge(docker: Docker) -> 
     assert docker("service", "rm", "wait") == "wait"
 
 
-def test_wrong_services_are_refused_in_words(docker: Docker, service: str) -> None:
+def test_wrong_services_are_refused_in_words(docker, service):
     text = docker.refused("service", "create", "-d", "--network", "nowhere", IMAGE)
     assert "network nowhere not found" in text
     taken = docker.refused("service", "create", "-d", "--name", service, IMAGE)
     assert "name conflicts with an existing object: service web already exists" in taken
 
 
-def test_swarm_commands(docker: Docker) -> None:
+def test_swarm_commands(docker):
     before = docker("swarm", "join-token", "-q", "worker")
     assert docker("swarm", "join-token", "--rotate", "-q", "worker") != before
     docker("swarm", "update", "--task-history-limit", "2")
@@ -255,7 +255,7 @@ def test_swarm_commands(docker: Docker) -> None:
     assert docker.refused("swarm", "init") == messages.ALREADY_IN_SWARM
 
 
-def test_polled_lists_are_there(docker: Docker) -> None:
+def test_polled_lists_are_there(docker):
     for noun in ("secret", "config", "stack"):
         assert len(docker(noun, "ls").splitlines()) == 1
     assert "host" in docker("network", "ls")

@@ -2,7 +2,6 @@
 
 import subprocess
 import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -92,7 +91,7 @@ class Node:
 
 
 @pytest.fixture
-def node() -> Iterator[Node]:
+def node():
     """An engine of its own: what is counted afterwards must be all there is."""
     host.require()
     engine = EngineHost(Path(tempfile.mkdtemp(prefix="swlt-")))
@@ -136,7 +135,7 @@ def records() -> ForwardingTables:
     )
 
 
-def test_tasks_of_a_real_engine(node: Node) -> None:
+def test_tasks_of_a_real_engine(node):
     """Virtual address, published port, isolation; and when it is over, nothing is left."""
     assert "-P FORWARD DROP" in node.run("iptables", "-S", "FORWARD")
     before = node.state()
@@ -166,7 +165,7 @@ def test_tasks_of_a_real_engine(node: Node) -> None:
     assert node.state() == before
 
 
-def test_an_engine_whose_rules_were_flushed_says_so(node: Node) -> None:
+def test_an_engine_whose_rules_were_flushed_says_so(node):
     """Ours come back; its own it makes when it starts, and until then it makes no bridge."""
     red, blue = NETWORKS.values()
     node.forwarder.order("tables", records())

@@ -3,7 +3,6 @@
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,7 +10,6 @@ from swarmlet.net import resolver
 from swarmlet.net.dns import files
 from swarmlet.net.dns.files import TABLE, NameTable
 
-from tests.docker.host import EngineHost
 from tests.unit.net.records import network, service, tables, task
 
 pytestmark = pytest.mark.docker
@@ -32,7 +30,7 @@ NAMES = NameTable(
 
 
 @pytest.fixture(scope="module")
-def named_host(engine_host: EngineHost, tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def named_host(engine_host, tmp_path_factory):
     """A resolver in the engine's namespace, that listens before the bridges are made."""
     assert engine_host.process is not None
     directory = tmp_path_factory.mktemp("names")
@@ -86,9 +84,7 @@ def named_host(engine_host: EngineHost, tmp_path_factory: pytest.TempPathFactory
         ("front", "example.com", "SERVFAIL"),
     ],
 )
-def test_container_asks_its_engine_and_the_engine_asks_us(
-    engine_host: EngineHost, where: str, name: str, expected: str
-) -> None:
+def test_container_asks_its_engine_and_the_engine_asks_us(engine_host, where, name, expected):
     """On an internal network as well, where engines since 26 forward nothing to the host's."""
     command = ("exec", f"names-{where}", "busybox", "nslookup", name)
     said = engine_host.docker(*command, check=False).stdout.decode()

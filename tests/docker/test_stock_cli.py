@@ -7,7 +7,6 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import pytest
 from swarmlet.api.core import messages
@@ -108,7 +107,7 @@ REFUSED = {
 
 
 @pytest.fixture(scope="module")
-def docker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Docker]:
+def docker(tmp_path_factory):
     folder = tmp_path_factory.mktemp("cli")
     socket = folder / "s.sock"
     process = subprocess.Popen(
@@ -130,19 +129,19 @@ def docker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Docker]:
 
 
 @pytest.mark.parametrize("command", PRINTED)
-def test_the_client_prints(docker: Docker, command: str) -> None:
+def test_the_client_prints(docker, command):
     printed = docker(*command.split())
     assert re.search(PRINTED[command], printed, re.DOTALL), printed
 
 
 @pytest.mark.parametrize("command", REFUSED)
-def test_the_client_is_refused(docker: Docker, command: str) -> None:
+def test_the_client_is_refused(docker, command):
     data = str(docker.socket.parent / "data")
     said = docker.refused(*command.replace("{data}", data).split())
     assert re.search(REFUSED[command], said), said
 
 
-def test_the_client_speaks_any_version_that_is_offered(docker: Docker) -> None:
+def test_the_client_speaks_any_version_that_is_offered(docker):
     for minor in (24, 35, *range(40, 56)):
         docker.environment["DOCKER_API_VERSION"] = f"1.{minor}"
         assert re.search(r"web +replicated +2/2", docker("service", "ls"))

@@ -2,9 +2,7 @@
 
 import contextlib
 import json
-from collections.abc import AsyncIterator
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -39,7 +37,7 @@ TRAP = 'trap "exit 0" TERM; echo up; while :; do sleep 0.05; done'
 
 
 @pytest.fixture
-async def rig(engine_host: EngineHost, tmp_path: Path) -> AsyncIterator[Rig]:
+async def rig(engine_host, tmp_path):
     async with running(engine_host.socket, tmp_path) as rig:
         yield rig
         rig.assign(full=True)
@@ -50,7 +48,7 @@ def output(host: EngineHost, container: str) -> str:
     return host.docker("logs", container).stdout.decode()
 
 
-async def test_a_task_becomes_a_running_container_step_by_step(rig: Rig) -> None:
+async def test_a_task_becomes_a_running_container_step_by_step(rig):
     one = task()
     rig.assign(one)
     status = await rig.until(one, TaskState.RUNNING)
@@ -79,7 +77,7 @@ async def test_a_task_becomes_a_running_container_step_by_step(rig: Rig) -> None
     }
 
 
-async def test_a_task_held_at_ready_starts_when_wanted(rig: Rig) -> None:
+async def test_a_task_held_at_ready_starts_when_wanted(rig):
     one = task(desired=TaskState.READY)
     rig.assign(one)
     await rig.until(one, TaskState.READY)
@@ -107,7 +105,7 @@ async def said(rig: Rig, host: EngineHost, *args: str, **spec: Any) -> str:
     return output(host, one.name)
 
 
-async def test_process_settings(rig: Rig, engine_host: EngineHost) -> None:
+async def test_process_settings(rig, engine_host):
     text = await said(
         rig,
         engine_host,
@@ -132,15 +130,13 @@ async def test_process_settings(rig: Rig, engine_host: EngineHost) -> None:
     assert lines[6:8] == ["42", "300"]
 
 
-async def test_arguments_follow_the_images_entry_point_and_a_command_replaces_it(
-    rig: Rig, engine_host: EngineHost
-) -> None:
+async def test_arguments_follow_the_images_entry_point_and_a_command_replaces_it(rig, engine_host):
     assert await said(rig, engine_host, "mine", image="busybox:entry") == "entry mine\n"
     text = await said(rig, engine_host, "b", image="busybox:entry", command=("echo", "a"))
     assert text == "a b\n"
 
 
-async def test_limits_and_isolation(rig: Rig) -> None:
+async def test_limits_and_isolation(rig):
     limits = Resources(nano_cpus=500_000_000, memory_bytes=64 << 20, pids=50)
     _, host = await shown(
         rig,
@@ -168,7 +164,7 @@ async def test_limits_and_isolation(rig: Rig) -> None:
     assert host["ExtraHosts"] == ["db:10.9.8.7", "db.lab:10.9.8.7"]
 
 
-async def test_labels_give_power_over_the_host(rig: Rig, engine_host: EngineHost) -> None:
+async def test_labels_give_power_over_the_host(rig, engine_host):
     text = await said(
         rig,
         engine_host,
@@ -188,7 +184,7 @@ async def test_labels_give_power_over_the_host(rig: Rig, engine_host: EngineHost
     assert loops == "0"
 
 
-async def test_labels_terminal_and_log_driver(rig: Rig) -> None:
+async def test_labels_terminal_and_log_driver(rig):
     one = task(
         labels={"team": "x", "com.docker.swarm.task.id": "forged"}, tty=True, open_stdin=True
     )
@@ -210,7 +206,7 @@ async def test_labels_terminal_and_log_driver(rig: Rig) -> None:
     }
 
 
-async def test_mounts(rig: Rig, engine_host: EngineHost, tmp_path: Path) -> None:
+async def test_mounts(rig, engine_host, tmp_path):
     (tmp_path / "shared").mkdir()
     (tmp_path / "shared/hello").write_text("from outside")
     volume = Mount(
@@ -256,9 +252,7 @@ async def test_mounts(rig: Rig, engine_host: EngineHost, tmp_path: Path) -> None
     assert await said(rig, engine_host, "ls", "/data", mounts=(empty,)) == ""
 
 
-async def test_host_ports_are_bound_and_a_taken_port_fails_the_task(
-    rig: Rig, engine_host: EngineHost
-) -> None:
+async def test_host_ports_are_bound_and_a_taken_port_fails_the_task(rig, engine_host):
     port = PortConfig(target_port=80, published_port=18080, publish_mode="host", protocol="tcp")
     one, two = task(ports=(port,)), task(ports=(port,))
     rig.assign(one)
@@ -274,7 +268,7 @@ async def test_host_ports_are_bound_and_a_taken_port_fails_the_task(
 
 
 @pytest.mark.parametrize("check", [None, HealthConfig(test=("CMD", "true"))])
-async def test_exit_codes(rig: Rig, check: HealthConfig | None) -> None:
+async def test_exit_codes(rig, check):
     """With a health check too, though the engine then calls both containers unhealthy."""
     good = task("true", healthcheck=check)
     bad = task("sh", "-c", "exit 3", healthcheck=check)
@@ -287,7 +281,7 @@ async def test_exit_codes(rig: Rig, check: HealthConfig | None) -> None:
     assert status.container.exit_code == 3
 
 
-async def test_a_program_that_is_not_there_has_the_exit_code_of_shells(rig: Rig) -> None:
+async def test_a_program_that_is_not_there_has_the_exit_code_of_shells(rig):
     one = task("/nope")
     rig.assign(one)
     status = await rig.until(one, TaskState.FAILED)
@@ -297,7 +291,7 @@ async def test_a_program_that_is_not_there_has_the_exit_code_of_shells(rig: Rig)
     assert status.container.exit_code == 127
 
 
-async def test_a_killed_container_is_reported_at_once(rig: Rig) -> None:
+async def test_a_killed_container_is_reported_at_once(rig):
     one = task()
     rig.assign(one)
     await rig.until(one, TaskState.RUNNING)
@@ -306,7 +300,7 @@ async def test_a_killed_container_is_reported_at_once(rig: Rig) -> None:
     assert status.err == "task: non-zero exit (137)"
 
 
-async def test_memory_limit_is_named_when_it_kills(rig: Rig) -> None:
+async def test_memory_limit_is_named_when_it_kills(rig):
     one = task(
         "sh",
         "-c",
@@ -320,9 +314,7 @@ async def test_memory_limit_is_named_when_it_kills(rig: Rig) -> None:
     assert status.container.oom_killed
 
 
-async def test_stop_sends_the_signal_and_waits_for_the_end(
-    rig: Rig, engine_host: EngineHost
-) -> None:
+async def test_stop_sends_the_signal_and_waits_for_the_end(rig, engine_host):
     trap = 'trap "echo asked; exit 0" USR1; echo up; while :; do sleep 0.05; done'
     one = task("sh", "-c", trap, stop_signal="SIGUSR1", stop_grace_period=20_000_000_000)
     rig.assign(one)
@@ -335,7 +327,7 @@ async def test_stop_sends_the_signal_and_waits_for_the_end(
     assert "asked" in output(engine_host, one.name), "ended containers stay for their logs"
 
 
-async def test_grace_period_ends_by_force(rig: Rig) -> None:
+async def test_grace_period_ends_by_force(rig):
     deaf = 'trap "" TERM; while :; do sleep 0.05; done'
     one = task("sh", "-c", deaf, stop_grace_period=1_000_000_000)
     rig.assign(one)
@@ -346,7 +338,7 @@ async def test_grace_period_ends_by_force(rig: Rig) -> None:
     assert status.container.exit_code == 137
 
 
-async def test_a_task_that_is_gone_leaves_nothing(rig: Rig) -> None:
+async def test_a_task_that_is_gone_leaves_nothing(rig):
     one = task(stop_grace_period=0, mounts=(Mount(type="volume", target="/anonymous"),))
     rig.assign(one)
     await rig.until(one, TaskState.RUNNING)
@@ -358,7 +350,7 @@ async def test_a_task_that_is_gone_leaves_nothing(rig: Rig) -> None:
     assert mount["Name"]
 
 
-async def test_running_means_healthy(rig: Rig, engine_host: EngineHost) -> None:
+async def test_running_means_healthy(rig, engine_host):
     check = HealthConfig(
         test=("CMD", "ls", "/tmp/well"), interval=100_000_000, retries=1000, timeout=5_000_000_000
     )
@@ -377,7 +369,7 @@ async def _probed(rig: Rig, name: str) -> bool:
     return bool(health.get("Log"))
 
 
-async def test_an_unhealthy_container_is_stopped_and_its_task_fails(rig: Rig) -> None:
+async def test_an_unhealthy_container_is_stopped_and_its_task_fails(rig):
     check = HealthConfig(
         test=("CMD", "false"), interval=100_000_000, retries=2, timeout=5_000_000_000
     )
@@ -391,21 +383,21 @@ async def test_an_unhealthy_container_is_stopped_and_its_task_fails(rig: Rig) ->
 # --- refusals -------------------------------------------------------------------------------------
 
 
-async def test_a_missing_image_rejects_the_task(rig: Rig) -> None:
+async def test_a_missing_image_rejects_the_task(rig):
     one = task(image="nobody/has-this:1")
     rig.assign(one)
     status = await rig.until(one, TaskState.REJECTED)
     assert status.err.startswith("No such image: nobody/has-this:1")
 
 
-async def test_a_bad_mount_rejects_the_task(rig: Rig) -> None:
+async def test_a_bad_mount_rejects_the_task(rig):
     one = task(mounts=(Mount(type="bind", source="/does/not/exist", target="/x"),))
     rig.assign(one)
     status = await rig.until(one, TaskState.REJECTED)
     assert "bind source path does not exist" in status.err
 
 
-async def test_a_command_that_is_not_there_fails_the_task(rig: Rig) -> None:
+async def test_a_command_that_is_not_there_fails_the_task(rig):
     one = task("no-such-program")
     rig.assign(one)
     status = await rig.until(one, TaskState.FAILED)
@@ -415,7 +407,7 @@ async def test_a_command_that_is_not_there_fails_the_task(rig: Rig) -> None:
 # --- restarts of the daemon -----------------------------------------------------------------------
 
 
-async def test_a_new_daemon_adopts_what_runs(engine_host: EngineHost, tmp_path: Path) -> None:
+async def test_a_new_daemon_adopts_what_runs(engine_host, tmp_path):
     one = task()
     async with running(engine_host.socket, tmp_path) as rig:
         rig.assign(one)
@@ -430,9 +422,7 @@ async def test_a_new_daemon_adopts_what_runs(engine_host: EngineHost, tmp_path: 
         await _clear(rig)
 
 
-async def test_a_daemon_without_memory_adopts_by_labels(
-    engine_host: EngineHost, tmp_path: Path
-) -> None:
+async def test_a_daemon_without_memory_adopts_by_labels(engine_host, tmp_path):
     one, made, unknown = task(), task(), task(stop_grace_period=0)
     async with running(engine_host.socket, tmp_path / "a") as rig:
         rig.assign(one, unknown, wanting(made, TaskState.READY))
@@ -452,9 +442,7 @@ async def test_a_daemon_without_memory_adopts_by_labels(
         await _clear(rig)
 
 
-async def test_a_container_that_ended_while_away_is_reported_truthfully(
-    engine_host: EngineHost, tmp_path: Path
-) -> None:
+async def test_a_container_that_ended_while_away_is_reported_truthfully(engine_host, tmp_path):
     one = task("sh", "-c", 'trap "exit 5" TERM; while :; do sleep 0.05; done')
     async with running(engine_host.socket, tmp_path) as rig:
         rig.assign(one)
@@ -468,7 +456,7 @@ async def test_a_container_that_ended_while_away_is_reported_truthfully(
         await _clear(rig)
 
 
-async def test_others_containers_are_left_alone(engine_host: EngineHost, tmp_path: Path) -> None:
+async def test_others_containers_are_left_alone(engine_host, tmp_path):
     name = "others"
     engine_host.docker(
         "run", "-d", "--name", name, "--label", "com.docker.swarm.task.id=x", "busybox:lab",
@@ -483,9 +471,7 @@ async def test_others_containers_are_left_alone(engine_host: EngineHost, tmp_pat
     engine_host.docker("rm", "-f", name)
 
 
-async def test_a_replaced_task_stops_before_the_new_one_of_its_slot_starts(
-    engine_host: EngineHost, tmp_path: Path
-) -> None:
+async def test_a_replaced_task_stops_before_the_new_one_of_its_slot_starts(engine_host, tmp_path):
     old = task("sh", "-c", TRAP, slot=7777)
     new = task("sh", "-c", TRAP, slot=7777)
     async with running(engine_host.socket, tmp_path) as rig:
@@ -512,9 +498,7 @@ async def _clear(rig: Rig) -> None:
     await eventually(lambda: not rig.worker.tasks() and not rig.worker.busy)
 
 
-async def test_a_second_create_of_the_same_task_takes_over_the_first(
-    engine_host: EngineHost, tmp_path: Path
-) -> None:
+async def test_a_second_create_of_the_same_task_takes_over_the_first(engine_host, tmp_path):
     """The daemon was killed between the engine's create and its own note of it."""
     one = task()
     # No manager has named all tasks yet, as after a boot: the container is nobody's so far.
@@ -531,9 +515,7 @@ async def test_a_second_create_of_the_same_task_takes_over_the_first(
 # --- the engine and the host go down --------------------------------------------------------------
 
 
-async def test_tasks_of_a_host_that_lost_power_start_again_in_place(
-    doomed_host: EngineHost, tmp_path: Path
-) -> None:
+async def test_tasks_of_a_host_that_lost_power_start_again_in_place(doomed_host, tmp_path):
     one, done = task(), task("true")
     ended = task()
     async with running(doomed_host.socket, tmp_path) as rig:
@@ -562,9 +544,7 @@ async def _runs_anew(rig: Rig, name: str, before: Any) -> bool:
 
 
 @pytest.mark.parametrize("how", ["stop", "kill_engine", "kill"])
-async def test_an_engine_that_comes_back_gets_its_tasks_started_again(
-    doomed_host: EngineHost, tmp_path: Path, how: str
-) -> None:
+async def test_an_engine_that_comes_back_gets_its_tasks_started_again(doomed_host, tmp_path, how):
     """The daemon watches while its engine goes down, and comes back."""
     quick = task("sh", "-c", TRAP)
     deaf = task(stop_grace_period=1_000_000_000)

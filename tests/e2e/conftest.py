@@ -6,7 +6,6 @@ the test ends. Names carry those of the run and of its process, so that several 
 
 import itertools
 import os
-from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Protocol
 
@@ -40,7 +39,7 @@ def unique_name() -> str:
 
 
 @pytest.fixture(scope="session")
-def capable() -> None:
+def capable():
     """Skip where no playground can run, and say why."""
     try:
         machine.check_requirements()
@@ -73,23 +72,21 @@ def _maker(stack: ExitStack) -> MakePlayground:
 
 
 @pytest.fixture
-def make_playground(capable: None) -> Iterator[MakePlayground]:
+def make_playground(capable):
     """Make playgrounds for one test."""
     with ExitStack() as stack:
         yield _maker(stack)
 
 
 @pytest.fixture(scope="module")
-def make_shared_playground(capable: None) -> Iterator[MakePlayground]:
+def make_shared_playground(capable):
     """Make playgrounds for all tests of a module: only for tests that leave them as they were."""
     with ExitStack() as stack:
         yield _maker(stack)
 
 
 @pytest.fixture(scope="module")
-def hosts(
-    request: pytest.FixtureRequest, make_shared_playground: MakePlayground
-) -> Iterator[Cluster]:
+def hosts(request, make_shared_playground):
     """A cluster for all tests of a module.
 
     Its ``HOSTS`` says how many managers and workers, its ``WISH``, if there is one, the rest.
@@ -102,7 +99,7 @@ def hosts(
 
 
 @pytest.fixture
-def cluster(hosts: Cluster) -> Iterator[Cluster]:
+def cluster(hosts):
     """The same; when the test ends, all nodes are ready and nothing that it made is left."""
     yield hosts
     hosts.wait_all_ready()
@@ -112,7 +109,7 @@ def cluster(hosts: Cluster) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def defer() -> Iterator[Callable[..., object]]:
+def defer():
     """Register calls that clean up after a test, however it ends."""
     with ExitStack() as stack:
         yield stack.callback

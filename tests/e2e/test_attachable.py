@@ -1,13 +1,11 @@
 """Plain containers in attachable networks, by the stock client, on managers and on a worker."""
 
 import json
-from collections.abc import Iterator
 from functools import partial
 
 import pytest
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed, eventually
-from tests.e2e.conftest import MakePlayground
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -15,7 +13,7 @@ HOSTS = ("m1", "m2", "w1")
 
 
 @pytest.fixture(scope="module")
-def hosts(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
+def hosts(make_shared_playground):
     """A leader, two followers and a worker."""
     playground = make_shared_playground(managers=3, workers=1)
     with diagnosed(playground):
@@ -23,7 +21,7 @@ def hosts(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def cluster(hosts: Cluster) -> Iterator[Cluster]:
+def cluster(hosts):
     """The same with an attachable network ``ov``, and without plain containers."""
     hosts.docker("m1", "network", "create", "-d", "overlay", "--attachable", "ov")
     yield hosts
@@ -86,7 +84,7 @@ def reaches(cluster: Cluster, host: str, asker: str, target: str) -> bool:
     return cluster.engine(host, *words, check=False).returncode == 0
 
 
-def test_containers_on_any_node_reach_each_other_by_all_their_names(cluster: Cluster) -> None:
+def test_containers_on_any_node_reach_each_other_by_all_their_names(cluster):
     for host in HOSTS:
         run(cluster, host, f"box-{host}", "--network-alias", f"alias-{host}", "-h", f"host-{host}")
     addresses = {host: address(cluster, host, f"box-{host}") for host in HOSTS}
@@ -105,7 +103,7 @@ def test_containers_on_any_node_reach_each_other_by_all_their_names(cluster: Clu
     assert "name = box-w1.ov" in cluster.engine("m2", *words).stdout
 
 
-def test_tasks_and_containers_reach_each_other(cluster: Cluster) -> None:
+def test_tasks_and_containers_reach_each_other(cluster):
     cluster.create("web", "--network", "ov", "--replicas", "4")
     run(cluster, "w1", "box")
     eventually(lambda: len(cluster.running("web")) == 4, "web runs")
@@ -120,9 +118,7 @@ def test_tasks_and_containers_reach_each_other(cluster: Cluster) -> None:
         assert reaches(cluster, "w1", "box", place["IPAddress"])
 
 
-def test_a_container_has_names_while_it_runs_and_its_address_while_it_is_there(
-    cluster: Cluster,
-) -> None:
+def test_a_container_has_names_while_it_runs_and_its_address_while_it_is_there(cluster):
     run(cluster, "m1", "box-asker")
     run(cluster, "w1", "box")
     own = address(cluster, "w1", "box")
@@ -145,7 +141,7 @@ def test_a_container_has_names_while_it_runs_and_its_address_while_it_is_there(
     cluster.docker("m1", "network", "rm", "ov")
 
 
-def test_an_address_that_is_asked_for_must_be_free_and_of_the_network(cluster: Cluster) -> None:
+def test_an_address_that_is_asked_for_must_be_free_and_of_the_network(cluster):
     def refused(host: str, *words: str) -> str:
         words = ("run", "--rm", "--network", "ov", *words, IMAGE, "true")
         return cluster.docker(host, *words, check=False).stderr
@@ -166,14 +162,14 @@ def test_an_address_that_is_asked_for_must_be_free_and_of_the_network(cluster: C
     run(cluster, "m1", "box", "--ip", f"{subnet}.77")
 
 
-def test_what_is_not_attachable_is_refused_in_dockers_words(cluster: Cluster) -> None:
+def test_what_is_not_attachable_is_refused_in_dockers_words(cluster):
     for host in HOSTS:
         words = ("run", "--rm", "--network", "ingress", IMAGE, "true")
         refused = cluster.docker(host, *words, check=False)
         assert "network ingress not manually attachable" in refused.stderr
 
 
-def test_containers_are_connected_and_disconnected_while_they_run(cluster: Cluster) -> None:
+def test_containers_are_connected_and_disconnected_while_they_run(cluster):
     run(cluster, "m1", "box-asker")
     cluster.docker("w1", "run", "-d", "--name", "box", IMAGE, *FOREVER)
     cluster.docker("w1", "network", "connect", "--alias", "other", "ov", "box")
@@ -189,7 +185,7 @@ def test_containers_are_connected_and_disconnected_while_they_run(cluster: Clust
         eventually(lambda: finds(cluster, "m1", "box-asker", "box"), "it is known again")
 
 
-def test_a_container_in_two_networks_has_its_places_in_both(cluster: Cluster) -> None:
+def test_a_container_in_two_networks_has_its_places_in_both(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "--attachable", "ov2")
     run(cluster, "w1", "box", "--network", "ov2")
     for network in ("ov", "ov2"):
@@ -200,7 +196,7 @@ def test_a_container_in_two_networks_has_its_places_in_both(cluster: Cluster) ->
         assert reaches(cluster, "m1", f"box-{network}", "box")
 
 
-def test_what_comes_to_nothing_gives_its_address_back(cluster: Cluster) -> None:
+def test_what_comes_to_nothing_gives_its_address_back(cluster):
     run(cluster, "w1", "box")
     own = attached(cluster)
     words = ("create", "--name", "box", "--network", "ov", IMAGE, "true")
@@ -214,7 +210,7 @@ def test_what_comes_to_nothing_gives_its_address_back(cluster: Cluster) -> None:
     eventually(lambda: attached(cluster) == own, "a prune gives the address back")
 
 
-def test_a_published_port_of_a_container_leads_to_it(cluster: Cluster) -> None:
+def test_a_published_port_of_a_container_leads_to_it(cluster):
     words = ("--name", "box", "--network", "ov", "-p", "18090:80", IMAGE)
     cluster.docker("w1", "run", "-d", *words, "httpd", "-f", "-p", "80", "-h", "/bin")
     at = f"http://{cluster.address('w1')}:18090/busybox"
@@ -225,7 +221,7 @@ def test_a_published_port_of_a_container_leads_to_it(cluster: Cluster) -> None:
     )
 
 
-def test_what_happens_while_the_daemon_is_away_is_put_right(cluster: Cluster) -> None:
+def test_what_happens_while_the_daemon_is_away_is_put_right(cluster):
     """A container is removed, and one enters the engine's copy of the network by itself."""
     run(cluster, "w1", "box")
     run(cluster, "w1", "box-gone")
@@ -243,7 +239,7 @@ def test_what_happens_while_the_daemon_is_away_is_put_right(cluster: Cluster) ->
     assert reaches(cluster, "m1", "box-asker", own)
 
 
-def test_a_container_comes_back_with_its_host(cluster: Cluster) -> None:
+def test_a_container_comes_back_with_its_host(cluster):
     run(cluster, "m1", "box-asker")
     run(cluster, "w1", "box", "--restart", "always")
     own = address(cluster, "w1", "box")
@@ -255,7 +251,7 @@ def test_a_container_comes_back_with_its_host(cluster: Cluster) -> None:
     eventually(lambda: reaches(cluster, "w1", "box", "box-asker"), "it reaches others")
 
 
-def test_a_node_that_goes_takes_its_containers_out(make_playground: MakePlayground) -> None:
+def test_a_node_that_goes_takes_its_containers_out(make_playground):
     """By force, and while they run: their addresses are others' from then on."""
     playground = make_playground(managers=1, workers=2)
     with diagnosed(playground):

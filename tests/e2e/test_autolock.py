@@ -69,7 +69,7 @@ def restart(cluster: Cluster, host: str) -> None:
     assert swarm(cluster, host)["LocalNodeState"] == "locked"
 
 
-def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster: Cluster) -> None:
+def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster):
     """Its containers go on, and others do its work meanwhile. Wrong keys do no harm."""
     cluster.docker("m1", "swarm", "update", "--cert-expiry=2h")
     unlock_key = lock(cluster, on=True)
@@ -104,9 +104,7 @@ def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster: Cluster) -
     cluster.remove("web")
 
 
-def test_a_manager_that_was_off_while_the_key_was_rotated_still_has_the_old_one(
-    cluster: Cluster,
-) -> None:
+def test_a_manager_that_was_off_while_the_key_was_rotated_still_has_the_old_one(cluster):
     old = lock(cluster, on=True)
     cluster.playground.kill("m3")
     new = key(cluster, "--rotate")
@@ -122,7 +120,7 @@ def test_a_manager_that_was_off_while_the_key_was_rotated_still_has_the_old_one(
     cluster.wait_all_ready()
 
 
-def test_all_managers_come_back_from_a_power_cut(cluster: Cluster) -> None:
+def test_all_managers_come_back_from_a_power_cut(cluster):
     """And lie open again once autolock is off."""
     unlock_key = lock(cluster, on=True)
     cluster.playground.kill(*cluster.managers)
@@ -135,7 +133,7 @@ def test_all_managers_come_back_from_a_power_cut(cluster: Cluster) -> None:
     cluster.wait_all_ready()
 
 
-def test_a_locked_manager_can_leave(cluster: Cluster) -> None:
+def test_a_locked_manager_can_leave(cluster):
     """By force only; it takes its containers along.
 
     Who makes a locked swarm, or joins one, is locked by the time that the command returns.
@@ -165,7 +163,7 @@ def test_a_locked_manager_can_leave(cluster: Cluster) -> None:
     assert sealed(cluster, "m3")
 
 
-def test_a_manager_that_is_demoted_is_not_locked_any_more(cluster: Cluster) -> None:
+def test_a_manager_that_is_demoted_is_not_locked_any_more(cluster):
     """Workers never are; made a manager again, it is at once."""
     lock(cluster, on=True)
     cluster.docker("m1", "node", "demote", "m3")

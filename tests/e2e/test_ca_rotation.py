@@ -55,9 +55,7 @@ def state_dir(cluster: Cluster, host: str) -> Path:
     return cluster.playground.layout.host(host).data_dir / "swarmlet"
 
 
-def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(cluster, tmp_path):
     """With its containers, and nobody does anything for it."""
     cluster.create("kept", "--mode", "global")
     cluster.wait_running("kept", 5)
@@ -84,7 +82,7 @@ def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(
     assert cluster.started("kept") == before
 
 
-def test_a_copy_of_a_node_runs_nothing_and_says_the_way_out(cluster: Cluster) -> None:
+def test_a_copy_of_a_node_runs_nothing_and_says_the_way_out(cluster):
     """The node itself notices nothing."""
     cluster.create("single", "--mode", "global")
     cluster.wait_running("single", 5)
@@ -107,7 +105,7 @@ def test_a_copy_of_a_node_runs_nothing_and_says_the_way_out(cluster: Cluster) ->
     assert {c["Id"] for c in cluster.containers_on("w1", "single")} == before
 
 
-def test_the_stock_client_replaces_the_ca(cluster: Cluster) -> None:
+def test_the_stock_client_replaces_the_ca(cluster):
     """It waits for every node, and shows the new root; old join tokens say what became of them."""
     before, old = root(cluster), token(cluster)
     said = cluster.docker("m2", "swarm", "ca", "--rotate").stdout
@@ -122,7 +120,7 @@ def test_the_stock_client_replaces_the_ca(cluster: Cluster) -> None:
     join(cluster, "w2", token(cluster), via="m1")
 
 
-def test_a_rotation_outlives_its_leader_and_waits_for_who_is_down(cluster: Cluster) -> None:
+def test_a_rotation_outlives_its_leader_and_waits_for_who_is_down(cluster):
     """Meanwhile the cluster works, takes nodes in, and no container is touched."""
     cluster.create("web", "--replicas", "4", "--constraint", "node.role==manager")
     cluster.create("everywhere", "--mode", "global")
@@ -161,7 +159,7 @@ def test_a_rotation_outlives_its_leader_and_waits_for_who_is_down(cluster: Clust
     cluster.wait_running("web", 5)
 
 
-def test_who_was_removed_and_missed_two_rotations_says_so_and_goes_on(cluster: Cluster) -> None:
+def test_who_was_removed_and_missed_two_rotations_says_so_and_goes_on(cluster):
     """Nobody can prove to it that it was removed; its way back is the usual one."""
     cluster.create("steady", "--mode", "global")
     cluster.wait_running("steady", 5)

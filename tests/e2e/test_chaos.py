@@ -49,7 +49,7 @@ FILES: Final = 400
 
 
 @pytest.mark.timeout(SECONDS * 3 + 600)
-def test_what_was_acknowledged_survives_random_faults(cluster: Cluster) -> None:
+def test_what_was_acknowledged_survives_random_faults(cluster):
     """In the end: nothing acknowledged is lost, every slot runs once, all managers say the same."""
     monkey = Monkey(cluster, OF_HOSTS)
     cluster.create(STEADY, "--replicas=3", "--restart-delay=100ms")
@@ -63,7 +63,7 @@ def test_what_was_acknowledged_survives_random_faults(cluster: Cluster) -> None:
 
 
 @pytest.mark.timeout(SECONDS * 3 + 900)
-def test_networks_survive_random_faults(cluster: Cluster, tmp_path: Path) -> None:
+def test_networks_survive_random_faults(cluster, tmp_path):
     """After each round: kernels are as planned, every name and port answers, nothing is left over.
 
     What fails during a round is counted and told, with what may excuse it.

@@ -2,13 +2,11 @@
 
 import os
 import signal
-from collections.abc import Iterator
 from typing import Final
 
 import pytest
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
-from tests.e2e.conftest import MakePlayground
 from tests.e2e.test_overlay import HEALTHY, SERVER, Visitor, answer_of
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
@@ -20,7 +18,7 @@ ROW: Final = 40
 
 
 @pytest.fixture(scope="module")
-def hosts(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
+def hosts(make_shared_playground):
     """A manager and two workers."""
     playground = make_shared_playground(managers=1, workers=2)
     with diagnosed(playground):
@@ -28,7 +26,7 @@ def hosts(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def cluster(hosts: Cluster) -> Cluster:
+def cluster(hosts):
     """A web server on each host, and all of them answer."""
     off = [host.name for host in hosts.playground.status() if host.state != "running"]
     if off:
@@ -53,7 +51,7 @@ def all_answered(cluster: Cluster, entry: str) -> bool:
     return all(answer_of(*place) for _ in range(ROW))
 
 
-def test_tasks_whose_engine_stops_get_no_clients(cluster: Cluster) -> None:
+def test_tasks_whose_engine_stops_get_no_clients(cluster):
     """They are not moved, as it may be back at once; meanwhile nobody is sent to them."""
     pid = cluster.playground.host("w2").engine_pid
     assert pid
@@ -71,7 +69,7 @@ def test_tasks_whose_engine_stops_get_no_clients(cluster: Cluster) -> None:
     assert not [failure for failure in visitor.failures if "timed out" in failure]
 
 
-def test_without_managers_dead_hosts_get_no_clients(cluster: Cluster) -> None:
+def test_without_managers_dead_hosts_get_no_clients(cluster):
     """Nobody says that they are dead: who forwards to them sees it."""
     cluster.playground.kill("m1", "w2")
     eventually(lambda: all_answered(cluster, "w1"), "w1 sends nobody to m1 and w2")

@@ -5,7 +5,6 @@ import subprocess
 import pytest
 
 from tests.e2e.cluster import Cluster, Done, diagnosed, eventually
-from tests.e2e.conftest import MakePlayground
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -19,9 +18,7 @@ def asked_inside(cluster: Cluster, host: str, container: str, *words: str) -> Do
     return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=60)
 
 
-def test_it_is_the_clusters_also_after_the_daemon_was_replaced(
-    make_playground: MakePlayground,
-) -> None:
+def test_it_is_the_clusters_also_after_the_daemon_was_replaced(make_playground):
     playground = make_playground(managers=1, workers=1)
     cluster = Cluster(playground)
     with diagnosed(playground):

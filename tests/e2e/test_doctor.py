@@ -3,14 +3,12 @@
 import itertools
 import json
 import tarfile
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Callable
 
 import pytest
 from swarmlet.client import Json
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
-from tests.e2e.conftest import MakePlayground
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -21,7 +19,7 @@ PORT = 2399
 
 
 @pytest.fixture(scope="module")
-def cluster(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
+def cluster(make_shared_playground):
     """Two managers and two workers, one of which does not listen on the usual port."""
     playground = make_shared_playground(managers=2, workers=2)
     with diagnosed(playground):
@@ -57,7 +55,7 @@ def wait_well(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("manager", ["m1", "m2"])
-def test_a_cluster_that_is_well_has_every_pair_checked(cluster: Cluster, manager: str) -> None:
+def test_a_cluster_that_is_well_has_every_pair_checked(cluster, manager):
     """Whichever manager is asked: one of them does not lead."""
     wait_well(cluster)
     status, found = doctor(cluster, manager)
@@ -76,7 +74,7 @@ def test_a_cluster_that_is_well_has_every_pair_checked(cluster: Cluster, manager
     assert "checked w2" in told.stderr
 
 
-def test_a_worker_checks_itself_and_its_way_to_others(cluster: Cluster) -> None:
+def test_a_worker_checks_itself_and_its_way_to_others(cluster):
     wait_well(cluster)
     status, found = doctor(cluster, "w1")
     assert (status, {f["Result"] for f in found}) == (0, {"ok"})
@@ -91,7 +89,7 @@ def test_a_worker_checks_itself_and_its_way_to_others(cluster: Cluster) -> None:
     }
 
 
-def test_every_machine_is_looked_at_and_its_disk_is_cleared(cluster: Cluster) -> None:
+def test_every_machine_is_looked_at_and_its_disk_is_cleared(cluster):
     """A manager asks each node's own daemon; the playground's clock may be nobody's."""
     wait_well(cluster)
     told = cluster.swarmlet("m2", "doctor", "--cluster", "--format", "json")
@@ -110,7 +108,7 @@ def test_every_machine_is_looked_at_and_its_disk_is_cleared(cluster: Cluster) ->
     assert not cluster.engine("w1", "ps", "-aq", "--filter", "name=forgotten").stdout
 
 
-def test_every_node_shows_its_plan(cluster: Cluster) -> None:
+def test_every_node_shows_its_plan(cluster):
     wait_well(cluster)
     for host in cluster.hosts:
         text = cluster.swarmlet(host, "network", "plan").stdout
@@ -132,9 +130,7 @@ def close(cluster: Cluster, defer: Defer, packets: str) -> None:
     run("w1", "nft", f"add rule ip firewall input {rule}")
 
 
-def test_a_way_that_is_blocked_is_named_as_the_pair_that_has_it(
-    cluster: Cluster, defer: Defer
-) -> None:
+def test_a_way_that_is_blocked_is_named_as_the_pair_that_has_it(cluster, defer):
     """By a stranger's table, which the forwarder leaves alone."""
     wait_well(cluster)
     close(cluster, defer, "udp dport 4789")
@@ -151,7 +147,7 @@ def test_a_way_that_is_blocked_is_named_as_the_pair_that_has_it(
     assert "exit status 1" in told.stderr
 
 
-def test_large_packets_that_do_not_pass_are_told_from_none(cluster: Cluster, defer: Defer) -> None:
+def test_large_packets_that_do_not_pass_are_told_from_none(cluster, defer):
     wait_well(cluster)
     close(cluster, defer, "udp dport 4789 udp length > 1400")
     _, found = doctor(cluster, "m1")
@@ -160,7 +156,7 @@ def test_large_packets_that_do_not_pass_are_told_from_none(cluster: Cluster, def
     assert bad["Detail"] == "packets of 1450 bytes do not pass from w2 to w1, small ones do"
 
 
-def test_a_blocked_control_port_is_named(cluster: Cluster, defer: Defer) -> None:
+def test_a_blocked_control_port_is_named(cluster, defer):
     """Between workers: nothing else would notice."""
     wait_well(cluster)
     close(cluster, defer, "tcp dport 2377")
@@ -170,7 +166,7 @@ def test_a_blocked_control_port_is_named(cluster: Cluster, defer: Defer) -> None
     assert bad["Detail"] == f"w2 cannot reach w1 at {cluster.address('w1')}:2377"
 
 
-def test_a_repair_at_once_leaves_all_well(cluster: Cluster) -> None:
+def test_a_repair_at_once_leaves_all_well(cluster):
     """Whether the forwarder or the doctor came first: what was destroyed is there again."""
     wait_well(cluster)
     cluster.playground.run("w1", "nft", "flush", "table", "ip", "swarmlet")
@@ -181,7 +177,7 @@ def test_a_repair_at_once_leaves_all_well(cluster: Cluster) -> None:
     cluster.playground.run("w1", "ip", "link", "show", "swl0")
 
 
-def test_a_node_that_is_down_is_named_and_its_pairs_are_not(cluster: Cluster, defer: Defer) -> None:
+def test_a_node_that_is_down_is_named_and_its_pairs_are_not(cluster, defer):
     wait_well(cluster)
     defer(wait_well, cluster)
     defer(cluster.playground.start_daemon, "w2")
@@ -190,9 +186,7 @@ def test_a_node_that_is_down_is_named_and_its_pairs_are_not(cluster: Cluster, de
     assert problems(cluster) == [("w2", "control port")]
 
 
-def test_a_support_bundle_has_the_error_and_not_the_password_in_it(
-    cluster: Cluster, tmp_path: Path, defer: Defer
-) -> None:
+def test_a_support_bundle_has_the_error_and_not_the_password_in_it(cluster, tmp_path, defer):
     """Engines quote commands and mount options in what they say."""
     defer(cluster.remove_all)
     mount = (

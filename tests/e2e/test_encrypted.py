@@ -5,14 +5,12 @@ import shutil
 import socket
 import subprocess
 import threading
-from collections.abc import Iterator
 from functools import partial
 from typing import Final, Self
 
 import pytest
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
-from tests.e2e.conftest import MakePlayground
 from tests.e2e.test_overlay import SERVER, answer_of, run_in
 
 pytestmark = [
@@ -28,7 +26,7 @@ ETH_P_ALL: Final = 3
 
 
 @pytest.fixture(scope="module")
-def cluster(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
+def cluster(make_shared_playground):
     """A manager and a worker."""
     playground = make_shared_playground(managers=1, workers=1)
     with diagnosed(playground):
@@ -90,7 +88,7 @@ def ask_all(cluster: Cluster, service: str, text: str) -> bool:
     return True
 
 
-def test_an_encrypted_network_works_and_shows_nothing(cluster: Cluster) -> None:
+def test_an_encrypted_network_works_and_shows_nothing(cluster):
     """Beside a plain one, which is what the wire would show; published ports, restart, removal."""
     for network, words in (("hidden", ("--opt", "encrypted", "--attachable")), ("plain", ())):
         cluster.docker("m1", "network", "create", "-d", "overlay", *words, network)

@@ -34,7 +34,7 @@ def told(cluster: Cluster, host: str, *words: str, form: str = SHORT) -> list[st
     return cluster.docker(host, *past, *words).stdout.splitlines()
 
 
-def test_every_manager_tells_what_happens_in_the_cluster(cluster: Cluster) -> None:
+def test_every_manager_tells_what_happens_in_the_cluster(cluster):
     """As it happens, and later; an overlay is the cluster's network, and no engine's."""
     with following(cluster, "m2", "events", "--since=10m", f"--format={SHORT}") as client:
         cluster.docker("m1", "network", "create", "-d", "overlay", "told")
@@ -59,7 +59,7 @@ def test_every_manager_tells_what_happens_in_the_cluster(cluster: Cluster) -> No
     assert '"replicas.new":"4","replicas.old":"3"' in "".join(services[0])
 
 
-def test_a_worker_tells_its_engines_events(cluster: Cluster) -> None:
+def test_a_worker_tells_its_engines_events(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "far")
     cluster.create("far", "--network=far", "--constraint=node.hostname==w1")
     cluster.wait_running("far", 1)
@@ -69,7 +69,7 @@ def test_a_worker_tells_its_engines_events(cluster: Cluster) -> None:
     assert not [one for one in events if one.startswith(("service", "network create"))]
 
 
-def test_prunes_leave_what_the_cluster_uses(cluster: Cluster) -> None:
+def test_prunes_leave_what_the_cluster_uses(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "net")
     here = "--constraint=node.hostname==m1"
     cluster.create("web", "--network=net", "--mount=source=data,target=/data", here)
@@ -90,7 +90,7 @@ def test_prunes_leave_what_the_cluster_uses(cluster: Cluster) -> None:
     assert "Local Volumes" in cluster.docker("m1", "system", "df").stdout
 
 
-def test_a_manager_that_is_demoted_loses_what_it_follows(cluster: Cluster) -> None:
+def test_a_manager_that_is_demoted_loses_what_it_follows(cluster):
     cluster.create("talk", "--constraint=node.hostname==w1", command=("yes",))
     cluster.wait_running("talk", 1)
     with following(cluster, "m2", "service", "logs", "--follow", "--raw", "talk") as client:

@@ -3,11 +3,10 @@
 import json
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import Cluster, eventually
+from tests.e2e.cluster import eventually
 from tests.e2e.terminal import exit_status_of_a_shell
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
@@ -20,7 +19,7 @@ TALK = ("sh", "-c", "trap 'exit 0' TERM; while :; do echo alive; sleep 0.3; done
 
 
 @pytest.fixture
-def names(cluster: Cluster) -> dict[str, str]:
+def names(cluster):
     """What a task on the worker may be called: by its identifier, name, and container's."""
     cluster.create("web", "--constraint=node.hostname==w1", command=TALK)
     [task] = cluster.wait_running("web", 1)
@@ -33,7 +32,7 @@ def names(cluster: Cluster) -> dict[str, str]:
     }
 
 
-def test_a_command_in_a_task_of_another_node(cluster: Cluster, names: dict[str, str]) -> None:
+def test_a_command_in_a_task_of_another_node(cluster, names):
     """Its output, its errors, and its exit status; from any manager, by any name."""
     for manager in ("m1", "m2"):
         for name in names.values():
@@ -46,17 +45,17 @@ def test_a_command_in_a_task_of_another_node(cluster: Cluster, names: dict[str, 
             )
 
 
-def test_much_input_reaches_it_and_its_end_too(cluster: Cluster, names: dict[str, str]) -> None:
+def test_much_input_reaches_it_and_its_end_too(cluster, names):
     text = "".join(f"line {number}\n" for number in range(20_000))
     done = cluster.docker("m1", "exec", "-i", names["task"], "cat", stdin=text)
     assert done.stdout == text
 
 
-def test_a_terminal_in_it(cluster: Cluster, names: dict[str, str]) -> None:
+def test_a_terminal_in_it(cluster, names):
     assert exit_status_of_a_shell(cluster, "m1", names["task"]) == 5
 
 
-def test_every_manager_knows_what_tasks_use(cluster: Cluster, names: dict[str, str]) -> None:
+def test_every_manager_knows_what_tasks_use(cluster, names):
     """Read by the task's node from the kernel's own files; asked for by the name of its service."""
     form = "{{.ID}} {{.Node}} {{.MemUsage}}"
     for manager in ("m1", "m2"):
@@ -76,7 +75,7 @@ def test_every_manager_knows_what_tasks_use(cluster: Cluster, names: dict[str, s
     assert 'swarmlet_loop_decisions_total{loop="scheduler"}' in leader
 
 
-def test_our_own_client_does_the_same(cluster: Cluster, names: dict[str, str]) -> None:
+def test_our_own_client_does_the_same(cluster, names):
     """Tasks have shorter names there, and a terminal comes without asking."""
     for name in ("web", "web.1", "web.w1", *names.values()):
         line = "hostname; echo oops >&2; exit 7"
@@ -93,9 +92,7 @@ def test_our_own_client_does_the_same(cluster: Cluster, names: dict[str, str]) -
     assert own.stdout == "here\n"
 
 
-def test_inspect_top_logs_stats_and_cp(
-    cluster: Cluster, names: dict[str, str], tmp_path: Path
-) -> None:
+def test_inspect_top_logs_stats_and_cp(cluster, names, tmp_path):
     task = names["task"]
     (shown,) = json.loads(cluster.docker("m1", "inspect", "--type=container", task).stdout)
     assert shown["Id"] == names["container"]
@@ -110,7 +107,7 @@ def test_inspect_top_logs_stats_and_cp(
     assert back.read_text() == "for the worker"
 
 
-def test_attached_to_it(cluster: Cluster, names: dict[str, str]) -> None:
+def test_attached_to_it(cluster, names):
     socket = cluster.client("m1").path
     argv = ["docker", "-H", f"unix://{socket}", "attach", "--no-stdin", "--sig-proxy=false"]
     with subprocess.Popen([*argv, names["task"]], stdout=subprocess.PIPE) as process:
@@ -120,7 +117,7 @@ def test_attached_to_it(cluster: Cluster, names: dict[str, str]) -> None:
         assert process.wait(timeout=60) == 0
 
 
-def test_its_life_is_its_services(cluster: Cluster, names: dict[str, str]) -> None:
+def test_its_life_is_its_services(cluster, names):
     """Nothing of another node is stopped or removed behind its service's back."""
     for words in (("stop",), ("rm", "-f"), ("kill",), ("restart",), ("pause",)):
         done = cluster.docker("m1", *words, names["task"], check=False)
@@ -128,7 +125,7 @@ def test_its_life_is_its_services(cluster: Cluster, names: dict[str, str]) -> No
     assert [task["ID"] for task in cluster.running("web")] == [names["task"]]
 
 
-def test_a_node_that_is_lost_is_named(cluster: Cluster, names: dict[str, str]) -> None:
+def test_a_node_that_is_lost_is_named(cluster, names):
     cluster.playground.kill("w1")
     cluster.wait_state("w1", "down")
     done = cluster.docker("m1", "exec", names["container"], "true", check=False)

@@ -4,7 +4,6 @@ import os
 import signal
 import threading
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Self
@@ -25,7 +24,7 @@ AT_ONCE = 5.0
 
 
 @pytest.fixture
-def cluster(hosts: Cluster) -> Cluster:
+def cluster(hosts):
     """The same, all on, connected and ready, without services."""
     revive(hosts)
     hosts.remove_all()
@@ -97,7 +96,7 @@ def service(name: str, *, replicas: int = 1) -> dict[str, object]:
     }
 
 
-def test_no_acknowledged_write_is_lost_while_leaders_lose_power(cluster: Cluster) -> None:
+def test_no_acknowledged_write_is_lost_while_leaders_lose_power(cluster):
     """Three leaders in a row lose power; what they acknowledged is there, their tasks elsewhere."""
     cluster.create("web", "--replicas=6")
     cluster.wait_running("web", 6)
@@ -130,7 +129,7 @@ def alive_manager(cluster: Cluster) -> str:
     return next(h.name for h in cluster.playground.status() if h.state == "running")
 
 
-def test_a_worker_that_loses_power_is_replaced_and_comes_back_empty(cluster: Cluster) -> None:
+def test_a_worker_that_loses_power_is_replaced_and_comes_back_empty(cluster):
     cluster.create("web", "--replicas=5")
     cluster.wait_running("web", 5)
     cluster.playground.kill("w1")
@@ -143,7 +142,7 @@ def test_a_worker_that_loses_power_is_replaced_and_comes_back_empty(cluster: Clu
     one_in_each_slot(cluster, "web")
 
 
-def test_a_node_that_was_cut_off_keeps_its_containers(cluster: Cluster) -> None:
+def test_a_node_that_was_cut_off_keeps_its_containers(cluster):
     """They go on while it is alone, others run beside them, and those end when it is back."""
     cluster.create("web", "--replicas=5")
     cluster.wait_running("web", 5)
@@ -160,9 +159,7 @@ def test_a_node_that_was_cut_off_keeps_its_containers(cluster: Cluster) -> None:
     one_in_each_slot(cluster, "web")
 
 
-def test_a_minority_reads_at_once_and_is_stale_and_its_writes_say_what_is_missing(
-    cluster: Cluster,
-) -> None:
+def test_a_minority_reads_at_once_and_is_stale_and_its_writes_say_what_is_missing(cluster):
     """Both sides of a split: one manager with a worker, and the majority, which goes on."""
     cluster.create("web", "--replicas=5")
     cluster.wait_running("web", 5)
@@ -216,7 +213,7 @@ def stale(cluster: Cluster, host: str) -> str:
     return "".join(reasons)
 
 
-def test_without_a_quorum_reads_work_and_with_it_writes_do_again(cluster: Cluster) -> None:
+def test_without_a_quorum_reads_work_and_with_it_writes_do_again(cluster):
     """Two of three managers lose power: containers go on, reads are labelled, writes fail."""
     cluster.create("web", "--replicas=2", "--constraint=node.role==worker")
     cluster.wait_running("web", 2)
@@ -238,7 +235,7 @@ def test_without_a_quorum_reads_work_and_with_it_writes_do_again(cluster: Cluste
     assert not stale(cluster, "m1")
 
 
-def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(cluster: Cluster) -> None:
+def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(cluster):
     """Everything was written to disk: same cluster, same tasks, same containers, started again."""
     cluster.create("web", "--replicas=5", "--label=kept=yes")
     cluster.wait_running("web", 5)
@@ -258,7 +255,7 @@ def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(cluster: Cluste
     one_in_each_slot(cluster, "web")
 
 
-def test_a_manager_that_boots_alone_shows_what_it_knew(cluster: Cluster) -> None:
+def test_a_manager_that_boots_alone_shows_what_it_knew(cluster):
     """No quorum, no leader, a fresh start: reads are answered from the disk, and labelled."""
     cluster.create("web", "--mode=global")  # so that it has a task there
     cluster.wait_running("web", 5)
@@ -281,7 +278,7 @@ def test_a_manager_that_boots_alone_shows_what_it_knew(cluster: Cluster) -> None
 
 
 @pytest.fixture
-def patient(cluster: Cluster) -> Iterator[Cluster]:
+def patient(cluster):
     """The cluster with five times the time before a silent node is down.
 
     Python itself takes seconds to start when the machine is short of processors; that must not
@@ -293,9 +290,7 @@ def patient(cluster: Cluster) -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize("kill", [False, True], ids=["SIGTERM", "SIGKILL"])
-def test_a_daemon_that_restarts_restarts_no_container_and_no_node_goes_down(
-    patient: Cluster, kill: bool
-) -> None:
+def test_a_daemon_that_restarts_restarts_no_container_and_no_node_goes_down(patient, kill):
     """Every daemon in turn, the leader's too; containers, tasks and nodes notice nothing."""
     cluster = patient
     cluster.create("web", "--replicas=5")
@@ -315,7 +310,7 @@ def test_a_daemon_that_restarts_restarts_no_container_and_no_node_goes_down(
     assert not [line for line in lines if "node-state" in line and "state=down" in line]
 
 
-def test_a_leader_whose_port_is_closed_hands_over_and_no_node_goes_down(cluster: Cluster) -> None:
+def test_a_leader_whose_port_is_closed_hands_over_and_no_node_goes_down(cluster):
     """It goes on as a manager that cannot lead, and tasks and other nodes notice nothing."""
     cluster.create("web", "--replicas=5")
     cluster.wait_running("web", 5)
@@ -342,9 +337,7 @@ def test_a_leader_whose_port_is_closed_hands_over_and_no_node_goes_down(cluster:
     assert not [line for line in lines if "node-state" in line and "state=down" in line]
 
 
-def test_what_happened_while_a_daemon_was_away_is_reported_when_it_is_back(
-    cluster: Cluster,
-) -> None:
+def test_what_happened_while_a_daemon_was_away_is_reported_when_it_is_back(cluster):
     """A container that died meanwhile is a failed task, with its exit code, and is replaced."""
     cluster.create("job", "--constraint=node.hostname==w1", "--restart-delay=0s")
     [task] = cluster.wait_running("job", 1)
@@ -362,7 +355,7 @@ def test_what_happened_while_a_daemon_was_away_is_reported_when_it_is_back(
     cluster.wait_containers("job", 1)
 
 
-def test_containers_come_back_with_an_engine_that_was_killed(cluster: Cluster) -> None:
+def test_containers_come_back_with_an_engine_that_was_killed(cluster):
     cluster.create("web", "--replicas=5")
     cluster.wait_running("web", 5)
     pid = cluster.playground.host("w2").engine_pid
@@ -376,9 +369,7 @@ def test_containers_come_back_with_an_engine_that_was_killed(cluster: Cluster) -
     one_in_each_slot(cluster, "web")
 
 
-def test_a_leader_whose_engine_is_gone_leads_on_and_its_tasks_run_elsewhere(
-    cluster: Cluster,
-) -> None:
+def test_a_leader_whose_engine_is_gone_leads_on_and_its_tasks_run_elsewhere(cluster):
     """Nothing can be run there, so it counts as lost; its daemon lives, and takes writes."""
     leader = cluster.leader()
     cluster.create("web", "--replicas=5")
@@ -396,7 +387,7 @@ def test_a_leader_whose_engine_is_gone_leads_on_and_its_tasks_run_elsewhere(
     one_in_each_slot(cluster, "web")
 
 
-def test_a_hung_engine_loses_its_tasks_and_gets_no_more_until_it_answers(cluster: Cluster) -> None:
+def test_a_hung_engine_loses_its_tasks_and_gets_no_more_until_it_answers(cluster):
     """SIGSTOP of the engine alone: it keeps every connection open, and its daemon lives."""
     cluster.create("web", "--replicas=5")
     cluster.wait_running("web", 5)
@@ -423,7 +414,7 @@ def test_a_hung_engine_loses_its_tasks_and_gets_no_more_until_it_answers(cluster
     assert cluster.playground.host("w1").daemon_pid == before.daemon_pid
 
 
-def test_a_frozen_node_goes_on_with_its_containers_when_it_thaws(cluster: Cluster) -> None:
+def test_a_frozen_node_goes_on_with_its_containers_when_it_thaws(cluster):
     """SIGSTOP of the daemon alone: the node is silent, its containers run on; then it thaws."""
     cluster.create("web", "--replicas=5")
     cluster.wait_running("web", 5)
@@ -442,7 +433,7 @@ def test_a_frozen_node_goes_on_with_its_containers_when_it_thaws(cluster: Cluste
     one_in_each_slot(cluster, "web")
 
 
-def test_the_dashboard_outlives_leader_quorum_and_daemon(cluster: Cluster) -> None:
+def test_the_dashboard_outlives_leader_quorum_and_daemon(cluster):
     """It shows what is known and how it stands, acts again when it can, and never ends itself."""
     leader = cluster.leader()
     watched, other = cluster.other_managers(leader)

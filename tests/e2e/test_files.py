@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from tests.e2e.cluster import Cluster, eventually, has_on_disk, holds
-from tests.e2e.conftest import MakePlayground
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 
@@ -23,7 +22,7 @@ CONFIG = "listen = 8080\n"
 
 
 @pytest.fixture
-def given(cluster: Cluster, defer: Defer) -> Cluster:
+def given(cluster, defer):
     """A secret ``key`` and a config ``conf``."""
     cluster.docker("m1", "secret", "create", "key", "-", stdin=SECRET)
     cluster.docker("m1", "config", "create", "--label", "a=b", "conf", "-", stdin=CONFIG)
@@ -76,7 +75,7 @@ def in_memory_of_daemon(cluster: Cluster, host: str, text: str) -> bool:
     return False
 
 
-def test_the_stock_client_keeps_secrets_and_configs(given: Cluster) -> None:
+def test_the_stock_client_keeps_secrets_and_configs(given):
     names = ("--format", "{{.Name}}")
     assert given.docker("m1", "secret", "ls", *names).stdout == "key\n"
     assert given.docker("m1", "config", "ls", "--filter", "label=a=b", *names).stdout == "conf\n"
@@ -92,7 +91,7 @@ def test_the_stock_client_keeps_secrets_and_configs(given: Cluster) -> None:
     assert "This node is not a swarm manager." in worker.stderr
 
 
-def test_files_are_as_they_were_asked_for(given: Cluster) -> None:
+def test_files_are_as_they_were_asked_for(given):
     given.create(
         "app",
         *("--constraint", "node.role==worker", "--read-only"),
@@ -123,7 +122,7 @@ def test_files_are_as_they_were_asked_for(given: Cluster) -> None:
     assert "Read-only file system" in written.stderr
 
 
-def test_only_nodes_that_need_it_ever_have_it(given: Cluster) -> None:
+def test_only_nodes_that_need_it_ever_have_it(given):
     """Data on the node that runs a task, in memory, while it runs; nothing on the other one."""
     fresh = "never-seen-before"  # what a daemon had before may still lie in its memory
     given.docker("m1", "secret", "create", "fresh", "-", stdin=fresh)
@@ -145,7 +144,7 @@ def test_only_nodes_that_need_it_ever_have_it(given: Cluster) -> None:
     assert not has_on_disk(given, "w1", fresh)
 
 
-def test_updates_take_and_give(given: Cluster) -> None:
+def test_updates_take_and_give(given):
     given.docker("m1", "secret", "create", "new", "-", stdin="rotated")
     given.create("app", "--secret", "key")
     given.wait_running("app", 1)
@@ -165,7 +164,7 @@ def test_updates_take_and_give(given: Cluster) -> None:
     assert inside(given, "app", "ls /c 2>&1 || true").endswith("No such file or directory\n")
 
 
-def test_replicas_on_one_node_share_what_is_the_same(given: Cluster) -> None:
+def test_replicas_on_one_node_share_what_is_the_same(given):
     given.create("app", "--replicas=5", "--constraint", "node.hostname==w2", "--secret", "key")
     given.wait_running("app", 5)
     place = given.playground.layout.host("w2").run_dir / "swarmlet.files"
@@ -173,7 +172,7 @@ def test_replicas_on_one_node_share_what_is_the_same(given: Cluster) -> None:
     assert (len(files_on(given, "w2")), len(inodes)) == (6, 1)
 
 
-def test_templates_are_filled_in_for_each_task(given: Cluster) -> None:
+def test_templates_are_filled_in_for_each_task(given):
     create = ("config", "create", "--template-driver=golang")
     text = '{{ .Service.Name }} {{ .Task.Slot }} on {{ .Node.Hostname }}: {{ secret "key" }}'
     given.docker("m1", *create, "page", "-", stdin=text)
@@ -209,7 +208,7 @@ configs:
 """
 
 
-def test_a_stack_brings_its_own(given: Cluster, tmp_path: Path) -> None:
+def test_a_stack_brings_its_own(given, tmp_path):
     file = tmp_path / "stack.yml"
     file.write_text('version: "3.8"\n' + STACK)
     (tmp_path / "own.txt").write_text("stack's own")
@@ -231,7 +230,7 @@ def test_a_stack_brings_its_own(given: Cluster, tmp_path: Path) -> None:
     assert given.docker("m1", "secret", "ls", "--format", "{{.Name}}").stdout == "key\n"
 
 
-def test_our_own_stacks_roll_out_what_changed(given: Cluster, tmp_path: Path) -> None:
+def test_our_own_stacks_roll_out_what_changed(given, tmp_path):
     """The same file; what the stock client refuses is an update here, which can be taken back."""
     file = tmp_path / "stack.yml"
     file.write_text(STACK)
@@ -253,7 +252,7 @@ def test_our_own_stacks_roll_out_what_changed(given: Cluster, tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
-def test_files_outlive_the_daemon(given: Cluster, *, kill: bool) -> None:
+def test_files_outlive_the_daemon(given, *, kill):
     given.create("app", "--constraint", "node.hostname==w1", "--secret", "key")
     given.wait_running("app", 1)
     before, started = files_on(given, "w1"), given.started("app")
@@ -265,7 +264,7 @@ def test_files_outlive_the_daemon(given: Cluster, *, kill: bool) -> None:
     eventually(lambda: not files_on(given, "w1"), "the files are gone with the task")
 
 
-def test_a_task_that_goes_while_its_daemon_is_away_leaves_nothing(given: Cluster) -> None:
+def test_a_task_that_goes_while_its_daemon_is_away_leaves_nothing(given):
     given.create("app", "--constraint", "node.hostname==w1", "--secret", "key")
     given.wait_running("app", 1)
     given.playground.stop_daemon("w1", kill=True)
@@ -275,7 +274,7 @@ def test_a_task_that_goes_while_its_daemon_is_away_leaves_nothing(given: Cluster
     eventually(lambda: not files_on(given, "w1"), "the files are gone with the task")
 
 
-def test_a_host_that_lost_its_power_gets_its_files_anew(given: Cluster) -> None:
+def test_a_host_that_lost_its_power_gets_its_files_anew(given):
     """All hosts at once: the task starts in place, with what its manager says again."""
     given.create("app", "--constraint", "node.hostname==w1", "--secret", "key")
     (task,) = given.wait_running("app", 1)
@@ -290,7 +289,7 @@ def test_a_host_that_lost_its_power_gets_its_files_anew(given: Cluster) -> None:
     assert inside(given, "app", "cat /run/secrets/key") == SECRET
 
 
-def test_a_node_that_leaves_takes_nothing_along(make_playground: MakePlayground) -> None:
+def test_a_node_that_leaves_takes_nothing_along(make_playground):
     cluster = Cluster(make_playground(managers=1, workers=1))
     cluster.docker("m1", "secret", "create", "key", "-", stdin=SECRET)
     cluster.create("app", "--constraint", "node.hostname==w1", "--secret", "key")

@@ -4,7 +4,6 @@ It does so right after its start, which is before anybody could look at it.
 """
 
 import json
-from collections.abc import Iterator
 from functools import partial
 
 import pytest
@@ -81,7 +80,7 @@ class Neighbours:
 
 
 @pytest.fixture
-def neighbours(cluster: Cluster) -> Iterator[Neighbours]:
+def neighbours(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "--attachable", "ov")
     try:
         yield Neighbours(cluster)
@@ -91,9 +90,7 @@ def neighbours(cluster: Cluster) -> Iterator[Neighbours]:
 
 @pytest.mark.parametrize("theft", THEFTS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_thief_gets_nothing_of_its_neighbours(
-    neighbours: Neighbours, kind: str, theft: str
-) -> None:
+def test_a_thief_gets_nothing_of_its_neighbours(neighbours, kind, theft):
     """All who ask the neighbour reach it, and the thief hears nothing, not even from the node."""
     cluster = neighbours.cluster
     thief = neighbours.rob(kind, theft)
@@ -116,7 +113,7 @@ def given(cluster: Cluster) -> set[str]:
     }
 
 
-def test_pins_follow_their_containers(cluster: Cluster) -> None:
+def test_pins_follow_their_containers(cluster):
     """Of several networks, and when a container, the daemon, or the engine is started again."""
     for network in ("ov", "ov2"):
         cluster.docker("m1", "network", "create", "-d", "overlay", "--attachable", network)

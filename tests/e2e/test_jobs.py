@@ -1,7 +1,5 @@
 """Jobs, by the stock client and ours: so many completions, whatever is lost, and none twice."""
 
-from pathlib import Path
-
 import pytest
 from swarmlet.client import Json
 
@@ -34,7 +32,7 @@ def listed(cluster: Cluster, name: str, host: str = "m1") -> str:
     return cluster.docker(host, *words).stdout.strip()
 
 
-def test_the_stock_client_runs_a_job_to_its_end_and_again(cluster: Cluster) -> None:
+def test_the_stock_client_runs_a_job_to_its_end_and_again(cluster):
     """Each task needs its secret, and the network's resolver, to complete."""
     cluster.docker("m1", "secret", "create", "key", "-", stdin="s3cret")
     cluster.docker("m1", "network", "create", "--driver=overlay", "back")
@@ -52,9 +50,7 @@ def test_the_stock_client_runs_a_job_to_its_end_and_again(cluster: Cluster) -> N
     assert "Jobs may not have an update config" in refused.stderr
 
 
-def test_a_job_survives_the_loss_of_leader_and_node_and_what_is_done_is_not_done_again(
-    cluster: Cluster,
-) -> None:
+def test_a_job_survives_the_loss_of_leader_and_node_and_what_is_done_is_not_done_again(cluster):
     """Six tasks of two seconds; whoever leads goes away with its tasks while they run."""
     how = ("--mode=replicated-job", "--replicas=6", "--max-concurrent=3")
     cluster.create("long", *how, command=("sleep", "2"))
@@ -78,9 +74,7 @@ def test_a_job_survives_the_loss_of_leader_and_node_and_what_is_done_is_not_done
     assert cluster.started("long", running=False) == before
 
 
-def test_a_stack_of_jobs_is_deployed_when_they_are_complete(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_a_stack_of_jobs_is_deployed_when_they_are_complete(cluster, tmp_path):
     file = tmp_path / "jobs.yml"
     file.write_text(STACK)
     done = cluster.swarmlet("m1", "stack", "deploy", "-c", str(file), "once")

@@ -14,7 +14,7 @@ from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.security.keyring import Keyring
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
-from tests.e2e.conftest import ENGINES, MakePlayground, engines_of
+from tests.e2e.conftest import ENGINES, engines_of
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 
@@ -55,9 +55,7 @@ VOLATILE = (
 
 
 @pytest.fixture(scope="module", params=ENGINES)
-def hosts(
-    make_shared_playground: MakePlayground, request: pytest.FixtureRequest
-) -> Iterator[Cluster]:
+def hosts(make_shared_playground, request):
     """Three hosts in no cluster."""
     wish = PlaygroundOptions(init=False, engines=engines_of(request.param))
     playground = make_shared_playground(managers=2, workers=1, wish=wish)
@@ -156,9 +154,7 @@ def use(hosts: Cluster, count: int) -> None:
 
 
 @pytest.mark.parametrize("bridge_nf", ["0", "1"])
-def test_a_worker_and_the_last_manager_leave_nothing(
-    hosts: Cluster, defer: Defer, bridge_nf: str
-) -> None:
+def test_a_worker_and_the_last_manager_leave_nothing(hosts, defer, bridge_nf):
     """With tasks, networks and connections until the last moment."""
     for host in hosts.hosts:
         key = f"net.bridge.bridge-nf-call-iptables={bridge_nf}"
@@ -179,7 +175,7 @@ def test_a_worker_and_the_last_manager_leave_nothing(
     wait_as_before(hosts, "m1", before["m1"])
 
 
-def test_who_was_killed_before_leaves_nothing_either(hosts: Cluster, defer: Defer) -> None:
+def test_who_was_killed_before_leaves_nothing_either(hosts, defer):
     """The daemon that leaves knows of what another one did only from disk and kernel."""
     before = look(hosts, "w1")
     found(hosts, defer)
@@ -190,7 +186,7 @@ def test_who_was_killed_before_leaves_nothing_either(hosts: Cluster, defer: Defe
     wait_as_before(hosts, "w1", before)
 
 
-def test_who_leaves_without_any_manager_leaves_nothing(hosts: Cluster, defer: Defer) -> None:
+def test_who_leaves_without_any_manager_leaves_nothing(hosts, defer):
     before = look(hosts, "w1")
     found(hosts, defer)
     join(hosts, "w1")
@@ -200,7 +196,7 @@ def test_who_leaves_without_any_manager_leaves_nothing(hosts: Cluster, defer: De
     wait_as_before(hosts, "w1", before)
 
 
-def test_a_node_that_was_removed_leaves_nothing(hosts: Cluster, defer: Defer) -> None:
+def test_a_node_that_was_removed_leaves_nothing(hosts, defer):
     """By force, while it was silent; it learns of it when it comes back."""
     before = look(hosts, "w1")
     found(hosts, defer)
@@ -215,7 +211,7 @@ def test_a_node_that_was_removed_leaves_nothing(hosts: Cluster, defer: Defer) ->
     wait_as_before(hosts, "w1", before)
 
 
-def test_a_join_that_fails_leaves_nothing(hosts: Cluster, defer: Defer) -> None:
+def test_a_join_that_fails_leaves_nothing(hosts, defer):
     """A foreign token, a manager that does not answer, an address that is not this host's."""
     before = look(hosts, "w1")
     found(hosts, defer)
@@ -230,9 +226,7 @@ def test_a_join_that_fails_leaves_nothing(hosts: Cluster, defer: Defer) -> None:
         wait_as_before(hosts, "w1", before)
 
 
-def test_who_leaves_while_the_engine_is_away_takes_its_own_with_it(
-    hosts: Cluster, defer: Defer
-) -> None:
+def test_who_leaves_while_the_engine_is_away_takes_its_own_with_it(hosts, defer):
     """Containers and the engine's networks stay; the next membership finds and ends them."""
     before = look(hosts, "w1")
     found(hosts, defer)
@@ -266,9 +260,7 @@ def start_engine(hosts: Cluster, host: str) -> None:
         hosts.playground.start(host)
 
 
-def test_a_cluster_that_lost_all_comes_back_from_its_backup(
-    hosts: Cluster, defer: Defer, tmp_path: Path
-) -> None:
+def test_a_cluster_that_lost_all_comes_back_from_its_backup(hosts, defer, tmp_path):
     """With its services, secrets and tokens; its old worker is left alone until it joins anew."""
     found(hosts, defer)
     join(hosts, "w1")

@@ -7,14 +7,13 @@ import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, eventually
-from tests.e2e.conftest import MakePlayground
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 CHECK = ("--health-interval=300ms", "--health-retries=2", "--health-cmd")
 
 
-def test_health_is_checked_after_a_crash_of_the_engine(make_playground: MakePlayground) -> None:
+def test_health_is_checked_after_a_crash_of_the_engine(make_playground):
     """Of one that was healthy, and of one that had just begun: old engines forget both."""
     playground = make_playground(
         managers=1, workers=0, wish=PlaygroundOptions(engine_args=("--live-restore",))

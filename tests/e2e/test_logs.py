@@ -20,7 +20,7 @@ TALK = ("sh", "-c", "hostname; echo oops >&2; while :; do sleep 0.2; done")
 
 
 @pytest.fixture
-def web(cluster: Cluster) -> dict[str, str]:
+def web(cluster):
     """A service ``web`` with a task on each node: its hosts by its containers' names."""
     cluster.create("web", "--replicas=3", command=TALK)
     cluster.wait_running("web", 3)
@@ -31,7 +31,7 @@ def lines(text: str) -> list[str]:
     return sorted(line.rpartition("| ")[2] for line in text.splitlines())
 
 
-def test_any_manager_shows_the_logs_of_all_nodes(cluster: Cluster, web: dict[str, str]) -> None:
+def test_any_manager_shows_the_logs_of_all_nodes(cluster, web):
     assert len(set(web.values())) == 3
     for manager in ("m1", "m2"):
         said = cluster.docker(manager, "service", "logs", "web")
@@ -43,7 +43,7 @@ def test_any_manager_shows_the_logs_of_all_nodes(cluster: Cluster, web: dict[str
             assert host == web[line.rpartition("| ")[2]]
 
 
-def test_raw_tail_since_and_times(cluster: Cluster, web: dict[str, str]) -> None:
+def test_raw_tail_since_and_times(cluster, web):
     said = cluster.docker("m1", "service", "logs", "--raw", "--timestamps", "web").stdout
     (time, name), *_ = sorted(line.split() for line in said.splitlines())
     assert time.endswith("Z")
@@ -54,7 +54,7 @@ def test_raw_tail_since_and_times(cluster: Cluster, web: dict[str, str]) -> None
         assert len(shown.splitlines()) == count
 
 
-def test_our_own_client_names_tasks_shortly(cluster: Cluster, web: dict[str, str]) -> None:
+def test_our_own_client_names_tasks_shortly(cluster, web):
     said = cluster.swarmlet("m2", "service", "logs", "web")
     heads = {f"web.{t['Slot']}@{web[_container(t)]}": _container(t) for t in cluster.running("web")}
     assert lines(said.stdout) == sorted(web)
@@ -70,7 +70,7 @@ def _container(task: Json) -> str:
     return str(task["Status"]["ContainerStatus"]["ContainerID"][:12])
 
 
-def test_a_task_of_another_node(cluster: Cluster, web: dict[str, str]) -> None:
+def test_a_task_of_another_node(cluster, web):
     said = [
         cluster.docker("m2", "service", "logs", "--raw", task["ID"]).stdout.strip()
         for task in cluster.running("web")
@@ -78,9 +78,7 @@ def test_a_task_of_another_node(cluster: Cluster, web: dict[str, str]) -> None:
     assert sorted(said) == sorted(web)
 
 
-def test_what_is_said_later_is_followed_and_by_whom_comes_later(
-    cluster: Cluster, web: dict[str, str]
-) -> None:
+def test_what_is_said_later_is_followed_and_by_whom_comes_later(cluster, web):
     with Follower(cluster, "web") as follower:
         eventually(lambda: set(web) <= set(follower.shown()), "all of now are shown")
         cluster.docker("m1", "service", "scale", "-d", "web=4")
@@ -90,7 +88,7 @@ def test_what_is_said_later_is_followed_and_by_whom_comes_later(
         assert sorted(later) == sorted(follower.shown())  # each once
 
 
-def test_a_terminals_lines(cluster: Cluster) -> None:
+def test_a_terminals_lines(cluster):
     cluster.create("tty", "--tty", "--replicas=2", command=("sh", "-c", "hostname; sleep 1000"))
     cluster.wait_running("tty", 2)
     names = sorted(one["Id"][:12] for one in cluster.containers("tty"))
@@ -98,12 +96,12 @@ def test_a_terminals_lines(cluster: Cluster) -> None:
     assert sorted(shown.split()) == names
 
 
-def test_workers_say_whom_to_ask(cluster: Cluster, web: dict[str, str]) -> None:
+def test_workers_say_whom_to_ask(cluster, web):
     said = cluster.docker("w1", "service", "logs", "web", check=False)
     assert "This node is not a swarm manager" in said.stderr
 
 
-def test_a_node_that_is_lost_is_named(cluster: Cluster, web: dict[str, str]) -> None:
+def test_a_node_that_is_lost_is_named(cluster, web):
     """What can be read is shown, and the client's exit status tells that it is not all."""
     cluster.playground.kill("w1")
     cluster.wait_state("w1", "down")

@@ -4,7 +4,6 @@ import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed
-from tests.e2e.conftest import MakePlayground
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -12,7 +11,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker]
 ELSEWHERE = "203.0.113.7"
 
 
-def test_a_swarm_of_one_needs_no_address_of_its_own(make_playground: MakePlayground) -> None:
+def test_a_swarm_of_one_needs_no_address_of_its_own(make_playground):
     playground = make_playground(managers=1, workers=0, wish=PlaygroundOptions(init=False))
     with diagnosed(playground):
         cluster = Cluster(playground)

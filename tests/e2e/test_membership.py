@@ -4,10 +4,8 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
 import pytest
 from swarmlet.client import Json
@@ -16,7 +14,6 @@ from swarmlet.playground.images import BUSYBOX
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
-from tests.e2e.conftest import MakePlayground
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -24,7 +21,7 @@ FOREIGN = "SWMTKN-1-" + "1" * 50 + "-" + "a" * 25
 
 
 @pytest.fixture(scope="module")
-def hosts(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
+def hosts(make_shared_playground):
     """Five hosts with daemons, and no cluster yet."""
     playground = make_shared_playground(managers=3, workers=2, wish=PlaygroundOptions(init=False))
     with diagnosed(playground):
@@ -32,7 +29,7 @@ def hosts(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def cluster(hosts: Cluster) -> Cluster:
+def cluster(hosts):
     """The five hosts as three managers and two workers, whatever the last test left."""
     restore(hosts)
     return hosts
@@ -78,7 +75,7 @@ def leave(cluster: Cluster, host: str) -> None:
         cluster.docker(host, "swarm", "leave", "--force")
 
 
-def test_a_daemon_outside_of_any_cluster_says_so(hosts: Cluster) -> None:
+def test_a_daemon_outside_of_any_cluster_says_so(hosts):
     """Before init: the stock client's question has the stock answer, ours has advice."""
     said = hosts.docker("m1", "node", "ls", check=False)
     assert said.returncode == 1
@@ -90,7 +87,7 @@ def test_a_daemon_outside_of_any_cluster_says_so(hosts: Cluster) -> None:
     assert "not part of a swarm" in said.stderr
 
 
-def test_init_makes_a_cluster_of_one_that_runs_services(hosts: Cluster) -> None:
+def test_init_makes_a_cluster_of_one_that_runs_services(hosts):
     """One manager is a whole cluster; a second init is refused; it leaves by force only."""
     hosts.docker("m3", "swarm", "init", "--advertise-addr", hosts.address("m3"))
     assert hosts.voters("m3") == {"m3"}
@@ -112,7 +109,7 @@ def test_init_makes_a_cluster_of_one_that_runs_services(hosts: Cluster) -> None:
     assert hosts.containers_on("m3", "one", running=False) == []
 
 
-def test_nodes_join_as_what_their_token_says(cluster: Cluster) -> None:
+def test_nodes_join_as_what_their_token_says(cluster):
     """Three managers vote, two workers do not; any manager shows all of them."""
     for host in ("m1", "m2", "m3"):
         cluster.wait_voters("m1", "m2", "m3", at=host)
@@ -125,7 +122,7 @@ def test_nodes_join_as_what_their_token_says(cluster: Cluster) -> None:
     assert "Worker nodes can't be used" in refused.stderr
 
 
-def test_joining_twice_is_refused_and_changes_nothing(cluster: Cluster) -> None:
+def test_joining_twice_is_refused_and_changes_nothing(cluster):
     before = cluster.nodes()
     argv = ["--token", token(cluster, "worker"), cluster.address("m1")]
     for said in (
@@ -138,7 +135,7 @@ def test_joining_twice_is_refused_and_changes_nothing(cluster: Cluster) -> None:
     assert cluster.nodes().keys() == before.keys()
 
 
-def test_each_wrong_token_has_its_own_clear_error(cluster: Cluster) -> None:
+def test_each_wrong_token_has_its_own_clear_error(cluster):
     """Malformed, of another cluster, replaced, unknown; no such address: five different answers."""
     cluster.swarmlet("w2", "leave")
     old = token(cluster, "worker")
@@ -170,9 +167,7 @@ def test_each_wrong_token_has_its_own_clear_error(cluster: Cluster) -> None:
     eventually(lambda: cluster.states().get("w2") == "ready", "w2 is ready with the new token")
 
 
-def test_a_worker_that_leaves_takes_no_container_with_it_and_its_tasks_move(
-    cluster: Cluster,
-) -> None:
+def test_a_worker_that_leaves_takes_no_container_with_it_and_its_tasks_move(cluster):
     """Its containers are gone, the node is down, its tasks run elsewhere; then rm forgets it."""
     cluster.create("web", "--replicas=5")
     cluster.wait_running("web", 5)
@@ -186,7 +181,7 @@ def test_a_worker_that_leaves_takes_no_container_with_it_and_its_tasks_move(
     cluster.remove("web")
 
 
-def test_a_manager_leaves_by_force_only_and_the_others_keep_their_quorum(cluster: Cluster) -> None:
+def test_a_manager_leaves_by_force_only_and_the_others_keep_their_quorum(cluster):
     for said in (
         cluster.docker("m2", "swarm", "leave", check=False),
         cluster.swarmlet("m2", "leave", check=False),
@@ -206,7 +201,7 @@ def test_a_manager_leaves_by_force_only_and_the_others_keep_their_quorum(cluster
     cluster.remove("still")
 
 
-def test_the_leader_itself_leaves_by_force(cluster: Cluster) -> None:
+def test_the_leader_itself_leaves_by_force(cluster):
     leader = cluster.leader()
     other = cluster.other_managers(leader)[0]
     cluster.docker(leader, "swarm", "leave", "--force")
@@ -220,7 +215,7 @@ def test_the_leader_itself_leaves_by_force(cluster: Cluster) -> None:
         join(cluster, "m1", "manager", via=other)
 
 
-def test_a_promoted_worker_votes_and_a_demoted_one_does_not(cluster: Cluster) -> None:
+def test_a_promoted_worker_votes_and_a_demoted_one_does_not(cluster):
     """Five managers: all of them answer, and all of them count."""
     cluster.docker("m1", "node", "promote", "w1", "w2")
     cluster.wait_voters(*cluster.hosts)
@@ -237,7 +232,7 @@ def test_a_promoted_worker_votes_and_a_demoted_one_does_not(cluster: Cluster) ->
     cluster.wait_all_ready()
 
 
-def test_a_demoted_leader_hands_over(cluster: Cluster) -> None:
+def test_a_demoted_leader_hands_over(cluster):
     leader = cluster.leader()
     other = cluster.other_managers(leader)[0]
     cluster.docker(leader, "node", "demote", leader)
@@ -251,7 +246,7 @@ def test_a_demoted_leader_hands_over(cluster: Cluster) -> None:
     eventually(lambda: len(cluster.nodes(leader)) == 5, "it answers")
 
 
-def test_all_managers_may_get_other_addresses_at_once(cluster: Cluster) -> None:
+def test_all_managers_may_get_other_addresses_at_once(cluster):
     """Nobody knows where any of them is but the workers, whom they can dial."""
     for host in cluster.managers:
         cluster.playground.renumber(host)
@@ -260,14 +255,14 @@ def test_all_managers_may_get_other_addresses_at_once(cluster: Cluster) -> None:
     cluster.wait_all_ready()
 
 
-def test_the_lead_is_given_away_from_any_manager(cluster: Cluster) -> None:
+def test_the_lead_is_given_away_from_any_manager(cluster):
     leader = cluster.leader()
     to, asked = cluster.other_managers(leader)
     assert cluster.swarmlet(asked, "node", "lead", to).stdout == f"Node {to} is the leader.\n"
     assert cluster.leader(asked) == to
 
 
-def test_the_leader_is_removed_as_the_readme_says(cluster: Cluster) -> None:
+def test_the_leader_is_removed_as_the_readme_says(cluster):
     """Demote, leave, rm: each as soon as the one before has returned."""
     leader = cluster.leader()
     other = cluster.other_managers(leader)[0]
@@ -280,7 +275,7 @@ def test_the_leader_is_removed_as_the_readme_says(cluster: Cluster) -> None:
         join(cluster, "m1", "manager", via=other)  # the fixture asks m1
 
 
-def test_a_manager_without_its_identity_does_not_start_and_loses_nothing(cluster: Cluster) -> None:
+def test_a_manager_without_its_identity_does_not_start_and_loses_nothing(cluster):
     """With its file back it is the manager that it was."""
     playground = cluster.playground
     pem = playground.layout.host("m3").state_dir / "identity" / "node.pem"
@@ -296,7 +291,7 @@ def test_a_manager_without_its_identity_does_not_start_and_loses_nothing(cluster
     assert cluster.voters() == {"m1", "m2", "m3"}
 
 
-def test_the_last_manager_cannot_be_demoted(cluster: Cluster) -> None:
+def test_the_last_manager_cannot_be_demoted(cluster):
     cluster.docker("m1", "node", "demote", "m2", "m3")
     cluster.wait_voters("m1")
     said = cluster.docker("m1", "node", "demote", "m1", check=False)
@@ -308,7 +303,7 @@ def test_the_last_manager_cannot_be_demoted(cluster: Cluster) -> None:
     assert cluster.voters() == {"m1"}
 
 
-def test_a_ready_node_is_removed_by_force_only_and_learns_it(cluster: Cluster) -> None:
+def test_a_ready_node_is_removed_by_force_only_and_learns_it(cluster):
     """The removed node's daemon says so, its containers stop, and it can leave and join again."""
     cluster.create("web", "--replicas=5")
     cluster.wait_running("web", 5)
@@ -337,7 +332,7 @@ def test_a_ready_node_is_removed_by_force_only_and_learns_it(cluster: Cluster) -
     cluster.remove("web")
 
 
-def test_a_dead_manager_is_demoted_removed_and_told_so_when_it_boots(cluster: Cluster) -> None:
+def test_a_dead_manager_is_demoted_removed_and_told_so_when_it_boots(cluster):
     """It was off when it happened: on its return it is a member of nothing, and runs nothing."""
     cluster.create("web", "--replicas=5")
     cluster.wait_running("web", 5)
@@ -354,9 +349,7 @@ def test_a_dead_manager_is_demoted_removed_and_told_so_when_it_boots(cluster: Cl
     cluster.remove("web")
 
 
-def test_a_manager_on_an_old_copy_of_its_directory_stops_until_it_joins_anew(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_a_manager_on_an_old_copy_of_its_directory_stops_until_it_joins_anew(cluster, tmp_path):
     """A backup is no way back: the others count on what was acknowledged after it was made."""
     leader = cluster.wait_leader()
     old = next(host for host in ("m3", "m2") if host != leader)
@@ -391,7 +384,7 @@ def test_a_manager_on_an_old_copy_of_its_directory_stops_until_it_joins_anew(
     cluster.remove_all()
 
 
-def test_roles_that_changed_while_a_node_was_off_are_taken_at_its_boot(cluster: Cluster) -> None:
+def test_roles_that_changed_while_a_node_was_off_are_taken_at_its_boot(cluster):
     """A manager that was demoted comes back as a worker, a promoted worker as a manager."""
     cluster.playground.kill("m3", "w1")
     for host in ("m3", "w1"):
@@ -415,7 +408,7 @@ def test_roles_that_changed_while_a_node_was_off_are_taken_at_its_boot(cluster: 
     cluster.remove("any", host="w1")
 
 
-def test_a_join_that_cannot_listen_leaves_no_trace(cluster: Cluster) -> None:
+def test_a_join_that_cannot_listen_leaves_no_trace(cluster):
     """The port is taken: the reason is told, and nothing of the cluster stays on the machine."""
     leave(cluster, "w2")
     argv = ["--token", token(cluster, "worker"), "--advertise-addr", cluster.address("w2")]
@@ -447,7 +440,7 @@ def test_a_join_that_cannot_listen_leaves_no_trace(cluster: Cluster) -> None:
     cluster.wait_all_ready()
 
 
-def test_two_clusters_do_not_mix(cluster: Cluster) -> None:
+def test_two_clusters_do_not_mix(cluster):
     """A token of one cluster does not join the other."""
     cluster.swarmlet("w1", "leave")
     cluster.swarmlet("w1", "init", "--advertise-addr", cluster.address("w1"))
@@ -462,7 +455,7 @@ def test_two_clusters_do_not_mix(cluster: Cluster) -> None:
     cluster.swarmlet("w1", "leave", "--force", "--yes")
 
 
-def test_a_manager_whose_quorum_is_lost_for_good_goes_on_alone(cluster: Cluster) -> None:
+def test_a_manager_whose_quorum_is_lost_for_good_goes_on_alone(cluster):
     """The same cluster with all it knew, no container touched; who comes back is a worker."""
     refused = cluster.docker("m1", "swarm", "init", "--force-new-cluster", check=False)
     assert "have a quorum" in refused.stderr
@@ -502,7 +495,7 @@ def is_told_of_two(cluster: Cluster, host: str) -> bool:
     return "two clusters" in swarm(cluster, host)["Error"]
 
 
-def test_two_clusters_of_one_are_told_everywhere_until_one_is_given_up(cluster: Cluster) -> None:
+def test_two_clusters_of_one_are_told_everywhere_until_one_is_given_up(cluster):
     """The one that went on alone was off when the others came back: both have changes now."""
     cluster.playground.kill("m1", "m2")
     eventually(lambda: cluster.docker("m3", "swarm", "init", "--force-new-cluster"), "it is made")

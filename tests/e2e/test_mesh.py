@@ -43,7 +43,7 @@ HEALTHY: Final = (
 
 
 @pytest.fixture(scope="module")
-def equipped(hosts: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Cluster:
+def equipped(hosts, tmp_path_factory):
     """The hosts, with a web server's image."""
     archive = tmp_path_factory.mktemp("image") / "image.tar"
     try:
@@ -55,7 +55,7 @@ def equipped(hosts: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Cluste
 
 
 @pytest.fixture(autouse=True)
-def front(equipped: Cluster, cluster: Cluster) -> None:
+def front(equipped, cluster):
     """One network."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "front")
 
@@ -131,7 +131,7 @@ def drained(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_no_request_is_lost(cluster: Cluster) -> None:
+def test_no_request_is_lost(cluster):
     """Through every node and from a task, with kept and with new connections, whatever is done."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "back")
     create(cluster, "client", "--network=front", "--constraint=node.hostname==m1", command=IDLE)
@@ -159,7 +159,7 @@ def test_no_request_is_lost(cluster: Cluster) -> None:
     assert min(outer.answered, inner.answered) > 100
 
 
-def test_ports_lead_to_tasks_however_they_are_published(cluster: Cluster) -> None:
+def test_ports_lead_to_tasks_however_they_are_published(cluster):
     """A range, a number of the cluster's choice, on the task's node only, at one address."""
     where = cluster.address("w1")
     here = ("--constraint=node.hostname==w1", "--network=front")
@@ -184,7 +184,7 @@ def test_ports_lead_to_tasks_however_they_are_published(cluster: Cluster) -> Non
     assert f"{where}:8005->80/tcp" in cluster.swarmlet("m1", "service", "endpoints", "one").stdout
 
 
-def test_endpoints_tell_how_many_connections_a_task_has(cluster: Cluster) -> None:
+def test_endpoints_tell_how_many_connections_a_task_has(cluster):
     """Wherever it runs, and by whichever node they came."""
     create(cluster, "web", "--replicas=2", "--publish=8080:80", "--network=front")
     cluster.wait_running("web", 2)
@@ -203,7 +203,7 @@ def test_endpoints_tell_how_many_connections_a_task_has(cluster: Cluster) -> Non
         eventually(lambda: sum(shown()) == 5, "five are connected")
 
 
-def test_weights_and_stickiness(cluster: Cluster) -> None:
+def test_weights_and_stickiness(cluster):
     create(
         cluster, "web", "--replicas=3", "--network=front", "--publish=8080:80",
         "--label=swarmlet.lb.sticky=client-ip",
@@ -224,7 +224,7 @@ def test_weights_and_stickiness(cluster: Cluster) -> None:
     eventually(lambda: answer(places[0], 8081), "it answers with a weight")
 
 
-def test_names_of_all_kinds(cluster: Cluster) -> None:
+def test_names_of_all_kinds(cluster):
     """As a task's own program asks for them, on another node than those who are meant."""
     away = "--constraint=node.role==worker"
     create(cluster, "web", "--replicas=2", "--network=name=front,alias=Shop", away)
@@ -258,7 +258,7 @@ def test_names_of_all_kinds(cluster: Cluster) -> None:
         assert busybox(cluster, asker, "wget", "-q", "-O", "-", "http://web/").split(), asker
 
 
-def test_a_full_network_says_so_on_the_task(cluster: Cluster) -> None:
+def test_a_full_network_says_so_on_the_task(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "--subnet=10.81.0.0/29", "tiny")
     create(cluster, "web", "--replicas=5", "--network=tiny", command=IDLE)
     eventually(lambda: len(cluster.running("web")) == 4, "four of five run")

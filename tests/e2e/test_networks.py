@@ -7,7 +7,6 @@ import json
 import subprocess
 import sys
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 from swarmlet.client import Json
@@ -38,7 +37,7 @@ networks:
 
 
 @pytest.fixture
-def compose(tmp_path: Path) -> str:
+def compose(tmp_path):
     path = tmp_path / "shop.yml"
     path.write_text(COMPOSE)
     return str(path)
@@ -56,7 +55,7 @@ def shown(cluster: Cluster, kind: str, name: str, template: str) -> str:
     return cluster.docker("m1", kind, "inspect", "--format", template, name).stdout.strip()
 
 
-def test_a_network_is_made_shown_and_removed(cluster: Cluster) -> None:
+def test_a_network_is_made_shown_and_removed(cluster):
     """Beside those of the engine, and known by the same name to our command line."""
     made = cluster.docker(
         *("m1", "network", "create", "-d", "overlay", "--subnet", "10.80.0.0/24"),
@@ -77,7 +76,7 @@ def test_a_network_is_made_shown_and_removed(cluster: Cluster) -> None:
     )
 
 
-def test_the_engines_own_networks_are_its_business(cluster: Cluster) -> None:
+def test_the_engines_own_networks_are_its_business(cluster):
     """On a manager and on a worker; a worker makes no overlay, and says so in Docker's words."""
     for host in ("m1", "w1"):
         cluster.docker(host, "network", "create", "mine")
@@ -88,7 +87,7 @@ def test_the_engines_own_networks_are_its_business(cluster: Cluster) -> None:
     assert "Cannot create a multi-host network from a worker node" in refused.stderr
 
 
-def test_wrong_networks_are_refused_in_words(cluster: Cluster) -> None:
+def test_wrong_networks_are_refused_in_words(cluster):
     def refused(*words: str) -> str:
         return cluster.docker("m1", "network", "create", *words, check=False).stderr
 
@@ -102,7 +101,7 @@ def test_wrong_networks_are_refused_in_words(cluster: Cluster) -> None:
     assert names(cluster, "m1", "-f", "driver=overlay") == ["ingress"]
 
 
-def test_a_network_in_use_stays_and_its_user_is_named(cluster: Cluster) -> None:
+def test_a_network_in_use_stays_and_its_user_is_named(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "ov")
     cluster.create("web", "--network", "ov")
     refused = cluster.docker("m1", "network", "rm", "ov", check=False)
@@ -111,7 +110,7 @@ def test_a_network_in_use_stays_and_its_user_is_named(cluster: Cluster) -> None:
     assert cluster.docker("m1", "network", "rm", "ov").stdout.strip() == "ov"
 
 
-def test_containers_have_the_mtu_of_their_network(cluster: Cluster) -> None:
+def test_containers_have_the_mtu_of_their_network(cluster):
     cluster.docker(
         *("m1", "network", "create", "-d", "overlay"),
         *("--opt", "com.docker.network.driver.mtu=1400", "ov"),
@@ -131,7 +130,7 @@ LISTEN = (
 LISTEN += "sys.stdin.read()"
 
 
-def test_a_port_of_another_nodes_program_is_not_taken_without_a_word(cluster: Cluster) -> None:
+def test_a_port_of_another_nodes_program_is_not_taken_without_a_word(cluster):
     """That of ssh is refused; to take another one is warned of, and the doctor names it."""
     netns = cluster.playground.layout.host("w1").netns
     with ExitStack() as programs:
@@ -151,9 +150,7 @@ def test_a_port_of_another_nodes_program_is_not_taken_without_a_word(cluster: Cl
         assert "18081/tcp" in cluster.swarmlet("m1", *only).stdout
 
 
-def test_services_show_their_addresses_and_ports_and_a_taken_port_its_owner(
-    cluster: Cluster,
-) -> None:
+def test_services_show_their_addresses_and_ports_and_a_taken_port_its_owner(cluster):
     network = cluster.docker(
         "m1", "network", "create", "-d", "overlay", "--subnet", "10.80.0.0/24", "ov"
     ).stdout.strip()
@@ -183,7 +180,7 @@ def test_services_show_their_addresses_and_ports_and_a_taken_port_its_owner(
     ]
 
 
-def test_a_service_changes_networks_by_name(cluster: Cluster) -> None:
+def test_a_service_changes_networks_by_name(cluster):
     for name in ("one", "two"):
         cluster.swarmlet("m1", "network", "create", name)
     ids = {n["Name"]: n["Id"] for n in overlays(cluster)}
@@ -199,9 +196,7 @@ def test_a_service_changes_networks_by_name(cluster: Cluster) -> None:
     assert joined() == [ids["two"]]
 
 
-def test_stock_stack_deploy_makes_networks_and_changes_nothing_the_second_time(
-    cluster: Cluster, compose: str
-) -> None:
+def test_stock_stack_deploy_makes_networks_and_changes_nothing_the_second_time(cluster, compose):
     cluster.docker("m1", "stack", "deploy", "-c", compose, "shop")
     assert names(cluster, "m1", "-f", "driver=overlay") == ["ingress", "shop_default", "shop_front"]
     for name in ("shop_web", "shop_db"):
@@ -216,7 +211,7 @@ def test_stock_stack_deploy_makes_networks_and_changes_nothing_the_second_time(
     assert len(tasks) == 2
 
 
-def test_our_stack_deploy_agrees_with_the_stock_one(cluster: Cluster, compose: str) -> None:
+def test_our_stack_deploy_agrees_with_the_stock_one(cluster, compose):
     """What one deployed the other finds unchanged, networks included; rm takes them along."""
     cluster.docker("m1", "stack", "deploy", "-c", compose, "shop")
     before = {n["Name"]: n["Id"] for n in overlays(cluster)}

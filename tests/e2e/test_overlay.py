@@ -4,7 +4,6 @@ import http.client
 import socket
 import threading
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from typing import Final
@@ -13,7 +12,7 @@ import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
-from tests.e2e.conftest import ENGINES, MakePlayground, engines_of
+from tests.e2e.conftest import ENGINES, engines_of
 from tests.e2e.crowd import Crowd
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
@@ -39,9 +38,7 @@ HEALTHY: Final = (
 
 
 @pytest.fixture(scope="module", params=ENGINES)
-def hosts(
-    make_shared_playground: MakePlayground, request: pytest.FixtureRequest
-) -> Iterator[Cluster]:
+def hosts(make_shared_playground, request):
     """A manager and two workers."""
     wish = PlaygroundOptions(engines=engines_of(request.param))
     playground = make_shared_playground(managers=1, workers=2, wish=wish)
@@ -123,7 +120,7 @@ class Visitor(Crowd):
         eventually(lambda: self.answered.total() >= goal, f"{goal} requests are answered")
 
 
-def test_tasks_reach_each_other_and_services_by_name(cluster: Cluster) -> None:
+def test_tasks_reach_each_other_and_services_by_name(cluster):
     """On whatever node they are; a name is its service's virtual address."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "front")
     cluster.create("web", "--replicas=3", "--network=front", command=SERVER)
@@ -151,7 +148,7 @@ def test_tasks_reach_each_other_and_services_by_name(cluster: Cluster) -> None:
         assert gets(cluster, "client", f"http://{address}/cgi-bin/who")
 
 
-def test_a_published_port_answers_on_every_node_and_shows_the_client(cluster: Cluster) -> None:
+def test_a_published_port_answers_on_every_node_and_shows_the_client(cluster):
     """Also on the nodes without a task; the server sees who really asks."""
     cluster.create(
         "web", "--replicas=1", "--publish=8080:80", "--constraint=node.role==worker",
@@ -167,7 +164,7 @@ def test_a_published_port_answers_on_every_node_and_shows_the_client(cluster: Cl
         assert name in cluster.playground.run(host, "busybox", "wget", "-qO-", url).stdout
 
 
-def test_a_published_port_without_a_task_refuses_at_once(cluster: Cluster) -> None:
+def test_a_published_port_without_a_task_refuses_at_once(cluster):
     cluster.create("web", "--replicas=1", "--publish=8081:80", *HEALTHY, command=SERVER)
     cluster.wait_running("web", 1)
     eventually(lambda: answer_of(cluster.address("w1"), 8081), "it answers")
@@ -177,7 +174,7 @@ def test_a_published_port_without_a_task_refuses_at_once(cluster: Cluster) -> No
         eventually(partial(refused, cluster.address(host), 8081), f"{host} refuses")
 
 
-def test_networks_do_not_reach_each_other(cluster: Cluster) -> None:
+def test_networks_do_not_reach_each_other(cluster):
     """Neither by address nor by name, and unpublished ports not from outside either."""
     for name in ("front", "back"):
         cluster.docker("m1", "network", "create", "-d", "overlay", name)
@@ -196,7 +193,7 @@ def test_networks_do_not_reach_each_other(cluster: Cluster) -> None:
         assert gets(cluster, "far", f"http://{address}/cgi-bin/who") == ""
 
 
-def test_a_task_in_two_networks_reaches_both(cluster: Cluster) -> None:
+def test_a_task_in_two_networks_reaches_both(cluster):
     for name in ("front", "back"):
         cluster.docker("m1", "network", "create", "-d", "overlay", name)
         cluster.create(f"web-{name}", f"--network={name}", command=SERVER)
@@ -209,9 +206,7 @@ def test_a_task_in_two_networks_reaches_both(cluster: Cluster) -> None:
             assert run_in(cluster, "both", "timeout", "5", "wget", "-q", "-O", "-", url, at=at)
 
 
-def test_a_task_reaches_a_published_port_whose_backend_knows_nothing_of_its_network(
-    cluster: Cluster,
-) -> None:
+def test_a_task_reaches_a_published_port_whose_backend_knows_nothing_of_its_network(cluster):
     """Stack calls stack: the backend's node has no task in the caller's network."""
     for name in ("front", "back"):
         cluster.docker("m1", "network", "create", "-d", "overlay", name)
@@ -227,7 +222,7 @@ def test_a_task_reaches_a_published_port_whose_backend_knows_nothing_of_its_netw
         eventually(partial(gets, cluster, "caller", url), f"by the address of {host}")
 
 
-def test_an_outage_of_the_daemon_is_not_noticed(cluster: Cluster) -> None:
+def test_an_outage_of_the_daemon_is_not_noticed(cluster):
     """Names and packets go on while it is stopped, and when it is back."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "front")
     cluster.create(
@@ -248,7 +243,7 @@ def test_an_outage_of_the_daemon_is_not_noticed(cluster: Cluster) -> None:
     assert visitor.failures == []
 
 
-def test_an_engine_may_be_replaced_by_another_release(cluster: Cluster) -> None:
+def test_an_engine_may_be_replaced_by_another_release(cluster):
     """In place, up and down. Its tasks answer other nodes through the networks that it finds."""
     record = cluster.playground.record
     if "m1" not in record.engines:
@@ -268,7 +263,7 @@ def test_an_engine_may_be_replaced_by_another_release(cluster: Cluster) -> None:
         eventually(partial(answer_of, cluster.address("m1"), 8086), f"m1 leads to it on {program}")
 
 
-def test_what_somebody_destroyed_comes_back(cluster: Cluster) -> None:
+def test_what_somebody_destroyed_comes_back(cluster):
     """A flushed ruleset, a deleted route."""
     cluster.create("web", "--replicas=3", "--publish=8083:80", *HEALTHY, command=SERVER)
     cluster.wait_running("web", 3)
@@ -284,7 +279,7 @@ def test_what_somebody_destroyed_comes_back(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_no_request_is_lost_when_tasks_come_and_go(cluster: Cluster) -> None:
+def test_no_request_is_lost_when_tasks_come_and_go(cluster):
     """Through the mesh, while a service is scaled down and up and its node is drained."""
     cluster.create("web", "--replicas=4", "--publish=8084:80", *HEALTHY, command=SERVER)
     cluster.wait_running("web", 4)

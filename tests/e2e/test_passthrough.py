@@ -2,20 +2,17 @@
 
 import os
 import subprocess
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed, eventually
-from tests.e2e.conftest import MakePlayground
 from tests.e2e.terminal import exit_status_of_a_shell
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 
 @pytest.fixture(scope="module")
-def cluster(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
+def cluster(make_shared_playground):
     """One manager and one worker; the engine of each is behind swarmlet's socket."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("SWARMLET_API_ADDR", "0.0.0.0:2376")
@@ -24,7 +21,7 @@ def cluster(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
             yield Cluster(playground)
 
 
-def test_run_prints_and_hands_over_the_exit_status(cluster: Cluster) -> None:
+def test_run_prints_and_hands_over_the_exit_status(cluster):
     """On a worker too: only the cluster's part needs a manager."""
     for host in ("m1", "w1"):
         done = cluster.docker(
@@ -33,13 +30,13 @@ def test_run_prints_and_hands_over_the_exit_status(cluster: Cluster) -> None:
         assert (done.returncode, done.stdout, done.stderr) == (7, "out\n", "err\n")
 
 
-def test_standard_input_reaches_a_container(cluster: Cluster) -> None:
+def test_standard_input_reaches_a_container(cluster):
     text = "".join(f"line {number}\n" for number in range(20_000))
     done = cluster.docker("w1", "run", "--rm", "-i", IMAGE, "cat", stdin=text)
     assert done.stdout == text
 
 
-def test_ps_logs_exec_cp_and_rm_of_a_container(cluster: Cluster) -> None:
+def test_ps_logs_exec_cp_and_rm_of_a_container(cluster):
     cluster.docker("w1", "run", "-d", "--name=box", IMAGE, "sh", "-c", "echo hello; sleep 1000")
     assert "box" in cluster.docker("w1", "ps", "--format={{.Names}}").stdout.split()
     eventually(lambda: cluster.docker("w1", "logs", "box").stdout == "hello\n", "its log")
@@ -51,14 +48,14 @@ def test_ps_logs_exec_cp_and_rm_of_a_container(cluster: Cluster) -> None:
     assert cluster.docker("w1", "inspect", "box", check=False).returncode == 1
 
 
-def test_exec_with_a_terminal(cluster: Cluster) -> None:
+def test_exec_with_a_terminal(cluster):
     """`exec -it` of the stock client on a pseudo terminal: a shell that sees a terminal."""
     cluster.docker("m1", "run", "-d", "--name=shell", IMAGE, *FOREVER)
     assert exit_status_of_a_shell(cluster, "m1", "shell") == 5
     cluster.docker("m1", "rm", "-f", "shell")
 
 
-def test_containers_of_tasks_are_ordinary_containers(cluster: Cluster) -> None:
+def test_containers_of_tasks_are_ordinary_containers(cluster):
     """Their names and labels are Docker's, so every tool finds them: logs, exec, top."""
     cluster.create("web", "--constraint=node.role==worker", "--container-label=a=b")
     [task] = cluster.wait_running("web", 1)
@@ -72,7 +69,7 @@ def test_containers_of_tasks_are_ordinary_containers(cluster: Cluster) -> None:
     cluster.remove("web")
 
 
-def test_the_same_from_elsewhere_with_a_certificate(cluster: Cluster, tmp_path: Path) -> None:
+def test_the_same_from_elsewhere_with_a_certificate(cluster, tmp_path):
     """Streams, terminals and large bodies through TLS; the daemon's restart changes nothing."""
     certs = tmp_path / "certs"
     cluster.swarmlet("m1", "client", "create", "ci", "--out", str(certs))

@@ -1,15 +1,12 @@
 """Images from a registry: the digest is recorded once, and every node runs it; logins go along."""
 
 import json
-from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from swarmlet.cli.service.registry import auth_header
 
 from tests.e2e import registry
 from tests.e2e.cluster import FOREVER, Cluster, diagnosed, eventually, has_on_disk
-from tests.e2e.conftest import MakePlayground
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -23,7 +20,7 @@ services:
 
 
 @pytest.fixture(scope="module")
-def cluster(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
+def cluster(make_shared_playground):
     """One manager and two workers."""
     playground = make_shared_playground(managers=1, workers=2)
     with diagnosed(playground):
@@ -31,7 +28,7 @@ def cluster(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
 
 
 @pytest.fixture(autouse=True)
-def nobody(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def nobody(tmp_path, monkeypatch):
     """Nobody is logged in anywhere, whoever runs the tests."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "nobody"))
 
@@ -50,9 +47,7 @@ def words(cluster: Cluster, service: str, count: int) -> set[str]:
     }
 
 
-def test_every_node_runs_the_recorded_digest_though_the_tag_moved(
-    cluster: Cluster, tmp_path: Path
-) -> None:
+def test_every_node_runs_the_recorded_digest_though_the_tag_moved(cluster, tmp_path):
     """Our command line and the stock one alike; an update asks anew, a redeployment need not."""
     with registry.running(cluster.playground.record.gateway, tmp_path) as reg:
         image = f"{reg.address}/app:v1"
@@ -92,9 +87,7 @@ def test_every_node_runs_the_recorded_digest_though_the_tag_moved(
     cluster.remove_all()
 
 
-def test_a_login_reaches_the_nodes_that_pull(
-    cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_login_reaches_the_nodes_that_pull(cluster, tmp_path, monkeypatch):
     """Without it neither the digest nor the image is to be had."""
     with registry.running(cluster.playground.record.gateway, tmp_path, login=True) as reg:
         image = f"{reg.address}/private:v1"

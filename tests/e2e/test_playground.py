@@ -24,7 +24,7 @@ from swarmlet.playground.cli import playground as cli
 from swarmlet.playground.layout import PlaygroundLayout
 from swarmlet.playground.playground import Playground, PlaygroundOptions, default_roots
 
-from tests.e2e.conftest import MakePlayground, unique_name
+from tests.e2e.conftest import unique_name
 from tests.fakes import swarmletd
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
@@ -34,7 +34,7 @@ FAKE_DAEMON = PlaygroundOptions(daemon=(sys.executable, swarmletd.__file__))
 
 
 @pytest.fixture(scope="module")
-def lab(make_shared_playground: MakePlayground) -> Playground:
+def lab(make_shared_playground):
     """Two hosts with engines only; a test that changes one puts it back."""
     return make_shared_playground(managers=1, workers=1, wish=ENGINES_ONLY)
 
@@ -106,7 +106,7 @@ def ping(playground: Playground, source: str, target: str) -> bool:
     return playground.run(source, *argv, check=False).returncode == 0
 
 
-def test_a_host_has_its_own_name_network_and_engine_and_keeps_the_folder(lab: Playground) -> None:
+def test_a_host_has_its_own_name_network_and_engine_and_keeps_the_folder(lab):
     assert lab.run("w1", "hostname").stdout == "w1\n"
     assert lab.run("w1", "pwd").stdout.strip() == os.getcwd()  # noqa: PTH109 - what a shell says
     assert lab.run("w1", "docker", "info", "-f", "{{.Name}}").stdout == "w1\n"
@@ -114,7 +114,7 @@ def test_a_host_has_its_own_name_network_and_engine_and_keeps_the_folder(lab: Pl
     assert lab.run("w1", "cat", "/etc/resolv.conf").stdout == "nameserver 127.0.0.1\n"
 
 
-def test_a_container_serves_the_machine_and_the_other_host(lab: Playground) -> None:
+def test_a_container_serves_the_machine_and_the_other_host(lab):
     command = ["docker", "run", "-d", "--name=web", "-p", "8080:80", "busybox:lab"]
     lab.run("m1", *command, "sh", "-c", "echo hello > /var/www/index.html; httpd -f -h /var/www")
     address = lab.host("m1").address
@@ -124,13 +124,13 @@ def test_a_container_serves_the_machine_and_the_other_host(lab: Playground) -> N
     lab.run("m1", "docker", "rm", "-f", "web")
 
 
-def test_every_engine_has_the_lab_image_under_the_same_id(lab: Playground) -> None:
+def test_every_engine_has_the_lab_image_under_the_same_id(lab):
     command = ["docker", "image", "inspect", "-f", "{{.Id}}", "busybox:lab", "busybox:latest"]
     ids = {line for host in ("m1", "w1") for line in lab.run(host, *command).stdout.split()}
     assert len(ids) == 1
 
 
-def test_a_cut_cable_silences_a_host_that_runs_on(lab: Playground) -> None:
+def test_a_cut_cable_silences_a_host_that_runs_on(lab):
     lab.cut("w1")
     assert lab.host("w1").cable == "cut"
     assert lab.host("w1").state == "running"
@@ -140,9 +140,7 @@ def test_a_cut_cable_silences_a_host_that_runs_on(lab: Playground) -> None:
     assert eventually(lambda: refuses(lab.host("w1").address))
 
 
-def test_a_frozen_host_stands_still_and_is_silent_until_it_continues(
-    lab: Playground, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_frozen_host_stands_still_and_is_silent_until_it_continues(lab, monkeypatch):
     lab.run("w1", "docker", "run", "-d", "--name=job", "busybox:lab", "sleep", "1000")
 
     def states() -> set[str]:
@@ -163,9 +161,7 @@ def test_a_frozen_host_stands_still_and_is_silent_until_it_continues(
     assert lab.run("w1", "docker", "rm", "-f", "job").stdout == "job\n"
 
 
-def test_a_host_gets_another_address_while_it_runs_and_while_it_is_off(
-    make_playground: MakePlayground,
-) -> None:
+def test_a_host_gets_another_address_while_it_runs_and_while_it_is_off(make_playground):
     playground = make_playground(managers=1, workers=1, wish=ENGINES_ONLY)
     before = playground.host("w1").address
     now = playground.renumber("w1")
@@ -181,7 +177,7 @@ def test_a_host_gets_another_address_while_it_runs_and_while_it_is_off(
     assert refuses(before)
 
 
-def test_a_partition_parts_hosts_from_each_other_but_not_from_the_machine(lab: Playground) -> None:
+def test_a_partition_parts_hosts_from_each_other_but_not_from_the_machine(lab):
     assert eventually(lambda: ping(lab, "m1", "w1"))
     lab.partition(["m1"], ["w1"])
     assert not ping(lab, "m1", "w1")
@@ -193,14 +189,12 @@ def test_a_partition_parts_hosts_from_each_other_but_not_from_the_machine(lab: P
 
 
 @pytest.mark.parametrize("groups", [[["m1"]], [["m1"], ["m1"]], [["m1"], []]])
-def test_a_partition_that_parts_nothing_is_refused(
-    lab: Playground, groups: list[list[str]]
-) -> None:
+def test_a_partition_that_parts_nothing_is_refused(lab, groups):
     with pytest.raises(InvalidInput, match="two groups"):
         lab.partition(*groups)
 
 
-def test_a_host_that_does_not_exist_is_named_with_those_that_do(lab: Playground) -> None:
+def test_a_host_that_does_not_exist_is_named_with_those_that_do(lab):
     for act in (
         *(lab.kill, lab.start, lab.cut, lab.heal, lab.stop_daemon, lab.start_daemon),
         *(lab.renumber, partial(lab.freeze, seconds=1)),
@@ -210,7 +204,7 @@ def test_a_host_that_does_not_exist_is_named_with_those_that_do(lab: Playground)
         assert caught.value.advice == "its hosts are m1, w1"
 
 
-def test_a_saved_image_is_loaded_on_the_hosts_named_only(lab: Playground, tmp_path: Path) -> None:
+def test_a_saved_image_is_loaded_on_the_hosts_named_only(lab, tmp_path):
     tar = tmp_path / "image.tar"
     lab.run("m1", "docker", "tag", "busybox:lab", "shop/web:1")
     lab.run("m1", "docker", "save", "-o", str(tar), "shop/web:1")
@@ -220,9 +214,7 @@ def test_a_saved_image_is_loaded_on_the_hosts_named_only(lab: Playground, tmp_pa
     assert "shop/web" not in lab.run("m1", "docker", "images").stdout
 
 
-def test_a_root_file_system_becomes_an_image_under_the_tag_given(
-    lab: Playground, tmp_path: Path
-) -> None:
+def test_a_root_file_system_becomes_an_image_under_the_tag_given(lab, tmp_path):
     tar = tmp_path / "root.tar"
     lab.run("m1", "docker", "create", "--name=source", "busybox:lab")
     lab.run("m1", "docker", "export", "-o", str(tar), "source")
@@ -235,7 +227,7 @@ def test_a_root_file_system_becomes_an_image_under_the_tag_given(
         assert said == "hi\n"
 
 
-def test_status_prints_what_programs_need(lab: Playground) -> None:
+def test_status_prints_what_programs_need(lab):
     done = CliRunner().invoke(cli, ["status", "--format", "json", "--name", lab.layout.name])
     first, second = json.loads(done.stdout)
     assert (first["name"], first["role"], first["state"]) == ("m1", "manager", "running")
@@ -256,7 +248,7 @@ def test_status_prints_what_programs_need(lab: Playground) -> None:
     assert Path(f"/proc/{first['engine_pid']}/comm").read_text() == "dockerd\n"
 
 
-def test_exec_hands_over_status_and_terminal(lab: Playground) -> None:
+def test_exec_hands_over_status_and_terminal(lab):
     """The real command, as it replaces itself by what it runs."""
     words = ["exec", "--name", lab.layout.name, "m1", "--", "sh", "-c", "echo $DOCKER_HOST; exit 7"]
     argv = [sys.executable, "-m", "swarmlet.playground", *words]
@@ -265,22 +257,18 @@ def test_exec_hands_over_status_and_terminal(lab: Playground) -> None:
     assert done.stdout.decode().strip() == f"unix://{lab.host('m1').engine_socket}"
 
 
-def test_a_host_finds_swarmlet_without_an_installation(
-    lab: Playground, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_host_finds_swarmlet_without_an_installation(lab, monkeypatch):
     monkeypatch.setenv("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
     assert lab.run("m1", "swarmlet", "--version").stdout.startswith("swarmlet ")
 
 
-def test_a_name_in_use_is_refused_and_what_has_it_is_left_alone(lab: Playground) -> None:
+def test_a_name_in_use_is_refused_and_what_has_it_is_left_alone(lab):
     with pytest.raises(AlreadyExists, match="already exists"):
         Playground.create(lab.layout.name, managers=1, workers=0, options=ENGINES_ONLY)
     assert [host.state for host in lab.status()] == ["running", "running"]
 
 
-def test_nothing_of_a_killed_host_runs_or_answers_until_it_is_started(
-    make_playground: MakePlayground,
-) -> None:
+def test_nothing_of_a_killed_host_runs_or_answers_until_it_is_started(make_playground):
     playground = make_playground(managers=1, workers=1, wish=ENGINES_ONLY)
     sleeper = f"sleep {os.getpid()}1234"
     playground.run("m1", "docker", "run", "-d", "--name=job", "busybox:lab", *sleeper.split())
@@ -306,7 +294,7 @@ def test_nothing_of_a_killed_host_runs_or_answers_until_it_is_started(
         playground.start("m1")
 
 
-def test_a_host_with_a_paused_container_can_be_killed(make_playground: MakePlayground) -> None:
+def test_a_host_with_a_paused_container_can_be_killed(make_playground):
     """A frozen process does not even die."""
     playground = make_playground(managers=1, workers=0, wish=ENGINES_ONLY)
     sleeper = f"sleep {os.getpid()}4321"
@@ -316,7 +304,7 @@ def test_a_host_with_a_paused_container_can_be_killed(make_playground: MakePlayg
     assert not processes(sleeper)
 
 
-def test_all_hosts_lose_power_at_once_and_boot_at_once(make_playground: MakePlayground) -> None:
+def test_all_hosts_lose_power_at_once_and_boot_at_once(make_playground):
     playground = make_playground(managers=1, workers=1, wish=FAKE_DAEMON)
     playground.kill("m1", "w1")
     assert [host.state for host in playground.status()] == ["off", "off"]
@@ -324,9 +312,7 @@ def test_all_hosts_lose_power_at_once_and_boot_at_once(make_playground: MakePlay
     assert [host.state for host in playground.status()] == ["running", "running"]
 
 
-def test_a_host_whose_daemon_or_engine_died_gets_what_is_missing(
-    make_playground: MakePlayground,
-) -> None:
+def test_a_host_whose_daemon_or_engine_died_gets_what_is_missing(make_playground):
     playground = make_playground(managers=1, workers=0, wish=FAKE_DAEMON)
     before = playground.host("m1")
     playground.stop_daemon("m1")
@@ -340,7 +326,7 @@ def test_a_host_whose_daemon_or_engine_died_gets_what_is_missing(
     assert playground.host("m1").daemon_pid == between.daemon_pid
 
 
-def test_an_engine_takes_over_what_a_killed_one_left(make_playground: MakePlayground) -> None:
+def test_an_engine_takes_over_what_a_killed_one_left(make_playground):
     """Network stacks of containers above all: two of them would answer for one address."""
     playground = make_playground(managers=1, workers=0, wish=FAKE_DAEMON)
     docker = ["docker", "-H", f"unix://{playground.host('m1').engine_socket}"]
@@ -364,7 +350,7 @@ ctypes.CDLL(None).pthread_exit(None)
 """
 
 
-def test_an_engine_starts_beside_what_dies_still(make_playground: MakePlayground) -> None:
+def test_an_engine_starts_beside_what_dies_still(make_playground):
     """Its containerd dies a moment after an engine that was killed."""
     playground = make_playground(managers=1, workers=0, wish=FAKE_DAEMON)
     argv, environ = playground.command_on("m1", [sys.executable, "-c", DYING])
@@ -380,9 +366,7 @@ def test_an_engine_starts_beside_what_dies_still(make_playground: MakePlayground
     assert playground.host("m1").state == "running"
 
 
-def test_daemons_form_a_cluster_and_are_stopped_without_touching_the_engine(
-    make_playground: MakePlayground,
-) -> None:
+def test_daemons_form_a_cluster_and_are_stopped_without_touching_the_engine(make_playground):
     playground = make_playground(managers=2, workers=1, wish=FAKE_DAEMON)
     assert [host.state for host in playground.status()] == ["running"] * 3
     nodes = Client(playground.host("m2").socket).get("/nodes")
@@ -402,9 +386,7 @@ def test_daemons_form_a_cluster_and_are_stopped_without_touching_the_engine(
             playground.start_daemon("m1")
 
 
-def test_a_daemon_that_does_not_start_is_told_with_its_last_words(
-    capable: None, defer: Callable[..., object], tmp_path: Path
-) -> None:
+def test_a_daemon_that_does_not_start_is_told_with_its_last_words(capable, defer, tmp_path):
     program = tmp_path / "broken"
     program.write_text("#!/bin/sh\necho no such option >&2\nexit 2\n")
     program.chmod(0o755)
@@ -416,9 +398,7 @@ def test_a_daemon_that_does_not_start_is_told_with_its_last_words(
     assert traces(site) == {}
 
 
-def test_playgrounds_made_at_once_are_strangers_and_leave_nothing(
-    capable: None, defer: Callable[..., object]
-) -> None:
+def test_playgrounds_made_at_once_are_strangers_and_leave_nothing(capable, defer):
     names = [unique_name(), unique_name()]
     sites = [PlaygroundLayout(name, default_roots()) for name in names]
     for site in sites:
@@ -440,9 +420,7 @@ def test_playgrounds_made_at_once_are_strangers_and_leave_nothing(
     assert traces(sites[1]) == {}
 
 
-def test_down_needs_no_state_file_and_may_be_repeated(
-    make_playground: MakePlayground,
-) -> None:
+def test_down_needs_no_state_file_and_may_be_repeated(make_playground):
     playground = make_playground(managers=1, workers=0, wish=ENGINES_ONLY)
     site = playground.layout
     site.state_file.write_text("not json")
@@ -452,9 +430,7 @@ def test_down_needs_no_state_file_and_may_be_repeated(
 
 
 @pytest.mark.parametrize("after", ["ip netns add", "docker.sock", "busybox.tar"])
-def test_what_a_crash_leaves_half_made_is_taken_down(
-    capable: None, defer: Callable[..., object], after: str
-) -> None:
+def test_what_a_crash_leaves_half_made_is_taken_down(capable, defer, after):
     """SIGKILL of `up` as soon as a namespace, an engine or an image exists."""
     site = PlaygroundLayout(unique_name(), default_roots())
     defer(provision.destroy, site)
@@ -475,7 +451,7 @@ def test_what_a_crash_leaves_half_made_is_taken_down(
     assert traces(site) == {}
 
 
-def test_down_of_what_never_was_says_so_and_is_no_failure(capable: None) -> None:
+def test_down_of_what_never_was_says_so_and_is_no_failure(capable):
     done = CliRunner().invoke(cli, ["down", "--name", unique_name()])
     assert done.exit_code == 0
     assert "nothing was done" in done.stderr

@@ -26,7 +26,7 @@ AT_ONCE = "--stop-grace-period=0s"
 
 
 @pytest.fixture
-def web(cluster: Cluster) -> Cluster:
+def web(cluster):
     """A service with a task on each engine."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "--attachable", "front")
     words = ("--mode=global", "--network=front", "--publish=8080:80", AT_ONCE)
@@ -53,7 +53,7 @@ def wait_answers(cluster: Cluster, host: str, url: str, names: set[str]) -> None
     assert heard <= names | {""}
 
 
-def test_tasks_on_both_engines_are_one_service(web: Cluster) -> None:
+def test_tasks_on_both_engines_are_one_service(web):
     """By its name and at its port, for tasks and for plain containers on either side."""
     names = {one["Id"][:12] for one in web.containers("web")}
     for host in web.hosts:
@@ -72,7 +72,7 @@ def test_tasks_on_both_engines_are_one_service(web: Cluster) -> None:
     )
 
 
-def test_ports_of_the_host_lead_into_an_overlay_network(web: Cluster) -> None:
+def test_ports_of_the_host_lead_into_an_overlay_network(web):
     """Those of a task with mode=host, and that of a plain container at one address only."""
 
     def fetch(host: str, address: str) -> str:
@@ -95,7 +95,7 @@ def test_ports_of_the_host_lead_into_an_overlay_network(web: Cluster) -> None:
     eventually(lambda: "dnat" not in web.playground.run("w1", *rules).stdout, "the rules are gone")
 
 
-def test_a_second_network_that_is_internal_leaves_the_way_out_open(cluster: Cluster) -> None:
+def test_a_second_network_that_is_internal_leaves_the_way_out_open(cluster):
     """Docker routes by the network whose name comes first, Podman by any."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "--internal", "back")
     cluster.docker("m1", "network", "create", "-d", "overlay", "front")
@@ -106,7 +106,7 @@ def test_a_second_network_that_is_internal_leaves_the_way_out_open(cluster: Clus
         assert run_in(cluster, host, "app", "sh", "-c", probe).split() == ["0"] * 4, host
 
 
-def test_managers_see_what_podman_runs(cluster: Cluster) -> None:
+def test_managers_see_what_podman_runs(cluster):
     """Its health, its files, its output with all words, and commands in it."""
     cluster.docker("m1", "secret", "create", "key", "-", stdin="swordfish")
     cluster.create(
@@ -130,7 +130,7 @@ def test_managers_see_what_podman_runs(cluster: Cluster) -> None:
     cluster.docker("m1", "secret", "rm", "key")
 
 
-def test_containers_outlive_podman_and_come_back_after_a_power_cut(web: Cluster) -> None:
+def test_containers_outlive_podman_and_come_back_after_a_power_cut(web):
     before = web.started("web")
     web.bounce_engine("w1")
     web.bounce_daemon("w1", kill=True)

@@ -2,7 +2,6 @@
 
 import base64
 import sys
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -15,7 +14,6 @@ from swarmlet.state.commands import FORMAT
 from tests.e2e.chaos import audit
 from tests.e2e.chaos.writer import Writer
 from tests.e2e.cluster import Cluster, diagnosed, eventually
-from tests.e2e.conftest import MakePlayground
 from tests.e2e.visitor import Visitors
 from tests.releases import RELEASES, TODAY, unpacked
 
@@ -80,10 +78,10 @@ class Mixed(NamedTuple):
 
 @pytest.fixture(scope="module", params=RELEASES, ids=lambda commit: commit[:7])
 def mixed(
-    make_shared_playground: MakePlayground,
-    tmp_path_factory: pytest.TempPathFactory,
-    request: pytest.FixtureRequest,
-) -> Iterator[Mixed]:
+    make_shared_playground,
+    tmp_path_factory,
+    request,
+):
     """A cluster of a release, with some of all that it stores."""
     folder = tmp_path_factory.mktemp("releases")
     released = unpacked(request.param, folder)
@@ -120,7 +118,7 @@ def fill(mixed: Mixed) -> None:
     mixed.swarmlet("m1", "system", "backup", *words)
 
 
-def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed: Mixed) -> None:
+def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed):
     """While clients write and read. Then no manager is of the release, and a new format begins."""
     cluster = mixed.cluster
     before = cluster.started("web")
@@ -153,7 +151,7 @@ def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed: Mixed) -> None:
         eventually(partial(audit.agree, cluster, path), f"managers agree on {path}")
 
 
-def test_a_manager_whose_state_differs_begins_anew(mixed: Mixed, tmp_path: Path) -> None:
+def test_a_manager_whose_state_differs_begins_anew(mixed, tmp_path):
     """Its code had a defect for a moment. The others find out, and give it their state."""
     cluster = mixed.cluster
     for host in ("m1", "m2"):
@@ -169,7 +167,7 @@ def test_a_manager_whose_state_differs_begins_anew(mixed: Mixed, tmp_path: Path)
     cluster.wait_voters("m1", "m2", "m3")
 
 
-def test_a_node_runs_what_a_release_left_on_its_disk(mixed: Mixed) -> None:
+def test_a_node_runs_what_a_release_left_on_its_disk(mixed):
     """After a power cut, while no manager can be asked."""
     cluster, playground = mixed.cluster, mixed.cluster.playground
     [before] = cluster.containers_on("w1", "steady")
@@ -184,7 +182,7 @@ def test_a_node_runs_what_a_release_left_on_its_disk(mixed: Mixed) -> None:
     cluster.wait_running("steady", 1)
 
 
-def test_a_backup_of_a_release_is_restored(mixed: Mixed) -> None:
+def test_a_backup_of_a_release_is_restored(mixed):
     cluster = mixed.cluster
     token = cluster.swarmlet("m1", "join-token", "-q", "worker").stdout
     mixed.choose("w1", TODAY)

@@ -43,7 +43,7 @@ def refuses(address: str, port: int) -> bool:
         return probe.connect_ex((address, port)) != 0
 
 
-def test_the_stock_client_makes_shows_scales_and_removes_a_service(cluster: Cluster) -> None:
+def test_the_stock_client_makes_shows_scales_and_removes_a_service(cluster):
     """Create on a follower, see it on another, scale on the leader: one cluster."""
     leader = cluster.leader()
     first, second = cluster.other_managers(leader)
@@ -74,7 +74,7 @@ def test_the_stock_client_makes_shows_scales_and_removes_a_service(cluster: Clus
     assert "no such service: web" in said.stderr.lower()
 
 
-def test_our_command_line_does_the_same(cluster: Cluster) -> None:
+def test_our_command_line_does_the_same(cluster):
     cluster.swarmlet("m2", "service", "create", "--name=web", "--replicas=2", IMAGE, *FOREVER)
     cluster.wait_running("web", 2)
     cluster.swarmlet("m3", "service", "scale", "web=4")
@@ -91,7 +91,7 @@ def test_our_command_line_does_the_same(cluster: Cluster) -> None:
     cluster.wait_no_containers("web")
 
 
-def test_a_global_service_has_a_task_on_each_node_that_fits(cluster: Cluster) -> None:
+def test_a_global_service_has_a_task_on_each_node_that_fits(cluster):
     cluster.create("agent", "--mode=global")
     cluster.wait_running("agent", 5)
     assert set(cluster.places("agent")) == set(cluster.hosts)
@@ -101,7 +101,7 @@ def test_a_global_service_has_a_task_on_each_node_that_fits(cluster: Cluster) ->
     cluster.wait_containers("agent", 2)
 
 
-def test_an_update_replaces_one_task_at_a_time(cluster: Cluster) -> None:
+def test_an_update_replaces_one_task_at_a_time(cluster):
     """While it lasts, no more than one slot is without a running container."""
     cluster.create("web", "--replicas=4")
     cluster.wait_running("web", 4)
@@ -135,7 +135,7 @@ def test_an_update_replaces_one_task_at_a_time(cluster: Cluster) -> None:
     )
 
 
-def test_labels_of_a_service_change_without_a_restart(cluster: Cluster) -> None:
+def test_labels_of_a_service_change_without_a_restart(cluster):
     cluster.create("web", "--replicas=3")
     cluster.wait_running("web", 3)
     tasks, started = slots(cluster.running("web")), cluster.started("web")
@@ -148,7 +148,7 @@ def test_labels_of_a_service_change_without_a_restart(cluster: Cluster) -> None:
     assert cluster.started("web").items() >= started.items()
 
 
-def test_constraints_choose_nodes_by_label_name_and_role(cluster: Cluster) -> None:
+def test_constraints_choose_nodes_by_label_name_and_role(cluster):
     cluster.docker("m1", "node", "update", "--label-add=disk=ssd", "w1")
     cluster.docker("m2", "node", "update", "--label-add=disk=ssd", "m2")
     cluster.create("labelled", "--replicas=4", "--constraint=node.labels.disk==ssd")
@@ -165,7 +165,7 @@ def test_constraints_choose_nodes_by_label_name_and_role(cluster: Cluster) -> No
     cluster.wait_running("labelled", 4)
 
 
-def test_what_fits_nowhere_waits_says_why_and_runs_when_it_can(cluster: Cluster) -> None:
+def test_what_fits_nowhere_waits_says_why_and_runs_when_it_can(cluster):
     """The explanation counts the nodes that each filter refused."""
     cluster.docker("m1", "node", "update", "--availability=drain", "m3")
     cluster.create("rare", "--constraint=node.labels.gpu==yes")
@@ -194,7 +194,7 @@ def test_what_fits_nowhere_waits_says_why_and_runs_when_it_can(cluster: Cluster)
     cluster.wait_running("huge", 1)
 
 
-def test_generic_resources_are_given_to_one_task_each(cluster: Cluster) -> None:
+def test_generic_resources_are_given_to_one_task_each(cluster):
     """Each container is told which it has; who finds none left waits and says so."""
     wants = ("--generic-resource=gpu=1", "--generic-resource=ssd=1")
     cluster.create("render", "--replicas=4", "--constraint=node.role==worker", *wants)
@@ -223,7 +223,7 @@ def test_generic_resources_are_given_to_one_task_each(cluster: Cluster) -> None:
     cluster.wait_running("render", 5)
 
 
-def test_preferences_spread_tasks_over_zones(cluster: Cluster) -> None:
+def test_preferences_spread_tasks_over_zones(cluster):
     """Zone a has one node, zone b two: half of the tasks each."""
     for host, zone in (("m2", "a"), ("w1", "b"), ("w2", "b")):
         cluster.docker("m1", "node", "update", f"--label-add=zone={zone}", host)
@@ -233,7 +233,7 @@ def test_preferences_spread_tasks_over_zones(cluster: Cluster) -> None:
     assert cluster.places("web") == {"m2": 2, "w1": 1, "w2": 1}
 
 
-def test_a_nameless_service_in_the_network_of_its_nodes(cluster: Cluster) -> None:
+def test_a_nameless_service_in_the_network_of_its_nodes(cluster):
     """As agents of nodes run; the stock client looks the network up in the swarm's scope."""
     create = ("service", "create", "-d", "--mode=global", "--network=host", IMAGE, *FOREVER)
     ident = cluster.docker("m1", *create).stdout.strip()
@@ -248,7 +248,7 @@ def test_a_nameless_service_in_the_network_of_its_nodes(cluster: Cluster) -> Non
     assert "Networks" in cluster.docker("m2", "service", "inspect", "--pretty", name).stdout
 
 
-def test_no_more_replicas_on_a_node_than_allowed(cluster: Cluster) -> None:
+def test_no_more_replicas_on_a_node_than_allowed(cluster):
     cluster.create(
         "web", "--replicas=5", "--replicas-max-per-node=2", "--constraint=node.role==worker"
     )
@@ -265,7 +265,7 @@ def status(cluster: Cluster, task: str) -> str:
     return json.dumps(cluster.client("m1").get(f"/tasks/{task}")["Status"])
 
 
-def test_drain_moves_tasks_and_pause_keeps_them(cluster: Cluster) -> None:
+def test_drain_moves_tasks_and_pause_keeps_them(cluster):
     cluster.create("web", "--replicas=5", "--restart-delay=1000s")
     cluster.create("agent", "--mode=global")
     cluster.wait_running("web", 5)
@@ -283,7 +283,7 @@ def test_drain_moves_tasks_and_pause_keeps_them(cluster: Cluster) -> None:
     cluster.wait_running("agent", 5)
 
 
-def test_a_restarted_task_is_replaced_and_the_others_are_not(cluster: Cluster) -> None:
+def test_a_restarted_task_is_replaced_and_the_others_are_not(cluster):
     cluster.create("web", "--replicas=3", "--restart-delay=1000s")
     cluster.wait_running("web", 3)
     before = {c["Id"] for c in cluster.containers("web")}
@@ -292,7 +292,7 @@ def test_a_restarted_task_is_replaced_and_the_others_are_not(cluster: Cluster) -
     cluster.wait_running("web", 3)
 
 
-def test_restart_policies(cluster: Cluster) -> None:
+def test_restart_policies(cluster):
     """None: never again. On failure: not after success. Attempts: the first and so many more."""
     fail, end = ("sh", "-c", "exit 3"), ("true",)
     cluster.create("once", "--restart-condition=none", command=fail)
@@ -308,7 +308,7 @@ def test_restart_policies(cluster: Cluster) -> None:
     assert "non-zero exit (3)" in task["Status"]["Err"]
 
 
-def test_a_killed_container_is_replaced_by_a_new_task_in_its_slot(cluster: Cluster) -> None:
+def test_a_killed_container_is_replaced_by_a_new_task_in_its_slot(cluster):
     cluster.create("web", "--replicas=2", "--restart-delay=0s")
     before = slots(cluster.wait_running("web", 2))
     victim = cluster.containers("web")[0]
@@ -320,7 +320,7 @@ def test_a_killed_container_is_replaced_by_a_new_task_in_its_slot(cluster: Clust
     cluster.wait_containers("web", 2)
 
 
-def test_no_more_history_is_kept_than_asked_for(cluster: Cluster) -> None:
+def test_no_more_history_is_kept_than_asked_for(cluster):
     """Five tasks that ended, by default, and no container of those that went."""
     cluster.create("loop", "--restart-delay=0s", command=("sh", "-c", "exit 1"))
     eventually(lambda: len(fails(cluster, "loop")) >= 4, "it failed often", seen=lambda: "")
@@ -334,7 +334,7 @@ def test_no_more_history_is_kept_than_asked_for(cluster: Cluster) -> None:
     assert len(names) <= 8, names  # five, the present one, and up to two that are being removed
 
 
-def test_a_host_port_is_reachable_and_a_second_wish_for_it_explained(cluster: Cluster) -> None:
+def test_a_host_port_is_reachable_and_a_second_wish_for_it_explained(cluster):
     serve = ("sh", "-c", "echo hello > /var/www/index.html; exec httpd -f -h /var/www")
     cluster.create(
         "web",
@@ -366,7 +366,7 @@ def test_a_host_port_is_reachable_and_a_second_wish_for_it_explained(cluster: Cl
     assert refuses(address, 8081)
 
 
-def test_a_task_runs_only_when_it_is_healthy(cluster: Cluster) -> None:
+def test_a_task_runs_only_when_it_is_healthy(cluster):
     """Not while the check fails; a task that becomes unhealthy is replaced."""
     cluster.create(
         "web",
@@ -386,7 +386,7 @@ def test_a_task_runs_only_when_it_is_healthy(cluster: Cluster) -> None:
     assert "unhealthy" in status(cluster, task["ID"])
 
 
-def test_tasks_are_stopped_with_their_signal_and_within_their_grace(cluster: Cluster) -> None:
+def test_tasks_are_stopped_with_their_signal_and_within_their_grace(cluster):
     """The signal that was asked for arrives; what is deaf to it is killed after its grace."""
     trap = "trap 'echo gotcha > /seen/it; exit 0' USR1; while :; do sleep 1000 & wait $!; done"
     cluster.create(
@@ -405,7 +405,7 @@ def test_tasks_are_stopped_with_their_signal_and_within_their_grace(cluster: Clu
     cluster.engine("w1", "volume", "rm", "seen")
 
 
-def test_wishes_of_a_container_arrive_at_the_engine(cluster: Cluster) -> None:
+def test_wishes_of_a_container_arrive_at_the_engine(cluster):
     cluster.create(
         "full",
         "--env=A=1",
@@ -445,7 +445,7 @@ def test_wishes_of_a_container_arrive_at_the_engine(cluster: Cluster) -> None:
     assert {"Name": "nofile", "Soft": 100, "Hard": 200} in host["Ulimits"]
 
 
-def test_an_image_that_is_nowhere_is_rejected_with_its_name(cluster: Cluster) -> None:
+def test_an_image_that_is_nowhere_is_rejected_with_its_name(cluster):
     argv = ["service", "create", "-d", "--no-resolve-image", "--name=ghost"]
     cluster.docker("m1", *argv, "--restart-condition=none", "nowhere/nothing:1")
     eventually(lambda: fails(cluster, "ghost", "rejected"), "the task is rejected")
@@ -453,7 +453,7 @@ def test_an_image_that_is_nowhere_is_rejected_with_its_name(cluster: Cluster) ->
     assert "No such image: nowhere/nothing:1" in task["Status"]["Err"]
 
 
-def test_wrong_wishes_are_refused_whole_and_change_nothing(cluster: Cluster) -> None:
+def test_wrong_wishes_are_refused_whole_and_change_nothing(cluster):
     """Each with its own words; nothing of a refused service is left."""
     argv = ["service", "create", "-d", "--no-resolve-image"]
     cluster.create("taken", "--replicas=0")

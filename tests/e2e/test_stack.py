@@ -3,7 +3,6 @@
 import json
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -12,7 +11,6 @@ import pytest
 from swarmlet.client import Client
 
 from tests.e2e.cluster import IMAGE, Cluster, Done, diagnosed, eventually
-from tests.e2e.conftest import MakePlayground
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -41,7 +39,7 @@ services:
 
 
 @pytest.fixture(scope="module")
-def cluster(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
+def cluster(make_shared_playground):
     """One manager and two workers."""
     playground = make_shared_playground(managers=1, workers=2)
     with diagnosed(playground):
@@ -49,7 +47,7 @@ def cluster(make_shared_playground: MakePlayground) -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def file(tmp_path: Path) -> Path:
+def file(tmp_path):
     path = tmp_path / "stack.yml"
     path.write_text(STACK)
     return path
@@ -60,7 +58,7 @@ def deploy(cluster: Cluster, file: Path, *, check: bool = True) -> tuple[int, st
     return done.returncode, done.stdout + done.stderr
 
 
-def test_a_stack_is_deployed_shown_deployed_again_and_removed(cluster: Cluster, file: Path) -> None:
+def test_a_stack_is_deployed_shown_deployed_again_and_removed(cluster, file):
     """A second deployment changes nothing, a changed file what changed; rm leaves nothing."""
     deploy(cluster, file)
     cluster.wait_running("shop_web", 3)
@@ -105,9 +103,7 @@ def spec_versions(cluster: Cluster) -> dict[str, int]:
         ("   x: [\n", ""),
     ],
 )
-def test_a_bad_file_deploys_nothing_and_says_where(
-    cluster: Cluster, file: Path, wrong: str, said: str
-) -> None:
+def test_a_bad_file_deploys_nothing_and_says_where(cluster, file, wrong, said):
     file.write_text(f"services:\n  good:\n    image: busybox:lab\n  bad:\n    image: b\n{wrong}")
     status, output = deploy(cluster, file, check=False)
     assert status == 8, output
@@ -116,7 +112,7 @@ def test_a_bad_file_deploys_nothing_and_says_where(
     assert cluster.client("m1").get("/services") == []
 
 
-def test_a_stack_that_is_not_there_is_named(cluster: Cluster) -> None:
+def test_a_stack_that_is_not_there_is_named(cluster):
     said = cluster.swarmlet("m1", "stack", "rm", "--yes", "nope", check=False)
     assert said.returncode == 3, said
     assert "nope" in said.stderr
@@ -131,7 +127,7 @@ NAMES: Final = ("shop", "pipeline", "canary", "notebook", "observability")
 
 
 @pytest.fixture(scope="module")
-def examples(cluster: Cluster) -> Iterator[Cluster]:
+def examples(cluster):
     """All of them side by side, each deployed as its first lines say."""
     cluster.swarmlet("m1", "node", "update", "--label-add", "notebook=true", "w2")
     with pytest.MonkeyPatch.context() as patch:
@@ -167,14 +163,14 @@ def page(cluster: Cluster, host: str, port: int, sent: str = "") -> list[str]:
     return lines
 
 
-def test_the_shop_takes_orders_on_any_node(examples: Cluster) -> None:
+def test_the_shop_takes_orders_on_any_node(examples):
     """From the web server through the API, which knows the password, into the database."""
     page(examples, "w1", 8080, "tea")
     page(examples, "w2", 8080, "milk")
     assert page(examples, "m1", 8080) == ["Orders:", "tea", "milk"]
 
 
-def test_the_jobs_of_the_pipeline_ran_one_after_another(examples: Cluster) -> None:
+def test_the_jobs_of_the_pipeline_ran_one_after_another(examples):
     """None failed for want of what the one before it leaves."""
     url = f"http://{examples.address('w1')}:8081/total"
     with urllib.request.urlopen(url, timeout=20) as answer:
@@ -184,12 +180,12 @@ def test_the_jobs_of_the_pipeline_ran_one_after_another(examples: Cluster) -> No
         assert states == ["complete"] * count
 
 
-def test_the_agents_of_all_nodes_are_found(examples: Cluster) -> None:
+def test_the_agents_of_all_nodes_are_found(examples):
     shown = page(examples, "w1", 8084)
     assert sorted(line.split()[0] for line in shown) == sorted(examples.hosts)
 
 
-def test_examples_deployed_again_replace_no_task_and_run_their_jobs(examples: Cluster) -> None:
+def test_examples_deployed_again_replace_no_task_and_run_their_jobs(examples):
     def tasks() -> set[str]:
         found = examples.client("m1").get("/tasks")
         return {task["ID"] for task in found if "JobIteration" not in task}
@@ -203,7 +199,7 @@ def test_examples_deployed_again_replace_no_task_and_run_their_jobs(examples: Cl
     assert tasks() == before
 
 
-def test_the_notebook_keeps_its_notes(examples: Cluster, tmp_path: Path) -> None:
+def test_the_notebook_keeps_its_notes(examples, tmp_path):
     """In its volume, while its container is replaced."""
     page(examples, "m1", 8083, "buy milk")
     (before,) = examples.containers("notebook_notebook")
@@ -221,8 +217,8 @@ def test_the_notebook_keeps_its_notes(examples: Cluster, tmp_path: Path) -> None
 
 
 def test_a_canary_that_fails_is_taken_back_and_a_good_one_gets_few_clients(
-    examples: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    examples, tmp_path, monkeypatch
+):
     monkeypatch.setenv("VERSION", "2")
     broken = tmp_path / "broken.yml"
     broken.write_text('services: {web: {command: "false"}}')
@@ -244,7 +240,7 @@ def test_a_canary_that_fails_is_taken_back_and_a_good_one_gets_few_clients(
     eventually(lambda: weights() == [5, 100, 100, 100], "one task of four is a canary")
 
 
-def test_removed_examples_leave_nothing(examples: Cluster) -> None:
+def test_removed_examples_leave_nothing(examples):
     """On no node."""
     examples.swarmlet("m1", "stack", "rm", "--yes", "--volumes", *NAMES)
     api = examples.client("m1")

@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
-from tests.e2e.conftest import MakePlayground
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -24,7 +23,7 @@ def mounted(source: Path, target: str) -> str:
 
 
 @pytest.fixture
-def program() -> Path:
+def program():
     """Traefik itself."""
     found = shutil.which("traefik")
     if found is None:
@@ -74,9 +73,7 @@ def answers(cluster: Cluster, name: str) -> set[str]:
         return set()
 
 
-def test_traefik_finds_services_also_after_the_daemon_was_replaced(
-    make_playground: MakePlayground, program: Path
-) -> None:
+def test_traefik_finds_services_also_after_the_daemon_was_replaced(make_playground, program):
     playground = make_playground(managers=1, workers=1)
     cluster = Cluster(playground)
     with diagnosed(playground):

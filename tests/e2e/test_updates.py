@@ -48,7 +48,7 @@ def environment(cluster: Cluster) -> list[bool]:
     ]
 
 
-def test_start_first_never_has_fewer_than_asked_for(cluster: Cluster) -> None:
+def test_start_first_never_has_fewer_than_asked_for(cluster):
     deployed(cluster, 3, "--update-order=start-first", "--update-monitor=1s")
     cluster.docker("m2", "service", "update", "-d", "--env-add=COLOUR=blue", "web")
     seen = []
@@ -64,7 +64,7 @@ def test_start_first_never_has_fewer_than_asked_for(cluster: Cluster) -> None:
     assert status(cluster)["Message"] == "update completed"
 
 
-def test_start_first_works_on_every_node_of_a_global_service(cluster: Cluster) -> None:
+def test_start_first_works_on_every_node_of_a_global_service(cluster):
     cluster.create("web", "--mode=global", "--update-order=start-first", "--update-monitor=1s")
     cluster.wait_running("web", 5)
     said = cluster.docker("m1", "service", "update", "--env-add=COLOUR=blue", "web")
@@ -73,7 +73,7 @@ def test_start_first_works_on_every_node_of_a_global_service(cluster: Cluster) -
     assert all(environment(cluster))
 
 
-def test_all_at_once_and_one_after_another_end_alike(cluster: Cluster) -> None:
+def test_all_at_once_and_one_after_another_end_alike(cluster):
     deployed(cluster, 4, "--update-parallelism=0", "--update-monitor=1s")
     cluster.docker("m1", "service", "update", "--env-add=COLOUR=blue", "web")
     wait_status(cluster, "completed")
@@ -84,7 +84,7 @@ def test_all_at_once_and_one_after_another_end_alike(cluster: Cluster) -> None:
     assert environment(cluster) == [False] * 4
 
 
-def test_a_failing_update_pauses_and_the_client_says_why(cluster: Cluster) -> None:
+def test_a_failing_update_pauses_and_the_client_says_why(cluster):
     before = deployed(cluster, 3)
     said = cluster.docker("m1", "service", "update", BROKEN, "web", check=False)
     assert said.returncode == 1
@@ -101,7 +101,7 @@ def test_a_failing_update_pauses_and_the_client_says_why(cluster: Cluster) -> No
     cluster.wait_running("web", 3)
 
 
-def test_a_failing_update_rolls_back_by_itself(cluster: Cluster) -> None:
+def test_a_failing_update_rolls_back_by_itself(cluster):
     words = ("--update-failure-action=rollback", "--update-order=start-first")
     before = deployed(cluster, 3, *words, "--rollback-monitor=1s")
     cluster.docker("m1", "service", "update", "-d", BROKEN, "web")
@@ -115,7 +115,7 @@ def test_a_failing_update_rolls_back_by_itself(cluster: Cluster) -> None:
     assert "does not have a previous spec" in said.stderr
 
 
-def test_our_command_line_tells_of_a_rollback(cluster: Cluster) -> None:
+def test_our_command_line_tells_of_a_rollback(cluster):
     deployed(cluster, 1, "--update-failure-action=rollback", "--rollback-monitor=1s")
     said = cluster.swarmlet("m2", "service", "update", BROKEN, "web", check=False)
     assert said.returncode == 9
@@ -131,7 +131,7 @@ def test_our_command_line_tells_of_a_rollback(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("words", [("rollback",), ("update", "--rollback")])
-def test_the_way_back_by_hand(cluster: Cluster, words: tuple[str, ...]) -> None:
+def test_the_way_back_by_hand(cluster, words):
     deployed(cluster, 2, "--update-monitor=1s", "--rollback-monitor=1s")
     cluster.docker("m1", "service", "update", "--env-add=COLOUR=blue", "web")
     wait_status(cluster, "completed")
@@ -144,7 +144,7 @@ def test_the_way_back_by_hand(cluster: Cluster, words: tuple[str, ...]) -> None:
     assert environment(cluster) == [True] * 2
 
 
-def test_force_replaces_every_task(cluster: Cluster) -> None:
+def test_force_replaces_every_task(cluster):
     before = deployed(cluster, 3, "--update-monitor=1s")
     cluster.docker("m1", "service", "update", "-d", "--label-add=a=b", "web")
     assert status(cluster) == {}
@@ -155,7 +155,7 @@ def test_force_replaces_every_task(cluster: Cluster) -> None:
     assert not cluster.started("web").keys() & before.keys()
 
 
-def test_an_update_that_finds_no_place_says_what_it_waits_for(cluster: Cluster) -> None:
+def test_an_update_that_finds_no_place_says_what_it_waits_for(cluster):
     before = deployed(cluster, 2, "--update-order=start-first", "--update-monitor=1s")
     cluster.docker("m1", "service", "update", "-d", "--reserve-memory=900g", "web")
     eventually(
@@ -169,7 +169,7 @@ def test_an_update_that_finds_no_place_says_what_it_waits_for(cluster: Cluster) 
     cluster.wait_running("web", 2)
 
 
-def test_an_update_survives_its_leader(cluster: Cluster) -> None:
+def test_an_update_survives_its_leader(cluster):
     """Killed in the middle, twice; what runs meanwhile never falls below what the terms allow."""
     deployed(cluster, 6, "--update-monitor=1s", "--constraint=node.role==worker")
     cluster.docker("m1", "service", "update", "-d", "--env-add=COLOUR=blue", "web")

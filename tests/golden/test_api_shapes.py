@@ -92,7 +92,7 @@ def distinct(objects: Iterator[Json]) -> list[Json]:
     return [msgspec.json.decode(o) for o in sorted({msgspec.json.encode(o) for o in objects})]
 
 
-def test_every_recorded_service_spec_goes_out_as_it_came_in() -> None:
+def test_every_recorded_service_spec_goes_out_as_it_came_in():
     specs = [s[key] for s in recorded("services") for key in ("Spec", "PreviousSpec") if key in s]
     checked = 0
     for spec in distinct(iter(specs)):
@@ -104,7 +104,7 @@ def test_every_recorded_service_spec_goes_out_as_it_came_in() -> None:
     assert checked > 10
 
 
-def test_every_recorded_task_spec_goes_out_as_it_came_in() -> None:
+def test_every_recorded_task_spec_goes_out_as_it_came_in():
     for spec in distinct(task["Spec"] for task in recorded("tasks")):
         decoded = bodies.decode_body(msgspec.json.encode(spec), TaskSpec)
         task = shapes.task_to_json(a_task(spec=decoded), Store())
@@ -130,7 +130,7 @@ def a_task(*, spec: TaskSpec, **fields: Json) -> Task:
     )
 
 
-def test_every_recorded_secret_and_config_goes_out_as_it_came_in() -> None:
+def test_every_recorded_secret_and_config_goes_out_as_it_came_in():
     checked = 0
     for body in distinct(recorded("secrets")):
         spec = bodies.decode_body(msgspec.json.encode(body["Spec"]), SecretSpec)
@@ -178,7 +178,7 @@ def with_network() -> Store:
     return store
 
 
-def test_a_network_has_the_recorded_form() -> None:
+def test_a_network_has_the_recorded_form():
     for real in (n for n in recorded("networks") if n["Name"] == "ov"):
         shaped = network_shapes.network_to_json(a_network())
         del real["Options"][VXLAN]
@@ -187,7 +187,7 @@ def test_a_network_has_the_recorded_form() -> None:
         assert wire(shaped | {"Id": "", "Created": ""}) == real | {"Id": "", "Created": ""}
 
 
-def test_a_task_has_the_recorded_form() -> None:
+def test_a_task_has_the_recorded_form():
     real = next(
         task
         for task in recorded("tasks")
@@ -199,7 +199,7 @@ def test_a_task_has_the_recorded_form() -> None:
     assert form(shapes.task_to_json(task, with_network())) == form(real)
 
 
-def test_a_service_under_update_has_the_recorded_form() -> None:
+def test_a_service_under_update_has_the_recorded_form():
     real = one("services", "UpdateStatus", "PreviousSpec")
     spec, previous = (
         bodies.decode_body(msgspec.json.encode(real[key]), ServiceSpec)
@@ -221,7 +221,7 @@ def test_a_service_under_update_has_the_recorded_form() -> None:
     )
 
 
-def test_a_job_and_its_tasks_have_the_recorded_form() -> None:
+def test_a_job_and_its_tasks_have_the_recorded_form():
     """The first task of each has slot 0, which is not written."""
     service, task = one("services", "JobStatus"), one("tasks", "JobIteration", "Slot", "NodeID")
     job = Service(
@@ -250,7 +250,7 @@ def test_a_job_and_its_tasks_have_the_recorded_form() -> None:
     assert "Slot" not in first
 
 
-def test_every_recorded_state_of_an_update_has_its_form_and_words() -> None:
+def test_every_recorded_state_of_an_update_has_its_form_and_words():
     seen = set()
     for real in (s["UpdateStatus"] for s in recorded("services") if "UpdateStatus" in s):
         ended = Instant(2 if "CompletedAt" in real else 0)
@@ -273,7 +273,7 @@ def test_every_recorded_state_of_an_update_has_its_form_and_words() -> None:
     }
 
 
-def test_insert_defaults_fills_what_the_engine_fills() -> None:
+def test_insert_defaults_fills_what_the_engine_fills():
     path = TRACES / "21-service-inspect-pretty.jsonl"
     calls = [msgspec.json.decode(line) for line in path.read_bytes().splitlines()]
     real = next(c["resp"]["Spec"] for c in calls if "insertDefaults=true" in c["p"])
@@ -296,7 +296,7 @@ def a_cluster(real: Json) -> Cluster:
     )
 
 
-def test_the_swarm_has_the_recorded_form_and_settings() -> None:
+def test_the_swarm_has_the_recorded_form_and_settings():
     real = one("swarm", "JoinTokens")
     shown = shapes.swarm_to_json(a_cluster(real))
     assert form(shown) == form(real)
@@ -304,7 +304,7 @@ def test_the_swarm_has_the_recorded_form_and_settings() -> None:
     assert shown["TLSInfo"] == real["TLSInfo"]
 
 
-def test_a_manager_has_the_recorded_form() -> None:
+def test_a_manager_has_the_recorded_form():
     real = one("nodes", "ManagerStatus")
     about = real["Description"]
     node = Node(
@@ -335,7 +335,7 @@ def test_a_manager_has_the_recorded_form() -> None:
     }
 
 
-def test_the_swarm_section_of_info_has_the_recorded_form() -> None:
+def test_the_swarm_section_of_info_has_the_recorded_form():
     real = next(i["Swarm"] for i in recorded("info") if i["Swarm"]["ControlAvailable"])
     cluster = a_cluster(one("swarm", "JoinTokens"))
     store = Store()
@@ -357,5 +357,5 @@ def test_the_swarm_section_of_info_has_the_recorded_form() -> None:
         (1_763_814_522_000_000_001, "2025-11-22T12:28:42.000000001Z"),
     ],
 )
-def test_times_are_written_as_go_writes_them(at: int, text: str) -> None:
+def test_times_are_written_as_go_writes_them(at, text):
     assert shapes.rfc3339(Instant(at)) == text

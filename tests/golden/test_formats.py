@@ -29,7 +29,7 @@ def recorded(level: int) -> Json:
 
 
 @pytest.mark.parametrize("level", range(FIRST, FORMAT))
-def test_the_log_of_a_release_makes_the_same_bytes(level: int) -> None:
+def test_the_log_of_a_release_makes_the_same_bytes(level):
     for number, log in enumerate(recorded(level)["logs"]):
         store = Store()
         for index, (data, known) in enumerate(log, start=1):
@@ -51,7 +51,7 @@ def structs(info: inspect.Type, found: dict[str, type[msgspec.Struct]]) -> None:
         structs(inner, found)
 
 
-def test_each_new_field_says_with_which_format_it_came() -> None:
+def test_each_new_field_says_with_which_format_it_came():
     """Without that, old managers would skip what new ones store: see formats.SINCE."""
     known: dict[str, type[msgspec.Struct]] = {}
     for root in (Batch, snapshot.Snapshot, Task):

@@ -201,7 +201,7 @@ async def replay(folder: Path) -> dict[str, list[str]]:
     return found
 
 
-def test_answers_have_the_shape_of_a_real_swarms(tmp_path: Path) -> None:
+def test_answers_have_the_shape_of_a_real_swarms(tmp_path):
     found = trio.run(replay, tmp_path)
     unexplained = {
         f"{name}: {difference}"

@@ -1,5 +1,3 @@
-from collections.abc import Iterator
-
 import pytest
 from swarmlet.model.forwarding import Attachment, PublishedPort
 
@@ -9,7 +7,7 @@ MODES = ("bridge-nf off", "bridge-nf on")
 
 
 @pytest.fixture(scope="module", params=MODES)
-def lan(request: pytest.FixtureRequest) -> Iterator[Lan]:
+def lan(request):
     """Three hosts with two services in two networks, and one in an internal network."""
     for lan in lan_of(3):
         bridge_nf(lan, request.param)
@@ -18,7 +16,7 @@ def lan(request: pytest.FixtureRequest) -> Iterator[Lan]:
 
 
 @pytest.fixture(params=MODES)
-def fresh(request: pytest.FixtureRequest) -> Iterator[Lan]:
+def fresh(request):
     """Two hosts of a test's own, which it may break."""
     for lan in lan_of(2):
         bridge_nf(lan, request.param)
@@ -35,7 +33,7 @@ def fresh(request: pytest.FixtureRequest) -> Iterator[Lan]:
 
 
 @pytest.fixture
-def empty() -> Iterator[Lan]:
+def empty():
     """Two hosts that know each other."""
     yield from lan_of(2)
 

@@ -32,7 +32,7 @@ def reset(sock: socket.socket) -> bool:
 
 
 @pytest.mark.parametrize("way", ["gone", "lost"])
-def test_connections_to_what_died_are_reset(fresh: Lan, way: str) -> None:
+def test_connections_to_what_died_are_reset(fresh, way):
     """By virtual address, by published port, and from the node itself; new ones go elsewhere."""
     fresh.change("web1", serving=False)
     asker, host = fresh.containers["web1"].space, fresh.hosts[1].space
@@ -54,7 +54,7 @@ def test_connections_to_what_died_are_reset(fresh: Lan, way: str) -> None:
         tcp(asker, "10.10.9.12", 80)
 
 
-def test_who_waits_for_an_answer_of_a_lost_node_is_reset(fresh: Lan) -> None:
+def test_who_waits_for_an_answer_of_a_lost_node_is_reset(fresh):
     """Though it sends nothing more, and so meets no rule."""
     fresh.settle()
     fresh.change("web1", serving=False)
@@ -72,7 +72,7 @@ def test_who_waits_for_an_answer_of_a_lost_node_is_reset(fresh: Lan) -> None:
             sock.recv(1)
 
 
-def test_a_task_that_lost_its_process_is_refused_by_its_node(fresh: Lan) -> None:
+def test_a_task_that_lost_its_process_is_refused_by_its_node(fresh):
     """Long before anybody else hears of it; and when it has one again, nobody need be told."""
     fresh.change("web1", serving=False)
     asker = fresh.containers["web1"].space
@@ -91,7 +91,7 @@ def test_a_task_that_lost_its_process_is_refused_by_its_node(fresh: Lan) -> None
     assert tcp(fresh.client, "10.88.0.1", 8080) == f"web2 {CLIENT}"
 
 
-def test_a_suspect_node_keeps_its_connections(fresh: Lan) -> None:
+def test_a_suspect_node_keeps_its_connections(fresh):
     """But it gets no new ones."""
     fresh.change("web1", serving=False)
     old = connect(fresh.client, ("10.88.0.1", 8080))
@@ -103,7 +103,7 @@ def test_a_suspect_node_keeps_its_connections(fresh: Lan) -> None:
     old.close()
 
 
-def test_a_busy_udp_client_moves_when_its_backend_leaves(fresh: Lan) -> None:
+def test_a_busy_udp_client_moves_when_its_backend_leaves(fresh):
     """Its flow never ends by itself: it is the same socket all the time."""
     with (
         fresh.client.socket(socket.SOCK_DGRAM) as one,
@@ -117,7 +117,7 @@ def test_a_busy_udp_client_moves_when_its_backend_leaves(fresh: Lan) -> None:
             fresh.change(leaving, serving=True)
 
 
-def test_nothing_changes_for_connections_while_a_backend_leaves(fresh: Lan) -> None:
+def test_nothing_changes_for_connections_while_a_backend_leaves(fresh):
     """A task that is to stop answers those it has, and its other neighbours reach it."""
     socks = [connect(fresh.client, ("10.88.0.1", 8080)) for _ in range(8)]
     before = [exchange(sock) for sock in socks]
@@ -128,7 +128,7 @@ def test_nothing_changes_for_connections_while_a_backend_leaves(fresh: Lan) -> N
         sock.close()
 
 
-def test_connections_of_a_task_are_counted_at_its_node(fresh: Lan) -> None:
+def test_connections_of_a_task_are_counted_at_its_node(fresh):
     """Whichever way they came in; one that nobody uses for a while is idle, not gone."""
     fresh.change("web1", serving=False)
     asker = fresh.containers["web1"].space
@@ -185,7 +185,7 @@ HARM = {
 }
 
 
-def test_what_others_break_is_repaired_and_named(fresh: Lan) -> None:
+def test_what_others_break_is_repaired_and_named(fresh):
     """Each kind of harm, one after the other, and then the tasks reach each other again."""
     host = fresh.hosts[1]
     asker = fresh.containers["web1"].space
@@ -203,7 +203,7 @@ def test_what_others_break_is_repaired_and_named(fresh: Lan) -> None:
         }, command
 
 
-def test_a_connection_outlives_rules_and_program(fresh: Lan) -> None:
+def test_a_connection_outlives_rules_and_program(fresh):
     """A flush of everything, and a crash of what programs the kernel."""
     fresh.change("web1", serving=False)
     sock = connect(fresh.client, ("10.88.0.1", 8080))
@@ -220,7 +220,7 @@ def test_a_connection_outlives_rules_and_program(fresh: Lan) -> None:
     sock.close()
 
 
-def test_what_changed_during_a_crash_is_caught_up(fresh: Lan) -> None:
+def test_what_changed_during_a_crash_is_caught_up(fresh):
     """Routes and UDP flows of tasks that went meanwhile are gone."""
     host = fresh.hosts[1]
     fresh.change("web1", serving=False)
@@ -235,7 +235,7 @@ def test_what_changed_during_a_crash_is_caught_up(fresh: Lan) -> None:
         assert exchange(sock) == f"web1 {CLIENT}"
 
 
-def test_tasks_go_on_over_a_smaller_underlay(fresh: Lan) -> None:
+def test_tasks_go_on_over_a_smaller_underlay(fresh):
     """Bridges and containers keep their MTU: the node tells them what fits through the overlay."""
     asker = fresh.containers["web1"].space
     old = connect(asker, ("10.10.9.12", 80))
@@ -256,7 +256,7 @@ def unacknowledged(sock: socket.socket) -> int:
 
 
 @pytest.mark.parametrize("engine", ["without its rules", "that leaves forwarding alone"])
-def test_clear_leaves_the_host_as_it_was(empty: Lan, engine: str) -> None:
+def test_clear_leaves_the_host_as_it_was(empty, engine):
     """Devices, routes, rules, tables, iptables and settings; again is no error.
 
     Switching forwarding changes other settings of the kernel's own accord.
@@ -283,7 +283,7 @@ def test_clear_leaves_the_host_as_it_was(empty: Lan, engine: str) -> None:
     assert host.order("differences") == ["bridge sl-red (network red) is missing"]
 
 
-def test_a_bridge_goes_unless_a_container_is_plugged_into_it(empty: Lan) -> None:
+def test_a_bridge_goes_unless_a_container_is_plugged_into_it(empty):
     host = empty.hosts[2]
     empty.network("red", 9)
     host.give(empty.tables)
@@ -313,7 +313,7 @@ def snapshot(space: Namespace) -> list[str]:
     return [re.sub(r"valid_lft \S+|preferred_lft \S+", "", part) for part in parts]
 
 
-def test_a_connection_whose_mark_others_take_away_goes_on(fresh: Lan) -> None:
+def test_a_connection_whose_mark_others_take_away_goes_on(fresh):
     """The engine's rules accept by it, and drop the rest here."""
     fresh.change("web1", serving=False)
     old = connect(fresh.client, ("10.88.0.1", 8080))
@@ -327,7 +327,7 @@ def test_a_connection_whose_mark_others_take_away_goes_on(fresh: Lan) -> None:
     old.close()
 
 
-def test_rules_of_others_are_left_alone_and_obeyed(fresh: Lan) -> None:
+def test_rules_of_others_are_left_alone_and_obeyed(fresh):
     """Those of a VPN, say, whatever their preference; also when ours go."""
     space = fresh.hosts[1].space
     space.ip(
@@ -363,7 +363,7 @@ def publish(lan: Lan, *ports: PublishedPort) -> None:
     lan.give()
 
 
-def test_a_steady_udp_sender_is_answered_once_its_port_is_published(fresh: Lan) -> None:
+def test_a_steady_udp_sender_is_answered_once_its_port_is_published(fresh):
     """Wherever it is, at whichever port the service listens; one of a closed port is refused."""
     fresh.settle()
     places = {
@@ -395,7 +395,7 @@ def test_a_steady_udp_sender_is_answered_once_its_port_is_published(fresh: Lan) 
         assert "dport=5515 " not in tracked
 
 
-def test_a_port_that_is_published_ends_no_flow_of_others(fresh: Lan) -> None:
+def test_a_port_that_is_published_ends_no_flow_of_others(fresh):
     """Of the same service, of programs of the host, and no TCP connection at all."""
     stay = fresh.tables.services["web"].ports
     with contextlib.ExitStack() as files:
@@ -415,7 +415,7 @@ def test_a_port_that_is_published_ends_no_flow_of_others(fresh: Lan) -> None:
             assert exchange(connection) == f"program {CLIENT}"
 
 
-def test_udp_senders_that_did_not_pause_while_a_node_booted_are_answered(fresh: Lan) -> None:
+def test_udp_senders_that_did_not_pause_while_a_node_booted_are_answered(fresh):
     """Those that ask for a published port, and a container that asks somebody outside."""
     host, container = fresh.hosts[1], fresh.containers["web1"].space
     host.order("clear")

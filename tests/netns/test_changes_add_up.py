@@ -75,7 +75,7 @@ def _bare(entries: list[dict[str, dict[str, object]]]) -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def hosts() -> Iterator[tuple[Host, Host]]:
+def hosts():
     require()
     made: list[Host] = []
     try:
@@ -103,9 +103,7 @@ def with_services_of(cluster: ForwardingTables, other: ForwardingTables) -> Forw
     states=st.lists(clusters(), min_size=2, max_size=CHANGES),
     same=st.sampled_from(["nothing", "node", "nodes and networks"]),
 )
-def test_changes_add_up(
-    hosts: tuple[Host, Host], states: list[ForwardingTables], same: str
-) -> None:
+def test_changes_add_up(hosts, states, same):
     """Whatever came before, a node that changes its number included; and again is no change.
 
     Where only services and tasks change, most is said by messages of ours, not by libnftables.

@@ -5,7 +5,6 @@ import shutil
 import socket
 import threading
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -35,7 +34,7 @@ MANY = 16
 
 
 @pytest.fixture(params=MODES)
-def lan(request: pytest.FixtureRequest) -> Iterator[Lan]:
+def lan(request):
     """Three hosts; an encrypted network and a plain one, each on two hosts; both are published."""
     for lan in lan_of(3):
         bridge_nf(lan, request.param)
@@ -59,14 +58,14 @@ def lan(request: pytest.FixtureRequest) -> Iterator[Lan]:
 
 
 @pytest.fixture
-def wire(lan: Lan) -> Iterator[Sniffer]:
+def wire(lan):
     """What the hosts say to each other."""
     sniffer = Sniffer(lan.switch, {host.address for host in lan.hosts.values()})
     yield sniffer
     sniffer.close()
 
 
-def test_nothing_can_be_read_on_the_wire(lan: Lan, wire: Sniffer) -> None:
+def test_nothing_can_be_read_on_the_wire(lan, wire):
     """Tasks among each other, by virtual address, by ports of any node, and from nodes."""
     asker = lan.containers["secret1"].space
     for ask in (tcp, udp):
@@ -90,14 +89,14 @@ def test_nothing_can_be_read_on_the_wire(lan: Lan, wire: Sniffer) -> None:
     assert wire.to_port(lane_ports(DEFAULT_DATA_PORT)[0]) > MANY
 
 
-def test_an_encrypted_task_reaches_ports_of_plain_networks(lan: Lan) -> None:
+def test_an_encrypted_task_reaches_ports_of_plain_networks(lan):
     """As its node: replies to its own address would have to come back plainly."""
     asker = lan.containers["secret1"].space
     answers = {tcp(asker, "10.88.0.1", 8091) for _ in range(MANY)}
     assert answers == {"plain1 10.10.12.11", "plain2 100.64.0.1"}
 
 
-def test_large_packets_pass(lan: Lan) -> None:
+def test_large_packets_pass(lan):
     """The bridges of encrypted networks leave room for both headers."""
     with connect(lan.containers["secret1"].space, ("10.10.12.12", 80)) as sock:
         sock.sendall(b"x" * 100_000)
@@ -107,7 +106,7 @@ def test_large_packets_pass(lan: Lan) -> None:
     outside.close()
 
 
-def test_kernels_are_as_planned(lan: Lan) -> None:
+def test_kernels_are_as_planned(lan):
     """Nothing differs on any host, and nothing was left out."""
     for host in lan.hosts.values():
         assert host.order("differences") == [], host.log()
@@ -115,7 +114,7 @@ def test_kernels_are_as_planned(lan: Lan) -> None:
         assert host.order("statistics")["failures"] == 0, host.log()
 
 
-def test_a_node_without_a_key_is_not_spoken_to(lan: Lan, wire: Sniffer) -> None:
+def test_a_node_without_a_key_is_not_spoken_to(lan, wire):
     """Its tasks get no connections; to their addresses they are refused; doctor says why."""
     lan.tables.peers["n2"] = replace(lan.tables.peers["n2"], tunnel=None)
     lan.give()
@@ -149,7 +148,7 @@ HARM = (
 )
 
 
-def test_whatever_is_broken_nothing_leaves_plainly(lan: Lan, wire: Sniffer) -> None:
+def test_whatever_is_broken_nothing_leaves_plainly(lan, wire):
     """Not even for a moment, in the midst of traffic; and it is repaired."""
     host = lan.hosts[2]
     asker = lan.containers["secret2"].space
@@ -178,7 +177,7 @@ def test_whatever_is_broken_nothing_leaves_plainly(lan: Lan, wire: Sniffer) -> N
         talker.join()
 
 
-def test_without_its_links_a_node_is_silent(lan: Lan, wire: Sniffer) -> None:
+def test_without_its_links_a_node_is_silent(lan, wire):
     """Nobody repairs it; what has no way any more must not find another."""
     host = lan.hosts[2]
     asker = lan.containers["secret2"].space
@@ -206,7 +205,7 @@ def test_without_its_links_a_node_is_silent(lan: Lan, wire: Sniffer) -> None:
 
 
 @pytest.mark.parametrize("number", [1, 2], ids=["the client's", "the server's"])
-def test_a_program_that_dies_or_hangs_is_replaced(lan: Lan, number: int) -> None:
+def test_a_program_that_dies_or_hangs_is_replaced(lan, number):
     """wireguard-go; connections go on, whoever speaks first: the other's tunnel is an old one."""
     host = lan.hosts[number]
     with connect(lan.containers["secret1"].space, ("10.10.12.12", 80)) as sock:
@@ -236,7 +235,7 @@ def server_of(lan: Lan, number: int) -> int:
     return 0
 
 
-def test_tunnels_outlive_the_program_that_made_them(lan: Lan) -> None:
+def test_tunnels_outlive_the_program_that_made_them(lan):
     """A crash of what programs the kernel; the next one finds them, and keeps them."""
     host, pid = lan.hosts[1], server_of(lan, 1)
     with connect(lan.containers["secret1"].space, ("10.10.12.12", 80)) as sock:
@@ -249,7 +248,7 @@ def test_tunnels_outlive_the_program_that_made_them(lan: Lan) -> None:
     assert host.order("differences") == []
 
 
-def test_packets_of_an_encrypted_network_come_out_of_tunnels_only(lan: Lan) -> None:
+def test_packets_of_an_encrypted_network_come_out_of_tunnels_only(lan):
     """Neither in the plain overlay nor in plain VXLAN of that identifier, even from a peer."""
     server = lan.containers["secret1"].server
     lan.hosts[3].kill()  # it would not let such a packet out
@@ -271,7 +270,7 @@ def test_packets_of_an_encrypted_network_come_out_of_tunnels_only(lan: Lan) -> N
     eventually(lambda: len(server.askers) == 2)
 
 
-def test_no_task_gets_into_a_tunnel(lan: Lan) -> None:
+def test_no_task_gets_into_a_tunnel(lan):
     """Its host would send what it forges as its own."""
     server = lan.containers["secret1"].server
     server.askers.clear()
@@ -283,7 +282,7 @@ def test_no_task_gets_into_a_tunnel(lan: Lan) -> None:
     assert len(server.askers) == 1
 
 
-def test_a_tunnel_leads_to_no_port_of_its_host(lan: Lan) -> None:
+def test_a_tunnel_leads_to_no_port_of_its_host(lan):
     """A firewall of the underlay is not to be passed by."""
     secret = lan.serve(lan.hosts[1].space, "host", 7010)
     for place in (lan.hosts[2].space, lan.containers["secret2"].space):
@@ -293,7 +292,7 @@ def test_a_tunnel_leads_to_no_port_of_its_host(lan: Lan) -> None:
     secret.close()
 
 
-def test_keys_are_replaced_without_losing_a_packet(lan: Lan, wire: Sniffer) -> None:
+def test_keys_are_replaced_without_losing_a_packet(lan, wire):
     """Both lanes, on each node in turn, while datagrams are counted in both directions."""
     one, two = (lan.containers[name].space for name in ("secret1", "secret2"))
     stop, lost, sent = threading.Event(), [0], [0]
@@ -343,7 +342,7 @@ def rotate(lan: Lan, number: int) -> None:
     assert msgspec.convert(host.order("keys"), TunnelKeys).lanes[before.lane] == ""
 
 
-def test_what_encrypts_goes_when_it_is_not_needed(lan: Lan) -> None:
+def test_what_encrypts_goes_when_it_is_not_needed(lan):
     """Devices, processes and rules; and nothing else of the node's forwarding."""
     for name in ("secret1", "secret2"):
         del lan.tables.tasks[name]

@@ -3,8 +3,6 @@
 The rules are those that firewalld 1.3 and ufw 0.36 make, without what does not concern us.
 """
 
-from collections.abc import Iterator
-
 import pytest
 from swarmlet.model.forwarding import Attachment, PublishedPort
 
@@ -81,7 +79,7 @@ COMMIT
 
 
 @pytest.fixture
-def lan() -> Iterator[Lan]:
+def lan():
     """Two hosts with a task each."""
     for lan in lan_of(2):
         lan.network("red", 9)
@@ -122,12 +120,12 @@ def refused(host: Host) -> set[tuple[str, str]]:
     return {(one["chain"].rpartition(" ")[2], one["traffic"]) for one in refusals}
 
 
-def test_without_a_firewall_nothing_is_refused(lan: Lan) -> None:
+def test_without_a_firewall_nothing_is_refused(lan):
     assert all_passes(lan)
     assert lan.hosts[1].order("firewalls") == [[], []]
 
 
-def test_firewalld_is_opened_by_two_ports_and_two_devices(lan: Lan) -> None:
+def test_firewalld_is_opened_by_two_ports_and_two_devices(lan):
     """What another base chain accepted is not enough for it."""
     host = lan.hosts[1]
     host.space.run("nft", "-f", "-", stdin=FIREWALLD)
@@ -146,7 +144,7 @@ def test_firewalld_is_opened_by_two_ports_and_two_devices(lan: Lan) -> None:
     assert host.order("differences") == []
 
 
-def test_ufw_is_opened_by_two_ports(lan: Lan) -> None:
+def test_ufw_is_opened_by_two_ports(lan):
     """Published ports pass by it, as the engine's own do."""
     host = lan.hosts[1]
     host.space.run("iptables-restore", "-n", stdin=UFW)
@@ -160,7 +158,7 @@ def test_ufw_is_opened_by_two_ports(lan: Lan) -> None:
     assert all_passes(lan)
 
 
-def test_tasks_ask_for_names_past_a_firewall_of_iptables(lan: Lan) -> None:
+def test_tasks_ask_for_names_past_a_firewall_of_iptables(lan):
     """At their gateway: for the firewall that is this host, which it closes to whom it can."""
     host, asker = lan.hosts[1], lan.containers["web1"].space
     before = host.space.run("iptables", "-S", "INPUT")
@@ -180,7 +178,7 @@ def test_tasks_ask_for_names_past_a_firewall_of_iptables(lan: Lan) -> None:
     eventually(lambda: host.space.run("iptables", "-S", "INPUT") == before)
 
 
-def test_a_bridge_of_an_older_engine_stays_open_to_other_nodes(lan: Lan) -> None:
+def test_a_bridge_of_an_older_engine_stays_open_to_other_nodes(lan):
     """Engines from 28 on close it to all other devices, before connections are tracked."""
     host = lan.hosts[1]
     rule = "PREROUTING -d 10.10.9.11 ! -i sl-red -j DROP"
@@ -192,7 +190,7 @@ def test_a_bridge_of_an_older_engine_stays_open_to_other_nodes(lan: Lan) -> None
     eventually(lambda: host.space.run("iptables", "-t", "raw", "-S") == before)
 
 
-def test_an_engine_that_makes_no_rules_leaves_us_its_chain(lan: Lan) -> None:
+def test_an_engine_that_makes_no_rules_leaves_us_its_chain(lan):
     """``--iptables=false`` on a host that forwards nothing by itself."""
     host = lan.hosts[1]
     host.space.run("iptables-restore", "-n", stdin="*filter\n-F\n-X DOCKER-USER\nCOMMIT\n")

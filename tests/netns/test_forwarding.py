@@ -5,7 +5,7 @@ import struct
 
 import pytest
 
-from tests.netns.rig import Lan, connect, exchange, tcp, udp
+from tests.netns.rig import connect, exchange, tcp, udp
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
@@ -24,7 +24,7 @@ def names(answers: "set[str]") -> set[str]:
     return {answer.split()[0] for answer in answers}
 
 
-def test_tasks_reach_each_other_with_their_own_addresses(lan: Lan) -> None:
+def test_tasks_reach_each_other_with_their_own_addresses(lan):
     """On the same node and on others, in one network and without translation."""
     asker = lan.containers["web1"].space
     assert tcp(asker, "10.10.9.31", 80) == "sticky1 10.10.9.11"
@@ -32,7 +32,7 @@ def test_tasks_reach_each_other_with_their_own_addresses(lan: Lan) -> None:
     assert udp(asker, "10.10.9.23", 80) == "far3 10.10.9.11"
 
 
-def test_a_virtual_address_leads_to_every_backend(lan: Lan) -> None:
+def test_a_virtual_address_leads_to_every_backend(lan):
     """Also to the asking task itself, whose own address cannot be its client's then."""
     asker = lan.containers["web1"].space
     answers = {tcp(asker, "10.10.9.200", 80) for _ in range(MANY)}
@@ -41,7 +41,7 @@ def test_a_virtual_address_leads_to_every_backend(lan: Lan) -> None:
 
 
 @pytest.mark.parametrize("entry", ["10.88.0.1", "10.88.0.2", "10.88.0.3"])
-def test_a_published_port_keeps_the_clients_address(lan: Lan, entry: str) -> None:
+def test_a_published_port_keeps_the_clients_address(lan, entry):
     """Whichever node the client comes in by, and wherever the backend runs."""
     everyone = {f"web{n} {CLIENT}" for n in (1, 2, 3)}
     assert {tcp(lan.client, entry, 8080) for _ in range(MANY)} == everyone
@@ -49,7 +49,7 @@ def test_a_published_port_keeps_the_clients_address(lan: Lan, entry: str) -> Non
 
 
 @pytest.mark.parametrize("entry", ["10.88.0.1", "10.88.0.3"])
-def test_sctp_is_redirected_like_the_others(lan: Lan, entry: str) -> None:
+def test_sctp_is_redirected_like_the_others(lan, entry):
     """A packet made by hand: not every kernel has sockets for it, but they redirect it."""
     place = lan.containers["far3"].space
     server, client = (space.socket(socket.SOCK_RAW, SCTP) for space in (place, lan.client))
@@ -60,7 +60,7 @@ def test_sctp_is_redirected_like_the_others(lan: Lan, entry: str) -> None:
     assert struct.unpack_from("!2xH", packet, (packet[0] & 15) * 4) == (38_412,)
 
 
-def test_one_client_port_may_come_in_by_two_nodes(lan: Lan) -> None:
+def test_one_client_port_may_come_in_by_two_nodes(lan):
     """Two connections with the same client address and port end at the same backend, apart."""
     source = (CLIENT, CLIENT_PORT)
     ways = [connect(lan.client, (f"10.88.0.{n}", 8081), source=source) for n in (1, 2, 3)]
@@ -70,7 +70,7 @@ def test_one_client_port_may_come_in_by_two_nodes(lan: Lan) -> None:
         sock.close()
 
 
-def test_a_port_answers_on_every_address_of_the_node(lan: Lan) -> None:
+def test_a_port_answers_on_every_address_of_the_node(lan):
     """From the node itself too: loopback, its own address, and virtual addresses."""
     host = lan.hosts[2].space
     for address, port in (("127.0.0.1", 8080), ("10.88.0.2", 8080), ("10.10.9.200", 80)):
@@ -78,7 +78,7 @@ def test_a_port_answers_on_every_address_of_the_node(lan: Lan) -> None:
         assert names(answers) == {"web1", "web2", "web3"}
 
 
-def test_hosts_track_connections_not_the_packets_around_them(lan: Lan) -> None:
+def test_hosts_track_connections_not_the_packets_around_them(lan):
     """Each direction of VXLAN has ports of its own, so its flows would only fill the table."""
     assert tcp(lan.containers["web1"].space, "10.10.9.12", 80) == "web2 10.10.9.11"
     tracked = lan.hosts[2].space.run("cat", "/proc/net/nf_conntrack")
@@ -86,20 +86,20 @@ def test_hosts_track_connections_not_the_packets_around_them(lan: Lan) -> None:
     assert "dport=4789 " not in tracked
 
 
-def test_a_node_reaches_the_ports_of_another(lan: Lan) -> None:
+def test_a_node_reaches_the_ports_of_another(lan):
     """Even when the backend runs on the asking node."""
     answers = {tcp(lan.hosts[2].space, "10.88.0.1", 8080) for _ in range(MANY)}
     assert names(answers) == {"web1", "web2", "web3"}
 
 
-def test_a_task_reaches_published_ports(lan: Lan) -> None:
+def test_a_task_reaches_published_ports(lan):
     """Of another network too: they are public."""
     asker = lan.containers["blue1"].space
     assert tcp(asker, "10.88.0.1", 8081) == "far3 10.10.10.71"
     assert tcp(asker, "10.88.0.3", 8081).startswith("far3 ")
 
 
-def test_a_port_may_be_published_at_one_address(lan: Lan) -> None:
+def test_a_port_may_be_published_at_one_address(lan):
     """And nowhere else."""
     assert tcp(lan.client, "10.88.0.1", 8084) == f"one2 {CLIENT}"
     for place, address in ((lan.client, "10.88.0.2"), (lan.hosts[1].space, "127.0.0.1")):
@@ -107,7 +107,7 @@ def test_a_port_may_be_published_at_one_address(lan: Lan) -> None:
             tcp(place, address, 8084)
 
 
-def test_what_the_engine_publishes_at_its_node_reaches_the_task(lan: Lan) -> None:
+def test_what_the_engine_publishes_at_its_node_reaches_the_task(lan):
     """``mode=host``: the engine redirects to the task's address, and nothing of ours is in the way.
 
     A virtual address of another network stays closed, although that is redirected as well.
@@ -125,13 +125,13 @@ def test_what_the_engine_publishes_at_its_node_reaches_the_task(lan: Lan) -> Non
         node.run("iptables", "-t", "nat", "-D", *words)
 
 
-def test_a_sticky_client_meets_one_backend_whichever_way(lan: Lan) -> None:
+def test_a_sticky_client_meets_one_backend_whichever_way(lan):
     """The same by all nodes."""
     answers = {tcp(lan.client, f"10.88.0.{n}", 8082) for n in (1, 2, 3) for _ in range(8)}
     assert len(answers) == 1
 
 
-def test_a_task_in_two_networks_answers_in_both(lan: Lan) -> None:
+def test_a_task_in_two_networks_answers_in_both(lan):
     """Also clients from outside who came by the network that is not its default route."""
     assert tcp(lan.containers["web1"].space, "10.10.9.205", 80) == "both2 10.10.9.11"
     assert tcp(lan.containers["blue1"].space, "10.10.10.205", 80) == "both2 10.10.10.71"
@@ -139,7 +139,7 @@ def test_a_task_in_two_networks_answers_in_both(lan: Lan) -> None:
         assert tcp(lan.client, entry, 8085) == f"both2 {CLIENT}"
 
 
-def test_an_internal_network_serves_published_ports(lan: Lan) -> None:
+def test_an_internal_network_serves_published_ports(lan):
     """They were asked for; the answers may go out."""
     for entry in ("10.88.0.1", "10.88.0.2"):
         answers = {tcp(lan.client, entry, 8086) for _ in range(MANY)}
@@ -147,7 +147,7 @@ def test_an_internal_network_serves_published_ports(lan: Lan) -> None:
     assert tcp(lan.containers["dark1"].space, "10.10.11.62", 80) == "dark2 10.10.11.61"
 
 
-def test_an_engines_own_published_port_leads_to_its_container(lan: Lan) -> None:
+def test_an_engines_own_published_port_leads_to_its_container(lan):
     """That of a plain container, or of a task's host mode: by rules that are not ours."""
     host = lan.hosts[1].space
     rule = "tcp dport 18099 fib daddr type local dnat to 10.10.9.11:80"
@@ -159,7 +159,7 @@ def test_an_engines_own_published_port_leads_to_its_container(lan: Lan) -> None:
         host.run("nft", "delete", "table", "ip", "engine")
 
 
-def test_networks_have_the_more_specific_route(lan: Lan) -> None:
+def test_networks_have_the_more_specific_route(lan):
     """On a host that routes the whole pool somewhere else: by address, by service and by port."""
     host = lan.hosts[1].space
     host.ip("route add 10.0.0.0/8 via 10.88.0.100")
@@ -174,14 +174,14 @@ def test_networks_have_the_more_specific_route(lan: Lan) -> None:
         host.ip("route del 10.0.0.0/8")
 
 
-def test_tasks_reach_the_outside_as_their_node(lan: Lan) -> None:
+def test_tasks_reach_the_outside_as_their_node(lan):
     """Masqueraded."""
     outside = lan.serve(lan.client, "outside", 7001)
     assert tcp(lan.containers["web2"].space, CLIENT, 7001) == "outside 10.88.0.2"
     outside.close()
 
 
-def test_kernels_are_as_planned(lan: Lan) -> None:
+def test_kernels_are_as_planned(lan):
     """Nothing differs on any host."""
     for host in lan.hosts.values():
         assert host.order("differences") == [], host.log()

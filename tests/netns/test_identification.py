@@ -6,7 +6,7 @@ import pytest
 from swarmlet.model.forwarding import Attachment
 from swarmlet.net.plan.constants import bridge_name
 
-from tests.netns.rig import Container, Lan, connect, eventually, tcp, udp
+from tests.netns.rig import connect, eventually, tcp, udp
 from tests.netns.test_isolation import datagram, send, speak
 
 ETH_P_IP = 0x0800
@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
 
 @pytest.fixture
-def three(fresh: Lan) -> tuple[Container, Container, Container]:
+def three(fresh):
     """On the first host: one that is known, and two that are not."""
     for n in (5, 6, 7):
         fresh.task(f"web{n}", 1, Attachment("red", f"10.10.9.1{n}"))
@@ -25,9 +25,7 @@ def three(fresh: Lan) -> tuple[Container, Container, Container]:
     return known, one, other
 
 
-def test_who_is_not_known_speaks_for_itself_only(
-    fresh: Lan, three: tuple[Container, Container, Container]
-) -> None:
+def test_who_is_not_known_speaks_for_itself_only(fresh, three):
     known, new, _ = three
     server = fresh.containers["web2"].server
     assert udp(new.space, "10.10.9.12", 80) == "web2 10.10.9.16"
@@ -49,9 +47,7 @@ def test_who_is_not_known_speaks_for_itself_only(
     assert tcp(fresh.hosts[1].space, "10.10.9.15", 80) == "web5 10.10.9.1"
 
 
-def test_who_becomes_known_gets_what_is_its(
-    fresh: Lan, three: tuple[Container, Container, Container]
-) -> None:
+def test_who_becomes_known_gets_what_is_its(fresh, three):
     """Though another one, not known either, took it before; the node believes nobody else."""
     _, thief, victim = three
     host, bridge = fresh.hosts[1], bridge_name("red")
@@ -73,9 +69,7 @@ def test_who_becomes_known_gets_what_is_its(
     eventually(lambda: host.order("differences") == [])
 
 
-def test_what_is_for_somebody_silent_is_sent_to_nobody_else(
-    fresh: Lan, three: tuple[Container, Container, Container]
-) -> None:
+def test_what_is_for_somebody_silent_is_sent_to_nobody_else(fresh, three):
     """A bridge forgets who says nothing for five minutes, and then asks everybody."""
     known, other, _ = three
     host, bridge = fresh.hosts[1], bridge_name("red")

@@ -7,7 +7,7 @@ import time
 import pytest
 from swarmlet.net.plan.constants import VNI, bridge_name, vtep_mac
 
-from tests.netns.rig import Lan, Namespace, connect, eventually, tcp, udp
+from tests.netns.rig import Namespace, connect, eventually, tcp, udp
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
@@ -19,7 +19,7 @@ REFUSED = (ConnectionRefusedError, PermissionError)
 
 
 @pytest.mark.parametrize("asker", ["web1", "client", "host"])
-def test_what_has_no_backend_refuses_at_once(lan: Lan, asker: str) -> None:
+def test_what_has_no_backend_refuses_at_once(lan, asker):
     """A connection is reset, a datagram answered by ICMP; nobody waits."""
     place = {
         "web1": lan.containers["web1"].space,
@@ -36,7 +36,7 @@ def test_what_has_no_backend_refuses_at_once(lan: Lan, asker: str) -> None:
             udp(place, address, port)
 
 
-def test_networks_do_not_reach_each_other(lan: Lan) -> None:
+def test_networks_do_not_reach_each_other(lan):
     """Neither tasks nor virtual addresses, on the same node or another."""
     asker = lan.containers["blue1"].space
     for address in ("10.10.9.11", "10.10.9.12", "10.10.9.200", "10.10.11.61"):
@@ -44,7 +44,7 @@ def test_networks_do_not_reach_each_other(lan: Lan) -> None:
             tcp(asker, address, 80)
 
 
-def test_outsiders_reach_no_task_directly(lan: Lan) -> None:
+def test_outsiders_reach_no_task_directly(lan):
     """Though they send their packets for it to a node."""
     lan.client.ip(*(f"route replace 10.10.{n}.0/24 via 10.88.0.1" for n in (9, 10, 11)))
     try:
@@ -55,7 +55,7 @@ def test_outsiders_reach_no_task_directly(lan: Lan) -> None:
         lan.client.ip(*(f"route del 10.10.{n}.0/24" for n in (9, 10, 11)))
 
 
-def test_an_internal_network_has_no_way_out(lan: Lan) -> None:
+def test_an_internal_network_has_no_way_out(lan):
     """Not to the world, not to other networks, not to published ports, not to its host."""
     outside = lan.serve(lan.client, "outside", 7002)
     host = lan.serve(lan.hosts[1].space, "host", 7003)
@@ -74,7 +74,7 @@ def test_an_internal_network_has_no_way_out(lan: Lan) -> None:
     host.close()
 
 
-def test_an_internal_network_may_ask_for_names(lan: Lan) -> None:
+def test_an_internal_network_may_ask_for_names(lan):
     """At its gateway, where the node answers."""
     names = lan.serve(lan.hosts[1].space, "names", 53)
     assert udp(lan.containers["dark1"].space, "10.10.11.1", 53) == "names 10.10.11.61"
@@ -82,7 +82,7 @@ def test_an_internal_network_may_ask_for_names(lan: Lan) -> None:
     names.close()
 
 
-def test_the_hosts_loopback_is_private(lan: Lan) -> None:
+def test_the_hosts_loopback_is_private(lan):
     """Though route_localnet is on, which published ports at 127.0.0.1 need."""
     secret = lan.serve(lan.hosts[1].space, "secret", 7004)
     asker = lan.containers["web1"].space
@@ -96,7 +96,7 @@ def test_the_hosts_loopback_is_private(lan: Lan) -> None:
 
 
 @pytest.mark.parametrize("forged", ["10.10.9.12", "10.10.9.31", "10.10.10.73", "10.88.0.3"])
-def test_a_task_cannot_forge_a_source(lan: Lan, forged: str) -> None:
+def test_a_task_cannot_forge_a_source(lan, forged):
     """Of a task of the same network there or here, of another network, or of a node."""
     forger = lan.containers["web1"].space
     for target in ("sticky1", "far3"):
@@ -114,7 +114,7 @@ def test_a_task_cannot_forge_a_source(lan: Lan, forged: str) -> None:
 
 
 @pytest.mark.parametrize("tags", ["", "81000000", "88a80000", "8100000081000000"])
-def test_a_task_cannot_forge_a_source_in_a_frame_of_its_own_making(lan: Lan, tags: str) -> None:
+def test_a_task_cannot_forge_a_source_in_a_frame_of_its_own_making(lan, tags):
     """With priority tags (of VLAN 0), by which the kernel takes it for a frame without any."""
     forger, server = lan.containers["web1"], lan.containers["far3"].server
     server.askers.clear()
@@ -129,7 +129,7 @@ def test_a_task_cannot_forge_a_source_in_a_frame_of_its_own_making(lan: Lan, tag
     assert "10.10.9.31" not in server.askers
 
 
-def test_a_task_cannot_draw_the_packets_of_its_neighbour(lan: Lan) -> None:
+def test_a_task_cannot_draw_the_packets_of_its_neighbour(lan):
     """By its hardware address: as the source of a frame, by which a bridge learns who is where."""
     forger, victim = lan.containers["web1"], lan.containers["sticky1"]
     host, bridge = lan.hosts[1], bridge_name("red")
@@ -143,7 +143,7 @@ def test_a_task_cannot_draw_the_packets_of_its_neighbour(lan: Lan) -> None:
     assert tcp(host.space, "10.10.9.31", 80) == "sticky1 10.10.9.1"
 
 
-def test_strangers_cannot_inject_into_the_overlay(lan: Lan) -> None:
+def test_strangers_cannot_inject_into_the_overlay(lan):
     """A VXLAN packet from outside of the cluster is dropped, as is one that a task sends."""
     server = lan.containers["far3"].server
     server.askers.clear()

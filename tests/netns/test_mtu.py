@@ -4,7 +4,6 @@ import contextlib
 import hashlib
 import socket
 import threading
-from collections.abc import Iterator
 
 import pytest
 from msgspec.structs import replace
@@ -61,7 +60,7 @@ def mirrored(place: Namespace, address: str, port: int) -> bool:
 
 
 @pytest.fixture(params=[(1400, 9000), (9000, 1400), (1400, 1500)], ids=str)
-def lan(request: pytest.FixtureRequest) -> Iterator[Lan]:
+def lan(request):
     for lan in lan_of(2):
         for number, mtu in zip((1, 2), request.param, strict=True):
             lan.hosts[number].space.run("ip", "link", "set", "eth0", "mtu", str(mtu))
@@ -87,7 +86,7 @@ def ports_to(lan: Lan, number: int) -> list[str]:
     return [line.split()[1].partition("@")[0] for line in found if line.startswith(f"{index}:")]
 
 
-def test_large_transfers_pass_between_links_of_different_sizes(lan: Lan) -> None:
+def test_large_transfers_pass_between_links_of_different_sizes(lan):
     """Between tasks, by virtual address and by published port, whichever side has the small one."""
     mirror = Mirror(lan.containers["web1"].space)
     far, near = lan.containers["asker2"].space, lan.containers["asker1"].space
@@ -99,7 +98,7 @@ def test_large_transfers_pass_between_links_of_different_sizes(lan: Lan) -> None
     mirror.close()
 
 
-def test_a_network_of_a_smaller_mtu_passes_where_the_path_carries_less_than_the_links() -> None:
+def test_a_network_of_a_smaller_mtu_passes_where_the_path_carries_less_than_the_links():
     """What is too big for the path vanishes there, and nobody says so."""
     for lan in lan_of(2):
         for host in lan.hosts.values():
@@ -128,7 +127,7 @@ def test_a_network_of_a_smaller_mtu_passes_where_the_path_carries_less_than_the_
         mirror.close()
 
 
-def test_a_task_learns_how_much_fits(lan: Lan) -> None:
+def test_a_task_learns_how_much_fits(lan):
     """When it asks that its packets be not cut, and its own link carries more than the network."""
     links = {n: lan.hosts[n].space.run("ip", "-o", "link", "show", "swl0") for n in (1, 2)}
     fits = {n: int(link.partition(" mtu ")[2].split()[0]) for n, link in links.items()}

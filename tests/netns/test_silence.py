@@ -1,8 +1,5 @@
 """A host that loses its power closes no connection: who talks to it must notice without it."""
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 import trio
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
@@ -20,7 +17,7 @@ pytestmark = pytest.mark.netns
 
 
 @pytest.fixture
-def host() -> Iterator[Namespace]:
+def host():
     require()
     space = Namespace("swl-silence")
     try:
@@ -29,9 +26,7 @@ def host() -> Iterator[Namespace]:
         space.delete()
 
 
-def test_both_ends_give_up_a_connection_whose_other_end_is_silent(
-    host: Namespace, tmp_path: Path
-) -> None:
+def test_both_ends_give_up_a_connection_whose_other_end_is_silent(host, tmp_path):
     lost, both = list[str](), trio.Event()
 
     async def talk(stream: trio.abc.Stream, who: str) -> None:

@@ -13,7 +13,6 @@ from swarmlet.state.store import Store, ingress_ports
 
 from tests.fakes.world import START
 from tests.property.commands import logs, resolved
-from tests.property.test_state import Log
 
 
 def held(store: Store) -> list[tuple[str, str, str]]:
@@ -57,7 +56,7 @@ def check(store: Store) -> None:
 
 
 @given(logs)
-def test_an_address_has_one_owner_and_no_address_leaks(log: Log) -> None:
+def test_an_address_has_one_owner_and_no_address_leaks(log):
     """Also when the member restarts from a snapshot at any moment."""
     store = Store()
     for at, entry in log:
@@ -70,7 +69,7 @@ def test_an_address_has_one_owner_and_no_address_leaks(log: Log) -> None:
 
 
 @given(logs)
-def test_an_address_rests_before_it_has_another_owner(log: Log) -> None:
+def test_an_address_rests_before_it_has_another_owner(log):
     """In the time of the log, as long as that does not go back."""
     store = Store()
     ended: dict[tuple[str, str], int] = {}
@@ -91,7 +90,7 @@ def test_an_address_rests_before_it_has_another_owner(log: Log) -> None:
 
 
 @given(logs)
-def test_whatever_is_removed_gives_everything_back(log: Log) -> None:
+def test_whatever_is_removed_gives_everything_back(log):
     """When services, tasks and nodes are gone, nothing is held: containers go with their nodes."""
     store = Store()
     for at, entry in log:
@@ -118,9 +117,7 @@ def test_whatever_is_removed_gives_everything_back(log: Log) -> None:
         min_size=10,
     )
 )
-def test_a_pool_counts_its_free_addresses_whatever_the_clock_does(
-    steps: list[tuple[str, int, int]],
-) -> None:
+def test_a_pool_counts_its_free_addresses_whatever_the_clock_does(steps):
     pool = AddressPool("10.0.0.0/28", "10.0.0.0/29", ("10.0.0.1",))
     for action, host, second in steps:
         now = Instant(second * SECOND)

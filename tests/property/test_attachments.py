@@ -202,9 +202,7 @@ lives = st.lists(
 
 
 @given(lives)
-def test_cluster_and_engines_agree_whatever_happened(
-    life: list[tuple[str, str, int, str]],
-) -> None:
+def test_cluster_and_engines_agree_whatever_happened(life):
     cluster = Cluster()
     for event in life:
         happen(cluster, *event)

@@ -4,7 +4,6 @@ Nodes ask for certificates, get them late, say late what they have, go down and 
 vanish before a step is committed; operators begin another rotation, or take one back.
 """
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache
 from random import Random
@@ -185,9 +184,7 @@ def settle(swarm: Swarm) -> None:
 
 @settings(deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(EVENTS), st.sampled_from(NAMES)), max_size=60))
-def test_nodes_trust_each_other_at_every_step_and_the_rotation_ends(
-    story: list[tuple[Callable[[Swarm, str], None], str]],
-) -> None:
+def test_nodes_trust_each_other_at_every_step_and_the_rotation_ends(story):
     """Whatever happens in whatever order."""
     swarm = founded()
     for event, name in story:
@@ -200,9 +197,7 @@ def test_nodes_trust_each_other_at_every_step_and_the_rotation_ends(
 
 
 @pytest.mark.parametrize("late", [lambda s: s.fall("b"), lambda s: s.join("c")])
-def test_a_rotation_waits_for_nodes_that_are_down_or_were_never_heard(
-    late: Callable[[Swarm], None],
-) -> None:
+def test_a_rotation_waits_for_nodes_that_are_down_or_were_never_heard(late):
     """However long: they would be shut out for good."""
     swarm = founded()
     before = swarm.cluster
@@ -217,9 +212,7 @@ def test_a_rotation_waits_for_nodes_that_are_down_or_were_never_heard(
 
 
 @pytest.mark.parametrize("rotate", [Swarm.rotate, Swarm.rotate_to_ours])
-def test_a_rotation_replaces_the_root_the_tokens_and_every_certificate(
-    rotate: Callable[[Swarm, str], None],
-) -> None:
+def test_a_rotation_replaces_the_root_the_tokens_and_every_certificate(rotate):
     """What the old CA certified is worth nothing then."""
     swarm = founded()
     before, old = swarm.cluster, swarm.certified()

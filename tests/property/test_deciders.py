@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from swarmlet.control import orchestrator, scheduler
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.task_template import TaskTemplate
-from swarmlet.model.objects import Node, NodeState, Service, Task, TaskState
+from swarmlet.model.objects import Node, NodeState, Task, TaskState
 from swarmlet.model.specs import Availability, Placement, PlacementPreference, SpreadOver
 from swarmlet.state.commands import AnyCommand, CreateTasks, DeleteTasks, NewTask, PutService
 from swarmlet.state.store import SlotKey
@@ -25,7 +25,7 @@ def world_of(log: Log, later: int) -> World:
 
 
 @given(logs, seconds, st.integers(0, 3))
-def test_a_decision_carried_out_leaves_nothing_to_decide(log: Log, later: int, which: int) -> None:
+def test_a_decision_carried_out_leaves_nothing_to_decide(log, later, which):
     world = world_of(log, later)
     decide = world.deciders()[which]
     commands = decide().commands
@@ -35,14 +35,14 @@ def test_a_decision_carried_out_leaves_nothing_to_decide(log: Log, later: int, w
 
 
 @given(logs, seconds)
-def test_decisions_are_never_refused(log: Log, later: int) -> None:
+def test_decisions_are_never_refused(log, later):
     world = world_of(log, later)
     for decide in world.deciders():
         world.ok(*decide().commands)
 
 
 @given(logs, seconds)
-def test_the_loops_come_to_rest_with_one_wanted_task_in_a_slot(log: Log, later: int) -> None:
+def test_the_loops_come_to_rest_with_one_wanted_task_in_a_slot(log, later):
     """Or with two: an old one that runs, and its replacement that does not yet."""
     world = world_of(log, later)
     world.settle()
@@ -57,7 +57,7 @@ def test_the_loops_come_to_rest_with_one_wanted_task_in_a_slot(log: Log, later: 
 
 
 @given(logs, seconds)
-def test_no_more_tasks_are_wanted_than_asked_for(log: Log, later: int) -> None:
+def test_no_more_tasks_are_wanted_than_asked_for(log, later):
     world = world_of(log, later)
     world.settle()
     for service in world.store.services():
@@ -69,7 +69,7 @@ def test_no_more_tasks_are_wanted_than_asked_for(log: Log, later: int) -> None:
 
 
 @given(logs, seconds)
-def test_a_decision_names_when_to_look_again(log: Log, later: int) -> None:
+def test_a_decision_names_when_to_look_again(log, later):
     """Nothing is left to chance: what waits for a time has an alarm, in the future."""
     world = world_of(log, later)
     for decide in world.deciders():
@@ -86,7 +86,7 @@ def test_a_decision_names_when_to_look_again(log: Log, later: int) -> None:
 
 
 @given(logs, seconds)
-def test_the_order_of_the_tables_does_not_matter(log: Log, later: int) -> None:
+def test_the_order_of_the_tables_does_not_matter(log, later):
     """A leader that started from a snapshot places tasks as one that saw the whole log."""
     world = world_of(log, later)
     nodes = NodeSet.from_view(world.store)
@@ -97,7 +97,7 @@ def test_the_order_of_the_tables_does_not_matter(log: Log, later: int) -> None:
 
 
 @given(logs, seconds)
-def test_the_scheduler_leaves_the_node_set_as_it_was(log: Log, later: int) -> None:
+def test_the_scheduler_leaves_the_node_set_as_it_was(log, later):
     world = world_of(log, later)
     nodes = NodeSet.from_view(world.store)
     scheduler.decide(world.store, world.now, nodes=nodes)
@@ -105,7 +105,7 @@ def test_the_scheduler_leaves_the_node_set_as_it_was(log: Log, later: int) -> No
 
 
 @given(logs, seconds)
-def test_the_reaper_spares_what_may_run(log: Log, later: int) -> None:
+def test_the_reaper_spares_what_may_run(log, later):
     world = world_of(log, later)
     for command in world.reap().commands:
         if not isinstance(command, DeleteTasks):
@@ -173,7 +173,7 @@ def _meets(node: Node, text: str) -> bool:
 
 
 @given(clusters, groups)
-def test_placements_fit_and_refusals_are_true(cluster: list[Node], services: list[Service]) -> None:
+def test_placements_fit_and_refusals_are_true(cluster, services):
     """What is placed passes every filter; what is refused fits nowhere, and says why."""
     world = World()
     world.nodes(*cluster)
@@ -196,7 +196,7 @@ def test_placements_fit_and_refusals_are_true(cluster: list[Node], services: lis
 
 
 @given(clusters, st.integers(1, 12))
-def test_tasks_are_spread_evenly(cluster: list[Node], replicas: int) -> None:
+def test_tasks_are_spread_evenly(cluster, replicas):
     """Without preferences no suitable node has two tasks more than another."""
     world = World()
     world.nodes(*cluster)
@@ -224,9 +224,7 @@ racks = st.lists(
 @given(
     racks, st.integers(0, 2), st.sampled_from([0, 0, 3]), st.lists(st.integers(1, 20), max_size=3)
 )
-def test_preferences_keep_each_level_in_balance(
-    cluster: list[Node], depth: int, limit: int, sizes: list[int]
-) -> None:
+def test_preferences_keep_each_level_in_balance(cluster, depth, limit, sizes):
     """A part of the tree has fewer tasks than one beside it only if it has no room for more.
 
     However the service grew there; the nodes of one part are the lowest level.
@@ -256,7 +254,7 @@ def test_preferences_keep_each_level_in_balance(
 
 
 @given(st.integers(0, 10), st.integers(0, 10))
-def test_scaling_there_and_back_keeps_the_count(first: int, second: int) -> None:
+def test_scaling_there_and_back_keeps_the_count(first, second):
     world = World()
     world.nodes(a_node("n0"), a_node("n1"))
     for replicas in (first, second, first):
@@ -266,7 +264,7 @@ def test_scaling_there_and_back_keeps_the_count(first: int, second: int) -> None
 
 
 @given(logs, seconds)
-def test_new_tasks_get_ids_from_the_caller_only(log: Log, later: int) -> None:
+def test_new_tasks_get_ids_from_the_caller_only(log, later):
     world = world_of(log, later)
     services = [service.id for service in world.store.services()]
     given_out: list[str] = []

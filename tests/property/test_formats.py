@@ -1,6 +1,5 @@
 """Managers of two releases side by side hold the same bytes, whatever the order of upgrades."""
 
-from collections.abc import Iterator
 from unittest import mock
 
 import msgspec
@@ -25,7 +24,7 @@ wishes = commands.filter(lambda command: type(command).__name__ not in _NODES)
 
 
 @pytest.fixture(scope="module", autouse=True)
-def labels_are_new() -> Iterator[None]:
+def labels_are_new():
     """A field that services have plays one that came with the newest format."""
     with mock.patch.dict(formats.SINCE, {ServiceSpec: {"labels": FORMAT}}):
         yield
@@ -111,9 +110,7 @@ scenes = st.lists(
 
 
 @given(scenes, wishes)
-def test_managers_of_two_releases_hold_the_same_bytes(
-    scene: list[tuple[str, str, object]], last: AnyCommand
-) -> None:
+def test_managers_of_two_releases_hold_the_same_bytes(scene, last):
     """And none is sent what it cannot read: there is a way back until the format is raised."""
     managers = Managers()
     for what, name, more in scene:
@@ -139,7 +136,7 @@ def test_managers_of_two_releases_hold_the_same_bytes(
     assert len({snapshot.snapshot_store(one.store)() for one in managers.members.values()}) == 1
 
 
-def test_a_manager_that_is_away_holds_the_format_back() -> None:
+def test_a_manager_that_is_away_holds_the_format_back():
     """It may come back with any release; a worker has no log to read."""
     managers = [replace(a_node(name), role=Role.MANAGER) for name in NAMES]
     nodes = [*managers, a_node("w1")]

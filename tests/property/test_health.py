@@ -56,9 +56,7 @@ steps = st.lists(
 
 
 @given(wishes, steps)
-def test_lists_and_explanations_count_alike(
-    wish: Service, happened: list[tuple[object, ...]]
-) -> None:
+def test_lists_and_explanations_count_alike(wish, happened):
     world = World()
     world.nodes(*map(a_node, NODES))
     world.service(wish)

@@ -68,9 +68,7 @@ steps = st.lists(st.tuples(st.integers(0, 9), st.integers(0, 8)), min_size=8, ma
 
 
 @given(st.sampled_from(["replicated", "global", "job"]), configs, steps)
-def test_caches_decide_like_a_look_at_everything(
-    mode: str, config: UpdateConfig, steps: list[tuple[int, int]]
-) -> None:
+def test_caches_decide_like_a_look_at_everything(mode, config, steps):
     world = SteppedWorld()
     world.fates = {"app:1": TaskState.REJECTED, "app:2": TaskState.PREPARING}
 
@@ -104,7 +102,7 @@ def test_caches_decide_like_a_look_at_everything(
 
 
 @pytest.mark.parametrize("most", [0, 2], ids=["all placed", "most without a place"])
-def test_the_cost_of_a_restart_does_not_grow_with_the_service(most: int) -> None:
+def test_the_cost_of_a_restart_does_not_grow_with_the_service(most):
     def slots_read(replicas: int) -> int:
         world = SteppedWorld()
         world.service(a_service(replicas=replicas, placement=Placement(max_replicas=most)))
@@ -121,7 +119,7 @@ def test_the_cost_of_a_restart_does_not_grow_with_the_service(most: int) -> None
 
 
 @pytest.mark.parametrize("parallelism", [0, 5])
-def test_small_steps_reach_the_parallelism_and_do_not_exceed_it(parallelism: int) -> None:
+def test_small_steps_reach_the_parallelism_and_do_not_exceed_it(parallelism):
     world = SteppedWorld()
     world.service(a_service(replicas=9))
     world.run()

@@ -126,16 +126,14 @@ stories = st.builds(
 
 
 @given(stories, st.lists(st.integers(1, 8), max_size=8))
-def test_a_job_completes_whichever_leaders_and_nodes_are_lost(
-    story: Story, gaps: list[int]
-) -> None:
+def test_a_job_completes_whichever_leaders_and_nodes_are_lost(story, gaps):
     job = Job(story, (sum(gaps[: i + 1]) for i in range(len(gaps))))
     job.to_the_end()
     job.check_end()
 
 
 @given(stories)
-def test_a_job_completes_when_no_leader_commits_two_commands(story: Story) -> None:
+def test_a_job_completes_when_no_leader_commits_two_commands(story):
     job = Job(story, count(1))
     job.to_the_end()
     job.check_end()
@@ -143,9 +141,7 @@ def test_a_job_completes_when_no_leader_commits_two_commands(story: Story) -> No
 
 @pytest.mark.parametrize("total", [None, 4])
 @pytest.mark.parametrize("nodes", [(), (0,), (1, 1, 2)])
-def test_a_job_survives_the_loss_of_its_leader_at_every_step(
-    total: int | None, nodes: tuple[int, ...]
-) -> None:
+def test_a_job_survives_the_loss_of_its_leader_at_every_step(total, nodes):
     story = Story(total, 2, ends=(TaskState.COMPLETE, TaskState.FAILED), nodes=nodes)
     quiet = Job(story, iter(()))
     quiet.to_the_end()

@@ -102,7 +102,7 @@ def settle(task: Assignment, known: ObservedTask) -> tuple[ObservedTask, list[Li
 
 
 @given(tasks, known)
-def test_statuses_only_move_forward(task: Assignment, before: ObservedTask) -> None:
+def test_statuses_only_move_forward(task, before):
     latest = before.state(task)
     for decided in settle(task, before)[1]:
         if decided.status is not None:
@@ -111,15 +111,13 @@ def test_statuses_only_move_forward(task: Assignment, before: ObservedTask) -> N
 
 
 @given(tasks, known)
-def test_deciding_again_after_the_end_changes_nothing(
-    task: Assignment, before: ObservedTask
-) -> None:
+def test_deciding_again_after_the_end_changes_nothing(task, before):
     after, _ = settle(task, before)
     assert next_step(task, after, NOW) == LifecycleStep(TaskAction.WAIT)
 
 
 @given(known, st.booleans())
-def test_what_completed_a_job_never_starts_again(before: ObservedTask, host_ended: bool) -> None:
+def test_what_completed_a_job_never_starts_again(before, host_ended):
     """Not even when its engine stopped, or its host went down, at that time."""
     completed = Container(id="c", task_id="t", state="exited", exit_code=0)
     before = msgspec.structs.replace(
@@ -132,7 +130,7 @@ def test_what_completed_a_job_never_starts_again(before: ObservedTask, host_ende
 
 
 @given(st.sampled_from(OBSERVED), known)
-def test_a_task_that_must_end_ends_from_anywhere(state: TaskState, before: ObservedTask) -> None:
+def test_a_task_that_must_end_ends_from_anywhere(state, before):
     after, steps = settle(assignment(TaskState.SHUTDOWN, state), before)
     assert after.state(assignment(TaskState.SHUTDOWN, state)).ended
     assert after.container is None or not after.container.running
@@ -140,7 +138,7 @@ def test_a_task_that_must_end_ends_from_anywhere(state: TaskState, before: Obser
 
 
 @given(st.sampled_from(OBSERVED), known)
-def test_a_task_that_must_go_leaves_no_container(state: TaskState, before: ObservedTask) -> None:
+def test_a_task_that_must_go_leaves_no_container(state, before):
     task = assignment(TaskState.REMOVE, state)
     after, _ = settle(task, before)
     assert after.state(task).ended
@@ -148,9 +146,7 @@ def test_a_task_that_must_go_leaves_no_container(state: TaskState, before: Obser
 
 
 @given(st.sampled_from(OBSERVED), known)
-def test_a_task_that_must_run_runs_or_has_ended_or_waits_for_its_health(
-    state: TaskState, before: ObservedTask
-) -> None:
+def test_a_task_that_must_run_runs_or_has_ended_or_waits_for_its_health(state, before):
     task = assignment(TaskState.RUNNING, state)
     before = msgspec.structs.replace(before, hold=False, slot_busy=False)
     after, _ = settle(task, before)
@@ -161,20 +157,20 @@ def test_a_task_that_must_run_runs_or_has_ended_or_waits_for_its_health(
 
 
 @given(known)
-def test_a_task_held_at_ready_never_starts(before: ObservedTask) -> None:
+def test_a_task_held_at_ready_never_starts(before):
     _, steps = settle(assignment(TaskState.READY), before)
     assert TaskAction.START not in {s.action for s in steps}
 
 
 @given(tasks, known)
-def test_nothing_new_begins_on_hold(task: Assignment, before: ObservedTask) -> None:
+def test_nothing_new_begins_on_hold(task, before):
     before = msgspec.structs.replace(before, hold=True)
     _, steps = settle(task, before)
     assert not {s.action for s in steps} & {TaskAction.PULL, TaskAction.CREATE, TaskAction.START}
 
 
 @given(known)
-def test_a_busy_slot_delays_the_start_only(before: ObservedTask) -> None:
+def test_a_busy_slot_delays_the_start_only(before):
     _, steps = settle(
         assignment(TaskState.RUNNING), msgspec.structs.replace(before, slot_busy=True)
     )
@@ -182,9 +178,7 @@ def test_a_busy_slot_delays_the_start_only(before: ObservedTask) -> None:
 
 
 @given(tasks, known, st.integers(0, ENOUGH))
-def test_a_daemon_that_restarts_anywhere_reaches_the_same_end(
-    task: Assignment, before: ObservedTask, interrupted: int
-) -> None:
+def test_a_daemon_that_restarts_anywhere_reaches_the_same_end(task, before, interrupted):
     """Killed after any step, before or after the engine acted, with its last report unsaved."""
     before = msgspec.structs.replace(before, hold=False, slot_busy=False)
     whole, _ = settle(task, before)
@@ -205,7 +199,7 @@ def test_a_daemon_that_restarts_anywhere_reaches_the_same_end(
 
 
 @given(known)
-def test_an_ended_task_never_runs_again(before: ObservedTask) -> None:
+def test_an_ended_task_never_runs_again(before):
     over = msgspec.structs.replace(
         before, status=TaskStatus(state=TaskState.FAILED, at=NOW), hold=False
     )

@@ -256,9 +256,7 @@ configs = st.builds(
 
 
 @given(st.sampled_from([None, 1, 3, 4]), configs, st.lists(events, max_size=40))
-def test_whatever_happened_the_cluster_converges(
-    replicas: int | None, config: UpdateConfig, story: list[tuple[str, object]]
-) -> None:
+def test_whatever_happened_the_cluster_converges(replicas, config, story):
     """Then: so many running tasks in distinct slots, all of the last spec, and a short history."""
     sim = Sim(replicas, config)
     for event in story:
@@ -269,9 +267,7 @@ def test_whatever_happened_the_cluster_converges(
 
 
 @given(st.integers(1, 4), configs, st.lists(st.integers(0, 3), max_size=60))
-def test_an_undisturbed_update_never_goes_below_its_floor(
-    replicas: int, config: UpdateConfig, interleaving: list[int]
-) -> None:
+def test_an_undisturbed_update_never_goes_below_its_floor(replicas, config, interleaving):
     """Whatever the order in which loops and agents get their turns."""
     sim = Sim(replicas, config)
     sim.calm()
@@ -302,9 +298,7 @@ turns = st.one_of(
 
 
 @given(st.sampled_from([None, 1, 3, 4]), configs, st.lists(turns, max_size=40))
-def test_a_standstill_costs_no_task(
-    replicas: int | None, config: UpdateConfig, story: list[tuple[str, object]]
-) -> None:
+def test_a_standstill_costs_no_task(replicas, config, story):
     """Whichever nodes stand still, together or again and again, and whoever leads meanwhile."""
     sim = Sim(replicas, config)
     sim.calm()

@@ -58,14 +58,14 @@ def objects(store: Store) -> dict[tuple[type[StoreObject], str], StoreObject]:
 
 
 @given(commands, instants)
-def test_every_command_survives_its_encoding(command: AnyCommand, at: Instant) -> None:
+def test_every_command_survives_its_encoding(command, at):
     data = encode((command,), at)
     assert decode(data).commands == (command,)
     assert encode(decode(data).commands, at) == data
 
 
 @given(logs)
-def test_two_replicas_of_one_log_hold_the_same_bytes(log: Log) -> None:
+def test_two_replicas_of_one_log_hold_the_same_bytes(log):
     """Also when one of them starts from the other's snapshot in the middle."""
     one, entries = replay(log)
     other = Store()
@@ -78,7 +78,7 @@ def test_two_replicas_of_one_log_hold_the_same_bytes(log: Log) -> None:
 
 
 @given(logs)
-def test_a_snapshot_brings_back_tables_and_indexes(log: Log) -> None:
+def test_a_snapshot_brings_back_tables_and_indexes(log):
     store, _ = replay(log)
     data = snapshot.snapshot_store(store)()
     again = snapshot.restore_store(data)
@@ -90,13 +90,13 @@ def test_a_snapshot_brings_back_tables_and_indexes(log: Log) -> None:
 
 
 @given(logs)
-def test_histories_are_of_services_that_are_there(log: Log) -> None:
+def test_histories_are_of_services_that_are_there(log):
     store, _ = replay(log)
     assert store.histories().keys() <= {service.id for service in store.services()}
 
 
 @given(logs)
-def test_versions_grow_and_tell_what_changed(log: Log) -> None:
+def test_versions_grow_and_tell_what_changed(log):
     store = Store()
     for at, entry in log:
         before = objects(store)
@@ -108,7 +108,7 @@ def test_versions_grow_and_tell_what_changed(log: Log) -> None:
 
 
 @given(logs, logs)
-def test_a_change_of_a_node_conflicts_with_other_peoples_changes_alone(log: Log, more: Log) -> None:
+def test_a_change_of_a_node_conflicts_with_other_peoples_changes_alone(log, more):
     """Whatever is noted between reading and writing: what counts is whether the spec was set."""
     store, _ = replay(log)
     read = {node.id: node for node in store.nodes()}
@@ -134,7 +134,7 @@ def _step(old: Task, new: Task) -> bool:
 
 
 @given(logs)
-def test_tasks_only_move_forward(log: Log) -> None:
+def test_tasks_only_move_forward(log):
     store = Store()
     for at, entry in log:
         # An entry may delete a task and create one of the same id; then it is another task.
@@ -147,7 +147,7 @@ def test_tasks_only_move_forward(log: Log) -> None:
 
 
 @given(logs)
-def test_what_follows_by_itself_is_settled(log: Log) -> None:
+def test_what_follows_by_itself_is_settled(log):
     """Nobody wants an ended task; one that nobody wants ends, or an agent has to end it."""
     store, _ = replay(log)
     for task in store.tasks():
@@ -158,7 +158,7 @@ def test_what_follows_by_itself_is_settled(log: Log) -> None:
 
 
 @given(logs, logs)
-def test_what_was_refused_changes_nothing(log: Log, more: Log) -> None:
+def test_what_was_refused_changes_nothing(log, more):
     store, _ = replay(log)
     for at, entry in more:
         for command in entry:
@@ -169,7 +169,7 @@ def test_what_was_refused_changes_nothing(log: Log, more: Log) -> None:
 
 
 @given(logs, st.integers(1, 4))
-def test_a_node_set_led_by_changes_equals_one_built_anew(log: Log, stride: int) -> None:
+def test_a_node_set_led_by_changes_equals_one_built_anew(log, stride):
     store = Store()
     nodes = NodeSet()
     for number, (at, entry) in enumerate(log):
@@ -183,7 +183,7 @@ def test_a_node_set_led_by_changes_equals_one_built_anew(log: Log, stride: int) 
 
 
 @given(logs)
-def test_a_snapshot_reads_as_plain_msgpack(log: Log) -> None:
+def test_a_snapshot_reads_as_plain_msgpack(log):
     """Other tools can look into it: no object needs this package to be read."""
     store, _ = replay(log)
     assert msgspec.msgpack.decode(snapshot.snapshot_store(store)())[0] == store.format

@@ -220,7 +220,7 @@ stories = st.builds(
 
 
 @given(stories, st.lists(st.integers(1, 8), max_size=8))
-def test_an_update_ends_alike_whichever_leaders_are_lost(story: Story, gaps: list[int]) -> None:
+def test_an_update_ends_alike_whichever_leaders_are_lost(story, gaps):
     quiet = undisturbed(story)
     check_end(quiet)
     crashes = (sum(gaps[: i + 1]) for i in range(len(gaps)))
@@ -242,12 +242,8 @@ def test_an_update_ends_alike_whichever_leaders_are_lost(story: Story, gaps: lis
     ],
 )
 def test_an_update_survives_the_loss_of_its_leader_at_every_step(
-    replicas: int | None,
-    order: str,
-    parallelism: int,
-    action: str,
-    bad: tuple[TaskState | None, ...],
-) -> None:
+    replicas, order, parallelism, action, bad
+):
     """Patroni's interrupted transitions: stop after each command, and go on from there."""
     config = UpdateConfig(
         parallelism=parallelism,
@@ -266,7 +262,7 @@ def test_an_update_survives_the_loss_of_its_leader_at_every_step(
 
 
 @given(stories)
-def test_an_update_survives_a_leader_lost_after_every_single_command(story: Story) -> None:
+def test_an_update_survives_a_leader_lost_after_every_single_command(story):
     """No leader ever commits two."""
     update = Update(story, count(1))
     update.to_the_end()
@@ -274,7 +270,7 @@ def test_an_update_survives_a_leader_lost_after_every_single_command(story: Stor
 
 
 @given(stories)
-def test_what_was_decided_is_all_there_is_to_remember(story: Story) -> None:
+def test_what_was_decided_is_all_there_is_to_remember(story):
     """An update goes on alike from a snapshot; its decisions are functions of that."""
     update = Update(story, iter(()))
     update.update(update.wish(NEW))
@@ -305,9 +301,7 @@ class Disturbed(Update):
     st.lists(st.tuples(st.integers(0, 12), st.sampled_from(NODES)), max_size=3),
     st.none() | st.integers(0, 12),
 )
-def test_nodes_that_are_lost_on_the_way_hold_up_no_update(
-    story: Story, lost: list[tuple[int, str]], again: int | None
-) -> None:
+def test_nodes_that_are_lost_on_the_way_hold_up_no_update(story, lost, again):
     """Nor a fix that comes meanwhile. All that has a place runs the new version."""
     update = Disturbed(story, iter(()))
     update.update(update.wish("app:3" if again is not None else NEW))

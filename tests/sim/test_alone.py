@@ -20,7 +20,7 @@ def leads_alone(core: RaftCore) -> bool:
 
 
 @pytest.mark.parametrize("settings", [None, SMALL], ids=["entries", "snapshot"])
-def test_the_survivor_keeps_what_others_acknowledged_without_its_knowing(settings: object) -> None:
+def test_the_survivor_keeps_what_others_acknowledged_without_its_knowing(settings):
     """A leader answers clients before its followers hear that the entry is committed."""
     lab = led("abc", settings=settings)
     for value in range(40):
@@ -44,7 +44,7 @@ def test_the_survivor_keeps_what_others_acknowledged_without_its_knowing(setting
     assert lab.values("b") == {"k": 78}
 
 
-def test_it_can_be_repeated_after_a_power_cut_at_any_moment() -> None:
+def test_it_can_be_repeated_after_a_power_cut_at_any_moment():
     """Until its disk has the new configuration it is the member that it was; then it leads."""
     for operations in range(6):
         lab = led("abc")
@@ -69,7 +69,7 @@ def test_it_can_be_repeated_after_a_power_cut_at_any_moment() -> None:
         assert again.wal.last == last + 1  # the no-op of its term
 
 
-def test_others_that_come_back_change_nothing() -> None:
+def test_others_that_come_back_change_nothing():
     """They have a quorum of what was; told that they are out, they do not elect each other."""
     lab = led("abc")
     lost(lab, "b")
@@ -87,7 +87,7 @@ def test_others_that_come_back_change_nothing() -> None:
     assert not any(lab.cores[i].is_leader for i in "ac")
 
 
-def test_new_members_make_it_a_cluster_again() -> None:
+def test_new_members_make_it_a_cluster_again():
     """One of a former member's name too, once it has begun anew."""
     lab = led("abc")
     lost(lab, "b")
@@ -142,7 +142,7 @@ def rivals(lab: Lab) -> dict[str, list[str]]:
     return {i: core.split_peers(lab.now) for i, core in sorted(lab.cores.items())}
 
 
-def test_two_clusters_know_of_each_other_and_lose_nothing() -> None:
+def test_two_clusters_know_of_each_other_and_lose_nothing():
     """Both have acknowledged writes: only an operator can say which of them count."""
     lab = parted(write=True)
     b = lab.start("b")
@@ -158,7 +158,7 @@ def test_two_clusters_know_of_each_other_and_lose_nothing() -> None:
         meet(lab)
 
 
-def test_one_that_has_written_keeps_it_without_a_quorum_too() -> None:
+def test_one_that_has_written_keeps_it_without_a_quorum_too():
     lab = parted(write=True)
     lost(lab, "a")
     lab.start("a")
@@ -169,7 +169,7 @@ def test_one_that_has_written_keeps_it_without_a_quorum_too() -> None:
     assert rivals(lab) == {"a": ["b"], "b": ["a"]}
 
 
-def test_a_leader_that_has_written_nothing_gives_way() -> None:
+def test_a_leader_that_has_written_nothing_gives_way():
     lab = parted(write=False)
     b = lab.start("b")
     meet(lab)
@@ -179,7 +179,7 @@ def test_a_leader_that_has_written_nothing_gives_way() -> None:
     assert rivals(lab) == {"a": [], "b": [], "c": []}
 
 
-def test_the_survivor_knows_the_others_after_its_log_was_cut() -> None:
+def test_the_survivor_knows_the_others_after_its_log_was_cut():
     """Each segment begins with what must last; a second time alone is another fork."""
     lab = parted(write=True)
     for alone in (False, False, True):

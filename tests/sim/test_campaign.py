@@ -13,14 +13,14 @@ SEEDS = range(80)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_promise_is_broken(seed: int) -> None:
+def test_no_promise_is_broken(seed):
     """Crashes, partitions, slow and torn disks, transfers and membership changes do no harm."""
     sim = Sim(seed)
     sim.run()
     assert sim.stats["operations"] > 0
 
 
-def test_a_run_is_a_function_of_its_seed() -> None:
+def test_a_run_is_a_function_of_its_seed():
     """The same seed gives the same run, to the last event."""
     first, second = Sim(7), Sim(7)
     first.run()
@@ -29,7 +29,7 @@ def test_a_run_is_a_function_of_its_seed() -> None:
     assert first.history == second.history
 
 
-def test_nothing_is_pickled() -> None:
+def test_nothing_is_pickled():
     """A run goes through with pickle broken: the library's own way of serializing is never used."""
     broken = mock.Mock(side_effect=AssertionError)
     with (
@@ -41,7 +41,7 @@ def test_nothing_is_pickled() -> None:
         Sim(3).run()
 
 
-def test_a_stale_read_is_not_linearizable() -> None:
+def test_a_stale_read_is_not_linearizable():
     """The checker itself notices a read that misses an earlier write."""
     write = Op("k", "write", 1, begun=0.0, done=1.0, result=1)
     stale = Op("k", "read", 0, begun=2.0, done=3.0, result=None)

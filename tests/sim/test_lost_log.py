@@ -25,7 +25,7 @@ def write(lab: Lab, count: int, *, through: str = "a") -> None:
         lab.beat()
 
 
-def test_a_member_on_an_old_copy_of_its_disk_stops_and_says_what_to_do() -> None:
+def test_a_member_on_an_old_copy_of_its_disk_stops_and_says_what_to_do():
     """And its leader knows, once told, however often the member is started again."""
     lab = led("abc")
     files = copied(lab, "b")
@@ -43,7 +43,7 @@ def test_a_member_on_an_old_copy_of_its_disk_stops_and_says_what_to_do() -> None
     assert lab.values("c") == lab.values("a")
 
 
-def test_a_member_whose_disk_was_emptied_is_not_fed_again() -> None:
+def test_a_member_whose_disk_was_emptied_is_not_fed_again():
     """Under its old name: it could vote twice."""
     lab = led("abc")
     lab.disks["b"].files.clear()
@@ -54,7 +54,7 @@ def test_a_member_whose_disk_was_emptied_is_not_fed_again() -> None:
     assert lab.cores["a"].regressed_ids() == ["b"]
 
 
-def test_a_message_to_an_earlier_member_of_the_name_is_no_proof() -> None:
+def test_a_message_to_an_earlier_member_of_the_name_is_no_proof():
     """It came late; what the leader knows of the member that is there now says otherwise."""
     lab = led("abc")
     a = lab.cores["a"]
@@ -74,7 +74,7 @@ def test_a_message_to_an_earlier_member_of_the_name_is_no_proof() -> None:
 
 
 @pytest.mark.parametrize("settings", [None, SMALL], ids=["entries", "snapshot"])
-def test_a_member_that_was_away_for_long_is_no_such_member(settings: object) -> None:
+def test_a_member_that_was_away_for_long_is_no_such_member(settings):
     """Cut off, or restarted on the disk that it had; fed entries, or a snapshot."""
     lab = led("abc", settings=settings)
     write(lab, 5)
@@ -91,7 +91,7 @@ def test_a_member_that_was_away_for_long_is_no_such_member(settings: object) -> 
     assert lab.values("b") == lab.values("c") == lab.values("a")
 
 
-def test_a_learner_of_an_earlier_leadership_is_a_new_one() -> None:
+def test_a_learner_of_an_earlier_leadership_is_a_new_one():
     """What it acknowledged then was overwritten since: it must not count, or be missed."""
     lab = led("abc")
     a = lab.cores["a"]
@@ -118,7 +118,7 @@ def test_a_learner_of_an_earlier_leadership_is_a_new_one() -> None:
     assert d.wal.last == a.wal.last
 
 
-def test_a_learner_that_begins_anew_is_fed_again() -> None:
+def test_a_learner_that_begins_anew_is_fed_again():
     """Nothing depends on it: a node may be demoted and promoted again while it catches up."""
     lab = led("abc")
     a = lab.cores["a"]
@@ -133,7 +133,7 @@ def test_a_learner_that_begins_anew_is_fed_again() -> None:
     assert lab.values("d") == lab.values("a")
 
 
-def test_what_a_removed_member_had_acknowledged_does_not_count_for_its_successor() -> None:
+def test_what_a_removed_member_had_acknowledged_does_not_count_for_its_successor():
     """A node that is demoted and promoted again joins under its name with an empty log."""
     lab = led("abc")
     a, c = lab.cores["a"], lab.cores["c"]

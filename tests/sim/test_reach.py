@@ -33,7 +33,7 @@ def leader(lab: Lab) -> str:
 
 @pytest.mark.parametrize("noticed", [True, False])
 @pytest.mark.parametrize("ids", ["ab", "abc", "abcde"])
-def test_a_leader_that_nobody_can_dial_hands_over(ids: str, *, noticed: bool) -> None:
+def test_a_leader_that_nobody_can_dial_hands_over(ids, *, noticed):
     """With all that it committed, and once: the next one leads on."""
     lab = led(ids)
     close(lab, "a", noticed=noticed)
@@ -46,7 +46,7 @@ def test_a_leader_that_nobody_can_dial_hands_over(ids: str, *, noticed: bool) ->
     assert lab.values("a") == {"k": 2}
 
 
-def test_a_leader_that_most_can_dial_leads_on() -> None:
+def test_a_leader_that_most_can_dial_leads_on():
     """One way that is closed is no reason."""
     lab = led("abc")
     term = lab.cores["a"].term
@@ -55,7 +55,7 @@ def test_a_leader_that_most_can_dial_leads_on() -> None:
     assert (leader(lab), lab.cores["a"].term) == ("a", term)
 
 
-def test_a_leader_leads_on_where_no_other_can_be_dialled() -> None:
+def test_a_leader_leads_on_where_no_other_can_be_dialled():
     """All streams are its own: each other one could be dialled by nobody but this one."""
     lab = led("abcde")
     close(lab, "a")
@@ -68,7 +68,7 @@ def test_a_leader_leads_on_where_no_other_can_be_dialled() -> None:
     assert (leader(lab), lab.cores["a"].term) == ("a", term)
 
 
-def test_a_lost_leader_is_followed_by_one_that_can_be_dialled() -> None:
+def test_a_lost_leader_is_followed_by_one_that_can_be_dialled():
     """Also if another would have been first to campaign."""
     lab = led("abc")
     close(lab, "c")
@@ -80,7 +80,7 @@ def test_a_lost_leader_is_followed_by_one_that_can_be_dialled() -> None:
     assert (leader(lab), lab.cores["b"].term) == ("b", term + 1)
 
 
-def test_what_only_a_member_has_that_nobody_can_dial_is_not_lost() -> None:
+def test_what_only_a_member_has_that_nobody_can_dial_is_not_lost():
     """It must lead first, and hands over then."""
     lab = led("abc")
     close(lab, "c")

@@ -10,7 +10,7 @@ def ask(lab: Lab) -> tuple[float, set[str]]:
     return lab.now, {to for to, _ in lab.round("a").now}
 
 
-def test_a_read_asks_no_more_than_a_majority() -> None:
+def test_a_read_asks_no_more_than_a_majority():
     for members, needed in (("a", 0), ("abc", 1), ("abcde", 2)):
         lab = led(members)
         begun, asked = ask(lab)
@@ -19,7 +19,7 @@ def test_a_read_asks_no_more_than_a_majority() -> None:
         assert lab.cores["a"].last_quorum_contact() >= begun
 
 
-def test_a_read_waits_for_one_that_fell_silent_until_the_next_heartbeat() -> None:
+def test_a_read_waits_for_one_that_fell_silent_until_the_next_heartbeat():
     lab = led("abc")
     _, asked = ask(lab)
     lab.settle()

@@ -7,7 +7,7 @@ from pathlib import Path
 PACKAGE = Path(__file__).parents[2] / "swarmlet"
 
 
-def test_no_public_class_name_is_defined_twice() -> None:
+def test_no_public_class_name_is_defined_twice():
     modules = defaultdict(list)
     for path in sorted(PACKAGE.rglob("*.py")):
         for name in re.findall(r"^class ([A-Z]\w*)", path.read_text(), re.MULTILINE):

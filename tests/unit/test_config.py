@@ -1,13 +1,11 @@
 """Where settings come from, and which are refused."""
 
-from pathlib import Path
-
 import pytest
 from swarmlet.config import load
 from swarmlet.errors import InvalidInput
 
 
-def test_flags_win_over_environment_file_and_default(tmp_path: Path) -> None:
+def test_flags_win_over_environment_file_and_default(tmp_path):
     file = tmp_path / "swarmletd.toml"
     file.write_text('socket = "/file"\nstate_dir = "/file"\nlog_level = "debug"\n')
     env = {"SWARMLET_SOCKET": "/env", "SWARMLET_STATE_DIR": "/env"}
@@ -22,7 +20,7 @@ def test_flags_win_over_environment_file_and_default(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("level", ["debug", "info", "warning", "error"])
-def test_a_level_of_the_log_is_one_of_four(level: str, tmp_path: Path) -> None:
+def test_a_level_of_the_log_is_one_of_four(level, tmp_path):
     assert load({}, {"SWARMLET_LOG_LEVEL": level}, tmp_path / "none").config.log_level == level
 
 
@@ -34,9 +32,7 @@ def test_a_level_of_the_log_is_one_of_four(level: str, tmp_path: Path) -> None:
         ("log_format", "xml", "console and json are known"),
     ],
 )
-def test_an_unknown_word_is_refused_with_those_that_are_known(
-    setting: str, value: str, known: str, tmp_path: Path
-) -> None:
+def test_an_unknown_word_is_refused_with_those_that_are_known(setting, value, known, tmp_path):
     """Flags are checked by the command line; this is for the environment and the file."""
     with pytest.raises(InvalidInput, match=f"{setting} is '{value}'; {known}"):
         load({}, {f"SWARMLET_{setting.upper()}": value}, tmp_path / "none")

@@ -29,20 +29,18 @@ def systemctl(outcome: object) -> bool:
 
 
 @pytest.mark.parametrize("state", ["stopping", "running"])
-def test_systemd_knows_whether_the_host_stops(state: str) -> None:
+def test_systemd_knows_whether_the_host_stops(state):
     answer = subprocess.CompletedProcess([], returncode=0, stdout=f"{state}\n")
     assert systemctl(answer) is (state == "stopping")
 
 
 @pytest.mark.parametrize("failure", [OSError(2, "none"), subprocess.TimeoutExpired("systemctl", 1)])
-def test_a_systemd_that_does_not_answer_says_nothing_about_the_host(failure: Exception) -> None:
+def test_a_systemd_that_does_not_answer_says_nothing_about_the_host(failure):
     """At a shutdown its bus may be gone already; the goodbye must be said all the same."""
     assert systemctl(failure) is False
 
 
-def test_nobody_listening_to_signs_of_life_is_no_failure(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nobody_listening_to_signs_of_life_is_no_failure(tmp_path, monkeypatch):
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "gone"))
     daemon.notify("READY=1")
 
@@ -56,9 +54,7 @@ def test_nobody_listening_to_signs_of_life_is_no_failure(
         ((100_000, 524_288), None),
     ],
 )
-def test_the_daemon_takes_the_descriptors_that_it_may_have(
-    limits: tuple[int, int], raised: tuple[int, int] | None
-) -> None:
+def test_the_daemon_takes_the_descriptors_that_it_may_have(limits, raised):
     """The usual soft limit is for programs that use select(2)."""
     with (
         mock.patch.object(resource, "getrlimit", return_value=limits),
@@ -69,7 +65,7 @@ def test_the_daemon_takes_the_descriptors_that_it_may_have(
     assert setrlimit.call_args_list == calls
 
 
-def test_settings_that_are_not_the_default_are_logged_with_their_source(tmp_path: Path) -> None:
+def test_settings_that_are_not_the_default_are_logged_with_their_source(tmp_path):
     configured = load({"socket": "/s"}, {"SWARMLET_LOG_LEVEL": "info"}, tmp_path / "none")
     with structlog.testing.capture_logs() as logs:
         daemon.log_settings(configured)
@@ -79,7 +75,7 @@ def test_settings_that_are_not_the_default_are_logged_with_their_source(tmp_path
     ]
 
 
-def test_starts_that_lead_to_nothing_are_held_back_more_and_more(tmp_path: Path) -> None:
+def test_starts_that_lead_to_nothing_are_held_back_more_and_more(tmp_path):
     """However they ended. One crash is mended at once; so is the next after a life of its own."""
     starts, now, pauses = daemon.StartCounter(tmp_path), 1000.0, []
     for _ in range(12):
@@ -91,7 +87,7 @@ def test_starts_that_lead_to_nothing_are_held_back_more_and_more(tmp_path: Path)
     assert starts.record(now + daemon.STARTED_AFTER + daemon.LONGEST_PAUSE) == 0
 
 
-def test_a_daemon_that_was_stopped_is_not_held_back(tmp_path: Path) -> None:
+def test_a_daemon_that_was_stopped_is_not_held_back(tmp_path):
     """An operator who has mended the cause starts it again."""
     starts = daemon.StartCounter(tmp_path)
     for _ in range(9):
@@ -112,7 +108,7 @@ def test_a_daemon_that_was_stopped_is_not_held_back(tmp_path: Path) -> None:
         (OSError(errno.EMFILE, "Too many open files"), "open files"),
     ],
 )
-def test_what_the_machine_lacks_is_no_defect_of_the_daemon(error: Exception, lack: str) -> None:
+def test_what_the_machine_lacks_is_no_defect_of_the_daemon(error, lack):
     group = ExceptionGroup("", [KeyError("x"), ExceptionGroup("", [error])])
     told = daemon.exhausted_resource(group)
     assert told is not None
@@ -121,8 +117,8 @@ def test_what_the_machine_lacks_is_no_defect_of_the_daemon(error: Exception, lac
 
 
 async def test_old_garbage_is_collected_only_after_the_heap_has_grown(
-    autojump_clock: object, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    autojump_clock, nursery, monkeypatch
+):
     heap = [100]
     collected_at: list[int] = []
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: heap[-1])

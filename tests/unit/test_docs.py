@@ -62,7 +62,7 @@ def unknown(line: str) -> str:
 
 
 @pytest.mark.parametrize("path", PAGES, ids=page)
-def test_links_lead_to_pages_and_headings(path: Path) -> None:
+def test_links_lead_to_pages_and_headings(path):
     for link in re.findall(r"\]\(([^)\s]+)\)", FENCED.sub("", path.read_text())):
         if link.startswith("https://"):
             continue
@@ -73,13 +73,13 @@ def test_links_lead_to_pages_and_headings(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", PAGES, ids=page)
-def test_commands_and_their_options_exist(path: Path) -> None:
+def test_commands_and_their_options_exist(path):
     wrong = {line: word for line in commands(path.read_text()) if (word := unknown(line))}
     assert wrong == {}
 
 
 @pytest.mark.parametrize("path", PAGES, ids=page)
-def test_labels_and_modules_exist(path: Path) -> None:
+def test_labels_and_modules_exist(path):
     text = path.read_text()
     for label in re.findall(r"`(swarmlet\.[a-z.-]+[a-z])", text):
         assert f'"{label}"' in SOURCES, label
@@ -87,7 +87,7 @@ def test_labels_and_modules_exist(path: Path) -> None:
         assert (HERE / "swarmlet" / module).exists() or (HERE / module).exists(), module
 
 
-def test_settings_exist() -> None:
+def test_settings_exist():
     named = set()
     for path in PAGES:
         named |= set(re.findall(r'^(\w+) = "', path.read_text(), re.MULTILINE))
@@ -96,7 +96,7 @@ def test_settings_exist() -> None:
     assert named <= set(config.DaemonConfig.__struct_fields__)
 
 
-def test_a_wrong_command_is_found() -> None:
+def test_a_wrong_command_is_found():
     assert unknown("swarmlet node rm --force w1") == ""
     assert unknown("swarmlet node rm --forse w1") == "--forse"
     assert unknown("swarmlet node remove-all") == "remove-all"

@@ -141,9 +141,7 @@ class Machine:
         (ROCKY_9, "python3.12", "3.12"),
     ],
 )
-def test_each_distribution_has_a_python_that_is_new_enough(
-    tmp_path: Path, kind: Distribution, package: str, version: str
-) -> None:
+def test_each_distribution_has_a_python_that_is_new_enough(tmp_path, kind, package, version):
     machine = Machine(tmp_path, kind)
     done = machine.install("--no-engine")
     assert done.returncode == 0, done.stderr
@@ -151,7 +149,7 @@ def test_each_distribution_has_a_python_that_is_new_enough(
     assert (machine.installed, machine.environment) == ({package}, version)
 
 
-def test_a_python_of_another_name_is_found(tmp_path: Path) -> None:
+def test_a_python_of_another_name_is_found(tmp_path):
     machine = Machine(tmp_path, UBUNTU_22)
     for minor in (9, 11, 12):
         machine.program(f"python3.{minor}", machine.python(minor, ensurepip=True))
@@ -159,7 +157,7 @@ def test_a_python_of_another_name_is_found(tmp_path: Path) -> None:
     assert (machine.installed, machine.environment) == (set(), "3.12")
 
 
-def test_an_environment_whose_python_was_replaced_is_made_anew(tmp_path: Path) -> None:
+def test_an_environment_whose_python_was_replaced_is_made_anew(tmp_path):
     """As after an upgrade of the distribution."""
     machine = Machine(tmp_path, DEBIAN_12)
     machine.install("--no-engine")
@@ -180,9 +178,7 @@ def test_an_environment_whose_python_was_replaced_is_made_anew(tmp_path: Path) -
         (ROCKY_9, DOCKERS_OWN, DOCKERS_OWN),
     ],
 )
-def test_the_engine_comes_from_where_the_machine_gets_docker(
-    tmp_path: Path, kind: Distribution, more: str, engine: str
-) -> None:
+def test_the_engine_comes_from_where_the_machine_gets_docker(tmp_path, kind, more, engine):
     """Docker's own packages and Debian's remove each other."""
     machine = Machine(tmp_path, kind, *more.split())
     done = machine.install()
@@ -193,7 +189,7 @@ def test_the_engine_comes_from_where_the_machine_gets_docker(
     assert "nftables" in machine.installed
 
 
-def test_an_engine_that_is_there_is_left_alone(tmp_path: Path) -> None:
+def test_an_engine_that_is_there_is_left_alone(tmp_path):
     machine = Machine(tmp_path, UBUNTU_24, *DOCKERS_OWN.split())
     for program in ("dockerd", "docker"):
         machine.program(program)
@@ -201,14 +197,14 @@ def test_an_engine_that_is_there_is_left_alone(tmp_path: Path) -> None:
     assert not [one for one in machine.installed if "docker" in one or "containerd" in one]
 
 
-def test_a_node_on_podman_gets_no_docker(tmp_path: Path) -> None:
+def test_a_node_on_podman_gets_no_docker(tmp_path):
     machine = Machine(tmp_path, DEBIAN_13, "podman", "catatonit")
     (tmp_path / "swarmletd.toml").write_text('engine_socket = "/run/podman/podman.sock"\n')
     assert machine.install().returncode == 0
     assert machine.installed & {"podman", "docker.io", "docker-cli"} == {"podman"}
 
 
-def test_rocky_has_no_docker_of_its_own(tmp_path: Path) -> None:
+def test_rocky_has_no_docker_of_its_own(tmp_path):
     machine = Machine(tmp_path, ROCKY_9)
     done = machine.install()
     assert done.returncode == 1
@@ -216,7 +212,7 @@ def test_rocky_has_no_docker_of_its_own(tmp_path: Path) -> None:
     assert machine.installed == set()
 
 
-def test_parts_of_docker_s_own_packages_keep_debian_s_away(tmp_path: Path) -> None:
+def test_parts_of_docker_s_own_packages_keep_debian_s_away(tmp_path):
     """Its client is here, the repository of the rest is not."""
     machine = Machine(tmp_path, DEBIAN_12, "docker-ce-cli")
     machine.program("docker")
@@ -226,7 +222,7 @@ def test_parts_of_docker_s_own_packages_keep_debian_s_away(tmp_path: Path) -> No
     assert "docker.io" not in machine.installed
 
 
-def test_only_root_installs_packages(tmp_path: Path) -> None:
+def test_only_root_installs_packages(tmp_path):
     machine = Machine(tmp_path, DEBIAN_12)
     machine.program("id", "#!/bin/sh\necho 1000\n")
     done = machine.install("--no-engine")

@@ -4,15 +4,15 @@ from itertools import pairwise
 
 import trio
 from swarmlet.pacing import TIME_SLICE, Pacer, RateLimiter
-from trio.testing import MockClock, assert_no_checkpoints
+from trio.testing import assert_no_checkpoints
 
 
-async def test_work_within_a_slice_does_not_yield(mock_clock: MockClock) -> None:
+async def test_work_within_a_slice_does_not_yield(mock_clock):
     with assert_no_checkpoints():
         assert await Pacer().collect([0, None, 2]) == [0, 2]
 
 
-async def test_many_tasks_share_one_slice_a_round(mock_clock: MockClock) -> None:
+async def test_many_tasks_share_one_slice_a_round(mock_clock):
     pacer, results, rounds = Pacer(), list[list[int]](), [0.0]
 
     def step(number: int) -> int:
@@ -33,7 +33,7 @@ async def test_many_tasks_share_one_slice_a_round(mock_clock: MockClock) -> None
     assert max(after - before for before, after in pairwise(rounds)) < 3 * TIME_SLICE
 
 
-async def test_a_burst_passes_at_once_and_the_rest_at_the_rate(autojump_clock: MockClock) -> None:
+async def test_a_burst_passes_at_once_and_the_rest_at_the_rate(autojump_clock):
     limiter, times = RateLimiter(rate=2, burst=3), list[float]()
     for _ in range(5):
         await limiter.wait()

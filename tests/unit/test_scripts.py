@@ -16,7 +16,7 @@ def shebang(script: Path) -> bytes:
 PYTHON = sorted(one.name for one in SCRIPTS.iterdir() if one.is_file() and b"py" in shebang(one))
 
 
-def test_the_simulator_needs_no_python_on_the_path(tmp_path: Path) -> None:
+def test_the_simulator_needs_no_python_on_the_path(tmp_path):
     """The python3 of a machine lacks the packages that the checkout has."""
     command = [SCRIPTS / "simulate", "--help"]
     path = {"PATH": "/usr/bin:/bin"}
@@ -26,5 +26,5 @@ def test_the_simulator_needs_no_python_on_the_path(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("script", PYTHON)
-def test_every_python_script_runs_with_the_checkout_s_own_python(script: str) -> None:
+def test_every_python_script_runs_with_the_checkout_s_own_python(script):
     assert shebang(SCRIPTS / script) == shebang(SCRIPTS / "simulate")

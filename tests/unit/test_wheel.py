@@ -12,7 +12,7 @@ from tests.releases import RELEASES, unpacked
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_every_file_of_the_package_is_in_the_wheel() -> None:
+def test_every_file_of_the_package_is_in_the_wheel():
     package = ROOT / "swarmlet"
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     data = {path for glob in settings["package-data"]["swarmlet"] for path in package.glob(glob)}
@@ -21,12 +21,12 @@ def test_every_file_of_the_package_is_in_the_wheel() -> None:
     assert package / "cli/swarmletd.service" in data
 
 
-def test_the_wheel_has_the_version_that_the_program_prints() -> None:
+def test_the_wheel_has_the_version_that_the_program_prints():
     assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == __version__
 
 
 @pytest.mark.parametrize("commit", RELEASES)
-def test_no_earlier_release_has_this_version(commit: str, tmp_path: Path) -> None:
+def test_no_earlier_release_has_this_version(commit, tmp_path):
     """The version is how pip, doctor and the DNS server's supervisor detect an upgrade."""
     package = unpacked(commit, tmp_path) / "swarmlet"
     assert runpy.run_path(str(package / "__init__.py"))["__version__"] != __version__

@@ -38,13 +38,13 @@ Main:
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
-def test_a_machine_uses_its_routes_and_addresses_but_not_its_overlays() -> None:
+def test_a_machine_uses_its_routes_and_addresses_but_not_its_overlays():
     """Nor its loopback, nor the way out, nor what a VPN routes of the whole Internet."""
     assert parse_subnets(ROUTES, TRIE) == ("10.9.9.9/32", "10.66.0.0/24", "172.17.0.0/16")
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
-def test_a_wide_route_does_not_hide_what_is_inside_of_it() -> None:
+def test_a_wide_route_does_not_hide_what_is_inside_of_it():
     """The machine's own addresses, its networks, and the gateways that it knows."""
     wide = "eth1\t0000000A\t0300090A\t0003\t0\t0\t0\t000000FF\t0\t0\t0\n"
     found = ("10.9.0.3/32", "10.9.9.9/32", "10.66.0.0/24", "10.0.0.0/8", "172.17.0.0/16")
@@ -52,13 +52,13 @@ def test_a_wide_route_does_not_hide_what_is_inside_of_it() -> None:
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
-def test_a_bridge_that_comes_or_goes_is_no_foreign_subnet() -> None:
+def test_a_bridge_that_comes_or_goes_is_no_foreign_subnet():
     """It has an address for a moment, and no route."""
     found = parse_subnets(ROUTES, TRIE, bridge_addresses={ipaddress.IPv4Address("10.9.9.9")})
     assert found == ("10.66.0.0/24", "172.17.0.0/16")
 
 
-def test_an_address_that_a_node_may_have_is_noticed() -> None:
+def test_an_address_that_a_node_may_have_is_noticed():
     """A provider's, or a VPN's; not one beyond the last node's."""
     trie = TRIE.replace("100.64.0.1", "100.64.64.1").replace("10.9.9.9", "100.64.63.255")
     assert parse_vtep_addresses(trie) == (node_address(4095, max(NodeAddressKind)),)
@@ -67,5 +67,5 @@ def test_an_address_that_a_node_may_have_is_noticed() -> None:
     assert last == ipaddress.IPv4Network(NODE_ADDRESSES)[-1]
 
 
-def test_a_machine_without_routes_uses_none() -> None:
+def test_a_machine_without_routes_uses_none():
     assert parse_subnets("Iface\tDestination\n", "Main:\n") == ()

@@ -122,7 +122,7 @@ async def connected() -> AsyncIterator[tuple[Side, AgentSession, Channel[AgentMe
         nursery.cancel_scope.cancel()
 
 
-async def test_after_goodbye_no_session_follows(autojump_clock: trio.testing.MockClock) -> None:
+async def test_after_goodbye_no_session_follows(autojump_clock):
     """A daemon that stops or leaves must not come back a moment later and take its word back."""
     async with connected() as (side, session, manager):
         await welcome(manager)
@@ -136,9 +136,7 @@ async def test_after_goodbye_no_session_follows(autojump_clock: trio.testing.Moc
         assert patience.cancelled_caught
 
 
-async def test_a_goodbye_is_over_when_the_leader_hangs_up(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_a_goodbye_is_over_when_the_leader_hangs_up(autojump_clock):
     """A daemon that ends before has its words thrown away by the kernel, and counts as lost."""
     async with connected() as (_, session, manager), trio.open_nursery() as nursery:
         await welcome(manager)
@@ -157,9 +155,7 @@ async def test_a_goodbye_is_over_when_the_leader_hangs_up(
             await done.wait()
 
 
-async def test_what_keeps_a_node_from_its_leader_is_logged_once(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_what_keeps_a_node_from_its_leader_is_logged_once(autojump_clock):
     """A night without an engine must not bury in the log what came before it."""
     side = Side()
     side.engine_answers = False
@@ -169,9 +165,7 @@ async def test_what_keeps_a_node_from_its_leader_is_logged_once(
     assert [entry["reason"] for entry in logs] == ["no engine"]
 
 
-async def test_what_changed_of_a_node_is_told_in_the_same_session(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_what_changed_of_a_node_is_told_in_the_same_session(autojump_clock):
     """And not again by the next one, which begins with it."""
     async with connected() as (side, session, manager):
         await welcome(manager)
@@ -190,9 +184,7 @@ async def test_what_changed_of_a_node_is_told_in_the_same_session(
         assert await said(again) == Goodbye(reason=GoodbyeReason.RESTART)
 
 
-async def test_what_changes_without_a_word_is_told_as_well(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_what_changes_without_a_word_is_told_as_well(autojump_clock):
     """An engine that was upgraded, a host that was renamed; and nothing while all is as it was."""
 
     async def lead(manager: Channel[AgentMessage]) -> None:
@@ -214,9 +206,7 @@ async def test_what_changes_without_a_word_is_told_as_well(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_goodbye_waits_for_the_session_that_is_being_made(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_a_goodbye_waits_for_the_session_that_is_being_made(autojump_clock):
     """A leader that has handed over says goodbye to the next one, once it knows it."""
     async with connected() as (_, session, manager), trio.open_nursery() as nursery:
         nursery.start_soon(session.send_goodbye, GoodbyeReason.LEAVE)
@@ -226,9 +216,7 @@ async def test_a_goodbye_waits_for_the_session_that_is_being_made(
         assert await said(manager) == Goodbye(reason=GoodbyeReason.LEAVE)
 
 
-async def test_a_node_is_alone_from_the_end_of_its_session(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_a_node_is_alone_from_the_end_of_its_session(autojump_clock):
     """Not from the last try to get another; and before the first one for ever."""
     async with connected() as (_, session, manager):
         assert math.isinf(session.disconnected_for())
@@ -240,9 +228,7 @@ async def test_a_node_is_alone_from_the_end_of_its_session(
         assert 9 < session.disconnected_for() <= 10
 
 
-async def test_a_node_without_its_engine_falls_silent_and_returns_with_it(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_a_node_without_its_engine_falls_silent_and_returns_with_it(autojump_clock):
     """The daemon lives on: a manager must not die with an engine."""
     async with connected() as (side, _, manager):
         await welcome(manager)
@@ -262,9 +248,7 @@ async def test_a_node_without_its_engine_falls_silent_and_returns_with_it(
             pytest.fail("it did not return")
 
 
-async def test_managers_without_power_do_not_hold_an_agent_up(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_managers_without_power_do_not_hold_an_agent_up(autojump_clock):
     """Two of three are silent: the third is reached before it would give this node up."""
     for seed in range(6):
         side = Side()
@@ -280,15 +264,13 @@ async def test_managers_without_power_do_not_hold_an_agent_up(
             nursery.cancel_scope.cancel()
 
 
-async def test_a_manager_that_takes_a_connection_and_is_silent_is_given_up(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_a_manager_that_takes_a_connection_and_is_silent_is_given_up(autojump_clock):
     async with connected() as (side, _, _):
         with trio.fail_after(10):
             await side.calls.receive()
 
 
-async def test_what_the_kernel_forwards_by_is_confirmed(autojump_clock: object) -> None:
+async def test_what_the_kernel_forwards_by_is_confirmed(autojump_clock):
     """Not before it does, and only when all pieces are there."""
     async with connected() as (side, _, manager):
         await welcome(manager)
@@ -304,9 +286,7 @@ async def test_what_the_kernel_forwards_by_is_confirmed(autojump_clock: object) 
         assert await said(manager) == ForwardingAck(seq=3)
 
 
-async def test_a_node_finds_a_manager_that_says_where_it_is(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_a_node_finds_a_manager_that_says_where_it_is(autojump_clock):
     """All managers that it knows have moved; they can dial it, and it them again."""
     async with connected() as (side, session, manager):
         side.dead.add(MANAGER.addr)
@@ -318,14 +298,14 @@ async def test_a_node_finds_a_manager_that_says_where_it_is(
         assert session.manager == moved.addr
 
 
-async def test_a_node_that_moved_says_hello_anew(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_node_that_moved_says_hello_anew(autojump_clock):
     async with connected() as (side, session, manager):
         await welcome(manager)
         session.reregister()
         assert isinstance(await said(await side.calls.receive()), Hello)
 
 
-async def test_only_the_first_hello_of_a_daemon_is_that_of_a_newcomer() -> None:
+async def test_only_the_first_hello_of_a_daemon_is_that_of_a_newcomer():
     """By that a new leader tells a node from a copy of it that was quicker."""
     async with connected() as (side, _, manager):
         hello = await said(manager)
@@ -339,7 +319,7 @@ async def test_only_the_first_hello_of_a_daemon_is_that_of_a_newcomer() -> None:
         assert (hello.instance, hello.resumed) == ("a", True)
 
 
-async def test_a_copy_of_a_node_does_not_ask_again() -> None:
+async def test_a_copy_of_a_node_does_not_ask_again():
     """It ends with the way out, as one that was removed does."""
     side = Side()
     session = AgentSession(side, managers=[MANAGER], rng=random.Random(1))
@@ -355,7 +335,7 @@ async def test_a_copy_of_a_node_does_not_ask_again() -> None:
             await session.run()
 
 
-async def test_a_shorter_heartbeat_counts_at_once(autojump_clock: object) -> None:
+async def test_a_shorter_heartbeat_counts_at_once(autojump_clock):
     async with connected() as (_, _, manager):
         await manager.receive()
         await manager.send(Welcome(heartbeat=60 * HEARTBEAT, managers=(), role=Role.WORKER))
@@ -384,25 +364,19 @@ async def reconnection(seed: int, size: int, role: Role, *, leader_lives: bool =
     return trio.current_time() - lost_at
 
 
-async def test_workers_of_a_large_cluster_reach_a_new_leader_one_after_the_other(
-    autojump_clock: object,
-) -> None:
+async def test_workers_of_a_large_cluster_reach_a_new_leader_one_after_the_other(autojump_clock):
     delays = [await reconnection(seed, 1000, Role.WORKER) for seed in range(20)]
     assert {int(delay) for delay in delays} == {2, 3, 4, 5}
 
 
-async def test_a_broken_connection_is_replaced_before_the_node_is_suspect(
-    autojump_clock: object,
-) -> None:
+async def test_a_broken_connection_is_replaced_before_the_node_is_suspect(autojump_clock):
     margin = failure_timeouts(ClusterSpec(), 1000)[0] - heartbeat_period(ClusterSpec(), 1000)
     for seed in range(10):
         assert await reconnection(seed, 1000, Role.WORKER, leader_lives=True) < margin / 1e9
 
 
 @pytest.mark.parametrize(("size", "role"), [(0, Role.WORKER), (1000, Role.MANAGER)])
-async def test_managers_and_small_clusters_do_not_wait(
-    size: int, role: Role, autojump_clock: object
-) -> None:
+async def test_managers_and_small_clusters_do_not_wait(size, role, autojump_clock):
     assert await reconnection(1, size, role) == 0
 
 
@@ -410,9 +384,7 @@ async def test_managers_and_small_clusters_do_not_wait(
     ("state", "sent_after"),
     [(TaskState.STARTING, 0.5), (TaskState.RUNNING, 0.1), (TaskState.FAILED, 0.1)],
 )
-async def test_only_transient_statuses_are_gathered(
-    state: TaskState, sent_after: float, autojump_clock: object
-) -> None:
+async def test_only_transient_statuses_are_gathered(state, sent_after, autojump_clock):
     reporter, status = StatusReporter(), TaskStatus(state=state, at=0)
     reporter.delay = 0.5
 
@@ -427,7 +399,7 @@ async def test_only_transient_statuses_are_gathered(
         assert trio.current_time() == pytest.approx(sent_after)
 
 
-async def test_the_leader_moves_the_next_heartbeat(autojump_clock: object) -> None:
+async def test_the_leader_moves_the_next_heartbeat(autojump_clock):
     async with connected() as (_, _, manager):
         await welcome(manager)
         beats = []

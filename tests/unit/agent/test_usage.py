@@ -78,11 +78,11 @@ class Bench:
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Bench:
+def bench(tmp_path):
     return Bench(tmp_path)
 
 
-async def test_usage_of_tasks_is_added_up_by_service(bench: Bench) -> None:
+async def test_usage_of_tasks_is_added_up_by_service(bench):
     bench.tasks = [running("t1", "s1", 1), running("t2", "s1", 2), running("t3", "s2", 3)]
     for cpu in (1, 3):
         for task, container in bench.tasks:
@@ -99,7 +99,7 @@ async def test_usage_of_tasks_is_added_up_by_service(bench: Bench) -> None:
     assert now.nodes == {"n1": ResourceUsage(cpu=4 * SECOND)}
 
 
-async def test_the_past_comes_first_and_then_what_is_new(bench: Bench) -> None:
+async def test_the_past_comes_first_and_then_what_is_new(bench):
     """Samples of the past are of whole tens of seconds: those of other nodes can be added."""
     await bench.look()
     for second in range(1, 31):
@@ -119,14 +119,14 @@ async def test_the_past_comes_first_and_then_what_is_new(bench: Bench) -> None:
         assert [sample.at - START for sample in (await news()).past] == [40 * SECOND]
 
 
-async def test_the_past_has_an_end(bench: Bench) -> None:
+async def test_the_past_has_an_end(bench):
     for _ in range(PAST_SAMPLES + 5):
         await bench.look(after=10)
     with bench.meter.subscribe() as news:
         assert len((await news()).past) == PAST_SAMPLES
 
 
-async def test_the_engine_is_asked_where_the_kernel_shows_nothing(bench: Bench) -> None:
+async def test_the_engine_is_asked_where_the_kernel_shows_nothing(bench):
     bench.tasks = [running("t1", "s1", 1), running("t2", "s1", 2)]
     bench.kernel.container("t2" * 32, 2, memory=3)
     usage = {"cpu_usage": {"total_usage": 7}}
@@ -137,15 +137,13 @@ async def test_the_engine_is_asked_where_the_kernel_shows_nothing(bench: Bench) 
         assert (await news()).now.services == {"s1": ResourceUsage(memory=12)}
 
 
-async def test_an_engine_that_is_away_is_asked_once(bench: Bench) -> None:
+async def test_an_engine_that_is_away_is_asked_once(bench):
     bench.tasks = [running("t1", "s1", 1), running("t2", "s1", 2)]
     await bench.look()
     assert len(bench.asked) == 1
 
 
-async def test_it_looks_often_while_somebody_watches(
-    bench: Bench, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_it_looks_often_while_somebody_watches(bench, nursery, autojump_clock):
     began = trio.current_time()
     looks: list[float] = []
 
@@ -169,15 +167,13 @@ async def test_it_looks_often_while_somebody_watches(
 @pytest.mark.parametrize(
     ("now", "least", "expected"), [(0, 0, 10), (9.9, 0, 10.1), (4, 0, 6), (4, 7, 16)]
 )
-def test_looks_are_at_the_same_time_on_all_nodes(now: float, least: float, expected: float) -> None:
+def test_looks_are_at_the_same_time_on_all_nodes(now, least, expected):
     moment = Instant(START + round(now * SECOND))
     waited = delay_until_next_step(moment, Nanos(10 * SECOND), Nanos(round(least * SECOND)))
     assert waited == pytest.approx(expected)
 
 
-async def test_a_host_whose_files_are_strange_goes_on(
-    bench: Bench, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_host_whose_files_are_strange_goes_on(bench, nursery, autojump_clock):
     bench.kernel.write("proc/stat", "nothing\n")
     nursery.start_soon(bench.meter.run)
     await trio.sleep(11)
@@ -186,7 +182,7 @@ async def test_a_host_whose_files_are_strange_goes_on(
         await news()
 
 
-async def test_totals_are_of_the_newest_task_of_a_slot(bench: Bench) -> None:
+async def test_totals_are_of_the_newest_task_of_a_slot(bench):
     """Two have its name while one replaces the other, and a metric has one value."""
     bench.tasks = [running("t1", "web", 1, began=9), running("t2", "web", 2, began=3)]
     for cpu, (_, container) in enumerate(bench.tasks, start=1):

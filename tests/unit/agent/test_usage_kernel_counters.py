@@ -1,7 +1,6 @@
 """Counters of containers and of their host, from files of both versions of control groups."""
 
 import os
-from pathlib import Path
 
 import pytest
 from swarmlet.agent.core.counters import UsageCounters
@@ -15,7 +14,7 @@ WANTED = {"t1": ContainerProcess(ID, 17)}
 
 
 @pytest.mark.parametrize("unified", [True, False])
-def test_a_container_is_found_by_its_process(tmp_path: Path, unified: bool) -> None:
+def test_a_container_is_found_by_its_process(tmp_path, unified):
     kernel = FakeKernel(tmp_path, unified=unified)
     kernel.container(ID, 17, cpu=2, memory=300, traffic=40)
     _, found = kernel.counters.read(WANTED)
@@ -23,7 +22,7 @@ def test_a_container_is_found_by_its_process(tmp_path: Path, unified: bool) -> N
     assert found == {"t1": UsageCounters(at=at, cpu=2 * SECOND, memory=300, received=40, sent=40)}
 
 
-def test_the_host_is_counted_once(tmp_path: Path) -> None:
+def test_the_host_is_counted_once(tmp_path):
     """Not again in its bridges, partitions and volumes."""
     kernel = FakeKernel(tmp_path)
     kernel.host(cpu=3, memory=7, traffic=50, disk=2)
@@ -39,7 +38,7 @@ def test_the_host_is_counted_once(tmp_path: Path) -> None:
     )
 
 
-def test_a_container_in_its_hosts_network_has_no_traffic_of_its_own(tmp_path: Path) -> None:
+def test_a_container_in_its_hosts_network_has_no_traffic_of_its_own(tmp_path):
     kernel = FakeKernel(tmp_path)
     kernel.container(ID, 17, traffic=40)
     (tmp_path / "proc/17/ns/net").unlink()
@@ -48,7 +47,7 @@ def test_a_container_in_its_hosts_network_has_no_traffic_of_its_own(tmp_path: Pa
     assert found["t1"].received == 0
 
 
-def test_of_one_that_has_ended_nothing_is_said(tmp_path: Path) -> None:
+def test_of_one_that_has_ended_nothing_is_said(tmp_path):
     """Also when another process has its number by now."""
     kernel = FakeKernel(tmp_path)
     assert kernel.counters.read(WANTED)[1] == {}
@@ -56,7 +55,7 @@ def test_of_one_that_has_ended_nothing_is_said(tmp_path: Path) -> None:
     assert kernel.counters.read(WANTED)[1] == {}
 
 
-def test_this_machine_can_be_read() -> None:
+def test_this_machine_can_be_read():
     """The real files, whatever they hold."""
     host, _ = KernelCounters().read({})
     assert host.cpu > 0

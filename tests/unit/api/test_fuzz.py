@@ -72,7 +72,7 @@ CONTAINERS = st.fixed_dictionaries(
 
 
 @given(JSON)
-def test_any_json_is_a_sound_service_or_a_refusal(value: object) -> None:
+def test_any_json_is_a_sound_service_or_a_refusal(value):
     """What is accepted survives the log and can be shown."""
     try:
         spec = bodies.decode_body(msgspec.json.encode(value), ServiceSpec)
@@ -94,9 +94,7 @@ RANGES = st.one_of(
 
 
 @given(RANGES, RANGES, RANGES, st.dictionaries(st.sampled_from("ab"), RANGES))
-def test_any_addresses_are_a_sound_network_or_a_refusal(
-    subnet: str, ip_range: str, gateway: str, others: dict[str, str]
-) -> None:
+def test_any_addresses_are_a_sound_network_or_a_refusal(subnet, ip_range, gateway, others):
     """What is accepted the state machine can read."""
     config = {
         "Subnet": subnet,
@@ -123,7 +121,7 @@ FILES = JSON | st.fixed_dictionaries(
 
 
 @given(FILES)
-async def test_any_json_is_a_sound_secret_or_a_refusal(value: object) -> None:
+async def test_any_json_is_a_sound_secret_or_a_refusal(value):
     for kind in ("secrets", "configs"):
         backend = FakeBackend()
         api = Api(backend, EngineHttpClient(unix_connector(Path("/nonexistent"))))
@@ -133,7 +131,7 @@ async def test_any_json_is_a_sound_secret_or_a_refusal(value: object) -> None:
 
 
 @given(JSON)
-def test_any_json_is_a_sound_cluster_or_a_refusal(value: object) -> None:
+def test_any_json_is_a_sound_cluster_or_a_refusal(value):
     with suppress(InvalidInput):
         spec = bodies.decode_body(msgspec.json.encode(value), ClusterSpec)
         if not cluster_problems(spec):
@@ -141,7 +139,7 @@ def test_any_json_is_a_sound_cluster_or_a_refusal(value: object) -> None:
 
 
 @given(CONTAINERS)
-def test_any_json_is_a_container_with_networks_or_without(body: dict[str, object]) -> None:
+def test_any_json_is_a_container_with_networks_or_without(body):
     """What of it is for the engine to refuse goes there as it came."""
     names = {name: name for name in attachments.requested_networks(body)}
     attachments.requested_hostname(body)
@@ -155,13 +153,13 @@ def test_any_json_is_a_container_with_networks_or_without(body: dict[str, object
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_json_or_a_refusal(data: bytes) -> None:
+def test_any_bytes_are_json_or_a_refusal(data):
     with suppress(InvalidInput):
         bodies.decode_body(data, ServiceSpec)
 
 
 @given(st.one_of(st.text(max_size=100), JSON.map(lambda v: msgspec.json.encode(v).decode())))
-def test_any_filter_is_understood_or_refused(text: str) -> None:
+def test_any_filter_is_understood_or_refused(text):
     view = FakeBackend().view()
     for known, matching in (
         (filters.NODE_FILTERS, filters.filter_nodes),

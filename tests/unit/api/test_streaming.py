@@ -11,7 +11,7 @@ from swarmlet.api.core import json_stream, shapes
 from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.api.server import Api
 from swarmlet.state.commands import PutNetwork, PutService
-from trio.testing import MockClock, lockstep_stream_pair
+from trio.testing import lockstep_stream_pair
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.world import a_network, a_service
@@ -21,7 +21,7 @@ TASKS = 20
 
 
 @pytest.fixture
-def backend() -> FakeBackend:
+def backend():
     backend = FakeBackend()
     backend.apply(PutNetwork(network=a_network()))
     for name in ("web", "db"):
@@ -42,9 +42,7 @@ def backend() -> FakeBackend:
         "/networks/net?verbose=true",
     ],
 )
-async def test_chunks_add_up_to_the_whole_answer(
-    api: Api, path: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_chunks_add_up_to_the_whole_answer(api, path, monkeypatch):
     whole = await ask(api, "GET", path)
     monkeypatch.setattr(streaming, "CHUNK_BYTES", 1)
     monkeypatch.setattr(json_stream, "SORT_RUN", 3)
@@ -64,9 +62,7 @@ async def begin_list(api: Api, nursery: trio.Nursery) -> Client:
     return client
 
 
-async def test_a_list_shows_the_tasks_of_one_moment(
-    api: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_list_shows_the_tasks_of_one_moment(api, backend, monkeypatch):
     monkeypatch.setattr(streaming, "CHUNK_BYTES", 100)
     store, body = backend.store, b""
     before = [
@@ -82,8 +78,8 @@ async def test_a_list_shows_the_tasks_of_one_moment(
 
 
 async def test_a_client_that_stops_reading_costs_one_chunk_and_is_dropped(
-    api: Api, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    api, autojump_clock, monkeypatch
+):
     shaped: list[Any] = []
 
     def shape(_: object, task: object) -> str:

@@ -28,7 +28,7 @@ from swarmlet.state.commands import PutCluster
 
 from tests.fakes import identity
 from tests.fakes.backend import FakeBackend
-from tests.fakes.engine import FakeEngine, Visit
+from tests.fakes.engine import Visit
 from tests.unit.api.http_client import connected
 from tests.unit.api.routes.test_swarm import SPEC
 from tests.unit.rpc.test_admission import hello
@@ -91,7 +91,7 @@ def a_real_authority(backend: FakeBackend) -> None:
 
 
 @pytest.fixture
-def backend() -> FakeBackend:
+def backend():
     backend = FakeBackend(works=True)
     backend.now = wall_clock
     a_real_authority(backend)
@@ -99,7 +99,7 @@ def backend() -> FakeBackend:
 
 
 @pytest.fixture
-async def rig(api: Api, backend: FakeBackend, tmp_path: Path) -> AsyncIterator[Rig]:
+async def rig(api, backend, tmp_path):
     async with served(api, backend, tmp_path) as rig:
         yield rig
 
@@ -119,13 +119,13 @@ async def served(api: Api, backend: FakeBackend, folder: Path) -> AsyncIterator[
             nursery.cancel_scope.cancel()
 
 
-async def test_a_client_with_a_certificate_of_the_cluster_gets_in(rig: Rig) -> None:
+async def test_a_client_with_a_certificate_of_the_cluster_gets_in(rig):
     certs = await rig.enroll("laptop")
     assert [node["ID"] for node in await rig.call(certs, "GET", "/nodes")]
     assert await rig.call(certs, "GET", "/nodes", host="localhost")
 
 
-async def test_what_a_client_changes_is_remembered_with_its_name(rig: Rig) -> None:
+async def test_what_a_client_changes_is_remembered_with_its_name(rig):
     certs = await rig.enroll("laptop")
     client = Client(TlsAddress("127.0.0.1", rig.port, certs), timeout=5)
     await trio.to_thread.run_sync(client.post, "/services/create", SPEC)
@@ -134,7 +134,7 @@ async def test_what_a_client_changes_is_remembered_with_its_name(rig: Rig) -> No
     assert (author["Client"], author["Address"], author["User"]) == ("laptop", "127.0.0.1", "")
 
 
-async def test_a_port_where_nobody_listens_is_told_as_one(rig: Rig) -> None:
+async def test_a_port_where_nobody_listens_is_told_as_one(rig):
     """Sockets that a daemon forgot are for those who use one."""
     certs = await rig.enroll("laptop")
     with socket.socket() as mute:
@@ -145,9 +145,7 @@ async def test_a_port_where_nobody_listens_is_told_as_one(rig: Rig) -> None:
     assert caught.value.why == "no program listens on that port"
 
 
-async def test_a_manager_that_is_frozen_or_gone_is_passed_over(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_manager_that_is_frozen_or_gone_is_passed_over(rig, monkeypatch):
     """The kernel of the frozen one takes the connection, but nobody shakes hands."""
     monkeypatch.setattr("swarmlet.client.PATIENCE", 0.2)
     certs = await rig.enroll("laptop")
@@ -162,7 +160,7 @@ async def test_a_manager_that_is_frozen_or_gone_is_passed_over(
         assert client.path == others[-1]
 
 
-async def test_who_makes_and_revokes_clients_need_not_wait_for_others(rig: Rig) -> None:
+async def test_who_makes_and_revokes_clients_need_not_wait_for_others(rig):
     """Nobody named a version of the cluster: a change by others is no conflict."""
     rig.backend.rivals = 4
     certs = await rig.enroll("laptop")
@@ -175,7 +173,7 @@ async def test_who_makes_and_revokes_clients_need_not_wait_for_others(rig: Rig) 
     assert cluster.api_clients == ()
 
 
-async def test_a_revoked_client_is_told_so_and_its_connections_end(rig: Rig) -> None:
+async def test_a_revoked_client_is_told_so_and_its_connections_end(rig):
     certs = await rig.enroll("laptop")
     open_one = await rig.connect(certs)
     await open_one.send_all(PING)
@@ -187,7 +185,7 @@ async def test_a_revoked_client_is_told_so_and_its_connections_end(rig: Rig) -> 
     assert refused.value.status == 403
 
 
-async def test_a_node_is_no_client(rig: Rig) -> None:
+async def test_a_node_is_no_client(rig):
     """Its certificate is of the same authority, and good between nodes only."""
     key = ca.new_key()
     subject = ca.CertificateSubject("n1", Role.MANAGER, "c1")
@@ -197,7 +195,7 @@ async def test_a_node_is_no_client(rig: Rig) -> None:
         await rig.call(rig.save("node", key, cert), "GET", "/nodes")
 
 
-async def test_the_port_between_nodes_serves_no_client(rig: Rig, tmp_path: Path) -> None:
+async def test_the_port_between_nodes_serves_no_client(rig, tmp_path):
     manager, root = identity.manager(tmp_path / "manager")
     cluster = rig.backend.store.cluster
     assert cluster is not None
@@ -226,7 +224,7 @@ async def test_the_port_between_nodes_serves_no_client(rig: Rig, tmp_path: Path)
     assert greeted == ["m1"] * len(AlpnProtocol)
 
 
-async def test_who_shows_no_certificate_or_a_foreign_one_does_not_get_in(rig: Rig) -> None:
+async def test_who_shows_no_certificate_or_a_foreign_one_does_not_get_in(rig):
     certs = await rig.enroll("laptop")
     other, key = ca.create_root(wall_clock()), ca.new_key()
     holder = ca.CertificateProfile("c1", "swarm-client", "laptop", names=(), uses=())
@@ -240,13 +238,13 @@ async def test_who_shows_no_certificate_or_a_foreign_one_does_not_get_in(rig: Ri
     assert await everything(nobody) == b""
 
 
-async def test_plain_http_gets_no_answer(rig: Rig) -> None:
+async def test_plain_http_gets_no_answer(rig):
     stream = await rig.dial()
     await stream.send_all(PING)
     assert await everything(stream) == b""
 
 
-async def test_who_hangs_up_at_any_moment_leaves_no_descriptor(rig: Rig) -> None:
+async def test_who_hangs_up_at_any_moment_leaves_no_descriptor(rig):
     certs = await rig.enroll("laptop")
     before = descriptors()
     for data in [hello(), hello()[:50], b"\x16", b"", PING] * 5:
@@ -266,7 +264,7 @@ def descriptors() -> int:
     return len(list(Path("/proc/self/fd").iterdir()))
 
 
-async def test_a_node_that_manages_nothing_serves_nobody(rig: Rig) -> None:
+async def test_a_node_that_manages_nothing_serves_nobody(rig):
     certs = await rig.enroll("laptop")
     rig.backend.become(replace(rig.backend.local_state(), role=Role.WORKER))
     with pytest.raises(DaemonUnreachable) as refused:
@@ -274,7 +272,7 @@ async def test_a_node_that_manages_nothing_serves_nobody(rig: Rig) -> None:
     assert "it is not a manager" in refused.value.why
 
 
-async def test_a_new_authority_shows_itself_at_once(rig: Rig) -> None:
+async def test_a_new_authority_shows_itself_at_once(rig):
     old = await rig.enroll("old")
     a_real_authority(rig.backend)
     with pytest.raises(DaemonUnreachable, match="tcp://127") as refused:
@@ -305,7 +303,7 @@ async def states(rig: Rig) -> Json:
     return {one["Name"]: one["Void"] for one in listed}
 
 
-async def test_a_client_of_before_a_rotation_is_void_and_gets_a_new_certificate(rig: Rig) -> None:
+async def test_a_client_of_before_a_rotation_is_void_and_gets_a_new_certificate(rig):
     """Its connections end as well: what stands must not hide that the next one fails."""
     certs = await rig.enroll("laptop")
     await rig.enroll("ci")
@@ -325,7 +323,7 @@ async def test_a_client_of_before_a_rotation_is_void_and_gets_a_new_certificate(
     assert await states(rig) == {"ci": True, "laptop": False}
 
 
-async def test_who_gets_a_certificate_during_a_rotation_keeps_it(rig: Rig) -> None:
+async def test_who_gets_a_certificate_during_a_rotation_keeps_it(rig):
     rotate(rig.backend, to_the_end=False)
     certs = await rig.enroll("laptop")
     assert await rig.call(certs, "GET", "/nodes")
@@ -334,7 +332,7 @@ async def test_who_gets_a_certificate_during_a_rotation_keeps_it(rig: Rig) -> No
     assert await states(rig) == {"laptop": False}
 
 
-async def test_an_expired_client_is_refused(rig: Rig) -> None:
+async def test_an_expired_client_is_refused(rig):
     """Where the clock that judges certificates is behind, the list still knows."""
     certs = await rig.enroll("brief", life=60 * SECOND)
     rig.backend.now = lambda: Instant(wall_clock() + 61 * SECOND)
@@ -345,7 +343,7 @@ async def test_an_expired_client_is_refused(rig: Rig) -> None:
 UPGRADED = b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
 
 
-async def test_each_side_of_a_raw_stream_ends_by_itself(rig: Rig, engine: FakeEngine) -> None:
+async def test_each_side_of_a_raw_stream_ends_by_itself(rig, engine):
     """``exec -i`` with a file as input: its end is passed on, and then the output comes."""
 
     async def count(visit: Visit) -> None:
@@ -369,7 +367,7 @@ async def test_each_side_of_a_raw_stream_ends_by_itself(rig: Rig, engine: FakeEn
     assert await everything(stream) == b"1000000 bytes"
 
 
-async def test_our_own_client_has_such_streams_too(rig: Rig, engine: FakeEngine) -> None:
+async def test_our_own_client_has_such_streams_too(rig, engine):
     """Much goes both ways at once, and our end comes while the other's output is under way."""
     size = 3_000_000
 
@@ -404,7 +402,7 @@ async def test_our_own_client_has_such_streams_too(rig: Rig, engine: FakeEngine)
         await trio.to_thread.run_sync(talk, client)
 
 
-async def test_an_answer_is_read_whole_by_who_still_sends(rig: Rig) -> None:
+async def test_an_answer_is_read_whole_by_who_still_sends(rig):
     """A server that closed at once would have its answer cut off by a reset."""
     stream = await rig.connect(await rig.enroll("laptop"))
     head = b"POST /services/create HTTP/1.1\r\nHost: x\r\nContent-Length: 90000000\r\n\r\n"

@@ -1,7 +1,6 @@
 """A fake daemon, and a command line whose clock costs nothing."""
 
 import os
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -62,7 +61,7 @@ def fits(request: Request, network: Json) -> bool:
 
 
 @pytest.fixture
-def api(tmp_path: Path) -> Iterator[FakeApi]:
+def api(tmp_path):
     """A daemon with two nodes, the network of a stack, and no services."""
     fake = FakeApi()
     fake.on("GET /nodes", [swarm.node("mgr-1", leader=True), swarm.node("wrk-1")])
@@ -79,13 +78,13 @@ def api(tmp_path: Path) -> Iterator[FakeApi]:
 
 
 @pytest.fixture
-def cli(tmp_path: Path, api: FakeApi) -> Cli:
+def cli(tmp_path, api):
     """A command line that talks to it."""
     return Cli(tmp_path / "api.sock")
 
 
 @pytest.fixture
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
+def machine(tmp_path, monkeypatch):
     """What install and uninstall change, as root."""
     (tmp_path / "root").mkdir()
     machine = Machine(tmp_path / "root")

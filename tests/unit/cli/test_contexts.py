@@ -4,7 +4,6 @@ import json
 import os
 import stat
 import sys
-from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -13,7 +12,7 @@ import trustme
 from swarmlet.cli import contexts
 from swarmlet.cli.contexts import ConnectionFlags, ContextSelection, select_context
 from swarmlet.cli.errors import BadValue
-from swarmlet.client import Client, DaemonAddress, SshAddress, TlsAddress
+from swarmlet.client import Client, SshAddress, TlsAddress
 from swarmlet.dial import DEFAULT_SOCKET
 
 from tests.fakes import swarm
@@ -24,14 +23,14 @@ CERTS = Path("/certs")
 
 
 @pytest.fixture(autouse=True)
-def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _home(tmp_path, monkeypatch):
     for name in ("SWARMLET_HOST", "SWARMLET_CONTEXT", "SWARMLET_CERT_PATH", "DOCKER_CERT_PATH"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
 
 
 @pytest.fixture
-def anywhere(tmp_path: Path) -> Cli:
+def anywhere(tmp_path):
     """A command line that goes where it is told."""
 
     class Free(Cli):
@@ -42,7 +41,7 @@ def anywhere(tmp_path: Path) -> Cli:
 
 
 @pytest.fixture
-def lab(tmp_path: Path) -> Iterator[FakeApi]:
+def lab(tmp_path):
     """Another cluster, which has one service."""
     fake = FakeApi()
     fake.on("GET /services", [swarm.service("lab")])
@@ -52,7 +51,7 @@ def lab(tmp_path: Path) -> Iterator[FakeApi]:
 
 
 @pytest.fixture
-def ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def ssh(tmp_path, monkeypatch):
     """A stand-in for ``ssh``, whose far side is this machine; it notes what it was given."""
     folder = tmp_path / "bin"
     folder.mkdir()
@@ -107,13 +106,11 @@ def ssh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ),
     ],
 )
-def test_the_nearest_wish_counts(
-    given: ConnectionFlags, env: dict[str, str], current: str, expected: ContextSelection
-) -> None:
+def test_the_nearest_wish_counts(given, env, current, expected):
     assert select_context(given, env, current) == expected
 
 
-def test_a_host_and_a_context_exclude_each_other(anywhere: Cli) -> None:
+def test_a_host_and_a_context_exclude_each_other(anywhere):
     assert anywhere("-H", "/a", "--context", "x", "service", "ls").status == 2
 
 
@@ -129,7 +126,7 @@ def test_a_host_and_a_context_exclude_each_other(anywhere: Cli) -> None:
         ("ssh://me@lab-1/run/x.sock", SshAddress("me@lab-1", 0, Path("/run/x.sock"))),
     ],
 )
-def test_hosts_are_read_and_written(text: str, place: DaemonAddress) -> None:
+def test_hosts_are_read_and_written(text, place):
     assert contexts.parse_host(text, CERTS) == place
     assert contexts.parse_host(contexts.format_host(place), CERTS) == place
 
@@ -139,7 +136,7 @@ def test_hosts_are_read_and_written(text: str, place: DaemonAddress) -> None:
     ["", "a.sock", "http://x", "tcp://", "tcp://x:0", "tcp://x:99999", "tcp://a/b", "ssh://",
      "ssh://-oProxyCommand=rm", "ssh://me:word@host", "ssh://a b"],
 )  # fmt: skip
-def test_no_host_is_guessed(host: str) -> None:
+def test_no_host_is_guessed(host):
     with pytest.raises(BadValue, match="cannot use the host"):
         contexts.parse_host(host, CERTS)
 
@@ -147,9 +144,7 @@ def test_no_host_is_guessed(host: str) -> None:
 # -- keeping them ----------------------------------------------------------------------------------
 
 
-def test_a_context_is_made_used_shown_and_forgotten(
-    anywhere: Cli, lab: FakeApi, tmp_path: Path
-) -> None:
+def test_a_context_is_made_used_shown_and_forgotten(anywhere, lab, tmp_path):
     socket = f"unix://{tmp_path}/lab.sock"
     assert anywhere("context", "create", "lab", socket, "--description", "to try").out == "lab\n"
     assert anywhere("--context", "lab", "service", "ls", "--format", "{{.Name}}").out == "lab\n"
@@ -172,9 +167,7 @@ def test_a_context_is_made_used_shown_and_forgotten(
     assert len(lab.requests) == 2
 
 
-def test_what_counts_before_a_context_is_told(
-    anywhere: Cli, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_what_counts_before_a_context_is_told(anywhere, monkeypatch):
     anywhere("context", "create", "lab", "unix:///lab.sock")
     monkeypatch.setenv("SWARMLET_HOST", "unix:///other.sock")
     assert "SWARMLET_HOST is set, and takes precedence" in anywhere("context", "use", "lab").err
@@ -182,7 +175,7 @@ def test_what_counts_before_a_context_is_told(
     assert line.split() == ["default", "unix:///other.sock", "SWARMLET_HOST"]
 
 
-def test_certificates_are_kept_for_their_owner_only(anywhere: Cli, tmp_path: Path) -> None:
+def test_certificates_are_kept_for_their_owner_only(anywhere, tmp_path):
     ca = trustme.CA()
     own = ca.issue_cert("laptop")
     certs = tmp_path / "laptop"
@@ -211,13 +204,13 @@ def test_certificates_are_kept_for_their_owner_only(anywhere: Cli, tmp_path: Pat
         (["inspect", "nope"], 3, "there is no context nope"),
     ],
 )
-def test_what_cannot_be_is_refused(anywhere: Cli, args: list[str], status: int, said: str) -> None:
+def test_what_cannot_be_is_refused(anywhere, args, status, said):
     anywhere("context", "create", "lab", "unix:///lab.sock")
     found = anywhere("context", *args)
     assert (found.status, said in found.err) == (status, True), found.err
 
 
-def test_a_broken_context_can_be_removed(anywhere: Cli, tmp_path: Path) -> None:
+def test_a_broken_context_can_be_removed(anywhere, tmp_path):
     anywhere("context", "create", "lab", "unix:///lab.sock")
     (tmp_path / "config/swarmlet/contexts/lab/context.json").write_text("[]")
     assert "cannot be read" in anywhere("--context", "lab", "service", "ls").err
@@ -227,9 +220,7 @@ def test_a_broken_context_can_be_removed(anywhere: Cli, tmp_path: Path) -> None:
 # -- getting there ---------------------------------------------------------------------------------
 
 
-def test_the_next_manager_is_tried_when_one_does_not_answer(
-    anywhere: Cli, lab: FakeApi, tmp_path: Path
-) -> None:
+def test_the_next_manager_is_tried_when_one_does_not_answer(anywhere, lab, tmp_path):
     dead = [f"unix://{tmp_path}/dead-{i}" for i in (1, 2)]
     anywhere("context", "create", "lab", *dead, f"unix://{tmp_path}/lab.sock")
     assert anywhere("--context", "lab", "service", "ls", "--format", "{{.Name}}").out == "lab\n"
@@ -240,13 +231,13 @@ def test_the_next_manager_is_tried_when_one_does_not_answer(
     assert f"{tmp_path}/dead-2: the socket does not exist" in gone.err
 
 
-def test_who_answered_is_asked_from_then_on(lab: FakeApi, tmp_path: Path) -> None:
+def test_who_answered_is_asked_from_then_on(lab, tmp_path):
     client = Client(tmp_path / "dead", (tmp_path / "lab.sock",))
     client.get("/services")
     assert client.path == tmp_path / "lab.sock"
 
 
-def test_a_kept_connection_may_have_been_taken_by_another_thread() -> None:
+def test_a_kept_connection_may_have_been_taken_by_another_thread():
     """Commands that ask all nodes share a client."""
 
     class Taken(list[HTTPConnection]):
@@ -264,7 +255,7 @@ def _over_ssh(cli: Cli, tmp_path: Path, *command: str) -> Result:
     return cli("-H", f"ssh://me@lab-1:2222{tmp_path}/lab.sock", *command)
 
 
-def test_a_call_over_ssh(anywhere: Cli, lab: FakeApi, ssh: Path, tmp_path: Path) -> None:
+def test_a_call_over_ssh(anywhere, lab, ssh, tmp_path):
     lab.on("GET /nodes", [swarm.node("mgr-1")])
     found = _over_ssh(anywhere, tmp_path, "node", "ls", "-q")
     assert found == Result(0, f"{swarm.node('mgr-1')['ID']}\n", "")
@@ -275,7 +266,7 @@ def test_a_call_over_ssh(anywhere: Cli, lab: FakeApi, ssh: Path, tmp_path: Path)
     )
 
 
-def test_a_stream_and_a_duplex_over_ssh(lab: FakeApi, ssh: Path, tmp_path: Path) -> None:
+def test_a_stream_and_a_duplex_over_ssh(lab, ssh, tmp_path):
 
     def shout(sock) -> None:
         said = b""
@@ -297,17 +288,13 @@ def test_a_stream_and_a_duplex_over_ssh(lab: FakeApi, ssh: Path, tmp_path: Path)
     assert said == b"HELLO"
 
 
-def test_who_is_asked_to_confirm_is_told_which_cluster_it_is(
-    anywhere: Cli, lab: FakeApi, ssh: Path, tmp_path: Path
-) -> None:
+def test_who_is_asked_to_confirm_is_told_which_cluster_it_is(anywhere, lab, ssh, tmp_path):
     found = _over_ssh(anywhere, tmp_path, "network", "prune")
     assert found.status == 7
     assert "This applies to ssh://me@lab-1:2222" in found.err
 
 
-def test_what_ssh_has_to_say_is_told(
-    anywhere: Cli, tmp_path: Path, ssh: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_what_ssh_has_to_say_is_told(anywhere, tmp_path, ssh, monkeypatch):
     far = _over_ssh(anywhere, tmp_path, "service", "ls")  # the far side finds no socket
     assert far.status == 6
     assert "cannot reach the swarmlet daemon on ssh://me@lab-1:2222" in far.err
@@ -322,9 +309,7 @@ def test_what_ssh_has_to_say_is_told(
     assert "there is no ssh on this machine" in _over_ssh(anywhere, tmp_path, "service", "ls").err
 
 
-def test_another_machine_is_not_mended_from_here(
-    anywhere: Cli, lab: FakeApi, ssh: Path, tmp_path: Path
-) -> None:
+def test_another_machine_is_not_mended_from_here(anywhere, lab, ssh, tmp_path):
     """What was found there would be changed here."""
     found = _over_ssh(anywhere, tmp_path, "doctor", "--fix", "ip-forward")
     assert found.status == 2
@@ -333,7 +318,7 @@ def test_another_machine_is_not_mended_from_here(
 
 
 @pytest.mark.parametrize("verb", ["inspect", "rm"])
-def test_the_default_context_is_explained(anywhere: Cli, verb: str) -> None:
+def test_the_default_context_is_explained(anywhere, verb):
     """The list has it, so it is not "not there"."""
     found = anywhere("context", verb, "default")
     assert found.status == 2

@@ -5,7 +5,6 @@ Whoever adds a command that breaks a rule learns of it here.
 
 import json
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import click
@@ -16,8 +15,7 @@ from swarmlet.cli.main import cli as root
 from swarmlet.cli.tree import NO_OPTIONS
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi, Request
-from tests.unit.cli.conftest import Cli
+from tests.fakes.api_server import Request
 from tests.unit.cli.test_help import paths
 
 Json = Any
@@ -139,7 +137,7 @@ def _but_for(filters: str, one: Json, request: Request) -> Json:
 
 
 @pytest.fixture(autouse=True)
-def _one_of_everything(api: FakeApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _one_of_everything(api, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     web = swarm.service("shop_web", Labels={"com.docker.stack.namespace": "shop"})
     shops = '"com.docker.stack.namespace=nope"'
@@ -160,7 +158,7 @@ def _one_of_everything(api: FakeApi, tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("words", DOCKER.split())
-def test_what_docker_has_is_there_or_says_why_not(cli: Cli, words: str) -> None:
+def test_what_docker_has_is_there_or_says_why_not(cli, words):
     found = cli(*words.split(":"), "--help")
     if found.status != 0:
         assert found.status == 16
@@ -168,7 +166,7 @@ def test_what_docker_has_is_there_or_says_why_not(cli: Cli, words: str) -> None:
 
 
 @pytest.mark.parametrize(("path", "options"), _options().items())
-def test_dockers_options_are_there_or_say_why_not(cli: Cli, path: str, options: set[str]) -> None:
+def test_dockers_options_are_there_or_say_why_not(cli, path, options):
     ours = {name for param in command(path).params for name in (*param.opts, *param.secondary_opts)}
     missing = options - ours - {"-d"}  # of secret create: --driver
     assert missing <= NO_OPTIONS.keys()
@@ -186,7 +184,7 @@ OF = {"service ps": ["shop_web"], "stack ps": ["shop"], "stack services": ["shop
 
 
 @pytest.mark.parametrize("path", LISTS)
-def test_lists_have_a_form_for_everybody(cli: Cli, path: str) -> None:
+def test_lists_have_a_form_for_everybody(cli, path):
     line = [*path.split(), *OF.get(path, ())]
     table = cli(*line).out.splitlines()
     assert table[0] == table[0].upper()
@@ -201,7 +199,7 @@ def test_lists_have_a_form_for_everybody(cli: Cli, path: str) -> None:
 
 
 @pytest.mark.parametrize("path", LISTS)
-def test_lists_go_on_and_cut_nothing_if_told_to(path: str) -> None:
+def test_lists_go_on_and_cut_nothing_if_told_to(path):
     options = {name for param in command(path).params for name in param.opts}
     assert {"-w", "--watch", "--no-trunc", "-q", "--quiet", "--format"} <= options
 
@@ -214,7 +212,7 @@ FILTERED = [
 
 
 @pytest.mark.parametrize("path", FILTERED)
-def test_an_unknown_filter_lists_the_known_ones(cli: Cli, path: str) -> None:
+def test_an_unknown_filter_lists_the_known_ones(cli, path):
     found = cli(*path.split(), *OF.get(path, ()), "--filter", "colour=red")
     assert (found.status, found.out) == (2, "")
     assert "the keys are " in found.err
@@ -257,20 +255,20 @@ def _line(path: str) -> list[str]:
 
 
 @pytest.mark.parametrize("path", NAMED)
-def test_what_is_not_there_is_exit_status_3(cli: Cli, path: str) -> None:
+def test_what_is_not_there_is_exit_status_3(cli, path):
     found = cli(*_line(path))
     assert (found.status, found.out) == (3, ""), found.err
     assert "fix:" in found.err
 
 
 @pytest.mark.parametrize("path", [path for path in NAMED if not path.startswith("context")])
-def test_a_daemon_that_is_not_there_is_exit_status_6(cli: Cli, tmp_path: Path, path: str) -> None:
+def test_a_daemon_that_is_not_there_is_exit_status_6(cli, tmp_path, path):
     found = cli("-H", f"unix://{tmp_path}/none", *_line(path))
     assert (found.status, found.out) == (6, ""), found.err
 
 
 @pytest.mark.parametrize("path", [" ".join(path) for path in paths()])
-def test_an_option_that_is_not_there_is_exit_status_2(cli: Cli, path: str) -> None:
+def test_an_option_that_is_not_there_is_exit_status_2(cli, path):
     found = cli(*path.split(), "--no-such-option")
     assert (found.status, found.out) == (2, "")
     assert "--help shows the options" in found.err

@@ -16,8 +16,6 @@ from swarmlet.cli.main import run
 from swarmlet.client import Client, DaemonTimeout, DaemonUnreachable, SocketDenied
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 REFUSALS = [
     (404, "service nope not found", "not-found", 3),
@@ -36,7 +34,7 @@ def _run(*args: str) -> tuple[int, str, str]:
         return status, out.getvalue().decode(), err.getvalue().decode()
 
 
-def test_no_daemon_is_told_with_the_socket_the_cause_and_the_fix(tmp_path: Path) -> None:
+def test_no_daemon_is_told_with_the_socket_the_cause_and_the_fix(tmp_path):
     """The four lines are exactly these."""
     path = tmp_path / "none.sock"
     status, out, err = _run("-H", f"unix://{path}", "node", "ls")
@@ -49,7 +47,7 @@ def test_no_daemon_is_told_with_the_socket_the_cause_and_the_fix(tmp_path: Path)
     ]
 
 
-def test_a_dead_socket_is_told_apart_from_a_missing_one(tmp_path: Path) -> None:
+def test_a_dead_socket_is_told_apart_from_a_missing_one(tmp_path):
     path = tmp_path / "dead.sock"
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(path))
@@ -58,7 +56,7 @@ def test_a_dead_socket_is_told_apart_from_a_missing_one(tmp_path: Path) -> None:
     assert "the daemon ended without removing it" in err
 
 
-def test_a_daemon_that_hangs_is_to_be_restarted_not_started(tmp_path: Path) -> None:
+def test_a_daemon_that_hangs_is_to_be_restarted_not_started(tmp_path):
     path = tmp_path / "hung.sock"
     with socket.socket(socket.AF_UNIX) as hung:
         hung.bind(str(path))
@@ -68,9 +66,7 @@ def test_a_daemon_that_hangs_is_to_be_restarted_not_started(tmp_path: Path) -> N
     assert caught.value.advice == "if it hangs, restart swarmletd (containers continue)"
 
 
-def test_no_error_advises_a_service_that_is_not_there(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_no_error_advises_a_service_that_is_not_there(tmp_path, monkeypatch):
     """The socket is the service's own, so its absence is a matter of the service."""
     monkeypatch.setattr(dial, "DEFAULT_SOCKET", tmp_path / "swarmlet.sock")
     monkeypatch.setattr(systemd, "FILE", tmp_path / "swarmletd.service")
@@ -83,7 +79,7 @@ def test_no_error_advises_a_service_that_is_not_there(
     assert "sudo systemctl restart swarmletd" in (silent().advice or "")
 
 
-def test_a_file_in_place_of_the_socket_is_an_error_of_four_lines(tmp_path: Path) -> None:
+def test_a_file_in_place_of_the_socket_is_an_error_of_four_lines(tmp_path):
     path = tmp_path / "file"
     path.write_text("")
     status, _, err = _run("-H", f"unix://{path}", "service", "ls")
@@ -91,7 +87,7 @@ def test_a_file_in_place_of_the_socket_is_an_error_of_four_lines(tmp_path: Path)
     assert len(err.splitlines()) == 4
 
 
-def test_permission_denied_is_exit_status_7(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permission_denied_is_exit_status_7(monkeypatch):
     def denied(*_: object) -> None:
         raise PermissionError(13, "Permission denied")
 
@@ -103,7 +99,7 @@ def test_permission_denied_is_exit_status_7(monkeypatch: pytest.MonkeyPatch) -> 
         Client().get("/info")
 
 
-def test_something_that_does_not_speak_http_is_told(tmp_path: Path) -> None:
+def test_something_that_does_not_speak_http_is_told(tmp_path):
     path = tmp_path / "odd.sock"
     with socket.socket(socket.AF_UNIX) as server:
         server.bind(str(path))
@@ -124,8 +120,8 @@ def test_something_that_does_not_speak_http_is_told(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("status", "message", "code", "exit_status"), REFUSALS)
 def test_refusals_keep_their_words_and_get_their_exit_status(
-    api: FakeApi, cli: Cli, status: int, message: str, code: str, exit_status: int
-) -> None:
+    api, cli, status, message, code, exit_status
+):
     api.refuse("GET /services/web", status, message)
     result = cli("service", "inspect", "web")
     assert result.status == exit_status
@@ -133,7 +129,7 @@ def test_refusals_keep_their_words_and_get_their_exit_status(
     assert f"code: {code}   exit status {exit_status}" in result.err
 
 
-def test_the_daemons_code_and_advice_win(api: FakeApi, cli: Cli) -> None:
+def test_the_daemons_code_and_advice_win(api, cli):
     """No quorum is exit 5, with what the daemon says is missing."""
     api.refuse(
         "DELETE /services/web", 503, "the swarm has no leader", code="no-quorum", advice="start it"
@@ -143,7 +139,7 @@ def test_the_daemons_code_and_advice_win(api: FakeApi, cli: Cli) -> None:
     assert "fix:  start it" in result.err
 
 
-def test_dockers_words_become_ours(api: FakeApi, cli: Cli) -> None:
+def test_dockers_words_become_ours(api, cli):
     api.refuse(
         "GET /services",
         503,
@@ -152,19 +148,19 @@ def test_dockers_words_become_ours(api: FakeApi, cli: Cli) -> None:
     assert cli("service", "ls").err.startswith('error: Use "swarmlet init" first\n')
 
 
-def test_text_from_elsewhere_cannot_steer_the_terminal(api: FakeApi, cli: Cli) -> None:
+def test_text_from_elsewhere_cannot_steer_the_terminal(api, cli):
     api.refuse("GET /services", 500, "\x1b[2Jboom\x07")
     assert "\x1b" not in cli("service", "ls").err
 
 
-def test_what_is_wrong_with_the_node_is_said_with_every_list(api: FakeApi, cli: Cli) -> None:
+def test_what_is_wrong_with_the_node_is_said_with_every_list(api, cli):
     api.headers["Swarmlet-Error"] = "there are two clusters"
     result = cli("node", "ls")
     assert result.status == 0
     assert result.err == "warning: there are two clusters\n"
 
 
-def test_a_stale_answer_warns_once_and_succeeds(api: FakeApi, cli: Cli) -> None:
+def test_a_stale_answer_warns_once_and_succeeds(api, cli):
     api.headers["Swarmlet-Stale"] = "1 of 3 managers answers"
     result = cli("node", "ls")
     assert result.status == 0
@@ -208,9 +204,7 @@ def test_a_stale_answer_warns_once_and_succeeds(api: FakeApi, cli: Cli) -> None:
         (["service", "ls", "--format", "{{range .}}"], 2, "--format does not understand"),
     ],
 )
-def test_mistakes_of_typing_end_with_a_way_out(
-    cli: Cli, api: FakeApi, args: list[str], status: int, words: str
-) -> None:
+def test_mistakes_of_typing_end_with_a_way_out(cli, api, args, status, words):
     api.on("GET /services", [swarm.service("web")])
     result = cli(*args)
     assert result.status == status, result.err
@@ -220,9 +214,7 @@ def test_mistakes_of_typing_end_with_a_way_out(
     assert not [r for r in api.requests if r.method != "GET"], "nothing may be changed"
 
 
-def test_a_defect_goes_to_a_file_and_tokens_do_not(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_a_defect_goes_to_a_file_and_tokens_do_not(monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr("swarmlet.client.Client.call", lambda *_, **__: 1 / 0)
     status, _, err = _run("join", "--token", "SWMTKN-1-aaa-secret", "10.0.0.1:2377")
@@ -234,7 +226,7 @@ def test_a_defect_goes_to_a_file_and_tokens_do_not(
     assert "secret" not in log.read_text()
 
 
-def test_ctrl_c_is_exit_status_130(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_is_exit_status_130(monkeypatch):
     def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
@@ -242,12 +234,12 @@ def test_ctrl_c_is_exit_status_130(monkeypatch: pytest.MonkeyPatch) -> None:
     assert _run("service", "ls")[0] == 130
 
 
-def test_debug_shows_the_chain_of_causes(tmp_path: Path) -> None:
+def test_debug_shows_the_chain_of_causes(tmp_path):
     _, _, err = _run("--debug", "-H", f"unix://{tmp_path}/none", "service", "ls")
     assert "caused by: FileNotFoundError" in err
 
 
-def test_a_closed_pipe_is_no_failure() -> None:
+def test_a_closed_pipe_is_no_failure():
     """``swarmlet --help | head -1`` ends quietly."""
     command = [sys.executable, "-m", "swarmlet", "--help"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as child:
@@ -258,7 +250,7 @@ def test_a_closed_pipe_is_no_failure() -> None:
 
 
 @pytest.mark.parametrize("name", ["NO_COLOR", "TERM"])
-def test_colour_is_off_when_the_user_says_so(name: str) -> None:
+def test_colour_is_off_when_the_user_says_so(name):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("TERM", "xterm")
         patch.delenv("NO_COLOR", raising=False)
@@ -271,9 +263,7 @@ def test_colour_is_off_when_the_user_says_so(name: str) -> None:
 @pytest.mark.parametrize(
     "args", [("--version",), ("version",), ("completion", "bash"), ("--help",)]
 )
-def test_output_that_cannot_be_written_is_no_defect_of_ours(
-    tmp_path: Path, args: tuple[str, ...]
-) -> None:
+def test_output_that_cannot_be_written_is_no_defect_of_ours(tmp_path, args):
     """A full disk under ``> file``: one plain error, and no crash log on what may be that disk."""
     with Path("/dev/full").open("w") as full:
         ran = subprocess.run(
@@ -294,9 +284,7 @@ def test_output_that_cannot_be_written_is_no_defect_of_ours(
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_crash_that_cannot_be_logged_is_told_all_the_same(
-    cli: Cli, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_crash_that_cannot_be_logged_is_told_all_the_same(cli, monkeypatch):
     def boom(*_: object) -> None:
         raise ZeroDivisionError
 

@@ -25,7 +25,7 @@ def paths(tree: CommandTree = ROOT, prefix: tuple[str, ...] = ()) -> Iterator[tu
 
 
 @pytest.mark.parametrize("path", list(paths()), ids=" ".join)
-def test_every_command_shows_an_example(path: tuple[str, ...]) -> None:
+def test_every_command_shows_an_example(path):
     result = CliRunner().invoke(cli, [*path, "--help"])
     assert result.exit_code == 0, result.output
     assert "Example:" in result.output
@@ -33,17 +33,17 @@ def test_every_command_shows_an_example(path: tuple[str, ...]) -> None:
     assert all(len(line) <= 90 for line in result.output.splitlines())
 
 
-def test_swarm_verbs_are_aliases() -> None:
+def test_swarm_verbs_are_aliases():
     result = CliRunner().invoke(cli, ["swarm", "join-token", "--help"])
     assert result.exit_code == 0
 
 
-def test_nothing_is_both_there_and_not_supported() -> None:
+def test_nothing_is_both_there_and_not_supported():
     there = {" ".join(path) for path in paths()}
     assert not there & set(NOT_SUPPORTED)
 
 
-def test_listing_services_imports_nothing_heavy() -> None:
+def test_listing_services_imports_nothing_heavy():
     """The start-up budget of 150 ms allows none of these."""
     code = (
         "import sys; from swarmlet.cli.main import run; run(['-H', '/none', 'service', 'ls']);"
@@ -56,6 +56,6 @@ def test_listing_services_imports_nothing_heavy() -> None:
     assert done.stdout.strip() == "[]"
 
 
-def test_a_missing_part_is_told_not_thrown() -> None:
+def test_a_missing_part_is_told_not_thrown():
     lazy = LazyGroup(tree={"gone": CommandEntry("swarmlet.nowhere:command", "Nothing")}, name="x")
     assert lazy.get_command(click.Context(lazy), "gone") is not None

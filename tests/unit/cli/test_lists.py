@@ -9,11 +9,9 @@ from swarmlet.cli.common.template import parse_template
 from swarmlet.cli.errors import BadValue
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 
-def test_service_ls_prints_dockers_columns(api: FakeApi, cli: Cli) -> None:
+def test_service_ls_prints_dockers_columns(api, cli):
     ports = {"Ports": [{"TargetPort": 80, "PublishedPort": 8080, "PublishMode": "host"}]}
     api.on(
         "GET /services",
@@ -29,7 +27,7 @@ def test_service_ls_prints_dockers_columns(api: FakeApi, cli: Cli) -> None:
     ]
 
 
-def test_service_ls_shows_the_address_that_ports_are_kept_to(api: FakeApi, cli: Cli) -> None:
+def test_service_ls_shows_the_address_that_ports_are_kept_to(api, cli):
     ports = [
         {"TargetPort": 80, "PublishedPort": 8080, "PublishMode": "ingress"},
         {"TargetPort": 81, "PublishedPort": 8081, "PublishMode": "host"},
@@ -51,16 +49,14 @@ def test_service_ls_shows_the_address_that_ports_are_kept_to(api: FakeApi, cli: 
         ([(0, 80), (0, 81)], "*:->80/tcp, *:->81/tcp"),
     ],
 )
-def test_service_ls_joins_ports_side_by_side(
-    api: FakeApi, cli: Cli, published: list[tuple[int, int]], shown: str
-) -> None:
+def test_service_ls_joins_ports_side_by_side(api, cli, published, shown):
     """As in Docker: a range of a thousand is one of them; clients send it in any order."""
     ports = [{"TargetPort": target, "PublishedPort": port} for port, target in published]
     api.on("GET /services", [swarm.service("web", EndpointSpec={"Ports": ports})])
     assert cli("service", "ls", "--format", "{{.Ports}}").out == f"{shown}\n"
 
 
-def test_node_ls_marks_itself_and_the_leader(api: FakeApi, cli: Cli) -> None:
+def test_node_ls_marks_itself_and_the_leader(api, cli):
     assert cli("node", "ls").out.splitlines() == [
         (
             "ID                            HOSTNAME   STATUS   AVAILABILITY   MANAGER STATUS"
@@ -71,7 +67,7 @@ def test_node_ls_marks_itself_and_the_leader(api: FakeApi, cli: Cli) -> None:
     ]
 
 
-def test_service_ps_shows_history_states_and_errors(api: FakeApi, cli: Cli) -> None:
+def test_service_ps_shows_history_states_and_errors(api, cli):
     web = swarm.service("web")
     api.on("GET /services/web", web)
     api.on("GET /services", [web])
@@ -96,7 +92,7 @@ def test_service_ps_shows_history_states_and_errors(api: FakeApi, cli: Cli) -> N
     assert api.sent("GET /tasks")[0].filters == {"service": [web["ID"]]}
 
 
-def test_names_are_left_out_if_nobody_wants_them(api: FakeApi, cli: Cli) -> None:
+def test_names_are_left_out_if_nobody_wants_them(api, cli):
     web = swarm.service("web")
     api.on("GET /tasks", [swarm.task(web, 1)])
     shown = cli("task", "ls", "--no-resolve", "--format", "{{.Name}} {{.Node}}").out
@@ -116,12 +112,12 @@ def test_names_are_left_out_if_nobody_wants_them(api: FakeApi, cli: Cli) -> None
         (["-q", "--no-trunc"], "svc-web000000000000000000\n"),
     ],
 )  # fmt: skip
-def test_formats(api: FakeApi, cli: Cli, args: list[str], expected: str) -> None:
+def test_formats(api, cli, args, expected):
     api.on("GET /services", [swarm.service("web")])
     assert cli("service", "ls", *args).out == expected
 
 
-def test_the_global_format_serves_where_a_command_has_none(api: FakeApi, cli: Cli) -> None:
+def test_the_global_format_serves_where_a_command_has_none(api, cli):
     api.on("GET /services", [swarm.service("web")])
     web = swarm.service("web", Labels={"com.docker.stack.namespace": "shop"})
     api.on("GET /services", [web])
@@ -131,12 +127,12 @@ def test_the_global_format_serves_where_a_command_has_none(api: FakeApi, cli: Cl
     }
 
 
-def test_filters_are_sent_in_dockers_form(api: FakeApi, cli: Cli) -> None:
+def test_filters_are_sent_in_dockers_form(api, cli):
     cli("service", "ls", "-f", "name=web", "-f", "label=a=b")
     assert api.sent("GET /services")[0].filters == {"name": ["web"], "label": ["a=b"]}
 
 
-def test_inspect_prints_an_array(api: FakeApi, cli: Cli) -> None:
+def test_inspect_prints_an_array(api, cli):
     api.on("GET /nodes/wrk-1", swarm.node("wrk-1"))
     [node] = json.loads(cli("node", "inspect", "wrk-1").out)
     assert node["Description"]["Hostname"] == "wrk-1"
@@ -147,23 +143,23 @@ COLUMNS = (Column("NAME", "N", 0), Column("IMAGE", "I", 2), Column("ERROR", "E",
 
 
 @pytest.mark.parametrize("width", [20, 30, 40, 50, 60, 70, 80])
-def test_no_line_is_wider_than_the_terminal(width: int) -> None:
+def test_no_line_is_wider_than_the_terminal(width):
     lines = render_table(COLUMNS, WIDE, width=width)
     assert all(len(line) <= width for line in lines)
     assert "shop_api" in lines[1]
 
 
-def test_the_column_that_matters_least_shrinks_first() -> None:
+def test_the_column_that_matters_least_shrinks_first():
     assert render_table(COLUMNS, WIDE, width=55)[1] == (
         "shop_api   registry.example.co…   exit 1: out of memory"
     )
 
 
-def test_a_pipe_gets_everything() -> None:
+def test_a_pipe_gets_everything():
     assert WIDE[0]["I"] in render_table(COLUMNS, WIDE, width=None)[1]
 
 
-def test_control_characters_in_cells_become_blanks() -> None:
+def test_control_characters_in_cells_become_blanks():
     [_, line] = render_table((Column("NAME", "N"),), [{"N": "a\x1b[31mb\nc"}], width=None)
     assert line == "a [31mb c"
 
@@ -176,7 +172,7 @@ def test_control_characters_in_cells_become_blanks() -> None:
         (14 * 86_400, "2 weeks"), (90 * 86_400, "3 months"), (800 * 86_400, "2 years"),
     ],
 )  # fmt: skip
-def test_ages_are_dockers_words(seconds: int, words: str) -> None:
+def test_ages_are_dockers_words(seconds, words):
     assert ago.format_elapsed(seconds) == words
 
 
@@ -185,19 +181,19 @@ def test_ages_are_dockers_words(seconds: int, words: str) -> None:
     ["", "never", "0001-01-01T00:00:00Z", "2025-13-01"],
     ids=["none", "word", "zero", "bad"],
 )
-def test_no_time_is_no_age(stamp: str) -> None:
+def test_no_time_is_no_age(stamp):
     assert ago.format_age(stamp) == ""
 
 
 @pytest.mark.parametrize(
     "source", ["plain", "{{", "{{.Name", "{{if .A}}x{{end}}", "{{join .A}}", "{{truncate .A x}}"]
 )
-def test_a_template_that_is_not_understood_is_refused(source: str) -> None:
+def test_a_template_that_is_not_understood_is_refused(source):
     with pytest.raises(BadValue, match="--format does not understand"):
         parse_template(source)
 
 
-def test_templates_reach_into_objects() -> None:
+def test_templates_reach_into_objects():
     data = {"Spec": {"Labels": {"zone": "a"}, "Args": ["x", "y"]}, "N": 3}
     assert parse_template("{{.Spec.Labels.zone}} {{.N}}").render(data) == "a 3"
     assert parse_template('{{join .Spec.Args ","}}').render(data) == "x,y"

@@ -6,7 +6,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,8 +13,7 @@ from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, sanitize_line
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi, Pieces, Request
-from tests.unit.cli.conftest import Cli
+from tests.fakes.api_server import Pieces, Request
 
 Json = Any
 
@@ -29,7 +27,7 @@ def _line(task: Json, time: str, text: str, stream: int = 1) -> bytes:
 
 
 @pytest.fixture
-def shop(api: FakeApi) -> list[Json]:
+def shop(api):
     """Two services of a stack with a task each, which say a few words."""
     members = [swarm.service("shop_web"), swarm.service("shop_db")]
     api.on("GET /services", members)
@@ -44,16 +42,16 @@ def shop(api: FakeApi) -> list[Json]:
     return tasks
 
 
-def test_raw_lines_are_what_was_said(cli: Cli, shop: list[Json]) -> None:
+def test_raw_lines_are_what_was_said(cli, shop):
     assert cli("service", "logs", "--raw", "shop_web") == (0, "first\n", "oops\n")
 
 
-def test_lines_carry_the_names_of_their_tasks(cli: Cli, shop: list[Json]) -> None:
+def test_lines_carry_the_names_of_their_tasks(cli, shop):
     result = cli("service", "logs", "shop_web")
     assert result == (0, "shop_web.1@wrk-1 | first\n", "shop_web.1@wrk-1 | oops\n")
 
 
-def test_the_last_lines_of_a_stack_are_in_order(api: FakeApi, cli: Cli, shop: list[Json]) -> None:
+def test_the_last_lines_of_a_stack_are_in_order(api, cli, shop):
     web, db = shop
     path = f"/services/{web['ServiceID']}/logs"
     both = _line(web, "01", "first") + _line(web, "03", "third")
@@ -69,7 +67,7 @@ def test_the_last_lines_of_a_stack_are_in_order(api: FakeApi, cli: Cli, shop: li
     del db
 
 
-def test_several_services_are_followed_at_once(api: FakeApi, cli: Cli, shop: list[Json]) -> None:
+def test_several_services_are_followed_at_once(api, cli, shop):
     """The first one's log ends only when the second one has spoken: both are read."""
     web, db = shop
     spoken = threading.Event()
@@ -92,7 +90,7 @@ def test_several_services_are_followed_at_once(api: FakeApi, cli: Cli, shop: lis
     assert {line.split(" | ")[1] for line in result.out.splitlines()} == {"now", "then"}
 
 
-def test_one_task_needs_no_name(api: FakeApi, cli: Cli, shop: list[Json]) -> None:
+def test_one_task_needs_no_name(api, cli, shop):
     """Also when it has ended: that is when its log is wanted."""
     web = shop[0]
     owner = swarm.service("shop_web")
@@ -104,7 +102,7 @@ def test_one_task_needs_no_name(api: FakeApi, cli: Cli, shop: list[Json]) -> Non
     del web
 
 
-def test_what_is_missing_is_said_at_the_end(api: FakeApi, cli: Cli, shop: list[Json]) -> None:
+def test_what_is_missing_is_said_at_the_end(api, cli, shop):
     path = f"/services/{shop[0]['ServiceID']}/logs"
     text = b"Error grabbing logs: ... for the following reasons: node w2: it is down\n"
     api.on(f"GET {path}", Pieces([struct.pack(">BxxxI", 3, len(text)) + text]))
@@ -113,7 +111,7 @@ def test_what_is_missing_is_said_at_the_end(api: FakeApi, cli: Cli, shop: list[J
     assert "why:  node w2: it is down" in result.err
 
 
-def test_a_log_that_breaks_off_is_no_success(api: FakeApi, cli: Cli, shop: list[Json]) -> None:
+def test_a_log_that_breaks_off_is_no_success(api, cli, shop):
     path = f"/services/{shop[0]['ServiceID']}/logs"
     api.on(f"GET {path}", Pieces([_line(shop[0], "01", "half")], cut=True))
     result = cli("service", "logs", "shop_web")
@@ -124,9 +122,7 @@ def test_a_log_that_breaks_off_is_no_success(api: FakeApi, cli: Cli, shop: list[
 
 
 @pytest.mark.parametrize("follow", [(), ("-f", "shop_db")])
-def test_who_has_read_enough_may_go(
-    api: FakeApi, tmp_path: Path, shop: list[Json], follow: tuple[str, ...]
-) -> None:
+def test_who_has_read_enough_may_go(api, tmp_path, shop, follow):
     """``| head -1``: no traceback, and no failure."""
     path = f"/services/{shop[0]['ServiceID']}/logs"
     api.on(f"GET {path}", Pieces([_line(shop[0], "01", "x" * 900) * 10] * 100))
@@ -143,7 +139,7 @@ def test_who_has_read_enough_may_go(
     assert (process.returncode, said) == (0, b"")
 
 
-def test_a_log_does_not_steer_the_terminal() -> None:
+def test_a_log_does_not_steer_the_terminal():
     """Colours may pass, and end with the line."""
     assert sanitize_line(b"\x1b[31mred\x1b]0;title\x07\x1b[2J\ttab\r\n") == (
         b"\x1b[31mred ]0;title  [2J\ttab\x1b[0m\n"
@@ -161,11 +157,11 @@ def test_a_log_does_not_steer_the_terminal() -> None:
         ("2025-12-31 23:50Z", 1_767_225_000),
     ],
 )
-def test_points_in_time(text: str, seconds: float) -> None:
+def test_points_in_time(text, seconds):
     assert float(to_unix_time("--since", text, dt.datetime(2026, 1, 1, tzinfo=dt.UTC))) == seconds
 
 
-def test_what_is_no_point_in_time_is_refused(cli: Cli, shop: list[Json]) -> None:
+def test_what_is_no_point_in_time_is_refused(cli, shop):
     with pytest.raises(BadValue):
         to_unix_time("--since", "yesterday")
     result = cli("service", "logs", "--since", "yesterday", "shop_web")
@@ -174,7 +170,7 @@ def test_what_is_no_point_in_time_is_refused(cli: Cli, shop: list[Json]) -> None
     assert cli("service", "logs", "--tail", "-1", "shop_web").status == 2
 
 
-def test_a_task_that_failed_is_shown_with_its_last_words(api: FakeApi, cli: Cli) -> None:
+def test_a_task_that_failed_is_shown_with_its_last_words(api, cli):
     """By ``why``, and by ``ps`` where it shows all."""
     web = swarm.service("web")
     old, new = (
@@ -196,7 +192,7 @@ def test_a_task_that_failed_is_shown_with_its_last_words(api: FakeApi, cli: Cli)
     assert "giving up" not in cli("service", "ps", "web").out
 
 
-def test_what_no_node_has_is_told_by_why(api: FakeApi, cli: Cli) -> None:
+def test_what_no_node_has_is_told_by_why(api, cli):
     web = swarm.service("web")
     reason = swarm.reason(
         "no-place", "web.1", "no suitable node (insufficient resources on 1 node)"

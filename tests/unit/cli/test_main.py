@@ -23,7 +23,7 @@ main()
 
 
 @pytest.mark.parametrize("module", ["swarmlet.cli.main", "click", "http.client"])
-def test_an_interrupt_while_modules_load_ends_it_silently(module: str) -> None:
+def test_an_interrupt_while_modules_load_ends_it_silently(module):
     ran = subprocess.run(
         [sys.executable, "-c", INTERRUPTED_AT.format(module=module)],
         capture_output=True,
@@ -32,7 +32,7 @@ def test_an_interrupt_while_modules_load_ends_it_silently(module: str) -> None:
     assert (ran.returncode, ran.stdout, ran.stderr) == (130, b"", b"")
 
 
-def test_a_process_that_was_told_to_ignore_interrupts_goes_on_doing_so() -> None:
+def test_a_process_that_was_told_to_ignore_interrupts_goes_on_doing_so():
     """``nohup`` and a shell's ``&`` say so."""
     ran = subprocess.run(
         [sys.executable, "-c", INTERRUPTED_AT.format(module="swarmlet.cli.main")],
@@ -44,7 +44,7 @@ def test_a_process_that_was_told_to_ignore_interrupts_goes_on_doing_so() -> None
     assert ran.stdout.startswith(b"swarmlet ")
 
 
-def test_an_interrupt_at_the_end_is_too_late() -> None:
+def test_an_interrupt_at_the_end_is_too_late():
     """The command is done and its output written: its status counts."""
     code = "import atexit, os; atexit.register(os.kill, os.getpid(), 2);" + INTERRUPTED_AT
     ran = subprocess.run(
@@ -63,7 +63,7 @@ def test_an_interrupt_at_the_end_is_too_late() -> None:
         ("-H unix:///none service ls 2>&-", 6),
     ],
 )
-def test_a_closed_stream_is_an_empty_one(command: str, status: int) -> None:
+def test_a_closed_stream_is_an_empty_one(command, status):
     ran = subprocess.run(
         ["sh", "-c", f'"$0" -m swarmlet {command}', sys.executable],
         capture_output=True,

@@ -1,14 +1,11 @@
 """secret and config: create, ls, inspect, rm; and services that get them as files."""
 
 import base64
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 Json = Any
 
@@ -30,7 +27,7 @@ def _file(name: str, data: bytes | None = None) -> Json:
 
 
 @pytest.mark.parametrize("noun", ["secret", "config"])
-def test_create_takes_a_file_or_stdin(api: FakeApi, cli: Cli, tmp_path: Path, noun: str) -> None:
+def test_create_takes_a_file_or_stdin(api, cli, tmp_path, noun):
     """Bytes as they are; the identifier is what a script wants."""
     api.on(f"POST /{noun}s/create", (201, {"ID": "f1"}))
     (tmp_path / "key").write_bytes(b"\xff\n")
@@ -41,19 +38,19 @@ def test_create_takes_a_file_or_stdin(api: FakeApi, cli: Cli, tmp_path: Path, no
     assert second == {"Name": "t", "Labels": {}, "Data": "eA==", "Templating": {"Name": "golang"}}
 
 
-def test_a_secret_on_the_command_line_is_not_taken(api: FakeApi, cli: Cli) -> None:
+def test_a_secret_on_the_command_line_is_not_taken(api, cli):
     result = cli("secret", "create", "password", "hunter2")
     assert result.status == 2
     assert "data comes from a file or stdin (-), not from the command line" in result.err
     assert not api.sent("POST /secrets/create")
 
 
-def test_a_file_without_an_end_is_refused(api: FakeApi, cli: Cli) -> None:
+def test_a_file_without_an_end_is_refused(api, cli):
     assert "too large" in cli("config", "create", "zero", "/dev/zero").err
     assert not api.sent("POST /configs/create")
 
 
-def test_ls_and_rm(api: FakeApi, cli: Cli) -> None:
+def test_ls_and_rm(api, cli):
     one, two = _file("b"), _file("a")
     api.on("GET /secrets", [one, two])
     lines = cli("secret", "ls", "-f", "label=team=shop").out.splitlines()
@@ -65,7 +62,7 @@ def test_ls_and_rm(api: FakeApi, cli: Cli) -> None:
     assert cli("secret", "rm", "a") == (0, "a\n", "")
 
 
-def test_inspect_shows_a_configs_data_to_people(api: FakeApi, cli: Cli) -> None:
+def test_inspect_shows_a_configs_data_to_people(api, cli):
     api.on("GET /configs/conf", _file("conf", b"listen = 80\n"))
     api.on("GET /secrets/key", _file("key"))
     shown = cli("config", "inspect", "--pretty", "conf").out
@@ -78,7 +75,7 @@ def test_inspect_shows_a_configs_data_to_people(api: FakeApi, cli: Cli) -> None:
     assert "swarmlet config create none FILE creates it" in missing.err
 
 
-def test_a_service_gets_them_as_files(api: FakeApi, cli: Cli) -> None:
+def test_a_service_gets_them_as_files(api, cli):
     key, conf = _file("key"), _file("conf", b"x")
     api.on("GET /secrets/key", key)
     api.on("GET /configs/conf", conf)
@@ -100,7 +97,7 @@ def test_a_service_gets_them_as_files(api: FakeApi, cli: Cli) -> None:
     ]  # fmt: skip
 
 
-def test_a_service_changes_them(api: FakeApi, cli: Cli) -> None:
+def test_a_service_changes_them(api, cli):
     """What comes to the place of another takes it: that is how a secret is renewed."""
     old, new, other = _file("old"), _file("new"), _file("other")
     api.on("GET /secrets/new", new)
@@ -128,9 +125,7 @@ def test_a_service_changes_them(api: FakeApi, cli: Cli) -> None:
         ("source=key,uid=me", "a whole number"),
     ],
 )
-def test_what_makes_no_sense_is_said_before_anything_is_asked(
-    api: FakeApi, cli: Cli, option: str, why: str
-) -> None:
+def test_what_makes_no_sense_is_said_before_anything_is_asked(api, cli, option, why):
     result = cli("service", "create", "--secret", option, "nginx")
     assert result.status == 2
     assert why in result.err

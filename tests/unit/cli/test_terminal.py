@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi, Request
+from tests.fakes.api_server import Request
 from tests.unit.host.core.test_network_checks import report
 
 
@@ -63,12 +63,12 @@ def _on_terminal(
 
 
 @pytest.fixture
-def socket(api: FakeApi, tmp_path: Path) -> Path:
+def socket(api, tmp_path):
     api.on("GET /services", [swarm.service("web", image="registry.example.com/a/long/name:1.2.3")])
     return tmp_path / "api.sock"
 
 
-def test_a_list_fits_the_terminal(socket: Path) -> None:
+def test_a_list_fits_the_terminal(socket):
     status, said = _on_terminal(socket, "service", "ls", columns=60)
     assert status == 0
     lines = said.replace("\r", "").splitlines()
@@ -77,7 +77,7 @@ def test_a_list_fits_the_terminal(socket: Path) -> None:
     assert "…" in lines[1]
 
 
-def test_an_unlock_key_is_not_echoed(socket: Path, api: FakeApi) -> None:
+def test_an_unlock_key_is_not_echoed(socket, api):
     api.on("GET /info", {"Swarm": {"LocalNodeState": "locked"}})
     api.on("POST /swarm/unlock", None)
     status, said = _on_terminal(socket, "unlock", replies={b"Unlock key: ": b"SWMKEY-1-secret\n"})
@@ -86,23 +86,23 @@ def test_an_unlock_key_is_not_echoed(socket: Path, api: FakeApi) -> None:
     assert api.sent("POST /swarm/unlock")[0].body == {"UnlockKey": "SWMKEY-1-secret"}
 
 
-def test_no_trunc_cuts_nothing(socket: Path) -> None:
+def test_no_trunc_cuts_nothing(socket):
     said = _on_terminal(socket, "service", "ls", "--no-trunc", columns=60)[1]
     assert "registry.example.com/a/long/name:1.2.3" in said
 
 
-def test_states_are_coloured_on_a_terminal_and_not_with_no_color(socket: Path) -> None:
+def test_states_are_coloured_on_a_terminal_and_not_with_no_color(socket):
     assert "\x1b[32m" in _on_terminal(socket, "node", "ls", columns=120)[1]
     assert "\x1b[" not in _on_terminal(socket, "node", "ls", columns=120, NO_COLOR="1")[1]
 
 
-def test_an_error_is_red_on_a_terminal(tmp_path: Path) -> None:
+def test_an_error_is_red_on_a_terminal(tmp_path):
     status, said = _on_terminal(tmp_path / "none", "node", "ls")
     assert status == 6
     assert "\x1b[31m" in said
 
 
-def test_a_question_is_asked_and_no_means_no(socket: Path, api: FakeApi) -> None:
+def test_a_question_is_asked_and_no_means_no(socket, api):
     web = swarm.service("shop_web", Labels={"com.docker.stack.namespace": "shop"})
     api.on("GET /services", [web])
     api.on(f"DELETE /services/{web['ID']}", None)
@@ -114,7 +114,7 @@ def test_a_question_is_asked_and_no_means_no(socket: Path, api: FakeApi) -> None
     assert len(api.sent(f"DELETE /services/{web['ID']}")) == 1
 
 
-def test_the_wait_draws_bars(socket: Path, api: FakeApi) -> None:
+def test_the_wait_draws_bars(socket, api):
     web = swarm.service("web", UpdateConfig={"Monitor": 300_000_000})
     api.on("POST /services/create", (201, {"ID": web["ID"]}))
     api.on(f"GET /services/{web['ID']}", web)
@@ -125,7 +125,7 @@ def test_the_wait_draws_bars(socket: Path, api: FakeApi) -> None:
     assert "ctrl-c ends only this command" in said
 
 
-def test_ctrl_c_waits_for_no_node_that_is_silent(socket: Path, api: FakeApi) -> None:
+def test_ctrl_c_waits_for_no_node_that_is_silent(socket, api):
     over, given_up = threading.Event(), list[str]()
 
     def check(request: Request) -> object:
@@ -140,7 +140,7 @@ def test_ctrl_c_waits_for_no_node_that_is_silent(socket: Path, api: FakeApi) -> 
     assert "Traceback" not in said
 
 
-def test_ctrl_c_restores_the_terminal_and_tells_how_to_follow(socket: Path, api: FakeApi) -> None:
+def test_ctrl_c_restores_the_terminal_and_tells_how_to_follow(socket, api):
     web = swarm.service("web")
     api.on("POST /services/create", (201, {"ID": web["ID"]}))
     api.on(f"GET /services/{web['ID']}", web)
@@ -153,7 +153,7 @@ def test_ctrl_c_restores_the_terminal_and_tells_how_to_follow(socket: Path, api:
     assert "Traceback" not in said
 
 
-def test_a_secret_is_asked_for_and_not_shown(socket: Path, api: FakeApi) -> None:
+def test_a_secret_is_asked_for_and_not_shown(socket, api):
     api.on("POST /secrets/create", (201, {"ID": "f1"}))
     replies = dict.fromkeys((b"password: ", b"confirmation: "), b"hunter2\n")
     status, said = _on_terminal(socket, "secret", "create", "password", replies=replies)

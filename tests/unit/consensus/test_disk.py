@@ -2,7 +2,6 @@
 
 import errno
 import os
-from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -10,7 +9,7 @@ from swarmlet.consensus.disk import FIRST_GROWTH, FileDisk
 from swarmlet.errors import DiskFailed
 
 
-def test_appended_data_is_followed_by_zeros_only(tmp_path: Path) -> None:
+def test_appended_data_is_followed_by_zeros_only(tmp_path):
     """The file grows ahead of the data, so that a sync has no new size to commit."""
     disk = FileDisk(tmp_path)
     disk.replace("wal", b"head")
@@ -22,13 +21,13 @@ def test_appended_data_is_followed_by_zeros_only(tmp_path: Path) -> None:
     disk.close()
 
 
-def test_leftovers_of_a_crash_are_removed(tmp_path: Path) -> None:
+def test_leftovers_of_a_crash_are_removed(tmp_path):
     """A file that was being written when the power went is no file."""
     (tmp_path / "snapshot.tmp").write_bytes(b"half")
     assert FileDisk(tmp_path).names() == []
 
 
-def test_what_somebody_copied_is_synced_before_it_is_relied_on(tmp_path: Path) -> None:
+def test_what_somebody_copied_is_synced_before_it_is_relied_on(tmp_path):
     """It may be in the page cache only, and lost with the power."""
     (tmp_path / "wal").write_bytes(b"written, never synced")
     with mock.patch.object(os, "fsync") as fsync:
@@ -36,7 +35,7 @@ def test_what_somebody_copied_is_synced_before_it_is_relied_on(tmp_path: Path) -
     assert fsync.call_count == 2  # the file and its directory
 
 
-def test_files_are_for_the_owner_only(tmp_path: Path) -> None:
+def test_files_are_for_the_owner_only(tmp_path):
     """Nobody else may even read the ciphertext."""
     disk = FileDisk(tmp_path / "state")
     disk.replace("wal", b"x")
@@ -45,7 +44,7 @@ def test_files_are_for_the_owner_only(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync", "fsync"])
-def test_a_failed_write_or_sync_is_final(tmp_path: Path, call: str) -> None:
+def test_a_failed_write_or_sync_is_final(tmp_path, call):
     """After one failure nothing is tried again, even if the disk would work."""
     disk = FileDisk(tmp_path)
     disk.replace("wal", b"head")
@@ -59,7 +58,7 @@ def test_a_failed_write_or_sync_is_final(tmp_path: Path, call: str) -> None:
     disk.close()
 
 
-def test_a_failed_replacement_leaves_the_old_file(tmp_path: Path) -> None:
+def test_a_failed_replacement_leaves_the_old_file(tmp_path):
     """Replacing is all or nothing."""
     disk = FileDisk(tmp_path)
     disk.replace("snapshot", b"old")

@@ -3,9 +3,8 @@
 import errno
 import os
 import shutil
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from contextlib import aclosing, suppress
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -39,7 +38,6 @@ from swarmlet.errors import (
     InvalidInput,
     SwarmletError,
 )
-from trio.testing import MockClock
 
 from tests.unit.consensus import cluster as cluster_module
 from tests.unit.consensus.cluster import Cluster, running
@@ -47,7 +45,7 @@ from tests.waiting import eventually
 
 
 @pytest.fixture
-async def three(tmp_path: Path) -> AsyncIterator[Cluster]:
+async def three(tmp_path):
     async with running(tmp_path, "a", "b", "c") as cluster:
         yield cluster
 
@@ -57,15 +55,13 @@ async def follower(cluster: Cluster) -> tuple[str, SyncObjConsensus]:
     return next((n, m) for n, m in cluster.members.items() if m is not leader)
 
 
-async def test_it_is_a_consensus(three: Cluster, autojump_clock: MockClock) -> None:
+async def test_it_is_a_consensus(three, autojump_clock):
     """The driver has the port's shape."""
     member: Consensus = await three.leader()
     assert member.leadership.is_leader
 
 
-async def test_a_proposal_is_applied_by_everybody(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_proposal_is_applied_by_everybody(three, autojump_clock):
     """The answer is the state machine's, the index that of the entry."""
     leader = await three.leader()
     applied = await leader.propose(b"one")
@@ -75,7 +71,7 @@ async def test_a_proposal_is_applied_by_everybody(
     assert [journal.items for journal in three.journals.values()] == [[b"one"]] * 3
 
 
-async def test_many_proposals_share_syncs(three: Cluster, autojump_clock: MockClock) -> None:
+async def test_many_proposals_share_syncs(three, autojump_clock):
     """Everything proposed during one sync is in the next."""
     leader = await three.leader()
     before = leader.statistics().syncs
@@ -86,7 +82,7 @@ async def test_many_proposals_share_syncs(three: Cluster, autojump_clock: MockCl
     assert len(three.journals["a"].items) == 500 or leader is not three.members["a"]
 
 
-async def test_a_follower_names_the_leader(three: Cluster, autojump_clock: MockClock) -> None:
+async def test_a_follower_names_the_leader(three, autojump_clock):
     """And the proposal will never be applied."""
     _, member = await follower(three)
     with pytest.raises(NotLeader) as caught:
@@ -94,7 +90,7 @@ async def test_a_follower_names_the_leader(three: Cluster, autojump_clock: MockC
     assert three.members[caught.value.leader or ""].leadership.is_leader
 
 
-async def test_the_same_identity_is_applied_once(three: Cluster, autojump_clock: MockClock) -> None:
+async def test_the_same_identity_is_applied_once(three, autojump_clock):
     """Repeated on the same or another leader, it gets its first answer."""
     ident = ProposalId("client", 1, 1)
     leader = await three.leader()
@@ -116,9 +112,7 @@ async def test_the_same_identity_is_applied_once(three: Cluster, autojump_clock:
         (RecursionError(), "RecursionError"),
     ],
 )
-async def test_a_member_stops_whose_state_machine_raises(
-    tmp_path: Path, autojump_clock: MockClock, raised: Exception, told: str
-) -> None:
+async def test_a_member_stops_whose_state_machine_raises(tmp_path, autojump_clock, raised, told):
     """It would have another state than the others. A restart begins from a whole one."""
     async with running(tmp_path, "a", "b", "c") as cluster:
         leader = await cluster.leader()
@@ -140,9 +134,7 @@ async def test_a_member_stops_whose_state_machine_raises(
         assert cluster.journals[name].items == [b"first", b"poison", b"next"]
 
 
-async def test_a_command_that_cannot_be_read_stops_the_member(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
+async def test_a_command_that_cannot_be_read_stops_the_member(tmp_path, autojump_clock):
     """Skipped, it would leave a replica that differs from those of newer members for good."""
     told: list[SwarmletError] = []
     with pytest.RaisesGroup(Damaged):
@@ -159,9 +151,7 @@ async def test_a_command_that_cannot_be_read_stops_the_member(
             await trio.sleep(60)
 
 
-async def test_only_the_member_that_cannot_read_stops(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_only_the_member_that_cannot_read_stops(three, autojump_clock):
     """As in a rolling upgrade: those of the new version go on."""
     leader = await three.leader()
     name, _ = await follower(three)
@@ -177,9 +167,7 @@ async def test_only_the_member_that_cannot_read_stops(
     assert (await leader.propose(b"next")).value == b"2"
 
 
-async def test_a_member_on_an_older_copy_of_its_files_stops(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_member_on_an_older_copy_of_its_files_stops(three, autojump_clock):
     """It says why and what to do, its leader knows, and the others go on."""
     leader = await three.leader()
     name, _ = await follower(three)
@@ -201,9 +189,7 @@ async def test_a_member_on_an_older_copy_of_its_files_stops(
     assert (await leader.propose(b"next")).value == b"3"
 
 
-async def test_an_entry_of_a_later_format_stops_the_member(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
+async def test_an_entry_of_a_later_format_stops_the_member(tmp_path, autojump_clock):
     """The same for what is around the commands."""
     with pytest.RaisesGroup(TooNew):
         async with running(tmp_path, "a") as cluster:
@@ -216,14 +202,14 @@ async def test_an_entry_of_a_later_format_stops_the_member(
                 await leader.propose(b"x")
 
 
-async def test_a_large_command_is_refused(three: Cluster, autojump_clock: MockClock) -> None:
+async def test_a_large_command_is_refused(three, autojump_clock):
     """Before it reaches the log."""
     leader = await three.leader()
     with pytest.raises(InvalidInput):
         await leader.propose(bytes((1 << 20) + 1))
 
 
-async def test_a_lost_leader_is_replaced(three: Cluster, autojump_clock: MockClock) -> None:
+async def test_a_lost_leader_is_replaced(three, autojump_clock):
     """Another one commits; the old one's callers learn that they do not know."""
     old = await three.leader()
     await old.propose(b"before")
@@ -238,9 +224,7 @@ async def test_a_lost_leader_is_replaced(three: Cluster, autojump_clock: MockClo
     await new.propose(b"after")
 
 
-async def test_a_member_that_nobody_can_dial_does_not_lead(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_member_that_nobody_can_dial_does_not_lead(three, autojump_clock):
     """It hands over when that begins, takes part all the same, and is not handed the lead."""
     name = (await three.leader()).leadership.leader
     assert name is not None
@@ -257,9 +241,7 @@ async def test_a_member_that_nobody_can_dial_does_not_lead(
     assert three.journals[name].items == [b"x"]
 
 
-async def test_a_read_waits_for_what_was_committed(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_read_waits_for_what_was_committed(three, autojump_clock):
     """A replica that applied the read index has seen every earlier write."""
     leader = await three.leader()
     await leader.propose(b"seen")
@@ -268,9 +250,7 @@ async def test_a_read_waits_for_what_was_committed(
     assert three.journals[name].items == [b"seen"]
 
 
-async def test_a_follower_that_asks_is_not_asked_in_turn(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_follower_that_asks_is_not_asked_in_turn(three, autojump_clock):
     """Its question says that it has elected nobody else; one of another term says nothing."""
     leader = await three.leader()
     name, _ = await follower(three)
@@ -284,8 +264,8 @@ async def test_a_follower_that_asks_is_not_asked_in_turn(
 
 
 async def test_an_idle_leader_has_a_round_for_each_heartbeat_not_for_each_answer(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+    three, autojump_clock
+):
     leader = await three.leader()
     await leader.propose(b"x")
     await trio.sleep(1)
@@ -295,7 +275,7 @@ async def test_an_idle_leader_has_a_round_for_each_heartbeat_not_for_each_answer
     assert beats / 2 < leader.statistics().rounds - rounds < beats * 1.5
 
 
-async def test_a_learner_becomes_a_voter(three: Cluster, autojump_clock: MockClock) -> None:
+async def test_a_learner_becomes_a_voter(three, autojump_clock):
     """It catches up first, over the stream the leader dialled."""
     leader = await three.leader()
     for number in range(30):
@@ -307,9 +287,7 @@ async def test_a_learner_becomes_a_voter(three: Cluster, autojump_clock: MockClo
     assert len(three.journals["d"].items) == 30
 
 
-async def test_a_joiner_gets_a_snapshot_of_what_is_gone(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
+async def test_a_joiner_gets_a_snapshot_of_what_is_gone(tmp_path, autojump_clock):
     """A log that was compacted is replaced by the state it led to."""
     settings = RaftSettings(snapshot_entries=20, retain_entries=1)
     async with running(tmp_path, "a", settings=settings) as cluster:
@@ -324,7 +302,7 @@ async def test_a_joiner_gets_a_snapshot_of_what_is_gone(
         assert joiner.statistics().snapshot_index > 1
 
 
-async def test_a_removed_member_is_told(three: Cluster, autojump_clock: MockClock) -> None:
+async def test_a_removed_member_is_told(three, autojump_clock):
     """It stops instead of campaigning for ever."""
     leader = await three.leader()
     name, member = await follower(three)
@@ -336,9 +314,7 @@ async def test_a_removed_member_is_told(three: Cluster, autojump_clock: MockCloc
     assert leader.leadership.term == term
 
 
-async def test_a_member_that_was_let_in_again_takes_over(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_member_that_was_let_in_again_takes_over(three, autojump_clock):
     """The log that it learns tells of its removal too: that was another life, with another disk."""
     leader = await three.leader()
     await three.start("d", None)
@@ -352,9 +328,7 @@ async def test_a_member_that_was_let_in_again_takes_over(
     assert (await three.leader()) is member
 
 
-async def test_a_leader_that_removes_itself_hands_over(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_leader_that_removes_itself_hands_over(three, autojump_clock):
     """The caller is sent to the successor, who does it."""
     leader = await three.leader()
     name = next(n for n, m in three.members.items() if m is leader)
@@ -367,7 +341,7 @@ async def test_a_leader_that_removes_itself_hands_over(
         await eventually(lambda: leader._core.removed)
 
 
-async def test_the_last_member_stays(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_the_last_member_stays(tmp_path, autojump_clock):
     """A cluster without members could never change again."""
     async with running(tmp_path, "a") as cluster:
         leader = await cluster.leader()
@@ -375,7 +349,7 @@ async def test_the_last_member_stays(tmp_path: Path, autojump_clock: MockClock) 
             await leader.remove_member("a")
 
 
-async def test_a_lone_member_leads_at_once(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_a_lone_member_leads_at_once(tmp_path, autojump_clock):
     """There is nobody to wait for, neither at first nor after a restart."""
     async with running(tmp_path, "a") as cluster:
         await (await cluster.leader()).propose(b"kept")
@@ -388,9 +362,7 @@ async def test_a_lone_member_leads_at_once(tmp_path: Path, autojump_clock: MockC
         assert cluster.journals["a"].items == [b"kept"]
 
 
-async def test_a_restarted_cluster_has_everything(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_restarted_cluster_has_everything(three, autojump_clock):
     """All members lose power at once."""
     leader = await three.leader()
     for number in range(10):
@@ -405,9 +377,7 @@ async def test_a_restarted_cluster_has_everything(
     assert len(three.journals[name].items) == 11
 
 
-async def test_a_member_that_starts_alone_knows_what_was_committed(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_member_that_starts_alone_knows_what_was_committed(three, autojump_clock):
     """It answers reads before it has a leader: with the last write, too, if it was stopped."""
     leader = await three.leader()
     for number in range(10):
@@ -425,9 +395,7 @@ async def test_a_member_that_starts_alone_knows_what_was_committed(
     assert [b"%d" % number for number in range(10)] == three.journals["a"].items[:10]
 
 
-async def test_hostile_bytes_close_the_stream_only(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_hostile_bytes_close_the_stream_only(three, autojump_clock):
     """A peer that talks nonsense is hung up on; the member goes on."""
     leader = await three.leader()
     near, far = trio.testing.memory_stream_pair()
@@ -439,9 +407,7 @@ async def test_hostile_bytes_close_the_stream_only(
     assert (await leader.propose(b"fine")).value == b"1"
 
 
-async def test_a_newer_stream_of_a_peer_replaces_the_older(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_newer_stream_of_a_peer_replaces_the_older(three, autojump_clock):
     """Bytes of a connection that its peer has given up are not waited for."""
     leader = await three.leader()
     older, far = trio.testing.memory_stream_pair()
@@ -457,9 +423,7 @@ async def test_a_newer_stream_of_a_peer_replaces_the_older(
     assert answer == Pong()
 
 
-async def test_a_copy_of_a_living_member_gets_no_stream(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_copy_of_a_living_member_gets_no_stream(three, autojump_clock):
     """Two voters with one name could elect two leaders."""
     leader = await three.leader()
     member, far = trio.testing.memory_stream_pair()
@@ -475,7 +439,7 @@ async def test_a_copy_of_a_living_member_gets_no_stream(
     assert list(FrameReader().feed(bytes(await member.receive_some()))) == [Pong()]
 
 
-async def test_a_silent_stream_is_given_up(three: Cluster, autojump_clock: MockClock) -> None:
+async def test_a_silent_stream_is_given_up(three, autojump_clock):
     """TCP alone would keep it for many minutes."""
     leader = await three.leader()
     near, far = trio.testing.memory_stream_pair()
@@ -484,7 +448,7 @@ async def test_a_silent_stream_is_given_up(three: Cluster, autojump_clock: MockC
         assert await near.receive_some() == b""
 
 
-async def test_a_failed_disk_stops_the_member(tmp_path: Path, autojump_clock: MockClock) -> None:
+async def test_a_failed_disk_stops_the_member(tmp_path, autojump_clock):
     """Nothing is acknowledged, and the caller learns why."""
     told: list[SwarmletError] = []
 
@@ -504,9 +468,7 @@ async def test_a_failed_disk_stops_the_member(tmp_path: Path, autojump_clock: Mo
     assert not leader.leadership.is_leader
 
 
-async def test_a_slow_sync_does_not_cost_the_leadership(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_a_slow_sync_does_not_cost_the_leadership(three, autojump_clock):
     """The leader goes on beating beside it, in the first such sync and in those after a pause."""
     leader = await three.leader()
     before = leader.leadership
@@ -523,8 +485,8 @@ async def test_a_slow_sync_does_not_cost_the_leadership(
 
 
 async def test_a_disk_that_hangs_costs_the_leadership_in_the_leaders_own_eyes_too(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+    three, autojump_clock
+):
     """Else agents stay with it, and the next leader takes all of them for dead."""
     leader = await three.leader()
     back = trio.Event()
@@ -553,9 +515,7 @@ async def test_a_disk_that_hangs_costs_the_leadership_in_the_leaders_own_eyes_to
     assert [entry["event"] for entry in logs] == ["disk-hangs"]
 
 
-async def test_a_lone_member_goes_on_leading_with_a_disk_that_hangs(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
+async def test_a_lone_member_goes_on_leading_with_a_disk_that_hangs(tmp_path, autojump_clock):
     """There is nobody else: to lose its agents would help no one."""
     async with running(tmp_path, "a") as cluster:
         leader = await cluster.leader()
@@ -571,7 +531,7 @@ async def test_a_lone_member_goes_on_leading_with_a_disk_that_hangs(
         assert leader.leadership == before
 
 
-async def test_leadership_can_be_watched(three: Cluster, autojump_clock: MockClock) -> None:
+async def test_leadership_can_be_watched(three, autojump_clock):
     """The present one first, then each change."""
     leader = await three.leader()
     name, member = await follower(three)
@@ -584,16 +544,14 @@ async def test_leadership_can_be_watched(three: Cluster, autojump_clock: MockClo
     await views.aclose()
 
 
-def test_settings_are_checked() -> None:
+def test_settings_are_checked():
     """Each problem is named."""
     assert LAN.problems() == []
     bad = RaftSettings(election_min=2.0, heartbeat=1.0, leader_timeout=9.0, max_batch=0)
     assert len(bad.problems()) == 4
 
 
-async def test_all_files_get_another_key_while_the_member_goes_on(
-    three: Cluster, autojump_clock: MockClock
-) -> None:
+async def test_all_files_get_another_key_while_the_member_goes_on(three, autojump_clock):
     """None opens with the former one afterwards, and a restart finds everything."""
     name, member = await follower(three)
     leader = await three.leader()
@@ -614,8 +572,8 @@ async def test_all_files_get_another_key_while_the_member_goes_on(
 
 
 async def test_no_snapshot_is_written_while_files_get_another_key(
-    tmp_path: Path, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    tmp_path, autojump_clock, monkeypatch
+):
     """One of the two would find files gone that the other removes."""
     under_way: list[object] = []
     seen: set[object] = set()

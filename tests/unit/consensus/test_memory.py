@@ -9,7 +9,7 @@ from tests.fakes.consensus import MemoryConsensus
 from tests.unit.consensus.cluster import Journal
 
 
-async def test_it_applies_at_once() -> None:
+async def test_it_applies_at_once():
     """A proposal is applied when propose returns, and counts."""
     journal = Journal()
     member: Consensus = MemoryConsensus("a", journal)
@@ -18,7 +18,7 @@ async def test_it_applies_at_once() -> None:
     assert await member.read_index() == member.applied == 1
 
 
-async def test_leadership_is_in_the_tests_hand() -> None:
+async def test_leadership_is_in_the_tests_hand():
     """Lost, nothing is accepted; gained, the term is a new one."""
     member = MemoryConsensus("a", Journal())
     member.lose_leadership("b")
@@ -30,7 +30,7 @@ async def test_leadership_is_in_the_tests_hand() -> None:
     await member.propose(b"x")
 
 
-async def test_what_a_leader_is_asked_ends_with_its_lead() -> None:
+async def test_what_a_leader_is_asked_ends_with_its_lead():
     """At once, if it leads no more by then."""
     member = MemoryConsensus("a", Journal())
     with member.while_led_by("a"):
@@ -40,7 +40,7 @@ async def test_what_a_leader_is_asked_ends_with_its_lead() -> None:
         await trio.Event().wait()
 
 
-async def test_a_lost_answer_is_found_by_repeating() -> None:
+async def test_a_lost_answer_is_found_by_repeating():
     """As in the real one: same identity, same answer, applied once."""
     journal = Journal()
     member = MemoryConsensus("a", journal)
@@ -52,7 +52,7 @@ async def test_a_lost_answer_is_found_by_repeating() -> None:
     assert journal.items == [b"x"]
 
 
-async def test_watchers_see_changes() -> None:
+async def test_watchers_see_changes():
     """The present leadership first."""
     member = MemoryConsensus("a", Journal())
     seen: list[bool] = []
@@ -70,7 +70,7 @@ async def test_watchers_see_changes() -> None:
     assert seen == [True, False]
 
 
-async def test_a_state_machine_that_raises_stops_the_member() -> None:
+async def test_a_state_machine_that_raises_stops_the_member():
     """As in the real one."""
     journal = Journal()
     journal.raises = ValueError("no")
@@ -81,7 +81,7 @@ async def test_a_state_machine_that_raises_stops_the_member() -> None:
     assert journal.items == []
 
 
-async def test_a_command_that_cannot_be_read_stops_the_member() -> None:
+async def test_a_command_that_cannot_be_read_stops_the_member():
     """As in the real one: it takes part in nothing any more, and says why."""
     member = MemoryConsensus("a", Journal())
     for command in (b"newer", b"next"):

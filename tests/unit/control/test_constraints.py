@@ -55,7 +55,7 @@ NODE = Node(
         ("engine.labels.com.example.disk != ssd", False),
     ],
 )
-def test_matching(expression: str, met: bool) -> None:
+def test_matching(expression, met):
     assert not constraint_problems([expression])
     assert node_matches((expression,), NODE) == met
 
@@ -74,13 +74,13 @@ def test_matching(expression: str, met: bool) -> None:
         ("node.ip == here", "value 'here' is invalid: not an IP address or CIDR"),
     ],
 )
-def test_every_problem_is_named(expression: str, problem: str) -> None:
+def test_every_problem_is_named(expression, problem):
     assert parse_constraint(expression) == problem
     assert constraint_problems(["node.id == a", expression, expression]) == [problem, problem]
     assert not node_matches((expression,), NODE)
 
 
-def test_a_node_that_never_connected_has_no_hostname() -> None:
+def test_a_node_that_never_connected_has_no_hostname():
     node = Node(id="n", spec=NODE.spec, role=Role.WORKER)
     assert not node_matches(("node.hostname == host1",), node)
     assert node_matches(("node.hostname != host1",), node)
@@ -88,7 +88,7 @@ def test_a_node_that_never_connected_has_no_hostname() -> None:
     assert node_attribute("engine.labels.a", node) == ""
 
 
-def test_all_expressions_must_hold() -> None:
+def test_all_expressions_must_hold():
     assert node_matches(("node.id == abc", "node.role == manager"), NODE)
     assert not node_matches(("node.id == abc", "node.role == worker"), NODE)
     assert node_matches((), NODE)

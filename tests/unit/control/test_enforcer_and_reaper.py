@@ -19,7 +19,7 @@ from tests.fakes.world import START, World, a_node, a_service, counted, named
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     world = World()
     world.nodes(*(a_node(f"n{i}", labels={"zone": "a"}) for i in range(2)))
     placement = Placement(constraints=("node.labels.zone == a",), platforms=(Platform(os="linux"),))
@@ -33,13 +33,13 @@ def leaving(world: World, node_id: str = "n0") -> int:
     return sum(len(getattr(command, "changes", ())) for command in decision.commands)
 
 
-def test_a_node_that_fits_keeps_its_tasks(world: World) -> None:
+def test_a_node_that_fits_keeps_its_tasks(world):
     assert leaving(world) == 0
     world.nodes(a_node("n0", labels={"zone": "A", "more": "b"}))
     assert leaving(world) == 0
 
 
-def test_an_engine_that_lost_a_resource_loses_who_holds_it(world: World) -> None:
+def test_an_engine_that_lost_a_resource_loses_who_holds_it(world):
     """The youngest, where it only has fewer of them."""
     world.nodes(a_node("n2", generic=(*named("gpu", "a", "b"), *counted("ssd", 2))))
     world.service(a_service("gpu", replicas=2, generic=(*counted("gpu", 1), *counted("ssd", 1))))
@@ -54,23 +54,23 @@ def test_an_engine_that_lost_a_resource_loses_who_holds_it(world: World) -> None
 
 
 @pytest.mark.parametrize("state", [NodeState.DISCONNECTED, NodeState.UNKNOWN])
-def test_a_node_in_doubt_keeps_its_tasks(world: World, state: NodeState) -> None:
+def test_a_node_in_doubt_keeps_its_tasks(world, state):
     world.node_state("n0", state)
     assert leaving(world) == 0
 
 
-def test_a_dead_node_keeps_what_may_run_there(world: World) -> None:
+def test_a_dead_node_keeps_what_may_run_there(world):
     world.node_state("n0", NodeState.DOWN)
     assert leaving(world) == 0
 
 
-def test_a_dead_node_that_is_drained_keeps_nothing(world: World) -> None:
+def test_a_dead_node_that_is_drained_keeps_nothing(world):
     world.nodes(a_node("n0", availability=Availability.DRAIN))
     world.node_state("n0", NodeState.DOWN)
     assert leaving(world) == 1
 
 
-def test_a_dead_node_keeps_nothing_that_had_not_begun(world: World) -> None:
+def test_a_dead_node_keeps_nothing_that_had_not_begun(world):
     world.service(a_service("late", replicas=3))
     world.settle()
     begun = [t.status.state is TaskState.RUNNING for t in world.store.tasks_on_node("n0")]
@@ -79,7 +79,7 @@ def test_a_dead_node_keeps_nothing_that_had_not_begun(world: World) -> None:
     assert leaving(world) == begun.count(False)
 
 
-def test_a_day_later_nobody_waits_for_what_a_dead_node_ran(world: World) -> None:
+def test_a_day_later_nobody_waits_for_what_a_dead_node_ran(world):
     """What its tasks held is free then, though it may never come back nor be removed."""
     down_at = world.now
     world.node_state("n0", NodeState.DOWN)
@@ -98,19 +98,19 @@ def test_a_day_later_nobody_waits_for_what_a_dead_node_ran(world: World) -> None
 @pytest.mark.parametrize(
     ("availability", "expected"), [(Availability.DRAIN, 1), (Availability.PAUSE, 0)]
 )
-def test_availability(world: World, availability: Availability, expected: int) -> None:
+def test_availability(world, availability, expected):
     world.nodes(a_node("n0", labels={"zone": "a"}, availability=availability))
     assert leaving(world) == expected
 
 
-def test_a_label_or_platform_that_changed(world: World) -> None:
+def test_a_label_or_platform_that_changed(world):
     world.nodes(a_node("n0", labels={"zone": "b"}))
     assert leaving(world) == 1
     world.nodes(a_node("n1", labels={"zone": "a"}, platform=Platform(os="windows")))
     assert leaving(world, "n1") == 1
 
 
-def test_less_memory_than_was_reserved_evicts_nobody() -> None:
+def test_less_memory_than_was_reserved_evicts_nobody():
     world = World()
     world.nodes(a_node("n0", cpus=4))
     world.service(a_service(replicas=1, cpus=3))
@@ -138,7 +138,7 @@ def history(world: World) -> int:
 
 
 @pytest.mark.parametrize(("kept", "expected"), [(5, 4), (2, 1), (0, 0), (-1, 8)])
-def test_history_limit(kept: int, expected: int) -> None:
+def test_history_limit(kept, expected):
     """The task that runs counts, as in Swarm."""
     world = World()
     world.history_limit(kept)
@@ -148,7 +148,7 @@ def test_history_limit(kept: int, expected: int) -> None:
     assert history(world) == expected
 
 
-def test_history_covers_max_attempts() -> None:
+def test_history_covers_max_attempts():
     """The restart policy counts ended tasks: they must be there."""
     world = World()
     world.history_limit(1)
@@ -159,7 +159,7 @@ def test_history_covers_max_attempts() -> None:
     assert history(world) == 4
 
 
-def test_without_history_a_finished_task_is_still_not_started_again() -> None:
+def test_without_history_a_finished_task_is_still_not_started_again():
     world = World()
     world.history_limit(0)
     world.nodes(a_node("n0"))
@@ -172,7 +172,7 @@ def test_without_history_a_finished_task_is_still_not_started_again() -> None:
     assert (world.wanted(), history(world)) == ([], 1)
 
 
-def test_quick_attempts_stay_for_the_guard_and_go_later() -> None:
+def test_quick_attempts_stay_for_the_guard_and_go_later():
     world = World()
     world.history_limit(1)
     world.nodes(a_node("n0"))
@@ -189,7 +189,7 @@ def test_quick_attempts_stay_for_the_guard_and_go_later() -> None:
     assert history(world) == 0
 
 
-def test_a_removed_service_waits_for_its_living_tasks(world: World) -> None:
+def test_a_removed_service_waits_for_its_living_tasks(world):
     world.ok(DeleteService(id="web"))
     world.settle()
     assert len(list(world.store.tasks())) == 2
@@ -199,7 +199,7 @@ def test_a_removed_service_waits_for_its_living_tasks(world: World) -> None:
     assert [task.id for task in world.store.tasks()] == [second.id]
 
 
-def test_a_dead_node_does_not_keep_a_removed_service(world: World) -> None:
+def test_a_dead_node_does_not_keep_a_removed_service(world):
     world.node_state("n0", NodeState.DOWN)
     world.node_state("n1", NodeState.DOWN)
     world.ok(DeleteService(id="web"))
@@ -207,7 +207,7 @@ def test_a_dead_node_does_not_keep_a_removed_service(world: World) -> None:
     assert list(world.store.tasks()) == []
 
 
-def test_tasks_of_a_removed_node_go(world: World) -> None:
+def test_tasks_of_a_removed_node_go(world):
     node = world.store.node("n0")
     assert node is not None
     world.ok(DeleteNode(id="n0", expect=node.version))
@@ -219,7 +219,7 @@ def test_tasks_of_a_removed_node_go(world: World) -> None:
 # --- what is dirty --------------------------------------------------------------------------------
 
 
-def test_a_node_makes_dirty_what_depends_on_it(world: World) -> None:
+def test_a_node_makes_dirty_what_depends_on_it(world):
     world.service(a_service("everywhere", replicas=None))
     world.service(a_service("nowhere", replicas=0))
     world.store.take_change()
@@ -231,9 +231,7 @@ def test_a_node_makes_dirty_what_depends_on_it(world: World) -> None:
 
 
 @pytest.mark.parametrize("availability", [Availability.ACTIVE, Availability.DRAIN])
-def test_a_placement_makes_its_node_dirty_if_that_was_drained_meanwhile(
-    world: World, availability: Availability
-) -> None:
+def test_a_placement_makes_its_node_dirty_if_that_was_drained_meanwhile(world, availability):
     world.service(a_service("more", replicas=1))
     world.ok(*world.orchestrate().commands)
     placement = world.schedule()
@@ -245,7 +243,7 @@ def test_a_placement_makes_its_node_dirty_if_that_was_drained_meanwhile(
     assert dirty.dirty_nodes(world.store, world.store.take_change()) == expected
 
 
-def test_a_service_makes_its_slots_dirty(world: World) -> None:
+def test_a_service_makes_its_slots_dirty(world):
     world.store.take_change()
     world.service(a_service(replicas=2, image="app:2"))
     change = world.store.take_change()
@@ -253,13 +251,13 @@ def test_a_service_makes_its_slots_dirty(world: World) -> None:
     assert dirty.dirty_slots(world.store, change) == {("web", 1, ""), ("web", 2, "")}
 
 
-def test_a_cluster_setting_makes_every_slot_dirty(world: World) -> None:
+def test_a_cluster_setting_makes_every_slot_dirty(world):
     change = ChangeSet()
     change.cluster = True
     assert len(dirty.dirty_slots(world.store, change)) == 2
 
 
-def test_alarms_remember_what_the_last_decision_did_not_look_at() -> None:
+def test_alarms_remember_what_the_last_decision_did_not_look_at():
     alarms = WakeupTimers()
     soon, late = START, Instant(START + 2 * SECOND)
     alarms.schedule(["a", "b"], Decision(again={"a": late, "b": soon}, wake_at=soon))

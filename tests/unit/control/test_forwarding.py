@@ -19,7 +19,7 @@ def a_node(data_addr: str = "") -> Node:
     )
 
 
-def test_packets_reach_a_node_at_the_address_that_it_has_for_them() -> None:
+def test_packets_reach_a_node_at_the_address_that_it_has_for_them():
     """Where the others find its daemon is where they send packets, unless it says otherwise."""
     reached = [
         forwarding.peer_record(a_node()),

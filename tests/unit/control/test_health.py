@@ -13,7 +13,7 @@ PORT = PortConfig(target_port=80, published_port=8080, publish_mode="host", prot
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     world = World()
     world.nodes(a_node("n0"), a_node("n1"))
     world.fates["broken"] = TaskState.FAILED
@@ -28,7 +28,7 @@ def causes(world: World) -> list[SlotProblemCause]:
     return [reason.cause for reason in judged(world).reasons]
 
 
-def test_what_ended_with_success_does_not_run(world: World) -> None:
+def test_what_ended_with_success_does_not_run(world):
     """A backup tool stopped it, and its restart condition is on-failure."""
     world.service(a_service(replicas=1, restart=RestartPolicy(condition="on-failure")))
     world.run()
@@ -40,7 +40,7 @@ def test_what_ended_with_success_does_not_run(world: World) -> None:
     assert causes(world) == [SlotProblemCause.ENDED]
 
 
-def test_the_old_task_counts_until_it_is_replaced(world: World) -> None:
+def test_the_old_task_counts_until_it_is_replaced(world):
     config = UpdateConfig(parallelism=1, order="start-first")
     world.service(a_service(replicas=2, ports=(PORT,), update=config))
     world.run()
@@ -57,7 +57,7 @@ def test_the_old_task_counts_until_it_is_replaced(world: World) -> None:
     assert "host-mode port already in use" in reason.task.status.err
 
 
-def test_a_replica_without_a_place_is_all_that_is_missing(world: World) -> None:
+def test_a_replica_without_a_place_is_all_that_is_missing(world):
     world.service(a_service(replicas=3, placement=Placement(max_replicas=1)))
     world.run()
     found = judged(world)
@@ -65,7 +65,7 @@ def test_a_replica_without_a_place_is_all_that_is_missing(world: World) -> None:
     assert causes(world) == [SlotProblemCause.NO_PLACE]
 
 
-def test_what_fails_is_told_apart_by_whether_it_is_tried_again(world: World) -> None:
+def test_what_fails_is_told_apart_by_whether_it_is_tried_again(world):
     policy = RestartPolicy(delay=SECOND, max_attempts=1)
     world.service(a_service(replicas=1, image="broken", restart=policy))
     world.run()
@@ -80,7 +80,7 @@ def test_what_fails_is_told_apart_by_whether_it_is_tried_again(world: World) -> 
 
 
 @pytest.mark.parametrize("by_hand", [True, False])
-def test_a_rollback_that_nobody_asked_for_is_known_as_one(world: World, *, by_hand: bool) -> None:
+def test_a_rollback_that_nobody_asked_for_is_known_as_one(world, *, by_hand):
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     world.service(a_service(replicas=2))
     world.run()
@@ -94,7 +94,7 @@ def test_a_rollback_that_nobody_asked_for_is_known_as_one(world: World, *, by_ha
     assert causes(world) == ([] if by_hand else [SlotProblemCause.FAILING])
 
 
-def test_a_job_is_complete_when_all_its_tasks_have_completed(world: World) -> None:
+def test_a_job_is_complete_when_all_its_tasks_have_completed(world):
     world.fates["app:1"] = TaskState.COMPLETE
     world.service(a_job(total=3))
     assert judged(world).others == {"waiting": 3}
@@ -105,7 +105,7 @@ def test_a_job_is_complete_when_all_its_tasks_have_completed(world: World) -> No
     )
 
 
-def test_a_task_on_a_node_that_is_down_counts_nowhere_but_is_told_of(world: World) -> None:
+def test_a_task_on_a_node_that_is_down_counts_nowhere_but_is_told_of(world):
     world.service(a_service(replicas=2))
     world.run()
     world.node_state("n1", NodeState.DOWN)
@@ -115,7 +115,7 @@ def test_a_task_on_a_node_that_is_down_counts_nowhere_but_is_told_of(world: Worl
     assert [task.node_id for task in found.unheard] == ["n1"]
 
 
-def test_what_a_running_task_says_of_its_node_is_a_remark(world: World) -> None:
+def test_what_a_running_task_says_of_its_node_is_a_remark(world):
     world.service(a_service(replicas=1))
     world.run()
     [task] = world.wanted()

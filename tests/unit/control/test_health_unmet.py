@@ -55,14 +55,14 @@ def told(world: World) -> tuple[str, ...]:
     ],
     ids=["constraint", "together", "processors", "memory", "both"],
 )
-def test_what_no_node_has_is_named(service, lines) -> None:
+def test_what_no_node_has_is_named(service, lines):
     world = World()
     world.nodes(a_node("n0", cpus=2, generic=named("gpu", "A")), a_node("n1", cpus=4))
     world.service(service)
     assert told(world) == lines
 
 
-def test_what_others_reserve_is_not_free() -> None:
+def test_what_others_reserve_is_not_free():
     world = World()
     world.nodes(a_node("n0", cpus=4))
     world.service(a_service("first", replicas=1, cpus=3))

@@ -14,7 +14,7 @@ COMPLETE, FAILED, SHUTDOWN = TaskState.COMPLETE, TaskState.FAILED, TaskState.SHU
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     world = World()
     world.nodes(*(a_node(f"n{i}") for i in range(3)))
     return world
@@ -43,7 +43,7 @@ def end_all(world: World) -> None:
         end(world, world.running()[0].slot)
 
 
-def test_so_many_tasks_run_at_a_time_until_all_completed(world: World) -> None:
+def test_so_many_tasks_run_at_a_time_until_all_completed(world):
     world.service(a_job(total=5, at_a_time=2))
     world.run()
     assert running(world) == [1, 2]
@@ -54,9 +54,7 @@ def test_so_many_tasks_run_at_a_time_until_all_completed(world: World) -> None:
     assert world.orchestrate().commands == ()
 
 
-def test_a_failed_task_is_tried_again_after_the_delay_and_leaves_its_room_meanwhile(
-    world: World,
-) -> None:
+def test_a_failed_task_is_tried_again_after_the_delay_and_leaves_its_room_meanwhile(world):
     world.service(a_job(total=3, at_a_time=1, restart=RestartPolicy(delay=5 * SECOND)))
     world.run()
     end(world, 1, FAILED)
@@ -72,7 +70,7 @@ def test_a_failed_task_is_tried_again_after_the_delay_and_leaves_its_room_meanwh
     assert done(world) == [0, 1, 2]
 
 
-def test_attempts_are_limited(world: World) -> None:
+def test_attempts_are_limited(world):
     """The first try and two more; the other slot is none the worse for it."""
     policy = RestartPolicy(condition="on-failure", delay=0, max_attempts=2)
     world.service(a_job(total=2, at_a_time=1, restart=policy))
@@ -86,7 +84,7 @@ def test_attempts_are_limited(world: World) -> None:
     assert done(world) == [1]
 
 
-def test_without_restarts_a_failure_is_final(world: World) -> None:
+def test_without_restarts_a_failure_is_final(world):
     world.service(a_job(total=1, restart=RestartPolicy(condition="none")))
     world.run()
     end(world, 1, FAILED)
@@ -95,7 +93,7 @@ def test_without_restarts_a_failure_is_final(world: World) -> None:
     assert not world.running()
 
 
-def test_any_end_means_any_failure(world: World) -> None:
+def test_any_end_means_any_failure(world):
     """``any`` is Docker's default; a task that completed is never started again."""
     world.service(a_job(total=1, restart=RestartPolicy(condition="any", delay=0)))
     world.run()
@@ -105,9 +103,7 @@ def test_any_end_means_any_failure(world: World) -> None:
     assert not world.running()
 
 
-def test_what_ran_on_a_lost_node_runs_elsewhere_and_what_completed_there_stays_done(
-    world: World,
-) -> None:
+def test_what_ran_on_a_lost_node_runs_elsewhere_and_what_completed_there_stays_done(world):
     world.service(a_job(total=3, at_a_time=3))
     world.run()
     lost, other = world.running()[:2]
@@ -120,7 +116,7 @@ def test_what_ran_on_a_lost_node_runs_elsewhere_and_what_completed_there_stays_d
     assert other.slot not in running(world)
 
 
-def test_a_job_is_not_begun_anew_while_its_node_stands_still(world: World) -> None:
+def test_a_job_is_not_begun_anew_while_its_node_stands_still(world):
     world.service(a_job(total=1))
     world.run()
     [task] = world.running()
@@ -134,7 +130,7 @@ def test_a_job_is_not_begun_anew_while_its_node_stands_still(world: World) -> No
     assert world.task(task.id).is_active
 
 
-def test_a_lost_task_that_completed_all_the_same_ends_the_second_try(world: World) -> None:
+def test_a_lost_task_that_completed_all_the_same_ends_the_second_try(world):
     world.service(a_job(total=1))
     world.run()
     [lost] = world.running()
@@ -150,7 +146,7 @@ def test_a_lost_task_that_completed_all_the_same_ends_the_second_try(world: Worl
     assert done(world) == [0]
 
 
-def test_a_drained_node_gives_its_tasks_away_once_they_have_stopped(world: World) -> None:
+def test_a_drained_node_gives_its_tasks_away_once_they_have_stopped(world):
     """There are never more than may run at a time, and never two in a slot."""
     world.service(a_job(total=1))
     world.run()
@@ -164,7 +160,7 @@ def test_a_drained_node_gives_its_tasks_away_once_they_have_stopped(world: World
 
 
 @pytest.mark.parametrize("change", ["image", "total"])
-def test_a_changed_job_is_carried_out_anew(world: World, change: str) -> None:
+def test_a_changed_job_is_carried_out_anew(world, change):
     world.service(a_job(total=2, at_a_time=1))
     world.run()
     end(world, 1)
@@ -187,7 +183,7 @@ def test_a_changed_job_is_carried_out_anew(world: World, change: str) -> None:
 
 
 @pytest.mark.parametrize("labels", [{}, {"a": "b"}, {RERUN_LABEL: ALWAYS}])
-def test_any_update_carries_a_job_out_anew(world: World, labels: dict[str, str]) -> None:
+def test_any_update_carries_a_job_out_anew(world, labels):
     """As in Docker: stacks are deployed again to migrate a database."""
     world.service(a_job(total=2))
     world.run()
@@ -198,7 +194,7 @@ def test_any_update_carries_a_job_out_anew(world: World, labels: dict[str, str])
     assert {task.job_iteration for task in world.running()} == {1}
 
 
-def test_a_job_can_stay_done_until_it_changes(world: World) -> None:
+def test_a_job_can_stay_done_until_it_changes(world):
     once = {RERUN_LABEL: ON_CHANGE}
     world.service(a_job(total=1, labels=once))
     world.run()
@@ -213,7 +209,7 @@ def test_a_job_can_stay_done_until_it_changes(world: World) -> None:
     assert running(world) == [1]
 
 
-def test_another_place_for_the_same_networks_is_no_change_of_a_job() -> None:
+def test_another_place_for_the_same_networks_is_no_change_of_a_job():
     spec, networks = a_job(labels={RERUN_LABEL: ON_CHANGE}).spec, (NetworkAttachment(target="a"),)
     beside = replace(spec, networks=networks)
     within = replace(spec, task_template=replace(spec.task_template, networks=networks))
@@ -221,7 +217,7 @@ def test_another_place_for_the_same_networks_is_no_change_of_a_job() -> None:
     assert runs_again(spec, within)
 
 
-def test_a_rollback_is_an_execution_with_the_previous_spec(world: World) -> None:
+def test_a_rollback_is_an_execution_with_the_previous_spec(world):
     world.service(a_job(total=1))
     world.run()
     world.update(a_job(total=1, image="app:2"))
@@ -236,7 +232,7 @@ def test_a_rollback_is_an_execution_with_the_previous_spec(world: World) -> None
     assert not status.state.in_progress
 
 
-def test_what_was_decided_too_late_is_dropped(world: World) -> None:
+def test_what_was_decided_too_late_is_dropped(world):
     """A leader that was one without knowing: its tasks would be too many, or for what is done."""
     world.service(a_job(total=3, at_a_time=2))
     world.run()
@@ -248,7 +244,7 @@ def test_what_was_decided_too_late_is_dropped(world: World) -> None:
     assert not any(task.id.startswith("late") for task in world.store.tasks())
 
 
-def test_what_completed_is_never_forgotten_while_it_counts(world: World) -> None:
+def test_what_completed_is_never_forgotten_while_it_counts(world):
     """Whatever else happened in its slot, and whatever the history's limit is."""
     world.service(a_job(total=1))
     world.run()
@@ -273,7 +269,7 @@ def test_what_completed_is_never_forgotten_while_it_counts(world: World) -> None
 # --- global jobs ----------------------------------------------------------------------------------
 
 
-def test_a_global_job_completes_once_on_each_node_that_fits(world: World) -> None:
+def test_a_global_job_completes_once_on_each_node_that_fits(world):
     world.nodes(a_node("n3", labels={"disk": "ssd"}), a_node("n4", labels={"disk": "ssd"}))
     world.service(a_job(total=None, placement=Placement(constraints=("node.labels.disk==ssd",))))
     world.run()
@@ -284,7 +280,7 @@ def test_a_global_job_completes_once_on_each_node_that_fits(world: World) -> Non
     assert not world.running()
 
 
-def test_a_node_that_joins_gets_its_task(world: World) -> None:
+def test_a_node_that_joins_gets_its_task(world):
     world.service(a_job(total=None))
     world.run()
     for task in world.running():
@@ -294,7 +290,7 @@ def test_a_node_that_joins_gets_its_task(world: World) -> None:
     assert [task.node_id for task in world.running()] == ["n9"]
 
 
-def test_a_node_that_was_drained_has_its_turn_later(world: World) -> None:
+def test_a_node_that_was_drained_has_its_turn_later(world):
     world.nodes(a_node("n0", availability=Availability.DRAIN))
     world.service(a_job(total=None))
     world.run()
@@ -304,7 +300,7 @@ def test_a_node_that_was_drained_has_its_turn_later(world: World) -> None:
     assert sorted(task.node_id for task in world.running()) == ["n0", "n1", "n2"]
 
 
-def test_a_removed_node_leaves_nothing_of_a_global_job(world: World) -> None:
+def test_a_removed_node_leaves_nothing_of_a_global_job(world):
     world.service(a_job(total=None))
     world.run()
     for task in world.running():
@@ -316,7 +312,7 @@ def test_a_removed_node_leaves_nothing_of_a_global_job(world: World) -> None:
     assert {task.node_id for task in world.store.tasks()} == {"n1", "n2"}
 
 
-def test_a_job_beside_a_service(world: World) -> None:
+def test_a_job_beside_a_service(world):
     world.service(a_service("api", replicas=2))
     world.service(a_job(total=2))
     world.run()

@@ -75,27 +75,27 @@ class Bench:
 
 
 @pytest.fixture
-def bench() -> Bench:
+def bench():
     bench = Bench()
     bench.detector.on_heartbeat("n", bench.now)
     return bench
 
 
-def test_a_silent_node_is_suspect_then_down(bench: Bench) -> None:
+def test_a_silent_node_is_suspect_then_down(bench):
     bench.advance(5)
     assert bench.when(SUSPECT) == pytest.approx(101.7)
     assert bench.when(DOWN) == pytest.approx(103.3)
     assert bench.probes == ["n", "n"]
 
 
-def test_one_lost_beat_is_not_noticed(bench: Bench) -> None:
+def test_one_lost_beat_is_not_noticed(bench):
     for _ in range(10):
         bench.advance(1.6)
         bench.beat()
     assert bench.history == []
 
 
-def test_a_suspect_that_speaks_is_ready_at_once(bench: Bench) -> None:
+def test_a_suspect_that_speaks_is_ready_at_once(bench):
     bench.advance(2)
     bench.beat()
     assert bench.states["n"] is READY
@@ -103,13 +103,13 @@ def test_a_suspect_that_speaks_is_ready_at_once(bench: Bench) -> None:
     assert bench.probes == ["n", "n"]
 
 
-def test_a_node_that_was_down_comes_back(bench: Bench) -> None:
+def test_a_node_that_was_down_comes_back(bench):
     bench.advance(10)
     bench.beat()
     assert [state for _, _, state in bench.history] == [SUSPECT, DOWN, READY]
 
 
-def test_a_lost_connection_is_not_death(bench: Bench) -> None:
+def test_a_lost_connection_is_not_death(bench):
     """A daemon that was killed and is back within the time was never away."""
     bench.detector.on_disconnect("n", bench.now)
     bench.advance(1.6)
@@ -118,7 +118,7 @@ def test_a_lost_connection_is_not_death(bench: Bench) -> None:
     assert bench.history == []
 
 
-def test_a_shutdown_is_believed_at_once(bench: Bench) -> None:
+def test_a_shutdown_is_believed_at_once(bench):
     bench.detector.on_goodbye("n", bench.now, restart=False)
     bench.tick()
     assert bench.states["n"] is DOWN
@@ -127,7 +127,7 @@ def test_a_shutdown_is_believed_at_once(bench: Bench) -> None:
     assert len(bench.history) == 1
 
 
-def test_a_restart_has_its_own_grace(bench: Bench) -> None:
+def test_a_restart_has_its_own_grace(bench):
     bench.detector.on_goodbye("n", bench.now, restart=True)
     bench.detector.on_disconnect("n", bench.now)
     bench.advance(RESTART_GRACE - 0.1)
@@ -137,7 +137,7 @@ def test_a_restart_has_its_own_grace(bench: Bench) -> None:
     assert bench.when(DOWN) == pytest.approx(100 + RESTART_GRACE + 1.6)
 
 
-def test_a_node_that_a_peer_hears_has_twice_the_time() -> None:
+def test_a_node_that_a_peer_hears_has_twice_the_time():
     """It may have lost its way to the leader: somebody must run its tasks."""
     bench = Bench("n", "b", "c")
     bench.live(seconds=1)
@@ -145,7 +145,7 @@ def test_a_node_that_a_peer_hears_has_twice_the_time() -> None:
     assert bench.when(DOWN) == pytest.approx(101 + 6.6, abs=0.5)
 
 
-def test_one_that_dies_after_that_has_no_more_than_the_answer_counts() -> None:
+def test_one_that_dies_after_that_has_no_more_than_the_answer_counts():
     bench = Bench("n", "b", "c")
     bench.live(seconds=1)
     bench.live("n", seconds=2.5)
@@ -157,7 +157,7 @@ OTHERS = [f"n{i}" for i in range(4)]
 
 
 @pytest.mark.parametrize("others", [["n0"], ["n0", "n1"], OTHERS])
-def test_a_leader_that_nobody_reaches_declares_nobody_down(others: list[str]) -> None:
+def test_a_leader_that_nobody_reaches_declares_nobody_down(others):
     """Not for a minute, though its own agent does, and one by one once they are reached again."""
     bench = Bench("me", *others, me="me")
     bench.live(seconds=1)
@@ -170,7 +170,7 @@ def test_a_leader_that_nobody_reaches_declares_nobody_down(others: list[str]) ->
     assert set(bench.states.values()) == {READY}
 
 
-def test_a_leader_that_half_of_the_others_do_not_reach_spares_them() -> None:
+def test_a_leader_that_half_of_the_others_do_not_reach_spares_them():
     """Two managers reach it, two workers do not: their port to it is closed."""
     bench = Bench("me", *OTHERS, me="me")
     bench.live(seconds=1)
@@ -179,7 +179,7 @@ def test_a_leader_that_half_of_the_others_do_not_reach_spares_them() -> None:
     assert DOWN not in bench.states.values()
 
 
-def test_who_dies_among_them_is_found() -> None:
+def test_who_dies_among_them_is_found():
     bench = Bench("me", *OTHERS, me="me")
     bench.live(seconds=1)
     bench.live(*OTHERS, seconds=20)
@@ -188,7 +188,7 @@ def test_who_dies_among_them_is_found() -> None:
 
 
 @pytest.mark.parametrize("lost", [["n0", "n1"], OTHERS[:3], OTHERS])
-def test_many_that_die_at_once_are_down_in_time(lost: list[str]) -> None:
+def test_many_that_die_at_once_are_down_in_time(lost):
     """A rack without power: nobody hears them."""
     bench = Bench("me", *OTHERS, me="me")
     bench.live(seconds=1)
@@ -197,7 +197,7 @@ def test_many_that_die_at_once_are_down_in_time(lost: list[str]) -> None:
     assert [bench.when(DOWN, name) for name in lost] == pytest.approx([104.3] * len(lost))
 
 
-def test_a_leader_without_a_link_blames_nobody() -> None:
+def test_a_leader_without_a_link_blames_nobody():
     """Its cable is pulled for a minute: then the others have a new leader's time."""
     bench = Bench("me", *OTHERS, me="me")
     bench.live(seconds=1)
@@ -211,7 +211,7 @@ def test_a_leader_without_a_link_blames_nobody() -> None:
     assert {bench.states[name] for name in OTHERS} == {DOWN}
 
 
-def test_a_leader_that_no_node_gets_through_to_blames_nobody() -> None:
+def test_a_leader_that_no_node_gets_through_to_blames_nobody():
     """Not even its own, which works: the machines are too busy to find a new leader in time."""
     bench = Bench("me", *OTHERS, me="me")
     bench.live("me", dead=OTHERS, seconds=60)
@@ -220,20 +220,20 @@ def test_a_leader_that_no_node_gets_through_to_blames_nobody() -> None:
     assert bench.states == {"me": READY, **dict.fromkeys(OTHERS, DOWN)}
 
 
-def test_a_leader_whose_own_node_does_not_work_finds_the_dead() -> None:
+def test_a_leader_whose_own_node_does_not_work_finds_the_dead():
     bench = Bench("me", *OTHERS, me="me")
     bench.live(dead=["me", *OTHERS], seconds=7)
     assert set(bench.states.values()) == {DOWN}
 
 
-def test_an_answer_that_comes_too_late_raises_nobody(bench: Bench) -> None:
+def test_an_answer_that_comes_too_late_raises_nobody(bench):
     bench.advance(4)
     bench.detector.on_probe_result("n", bench.now, reachable=True)
     bench.advance(10)
     assert [state for _, _, state in bench.history] == [SUSPECT, DOWN]
 
 
-def test_a_late_answer_about_a_node_that_speaks_is_forgotten(bench: Bench) -> None:
+def test_a_late_answer_about_a_node_that_speaks_is_forgotten(bench):
     bench.advance(2)
     bench.beat()
     bench.detector.on_probe_result("n", bench.now, reachable=True)
@@ -242,7 +242,7 @@ def test_a_late_answer_about_a_node_that_speaks_is_forgotten(bench: Bench) -> No
     assert bench.when(DOWN) == pytest.approx(105.3)
 
 
-def test_a_new_leader_waits_twice_as_long() -> None:
+def test_a_new_leader_waits_twice_as_long():
     bench = Bench()
     bench.advance(10)
     assert bench.when(SUSPECT) == pytest.approx(103.4)
@@ -250,7 +250,7 @@ def test_a_new_leader_waits_twice_as_long() -> None:
 
 
 @pytest.mark.parametrize("state", [DOWN, SUSPECT])
-def test_a_new_leader_does_not_raise_the_dead(state: NodeState) -> None:
+def test_a_new_leader_does_not_raise_the_dead(state):
     """Grace is no sign of life: what the last leader found stays until the node speaks."""
     bench = Bench(state=state)
     bench.advance(3)
@@ -259,7 +259,7 @@ def test_a_new_leader_does_not_raise_the_dead(state: NodeState) -> None:
     assert bench.states["n"] is READY
 
 
-def test_a_node_that_joins_has_its_time_from_then_on(bench: Bench) -> None:
+def test_a_node_that_joins_has_its_time_from_then_on(bench):
     bench.advance(50)
     bench.states["new"] = NodeState.UNKNOWN
     bench.tick()
@@ -269,7 +269,7 @@ def test_a_node_that_joins_has_its_time_from_then_on(bench: Bench) -> None:
     assert bench.states["new"] is READY
 
 
-def test_a_frozen_leader_blames_nobody(bench: Bench) -> None:
+def test_a_frozen_leader_blames_nobody(bench):
     """SIGSTOP for a minute: beats wait in the sockets, the first tick comes before them."""
     bench.advance(0.9)
     bench.now += 60
@@ -280,14 +280,14 @@ def test_a_frozen_leader_blames_nobody(bench: Bench) -> None:
     assert bench.history == []
 
 
-def test_after_a_freeze_the_dead_are_still_found(bench: Bench) -> None:
+def test_after_a_freeze_the_dead_are_still_found(bench):
     bench.now += 60
     bench.tick()
     bench.advance(3.4)
     assert bench.states["n"] is DOWN
 
 
-def test_a_freeze_does_not_raise_the_dead(bench: Bench) -> None:
+def test_a_freeze_does_not_raise_the_dead(bench):
     bench.advance(10)
     bench.now += 60
     bench.tick()
@@ -295,7 +295,7 @@ def test_a_freeze_does_not_raise_the_dead(bench: Bench) -> None:
     assert [state for _, _, state in bench.history] == [SUSPECT, DOWN]
 
 
-def test_a_removed_node_is_forgotten(bench: Bench) -> None:
+def test_a_removed_node_is_forgotten(bench):
     del bench.states["n"]
     bench.advance(10)
     assert bench.history == []
@@ -305,7 +305,7 @@ gaps = st.lists(st.floats(0.01, 8), min_size=1, max_size=12)
 
 
 @given(gaps)
-def test_down_after_its_time_of_silence_and_never_before(gaps: list[float]) -> None:
+def test_down_after_its_time_of_silence_and_never_before(gaps):
     bench = Bench()
     bench.beat()
     for gap in gaps:
@@ -323,9 +323,7 @@ def test_down_after_its_time_of_silence_and_never_before(gaps: list[float]) -> N
 
 
 @given(st.lists(st.tuples(st.floats(0.01, 1.5), st.floats(0, 30)), max_size=15))
-def test_freezes_of_the_leader_never_make_a_beating_node_down(
-    story: list[tuple[float, float]],
-) -> None:
+def test_freezes_of_the_leader_never_make_a_beating_node_down(story):
     """Beats at least each 1.5 s; between them the leader may stand still for any time."""
     bench = Bench()
     bench.beat()
@@ -338,7 +336,7 @@ def test_freezes_of_the_leader_never_make_a_beating_node_down(
 
 
 @given(st.lists(st.sampled_from(["beat", "lost", "restart", "shutdown", "heard", "wait"])))
-def test_whatever_was_said_silence_is_down_in_the_end(story: list[str]) -> None:
+def test_whatever_was_said_silence_is_down_in_the_end(story):
     bench = Bench()
     for event in story:
         match event:
@@ -356,7 +354,7 @@ def test_whatever_was_said_silence_is_down_in_the_end(story: list[str]) -> None:
     assert bench.states["n"] is DOWN
 
 
-def test_the_constants_fit_together() -> None:
+def test_the_constants_fit_together():
     """A freeze too short to be forgiven must not cost a node its life."""
     assert SETTINGS.down_after > STALL_THRESHOLD + TICK + 1.0
 
@@ -373,14 +371,14 @@ def test_the_constants_fit_together() -> None:
     ],
 )
 def test_a_certificate_was_replaced_if_its_node_was_heard_after_its_end(
-    state: NodeState, since: int, message: str, heard: bool, newer: bool
-) -> None:
+    state, since, message, heard, newer
+):
     """Then it is that of an old copy of the disk."""
     status = NodeStatus(state=state, since=Instant(since), message=message)
     assert has_newer_certificate(status, Instant(100), responsive=heard) is newer
 
 
-def test_of_a_node_that_was_silent_from_the_beginning_that_is_said() -> None:
+def test_of_a_node_that_was_silent_from_the_beginning_that_is_said():
     detector, known = FailureDetector(SETTINGS, 0.0), {"heard": READY, "silent": READY}
     detector.on_heartbeat("heard", 0.0)
     judged = [detector.tick(tick * TICK, known) for tick in range(20)]
@@ -388,7 +386,7 @@ def test_of_a_node_that_was_silent_from_the_beginning_that_is_said() -> None:
     assert said == {"heard": False, "silent": True}
 
 
-def test_nodes_that_wait_for_their_turn_at_a_new_leader_are_not_silent() -> None:
+def test_nodes_that_wait_for_their_turn_at_a_new_leader_are_not_silent():
     """The one that never comes has the usual time from the last arrival on."""
     names = [f"n{number}" for number in range(20)]
     bench = Bench(*names, "dead")
@@ -403,7 +401,7 @@ def test_nodes_that_wait_for_their_turn_at_a_new_leader_are_not_silent() -> None
     assert bench.when(DOWN, "dead") == pytest.approx(last_arrival + SETTINGS.down_after)
 
 
-def test_nodes_that_join_do_not_keep_a_dead_one_alive() -> None:
+def test_nodes_that_join_do_not_keep_a_dead_one_alive():
     bench = Bench("dead")
     start = bench.now
     for number in range(10):
@@ -412,7 +410,7 @@ def test_nodes_that_join_do_not_keep_a_dead_one_alive() -> None:
     assert bench.when(DOWN, "dead") == pytest.approx(start + 2 * SETTINGS.down_after)
 
 
-def test_shorter_times_count_from_their_change(bench: Bench) -> None:
+def test_shorter_times_count_from_their_change(bench):
     bench.detector.configure(LivenessTimeouts(suspect_after=17, down_after=33), bench.now)
     bench.advance(9)
     changed = bench.now
@@ -425,6 +423,6 @@ def test_shorter_times_count_from_their_change(bench: Bench) -> None:
     ("nodes", "suspect", "down"),
     [(3, 1.7, 3.3), (299, 1.7, 3.3), (503, 4.25, 8.25), (1003, 8.5, 16.5), (4095, 34, 66)],
 )
-def test_the_documented_times_at_each_size(nodes: int, suspect: float, down: float) -> None:
+def test_the_documented_times_at_each_size(nodes, suspect, down):
     settings = LivenessTimeouts.for_cluster(ClusterSpec(), nodes)
     assert (settings.suspect_after, settings.down_after) == pytest.approx((suspect, down))

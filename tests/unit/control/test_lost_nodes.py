@@ -30,7 +30,7 @@ SETTLED = lost_nodes.SETTLED_AFTER / SECOND
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     """One task, on n0, and two nodes without."""
     world = World()
     world.nodes(*(a_node(node_id) for node_id in ("n0", "n1", "n2")))
@@ -61,7 +61,7 @@ def stay(world: World) -> list[str]:
     return [task.id for task in world.wanted()]
 
 
-def test_the_original_stays_though_its_successor_runs(world: World) -> None:
+def test_the_original_stays_though_its_successor_runs(world):
     first = original(world)
     second = lose(world)
     world.run()
@@ -72,14 +72,14 @@ def test_the_original_stays_though_its_successor_runs(world: World) -> None:
     assert stay(world) == [first.id]
 
 
-def test_the_original_stays_while_its_successor_is_placed(world: World) -> None:
+def test_the_original_stays_while_its_successor_is_placed(world):
     first = original(world)
     lose(world)
     world.node_state("n0", NodeState.READY)
     assert stay(world) == [first.id]
 
 
-def test_a_successor_that_ran_for_long_has_the_slot_for_good(world: World) -> None:
+def test_a_successor_that_ran_for_long_has_the_slot_for_good(world):
     second = lose(world)
     world.run()
     due = world.orchestrate().wake_at
@@ -91,7 +91,7 @@ def test_a_successor_that_ran_for_long_has_the_slot_for_good(world: World) -> No
     assert stay(world) == [second.id]
 
 
-def test_a_task_that_no_other_node_can_run_waits_for_its_node(world: World) -> None:
+def test_a_task_that_no_other_node_can_run_waits_for_its_node(world):
     first = original(world)
     world.nodes(*(a_node(node_id, cpus=0) for node_id in ("n1", "n2")))
     world.service(a_service(replicas=1, placement=Placement(constraints=("node.id==n0",))))
@@ -103,7 +103,7 @@ def test_a_task_that_no_other_node_can_run_waits_for_its_node(world: World) -> N
     assert stay(world) == [first.id]
 
 
-def test_what_a_reboot_ended_is_not_started_beside_its_successor(world: World) -> None:
+def test_what_a_reboot_ended_is_not_started_beside_its_successor(world):
     second = lose(world)
     assert lost_nodes.stop_ended(world.store, "n0", running=()) == []
     world.run()
@@ -114,7 +114,7 @@ def test_what_a_reboot_ended_is_not_started_beside_its_successor(world: World) -
     assert stay(world) == [second.id]
 
 
-def test_a_task_without_a_process_gives_way_to_one_that_runs(world: World) -> None:
+def test_a_task_without_a_process_gives_way_to_one_that_runs(world):
     first = original(world)
     second = lose(world)
     world.run()
@@ -124,7 +124,7 @@ def test_a_task_without_a_process_gives_way_to_one_that_runs(world: World) -> No
     assert stay(world) == [second.id]
 
 
-def test_the_oldest_of_three_stays(world: World) -> None:
+def test_the_oldest_of_three_stays(world):
     first = original(world)
     second = lose(world)
     world.run()
@@ -138,7 +138,7 @@ def test_the_oldest_of_three_stays(world: World) -> None:
     assert stay(world) == [first.id]
 
 
-def test_a_standstill_uses_up_no_attempt(world: World) -> None:
+def test_a_standstill_uses_up_no_attempt(world):
     world.service(a_service(replicas=1, restart=RestartPolicy(max_attempts=1)))
     world.run()
     first = original(world)
@@ -149,7 +149,7 @@ def test_a_standstill_uses_up_no_attempt(world: World) -> None:
         assert stay(world) == [first.id]
 
 
-def test_a_successor_that_failed_is_remembered_while_the_node_is_down(world: World) -> None:
+def test_a_successor_that_failed_is_remembered_while_the_node_is_down(world):
     """Else one followed another, though the service asks for no restart."""
     world.history_limit(0)
     world.service(a_service(replicas=1, restart=RestartPolicy(condition="none")))
@@ -162,7 +162,7 @@ def test_a_successor_that_failed_is_remembered_while_the_node_is_down(world: Wor
     assert world.task(second.id).status.state is TaskState.FAILED
 
 
-def test_a_slot_that_is_not_wanted_any_more_has_nothing_to_come_back_to(world: World) -> None:
+def test_a_slot_that_is_not_wanted_any_more_has_nothing_to_come_back_to(world):
     lose(world)
     world.run()
     old = world.found().spec
@@ -173,7 +173,7 @@ def test_a_slot_that_is_not_wanted_any_more_has_nothing_to_come_back_to(world: W
     assert stay(world) == []
 
 
-def test_a_node_that_left_is_not_waited_for(world: World) -> None:
+def test_a_node_that_left_is_not_waited_for(world):
     node = world.store.node("n0")
     assert node is not None
     assert node.description is not None
@@ -184,7 +184,7 @@ def test_a_node_that_left_is_not_waited_for(world: World) -> None:
     assert [task.id for task in world.wanted()] == [second.id]
 
 
-def test_new_tasks_are_spread_as_if_the_lost_ones_were_gone(world: World) -> None:
+def test_new_tasks_are_spread_as_if_the_lost_ones_were_gone(world):
     """Else they would flee the zone of the lost node, though it has room."""
     zones = {"n0": "a", "n1": "a", "n2": "b"}
     world.nodes(*(a_node(node_id, labels={"zone": zone}) for node_id, zone in zones.items()))
@@ -199,7 +199,7 @@ def test_new_tasks_are_spread_as_if_the_lost_ones_were_gone(world: World) -> Non
     assert living == {"n1": 5, "n2": 5}
 
 
-def test_a_global_task_goes_on_with_its_node(world: World) -> None:
+def test_a_global_task_goes_on_with_its_node(world):
     world.service(a_service("agent", replicas=None))
     world.run()
     before = {task.id for task in world.wanted("agent")}
@@ -212,7 +212,7 @@ def test_a_global_task_goes_on_with_its_node(world: World) -> None:
     assert {task.id for task in world.running("agent")} == before
 
 
-def test_users_see_one_task_in_a_slot(world: World) -> None:
+def test_users_see_one_task_in_a_slot(world):
     first = original(world)
     second = lose(world)
     world.run()

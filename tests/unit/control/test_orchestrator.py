@@ -10,7 +10,7 @@ from tests.fakes.world import World, a_node, a_service
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     world = World()
     world.nodes(*(a_node(f"n{i}") for i in range(3)))
     return world
@@ -20,14 +20,14 @@ def slots(world: World) -> list[int]:
     return [task.slot for task in world.wanted()]
 
 
-def test_a_new_service_gets_one_task_in_each_slot(world: World) -> None:
+def test_a_new_service_gets_one_task_in_each_slot(world):
     world.service(a_service(replicas=5))
     world.run()
     assert slots(world) == [1, 2, 3, 4, 5]
     assert len(world.running()) == 5
 
 
-def test_scaling_down_stops_first_what_does_not_run(world: World) -> None:
+def test_scaling_down_stops_first_what_does_not_run(world):
     world.service(a_service(replicas=3))
     world.run()
     waiting = a_service(replicas=4)
@@ -41,7 +41,7 @@ def test_scaling_down_stops_first_what_does_not_run(world: World) -> None:
     assert slots(world) == [2, 3]
 
 
-def test_scaling_down_takes_from_the_fullest_node(world: World) -> None:
+def test_scaling_down_takes_from_the_fullest_node(world):
     """Six tasks on n0, n1, n2; after n2 lost its two to the others, the others give."""
     world.service(a_service(replicas=6))
     world.run()
@@ -54,7 +54,7 @@ def test_scaling_down_takes_from_the_fullest_node(world: World) -> None:
     assert per_node == [2, 2, 2]
 
 
-def test_scaling_down_prefers_the_highest_slot(world: World) -> None:
+def test_scaling_down_prefers_the_highest_slot(world):
     world.service(a_service(replicas=3))
     world.run()
     world.service(a_service(replicas=2))
@@ -62,7 +62,7 @@ def test_scaling_down_prefers_the_highest_slot(world: World) -> None:
     assert slots(world) == [1, 2]
 
 
-def test_no_replicas_means_no_tasks(world: World) -> None:
+def test_no_replicas_means_no_tasks(world):
     world.service(a_service(replicas=2))
     world.run()
     world.service(a_service(replicas=0), updating=True)
@@ -70,7 +70,7 @@ def test_no_replicas_means_no_tasks(world: World) -> None:
     assert slots(world) == []
 
 
-def test_a_failed_task_is_replaced_in_its_slot_after_the_delay(world: World) -> None:
+def test_a_failed_task_is_replaced_in_its_slot_after_the_delay(world):
     """The replacement is made at once, held at READY, and released when its time comes."""
     world.service(a_service(replicas=1, restart=RestartPolicy(delay=5 * SECOND)))
     world.run()
@@ -87,7 +87,7 @@ def test_a_failed_task_is_replaced_in_its_slot_after_the_delay(world: World) -> 
     assert world.running() == [world.task(held.id)]
 
 
-def test_the_loss_of_a_node_waits_for_nothing(world: World) -> None:
+def test_the_loss_of_a_node_waits_for_nothing(world):
     world.service(a_service(replicas=3))
     world.run()
     world.node_state("n0", NodeState.DOWN)
@@ -97,7 +97,7 @@ def test_the_loss_of_a_node_waits_for_nothing(world: World) -> None:
     assert all(task.desired is TaskState.RUNNING for task in elsewhere)
 
 
-def test_a_drained_task_ends_before_its_successor_runs(world: World) -> None:
+def test_a_drained_task_ends_before_its_successor_runs(world):
     world.service(a_service(replicas=3))
     world.run()
     world.nodes(a_node("n0", availability=Availability.DRAIN))
@@ -108,7 +108,7 @@ def test_a_drained_task_ends_before_its_successor_runs(world: World) -> None:
     assert world.task(moving.id).status.state is TaskState.RUNNING
 
 
-def test_a_task_that_must_move_keeps_its_slot(world: World) -> None:
+def test_a_task_that_must_move_keeps_its_slot(world):
     """Slot 1 was given up while it did not run; the gap is not filled by the task of slot 3."""
     world.service(a_service(replicas=3))
     world.run()
@@ -123,7 +123,7 @@ def test_a_task_that_must_move_keeps_its_slot(world: World) -> None:
     assert slots(world) == [2, 3]
 
 
-def test_a_suspect_node_keeps_its_tasks(world: World) -> None:
+def test_a_suspect_node_keeps_its_tasks(world):
     world.service(a_service(replicas=3))
     world.run()
     before = world.wanted()
@@ -132,7 +132,7 @@ def test_a_suspect_node_keeps_its_tasks(world: World) -> None:
     assert world.wanted() == before
 
 
-def test_a_task_without_restart_stays_ended(world: World) -> None:
+def test_a_task_without_restart_stays_ended(world):
     world.service(a_service(replicas=1, restart=RestartPolicy(condition="none")))
     world.run()
     world.report(world.wanted()[0].id, TaskState.COMPLETE)
@@ -142,7 +142,7 @@ def test_a_task_without_restart_stays_ended(world: World) -> None:
     assert world.wanted() == []
 
 
-def test_an_update_begins_with_what_does_not_run(world: World) -> None:
+def test_an_update_begins_with_what_does_not_run(world):
     """A crashed slot loses nothing: it gets the new template at once, without its delay."""
     world.service(a_service(replicas=3))
     world.run()
@@ -156,7 +156,7 @@ def test_an_update_begins_with_what_does_not_run(world: World) -> None:
     assert len(world.running()) == 2
 
 
-def test_labels_of_a_service_restart_nothing(world: World) -> None:
+def test_labels_of_a_service_restart_nothing(world):
     world.service(a_service(replicas=3))
     world.run()
     before = world.wanted()
@@ -165,7 +165,7 @@ def test_labels_of_a_service_restart_nothing(world: World) -> None:
     assert world.wanted() == before
 
 
-def test_a_removed_service_leaves_nothing(world: World) -> None:
+def test_a_removed_service_leaves_nothing(world):
     world.service(a_service(replicas=3))
     world.run()
     world.ok(DeleteService(id="web"))
@@ -173,7 +173,7 @@ def test_a_removed_service_leaves_nothing(world: World) -> None:
     assert list(world.store.tasks()) == []
 
 
-def test_a_global_service_runs_on_every_node_that_fits(world: World) -> None:
+def test_a_global_service_runs_on_every_node_that_fits(world):
     placement = Placement(constraints=("node.id != n1",))
     world.service(a_service(replicas=None, placement=placement))
     world.run()
@@ -183,7 +183,7 @@ def test_a_global_service_runs_on_every_node_that_fits(world: World) -> None:
     assert [task.node_id for task in world.running()] == ["n0", "n2", "n3"]
 
 
-def test_a_paused_node_keeps_its_global_task_and_gets_no_new_one(world: World) -> None:
+def test_a_paused_node_keeps_its_global_task_and_gets_no_new_one(world):
     world.service(a_service(replicas=None))
     world.run()
     world.nodes(a_node("n0", availability=Availability.PAUSE))
@@ -196,7 +196,7 @@ def test_a_paused_node_keeps_its_global_task_and_gets_no_new_one(world: World) -
     assert {task.spec.container.image for task in world.running()} == {"app:2"}
 
 
-def test_a_drained_node_loses_its_global_task(world: World) -> None:
+def test_a_drained_node_loses_its_global_task(world):
     world.service(a_service(replicas=None))
     world.run()
     world.nodes(a_node("n0", availability=Availability.DRAIN))
@@ -204,7 +204,7 @@ def test_a_drained_node_loses_its_global_task(world: World) -> None:
     assert [task.node_id for task in world.wanted()] == ["n1", "n2"]
 
 
-def test_a_label_that_goes_takes_the_task_with_it(world: World) -> None:
+def test_a_label_that_goes_takes_the_task_with_it(world):
     world.nodes(a_node("n0", labels={"zone": "a"}))
     placement = Placement(constraints=("node.labels.zone == a",))
     world.service(a_service(replicas=1, placement=placement))
@@ -215,7 +215,7 @@ def test_a_label_that_goes_takes_the_task_with_it(world: World) -> None:
     assert [task.node_id for task in world.running()] == ["n1"]
 
 
-def test_scaling_down_leaves_nothing_of_the_slots_that_go(world: World) -> None:
+def test_scaling_down_leaves_nothing_of_the_slots_that_go(world):
     """Neither tasks nor history: a service of 200 replicas would leave 198 containers behind."""
     world.service(a_service(replicas=4, restart=RestartPolicy(delay=0)))
     world.run()

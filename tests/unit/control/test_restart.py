@@ -61,27 +61,27 @@ def decide(
         ("none", TaskState.RUNNING, True),
     ],
 )
-def test_condition(condition: str, state: TaskState, again: bool) -> None:
+def test_condition(condition, state, again):
     """What was asked to stop, or lost its node, is replaced whatever the condition says."""
     found = decide(policy(condition), [attempt(state, created=900)])
     assert (found is not None) == again
 
 
-def test_the_delay_counts_from_now() -> None:
+def test_the_delay_counts_from_now():
     assert decide(policy(delay=5), [attempt(TaskState.FAILED, created=900)]) == NOW + 5 * SECOND
 
 
 @pytest.mark.parametrize("state", [TaskState.SHUTDOWN, TaskState.ORPHANED, TaskState.RUNNING])
-def test_no_delay_after_what_is_not_the_tasks_fault(state: TaskState) -> None:
+def test_no_delay_after_what_is_not_the_tasks_fault(state):
     """RUNNING is a task that we gave up: its node is down, or drained."""
     assert decide(policy(delay=5), [attempt(state, created=900)]) == NOW
 
 
-def test_an_empty_slot_starts_at_once() -> None:
+def test_an_empty_slot_starts_at_once():
     assert decide(policy(), []) == NOW
 
 
-def test_attempts_at_an_older_template_do_not_count() -> None:
+def test_attempts_at_an_older_template_do_not_count():
     old = [attempt(TaskState.FAILED, created=900 + i) for i in range(4)]
     assert decide(policy(attempts=1), old, spec_version=2) == NOW
 
@@ -90,18 +90,18 @@ def failures(*created: float) -> list[Task]:
     return [attempt(TaskState.FAILED, created=second) for second in created]
 
 
-def test_max_attempts_counts_restarts_not_starts() -> None:
+def test_max_attempts_counts_restarts_not_starts():
     assert decide(policy(attempts=2), failures(900, 910)) is not None
     assert decide(policy(attempts=2), failures(900, 910, 920)) is None
 
 
-def test_only_attempts_within_the_window_count() -> None:
+def test_only_attempts_within_the_window_count():
     """Restarts at 700 and 990; the last one ended at 991."""
     assert decide(policy(attempts=2, window=60), failures(600, 700, 990)) is not None
     assert decide(policy(attempts=2, window=300), failures(600, 700, 990)) is None
 
 
-def test_waiting_does_not_bring_attempts_back() -> None:
+def test_waiting_does_not_bring_attempts_back():
     """The window reaches back from the last failure: later is never again, too."""
     used_up = failures(900, 910, 920)
     rules = policy(attempts=2, window=30)
@@ -110,12 +110,12 @@ def test_waiting_does_not_bring_attempts_back() -> None:
         assert next_start(rules, used_up, spec_version=1, now=now) is None
 
 
-def test_the_first_restarts_are_never_slowed() -> None:
+def test_the_first_restarts_are_never_slowed():
     quick = failures(*(999 + i / 10 for i in range(GUARD_STARTS - 1)))
     assert decide(policy(delay=0), quick) == NOW
 
 
-def test_a_hot_loop_is_slowed() -> None:
+def test_a_hot_loop_is_slowed():
     quick = failures(*(999 + i / 10 for i in range(GUARD_STARTS)))
     assert decide(policy(delay=0), quick) == 999 * SECOND + GUARD_PERIOD
 
@@ -125,14 +125,14 @@ def test_a_hot_loop_is_slowed() -> None:
     st.sampled_from([0.0, 0.1, 5.0]),
     st.sampled_from([TaskState.FAILED, TaskState.COMPLETE, TaskState.SHUTDOWN]),
 )
-def test_the_guard_is_bounded(created: list[int], delay: float, state: TaskState) -> None:
+def test_the_guard_is_bounded(created, delay, state):
     """Whatever clocks did: never in the past, never longer than the delay or the guard."""
     found = decide(policy(delay=delay), [attempt(state, created=second) for second in created])
     assert found is not None
     assert NOW <= found <= NOW + max(int(delay * SECOND), GUARD_PERIOD)
 
 
-def test_a_task_that_crashes_at_once_is_started_less_than_twice_a_second() -> None:
+def test_a_task_that_crashes_at_once_is_started_less_than_twice_a_second():
     """Simulated: a slot with delay 0 whose task fails at once; the reaper keeps five attempts."""
     now, starts = 0, list[Task]()
     for _ in range(60):

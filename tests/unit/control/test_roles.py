@@ -12,7 +12,7 @@ from tests.fakes.world import World, a_node
     ("managers", "needed", "may_be_lost"),
     [(1, 1, 0), (2, 2, 0), (3, 2, 1), (4, 3, 1), (5, 3, 2), (6, 4, 2), (7, 4, 3)],
 )
-def test_quorum_table(managers: int, needed: int, may_be_lost: int) -> None:
+def test_quorum_table(managers, needed, may_be_lost):
     assert quorum(managers) == needed
     assert managers - quorum(managers) == may_be_lost
 
@@ -39,12 +39,12 @@ def managers(count: int) -> World:
         (3, "nobody", set(), None),
     ],
 )
-def test_refusal(count: int, leaving: str, reachable: set[str], expected: str | None) -> None:
+def test_refusal(count, leaving, reachable, expected):
     """What counts is the cluster without the one that leaves; a dead manager may go."""
     assert demotion_refusal(managers(count).store, leaving, reachable) == expected
 
 
-def test_two_demotions_at_once_do_not_lose_the_last_manager() -> None:
+def test_two_demotions_at_once_do_not_lose_the_last_manager():
     """One is already on its way out: what operators want counts, not only what is."""
     world = managers(2)
     demoted = replace(a_node("m0", role=Role.WORKER), role=Role.MANAGER)
@@ -52,7 +52,7 @@ def test_two_demotions_at_once_do_not_lose_the_last_manager() -> None:
     assert demotion_refusal(world.store, "m1", {"m0", "m1"}) == LAST_MANAGER
 
 
-def test_a_promotion_can_be_taken_back() -> None:
+def test_a_promotion_can_be_taken_back():
     world = managers(1)
     promoted = replace(a_node("worker", role=Role.MANAGER), role=Role.WORKER)
     world.nodes(promoted)

@@ -49,7 +49,7 @@ def refusal(world: World) -> str:
     return text
 
 
-def test_a_placement_is_told_in_dockers_words() -> None:
+def test_a_placement_is_told_in_dockers_words():
     world = world_with(a_node("n0"))
     world.service(a_service(replicas=1))
     world.settle()
@@ -58,7 +58,7 @@ def test_a_placement_is_told_in_dockers_words() -> None:
     assert task.status.message == "scheduler assigned task to node"
 
 
-def test_a_task_of_an_encrypted_network_runs_where_that_is_possible() -> None:
+def test_a_task_of_an_encrypted_network_runs_where_that_is_possible():
     """A node without a key would run it apart from all others."""
     world = World()
     hidden = NetworkSpec(name="hidden", options={"encrypted": ""})
@@ -76,7 +76,7 @@ def test_a_task_of_an_encrypted_network_runs_where_that_is_possible() -> None:
     assert placed(world) == ["n1", "n1"]
 
 
-def test_the_fewest_tasks_of_the_service_win_then_the_fewest_in_all() -> None:
+def test_the_fewest_tasks_of_the_service_win_then_the_fewest_in_all():
     world = world_with(a_node("n0"), a_node("n1"), a_node("n2"))
     only = Placement(constraints=("node.id == n0",))
     world.service(a_service("other", replicas=3, placement=only))
@@ -88,7 +88,7 @@ def test_the_fewest_tasks_of_the_service_win_then_the_fewest_in_all() -> None:
     assert placed(world) == ["n0", "n1", "n2"]
 
 
-def test_a_node_where_the_service_keeps_failing_comes_last() -> None:
+def test_a_node_where_the_service_keeps_failing_comes_last():
     """Five failures within five minutes; then it is forgiven."""
     world = world_with(a_node("n0"), a_node("n1", availability=Availability.PAUSE))
     world.service(a_service(replicas=5, restart=RestartPolicy(delay=0, max_attempts=9)))
@@ -104,7 +104,7 @@ def test_a_node_where_the_service_keeps_failing_comes_last() -> None:
     assert placed(world).count("n0") == 4
 
 
-def test_preferences_spread_over_zones_before_nodes() -> None:
+def test_preferences_spread_over_zones_before_nodes():
     """Zone a has one node, zone b three: half of the tasks each."""
     world = world_with(
         a_node("n0", labels={"zone": "a"}), *(a_node(f"n{i}", labels={"zone": "b"}) for i in (1, 2))
@@ -114,7 +114,7 @@ def test_preferences_spread_over_zones_before_nodes() -> None:
     assert placed(world) == ["n0", "n0", "n1", "n2"]
 
 
-def test_preferences_make_a_tree() -> None:
+def test_preferences_make_a_tree():
     """Half to each zone, within it half to each rack; no label is a value of its own."""
     labels = [("a", "1"), ("a", "2"), ("a", "2"), ("b", "1")]
     world = world_with(
@@ -127,7 +127,7 @@ def test_preferences_make_a_tree() -> None:
     assert counts == [2, 1, 1, 4, 4]
 
 
-def test_a_full_zone_gives_way() -> None:
+def test_a_full_zone_gives_way():
     world = world_with(
         a_node("n0", labels={"zone": "a"}, cpus=1), a_node("n1", labels={"zone": "b"}, cpus=8)
     )
@@ -159,7 +159,7 @@ def test_a_full_zone_gives_way() -> None:
         (a_node("n"), a_service(ports=(HOST_PORT,)), "host-mode port already in use on 1 node"),
     ],
 )
-def test_each_refusal_has_dockers_words(node: Node, service: object, words: str) -> None:
+def test_each_refusal_has_dockers_words(node, service, words):
     world = world_with(node)
     assert isinstance(service, type(a_service()))
     world.service(service)
@@ -170,7 +170,7 @@ def test_each_refusal_has_dockers_words(node: Node, service: object, words: str)
     assert pending.status.message == "pending task scheduling"
 
 
-def test_reasons_are_counted_and_the_commonest_comes_first() -> None:
+def test_reasons_are_counted_and_the_commonest_comes_first():
     world = world_with(
         a_node("n0", availability=Availability.DRAIN),
         a_node("n1", availability=Availability.PAUSE),
@@ -186,14 +186,14 @@ def test_reasons_are_counted_and_the_commonest_comes_first() -> None:
     )
 
 
-def test_without_nodes_there_is_nothing_to_count() -> None:
+def test_without_nodes_there_is_nothing_to_count():
     world = World()
     world.service(a_service(replicas=1))
     world.settle()
     assert refusal(world) == "no suitable node"
 
 
-def test_a_reason_that_stays_is_not_written_again() -> None:
+def test_a_reason_that_stays_is_not_written_again():
     world = world_with(a_node("n0", state=NodeState.DOWN))
     world.service(a_service(replicas=2))
     world.settle()
@@ -201,7 +201,7 @@ def test_a_reason_that_stays_is_not_written_again() -> None:
     assert world.schedule().commands == ()
 
 
-def test_missing_plugins_are_named() -> None:
+def test_missing_plugins_are_named():
     assert explain([FilterReason.PLUGIN] * 2) == "no suitable node (missing plugin on 2 nodes)"
     world = World()
     node = a_node("n0")
@@ -215,7 +215,7 @@ def test_missing_plugins_are_named() -> None:
     assert refusal(world) == "no suitable node (missing plugin on 1 node)"
 
 
-def test_a_global_task_is_checked_on_its_node_only() -> None:
+def test_a_global_task_is_checked_on_its_node_only():
     world = world_with(a_node("n0", cpus=1), a_node("n1", cpus=4))
     world.service(a_service(replicas=None, cpus=2))
     world.settle()
@@ -224,7 +224,7 @@ def test_a_global_task_is_checked_on_its_node_only() -> None:
     assert second.status.state is TaskState.ASSIGNED
 
 
-def test_generic_resources_are_counted_and_given() -> None:
+def test_generic_resources_are_counted_and_given():
     """Whether a node names them or has so many of a kind."""
     world = world_with(
         a_node("n0", generic=named("gpu", "a", "b")), a_node("n1", generic=counted("gpu", 1))
@@ -243,7 +243,7 @@ def test_generic_resources_are_counted_and_given() -> None:
     assert named("gpu", "b") in [task.generic_resources for task in world.wanted()]
 
 
-def test_a_task_may_ask_for_a_resource_by_name() -> None:
+def test_a_task_may_ask_for_a_resource_by_name():
     """It waits for that one, though others are free."""
     world = world_with(*(a_node(f"n{i}", generic=named("gpu", f"{i}", "x")) for i in range(3)))
     world.service(a_service("other", replicas=1, generic=named("gpu", "1")))
@@ -256,7 +256,7 @@ def test_a_task_may_ask_for_a_resource_by_name() -> None:
     assert placed(world) == ["n1"]
 
 
-def test_who_asks_for_any_resource_leaves_the_one_that_another_asks_for() -> None:
+def test_who_asks_for_any_resource_leaves_the_one_that_another_asks_for():
     world = world_with(a_node("n0", generic=named("gpu", "a", "b")))
     world.service(a_service("any", replicas=1, generic=counted("gpu", 1)))
     world.do(*world.orchestrate().commands)
@@ -266,14 +266,14 @@ def test_who_asks_for_any_resource_leaves_the_one_that_another_asks_for() -> Non
     assert (placed(world, "any"), placed(world, "that")) == (["n0"], ["n0"])
 
 
-def test_a_zone_may_be_any_key_of_a_constraint() -> None:
+def test_a_zone_may_be_any_key_of_a_constraint():
     world = world_with(a_node("n0", addr="10.0.0.1"), *(a_node(f"n{i}") for i in (1, 2)))
     world.service(a_service(replicas=6, placement=spread("node.hostname")))
     world.settle()
     assert placed(world) == sorted(["n0", "n1", "n2"] * 2)
 
 
-def test_a_port_stays_taken_until_the_task_has_ended() -> None:
+def test_a_port_stays_taken_until_the_task_has_ended():
     world = world_with(a_node("n0"))
     world.service(a_service(replicas=1, ports=(HOST_PORT,)))
     world.run()
@@ -286,7 +286,7 @@ def test_a_port_stays_taken_until_the_task_has_ended() -> None:
     assert placed(world) == ["n0"]
 
 
-def test_ties_fall_differently_for_each_service() -> None:
+def test_ties_fall_differently_for_each_service():
     """Fifty services of one task on five equal nodes of fifty clusters of their own."""
     chosen = set()
     for number in range(50):
@@ -297,7 +297,7 @@ def test_ties_fall_differently_for_each_service() -> None:
     assert len(chosen) == 5
 
 
-def test_only_the_named_tasks_are_placed() -> None:
+def test_only_the_named_tasks_are_placed():
     world = world_with(a_node("n0"))
     world.service(a_service(replicas=3))
     world.do(*world.orchestrate().commands)
@@ -308,7 +308,7 @@ def test_only_the_named_tasks_are_placed() -> None:
     assert [change.id for change in command.changes] == [task.id]
 
 
-def test_deciding_does_not_take_what_is_not_committed() -> None:
+def test_deciding_does_not_take_what_is_not_committed():
     """The node set follows the store; a proposal that fails must leave no trace in it."""
     world = world_with(a_node("n0", cpus=2))
     world.service(a_service(replicas=2, cpus=1, ports=()))
@@ -320,7 +320,7 @@ def test_deciding_does_not_take_what_is_not_committed() -> None:
     assert scheduler.decide(world.store, world.now, nodes=nodes) == first
 
 
-def test_a_node_set_follows_nodes_that_come_and_go() -> None:
+def test_a_node_set_follows_nodes_that_come_and_go():
     world = world_with(a_node("n0"), a_node("n1"))
     world.service(a_service(replicas=4, cpus=1, ports=(HOST_PORT,)))
     world.run()
@@ -338,7 +338,7 @@ def test_a_node_set_follows_nodes_that_come_and_go() -> None:
     assert nodes.loads == NodeSet.from_view(world.store).loads
 
 
-def test_a_held_task_is_placed_before_its_time() -> None:
+def test_a_held_task_is_placed_before_its_time():
     """So that its image is there when it may start."""
     world = world_with(a_node("n0"))
     world.service(a_service(replicas=1, restart=RestartPolicy(delay=60 * SECOND)))

@@ -38,17 +38,17 @@ def chosen(world: World, name: str = "shop") -> str:
 @pytest.mark.parametrize(
     "wide", [("10.0.0.0/8",), ("10.0.0.0/9", "10.128.0.0/9"), ("10.0.0.0/8", "10.0.0.0/16")]
 )
-def test_one_nodes_wide_route_stops_no_network(wide: tuple[str, ...]) -> None:
+def test_one_nodes_wide_route_stops_no_network(wide):
     """What any node has more specifically is still avoided."""
     world = a_cluster(w7=(*wide, "10.0.0.5/32"), w8=("10.0.1.0/24",))
     assert chosen(world) == ("10.1.0.0/24" if "10.0.0.0/16" in wide else "10.0.2.0/24")
 
 
-def test_a_wide_route_is_avoided_while_there_is_room_beside_it() -> None:
+def test_a_wide_route_is_avoided_while_there_is_room_beside_it():
     assert chosen(a_cluster(w7=("10.0.0.0/9",))) == "10.128.0.0/24"
 
 
-def test_who_is_in_the_way_is_named() -> None:
+def test_who_is_in_the_way_is_named():
     """The widest of them; or that it is the cluster's own networks."""
     quarters = tuple(f"172.30.{third}.0/18" for third in (0, 64, 128, 192))
     world = a_cluster("172.30.0.0/16", w7=quarters[:3], w8=(*quarters[3:], "192.168.0.0/16"))
@@ -65,7 +65,7 @@ def asked(subnet: str) -> NetworkSpec:
     return NetworkSpec(name="shop", ipam=Ipam(config=(IpamConfig(subnet=subnet),)))
 
 
-def test_a_chosen_subnet_that_a_node_routes_elsewhere_is_warned_of() -> None:
+def test_a_chosen_subnet_that_a_node_routes_elsewhere_is_warned_of():
     """By the node's name; one that the node has itself is refused."""
     world = a_cluster(w7=("10.0.0.0/8", "10.0.0.5/32"), w8=("10.3.0.0/24",))
     (said,) = overlap_warnings(world.store, asked("10.7.0.0/24"))

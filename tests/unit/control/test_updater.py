@@ -35,7 +35,7 @@ PORT = PortConfig(target_port=80, published_port=8080, publish_mode="host", prot
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     world = World()
     world.nodes(*(a_node(f"n{i}") for i in range(3)))
     world.fates[BROKEN] = TaskState.FAILED
@@ -94,9 +94,7 @@ def steps(world: World) -> list[tuple[int, int]]:
         (UpdateConfig(parallelism=0, order="start-first"), 4, 8),
     ],
 )
-def test_parallelism_bounds_what_is_missing_or_in_excess(
-    world: World, config: UpdateConfig | None, fewest: int, most: int
-) -> None:
+def test_parallelism_bounds_what_is_missing_or_in_excess(world, config, fewest, most):
     """stop-first: so many slots below at most; start-first: none, and so many tasks too many."""
     deployed(world, 4, update=config)
     world.update(a_service(replicas=4, image=NEW, update=config))
@@ -109,7 +107,7 @@ def test_parallelism_bounds_what_is_missing_or_in_excess(
     assert status(world).message == "update completed"
 
 
-def test_the_delay_counts_from_when_a_slot_runs_again(world: World) -> None:
+def test_the_delay_counts_from_when_a_slot_runs_again(world):
     config = UpdateConfig(parallelism=1, delay=60 * SECOND)
     deployed(world, 2)
     world.update(a_service(replicas=2, image=NEW, update=config))
@@ -125,7 +123,7 @@ def test_the_delay_counts_from_when_a_slot_runs_again(world: World) -> None:
     assert images(world) == [NEW, NEW]
 
 
-def test_each_of_several_slots_at_a_time_has_its_own_delay(world: World) -> None:
+def test_each_of_several_slots_at_a_time_has_its_own_delay(world):
     config = UpdateConfig(parallelism=2, delay=60 * SECOND)
     deployed(world, 4)
     world.update(a_service(replicas=4, image=NEW, update=config))
@@ -136,7 +134,7 @@ def test_each_of_several_slots_at_a_time_has_its_own_delay(world: World) -> None
     assert images(world) == [NEW] * 4
 
 
-def test_an_update_is_complete_when_the_last_task_was_watched(world: World) -> None:
+def test_an_update_is_complete_when_the_last_task_was_watched(world):
     deployed(world, 2)
     world.update(a_service(replicas=2, image=NEW, update=UpdateConfig(monitor=30 * SECOND)))
     world.run()
@@ -149,7 +147,7 @@ def test_an_update_is_complete_when_the_last_task_was_watched(world: World) -> N
     assert status(world).completed_at == world.now
 
 
-def test_an_old_task_that_fails_meanwhile_is_replaced_by_the_new_template(world: World) -> None:
+def test_an_old_task_that_fails_meanwhile_is_replaced_by_the_new_template(world):
     config = UpdateConfig(parallelism=1, delay=60 * SECOND)
     deployed(world)
     world.update(a_service(image=NEW, update=config))
@@ -159,7 +157,7 @@ def test_an_old_task_that_fails_meanwhile_is_replaced_by_the_new_template(world:
     assert images(world) == [NEW, OLD, NEW]
 
 
-def test_scaling_meanwhile_makes_new_tasks_and_does_not_disturb_the_update(world: World) -> None:
+def test_scaling_meanwhile_makes_new_tasks_and_does_not_disturb_the_update(world):
     deployed(world, 2)
     world.update(a_service(replicas=2, image=NEW))
     world.settle()
@@ -174,7 +172,7 @@ def test_scaling_meanwhile_makes_new_tasks_and_does_not_disturb_the_update(world
 # --- start first ----------------------------------------------------------------------------------
 
 
-def test_start_first_stops_the_old_task_when_the_new_one_runs(world: World) -> None:
+def test_start_first_stops_the_old_task_when_the_new_one_runs(world):
     deployed(world, 1)
     (old,) = world.wanted()
     world.update(a_service(replicas=1, image=NEW, update=START_FIRST))
@@ -190,7 +188,7 @@ def test_start_first_stops_the_old_task_when_the_new_one_runs(world: World) -> N
     assert world.task(old.id).desired is TaskState.SHUTDOWN
 
 
-def test_start_first_finds_room_beside_the_old_task(world: World) -> None:
+def test_start_first_finds_room_beside_the_old_task(world):
     """One replica a node at most, on every node: the replacement takes its place all the same."""
     placement = Placement(max_replicas=1)
     deployed(world, placement=placement)
@@ -201,7 +199,7 @@ def test_start_first_finds_room_beside_the_old_task(world: World) -> None:
     assert {task.slot: task.node_id for task in world.wanted()} == before
 
 
-def test_start_first_leaves_the_tasks_as_spread_as_they_were(world: World) -> None:
+def test_start_first_leaves_the_tasks_as_spread_as_they_were(world):
     deployed(world, 6)
     world.update(a_service(replicas=6, image=NEW, update=START_FIRST))
     world.finish()
@@ -210,7 +208,7 @@ def test_start_first_leaves_the_tasks_as_spread_as_they_were(world: World) -> No
     assert counts == [2, 2, 2]
 
 
-def test_start_first_waits_for_a_free_port_and_says_so(world: World) -> None:
+def test_start_first_waits_for_a_free_port_and_says_so(world):
     deployed(world, ports=(PORT,))
     world.update(a_service(image=NEW, ports=(PORT,), update=START_FIRST))
     world.run()
@@ -230,7 +228,7 @@ def test_start_first_waits_for_a_free_port_and_says_so(world: World) -> None:
     assert status(world).message == "update completed"
 
 
-def test_start_first_waits_for_resources_and_says_so(world: World) -> None:
+def test_start_first_waits_for_resources_and_says_so(world):
     deployed(world, cpus=6)
     world.update(a_service(image=NEW, cpus=6, update=START_FIRST))
     world.run()
@@ -238,7 +236,7 @@ def test_start_first_waits_for_resources_and_says_so(world: World) -> None:
     assert images(world) == [OLD] * 3
 
 
-def test_a_global_service_starts_first_too(world: World) -> None:
+def test_a_global_service_starts_first_too(world):
     deployed(world, None)
     world.update(a_service(replicas=None, image=NEW, update=START_FIRST))
     seen = steps(world)
@@ -247,7 +245,7 @@ def test_a_global_service_starts_first_too(world: World) -> None:
     assert images(world) == [NEW] * 3
 
 
-def test_a_global_service_with_host_ports_stops_first(world: World) -> None:
+def test_a_global_service_with_host_ports_stops_first(world):
     """Two tasks on one node cannot bind the same port: waiting for it would never end."""
     deployed(world, None, ports=(PORT,))
     world.update(a_service(replicas=None, image=NEW, ports=(PORT,), update=START_FIRST))
@@ -256,7 +254,7 @@ def test_a_global_service_with_host_ports_stops_first(world: World) -> None:
     assert images(world) == [NEW] * 3
 
 
-def test_a_failed_replacement_leaves_the_old_task_alone(world: World) -> None:
+def test_a_failed_replacement_leaves_the_old_task_alone(world):
     deployed(world)
     world.update(a_service(image=BROKEN, update=START_FIRST))
     assert world.finish().state is UpdateState.PAUSED
@@ -267,7 +265,7 @@ def test_a_failed_replacement_leaves_the_old_task_alone(world: World) -> None:
     assert len(world.wanted()) == 3
 
 
-def test_a_second_update_meanwhile_replaces_the_replacement(world: World) -> None:
+def test_a_second_update_meanwhile_replaces_the_replacement(world):
     deployed(world, 1)
     world.fates[NEW] = TaskState.PREPARING
     world.update(a_service(replicas=1, image=NEW, update=START_FIRST))
@@ -278,7 +276,7 @@ def test_a_second_update_meanwhile_replaces_the_replacement(world: World) -> Non
     assert images(world) == ["app:3"]
 
 
-def test_scaling_down_takes_the_replacement_along(world: World) -> None:
+def test_scaling_down_takes_the_replacement_along(world):
     deployed(world, 2)
     world.fates[NEW] = TaskState.PREPARING
     world.update(a_service(replicas=2, image=NEW, update=START_FIRST))
@@ -291,7 +289,7 @@ def test_scaling_down_takes_the_replacement_along(world: World) -> None:
 # --- failures -------------------------------------------------------------------------------------
 
 
-def test_a_failure_pauses_the_update_and_tells_which_task(world: World) -> None:
+def test_a_failure_pauses_the_update_and_tells_which_task(world):
     deployed(world)
     world.update(a_service(image=BROKEN))
     end = world.finish()
@@ -305,7 +303,7 @@ def test_a_failure_pauses_the_update_and_tells_which_task(world: World) -> None:
     assert images(world) == [OLD, OLD]
 
 
-def test_a_failure_after_the_monitor_is_none_of_the_update(world: World) -> None:
+def test_a_failure_after_the_monitor_is_none_of_the_update(world):
     deployed(world)
     config = UpdateConfig(parallelism=1, delay=60 * SECOND, monitor=10 * SECOND)
     world.update(a_service(image=NEW, update=config))
@@ -317,7 +315,7 @@ def test_a_failure_after_the_monitor_is_none_of_the_update(world: World) -> None
 
 
 @pytest.mark.parametrize("end", [TaskState.FAILED, TaskState.COMPLETE])
-def test_an_end_within_the_monitor_is_a_failure(world: World, end: TaskState) -> None:
+def test_an_end_within_the_monitor_is_a_failure(world, end):
     deployed(world)
     config = UpdateConfig(parallelism=1, delay=60 * SECOND, monitor=10 * SECOND)
     world.update(a_service(image=NEW, update=config))
@@ -327,7 +325,7 @@ def test_an_end_within_the_monitor_is_a_failure(world: World, end: TaskState) ->
     assert world.finish().state is UpdateState.PAUSED
 
 
-def test_a_task_whose_work_is_done_is_no_failure(world: World) -> None:
+def test_a_task_whose_work_is_done_is_no_failure(world):
     """It ends early, and its restart policy wants no other: that is what was asked for."""
     once = RestartPolicy(condition="none")
     deployed(world, restart=once)
@@ -343,7 +341,7 @@ def test_a_task_whose_work_is_done_is_no_failure(world: World) -> None:
     ("ratio", "end"),
     [(0, UpdateState.PAUSED), (0.24, UpdateState.PAUSED), (0.25, UpdateState.COMPLETED)],
 )
-def test_a_share_of_failures_is_allowed(world: World, ratio: float, end: UpdateState) -> None:
+def test_a_share_of_failures_is_allowed(world, ratio, end):
     deployed(world, 4)
     config = UpdateConfig(parallelism=1, max_failure_ratio=ratio)
     world.update(a_service(replicas=4, image=NEW, update=config))
@@ -355,7 +353,7 @@ def test_a_share_of_failures_is_allowed(world: World, ratio: float, end: UpdateS
     assert world.finish().state is end
 
 
-def test_continue_goes_on_whatever_fails(world: World) -> None:
+def test_continue_goes_on_whatever_fails(world):
     deployed(world, 4)
     config = UpdateConfig(parallelism=1, failure_action="continue")
     world.update(a_service(replicas=4, image=BROKEN, update=config))
@@ -363,7 +361,7 @@ def test_continue_goes_on_whatever_fails(world: World) -> None:
     assert images(world) == []
 
 
-def test_a_slot_that_goes_on_failing_counts_once(world: World) -> None:
+def test_a_slot_that_goes_on_failing_counts_once(world):
     deployed(world, 4, restart=RestartPolicy(delay=SECOND))
     config = UpdateConfig(parallelism=1, max_failure_ratio=0.3, delay=100 * SECOND)
     spec = a_service(replicas=4, image=NEW, update=config, restart=RestartPolicy(delay=SECOND))
@@ -390,7 +388,7 @@ class Faulty(World):
         return TaskState.FAILED if broken else super().fate(task)
 
 
-def test_a_slot_that_goes_on_failing_does_not_hold_up_the_others() -> None:
+def test_a_slot_that_goes_on_failing_does_not_hold_up_the_others():
     """Its delay counts from its first failure, which is not forgotten for all that came after."""
     world = Faulty()
     world.nodes(a_node("n0"))
@@ -406,7 +404,7 @@ def test_a_slot_that_goes_on_failing_does_not_hold_up_the_others() -> None:
 
 
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
-def test_a_task_that_does_not_come_up_counts_as_failed(world: World, order: str) -> None:
+def test_a_task_that_does_not_come_up_counts_as_failed(world, order):
     config = UpdateConfig(parallelism=1, order=order)
     deployed(world)
     world.fates[NEW] = TaskState.PREPARING
@@ -424,7 +422,7 @@ def test_a_task_that_does_not_come_up_counts_as_failed(world: World, order: str)
     assert len(world.wanted()) == 3
 
 
-def test_news_in_the_last_moment_counts(world: World) -> None:
+def test_news_in_the_last_moment_counts(world):
     """A cluster that had no quorum for an hour does not take its own silence for the task's."""
     deployed(world)
     world.fates[NEW] = TaskState.PREPARING
@@ -443,7 +441,7 @@ def test_news_in_the_last_moment_counts(world: World) -> None:
     assert world.finish().state is UpdateState.COMPLETED
 
 
-def test_a_task_that_comes_up_late_runs_on(world: World) -> None:
+def test_a_task_that_comes_up_late_runs_on(world):
     """Stop-first has nothing else for the slot."""
     deployed(world)
     world.fates[NEW] = TaskState.PREPARING
@@ -454,7 +452,7 @@ def test_a_task_that_comes_up_late_runs_on(world: World) -> None:
     assert images(world) == [NEW, OLD, OLD]
 
 
-def test_a_slow_health_check_has_its_time(world: World) -> None:
+def test_a_slow_health_check_has_its_time(world):
     deployed(world)
     world.fates[NEW] = TaskState.STARTING
     service = a_service(image=NEW)
@@ -470,7 +468,7 @@ def test_a_slow_health_check_has_its_time(world: World) -> None:
     assert status(world).state is UpdateState.PAUSED
 
 
-def test_a_task_without_a_place_is_waited_for(world: World) -> None:
+def test_a_task_without_a_place_is_waited_for(world):
     """It is not the new template that failed. The message says what is missing."""
     deployed(world)
     world.update(a_service(image=NEW, placement=Placement(constraints=("node.id == n9",))))
@@ -490,7 +488,7 @@ def test_a_task_without_a_place_is_waited_for(world: World) -> None:
 # --- pause and resume -----------------------------------------------------------------------------
 
 
-def test_any_change_goes_on_with_a_paused_update(world: World) -> None:
+def test_any_change_goes_on_with_a_paused_update(world):
     deployed(world)
     world.update(a_service(image=BROKEN))
     world.finish()
@@ -503,7 +501,7 @@ def test_any_change_goes_on_with_a_paused_update(world: World) -> None:
     assert images(world) == [BROKEN] * 3
 
 
-def test_a_task_that_was_given_up_is_replaced_when_the_update_goes_on(world: World) -> None:
+def test_a_task_that_was_given_up_is_replaced_when_the_update_goes_on(world):
     deployed(world)
     world.fates[NEW] = TaskState.PREPARING
     world.update(a_service(image=NEW))
@@ -517,7 +515,7 @@ def test_a_task_that_was_given_up_is_replaced_when_the_update_goes_on(world: Wor
     assert world.finish().state is UpdateState.PAUSED  # stuck again
 
 
-def test_an_update_that_still_fails_pauses_again(world: World) -> None:
+def test_an_update_that_still_fails_pauses_again(world):
     deployed(world)
     world.update(a_service(image=BROKEN))
     world.finish()
@@ -526,7 +524,7 @@ def test_an_update_that_still_fails_pauses_again(world: World) -> None:
     assert images(world) == [OLD, OLD]
 
 
-def test_the_cure_of_a_paused_update_replaces_all(world: World) -> None:
+def test_the_cure_of_a_paused_update_replaces_all(world):
     deployed(world)
     world.update(a_service(image=BROKEN))
     world.finish()
@@ -538,7 +536,7 @@ def test_the_cure_of_a_paused_update_replaces_all(world: World) -> None:
 # --- rollback -------------------------------------------------------------------------------------
 
 
-def test_a_failure_can_bring_the_previous_spec_back(world: World) -> None:
+def test_a_failure_can_bring_the_previous_spec_back(world):
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     deployed(world, update=config)
     untouched = {task.id for task in world.wanted()[1:]}
@@ -562,7 +560,7 @@ def test_a_failure_can_bring_the_previous_spec_back(world: World) -> None:
     assert untouched <= {task.id for task in world.wanted()}  # what was not replaced stays
 
 
-def test_an_update_without_a_way_back_pauses_and_says_so(world: World) -> None:
+def test_an_update_without_a_way_back_pauses_and_says_so(world):
     """Somebody removed the network that the previous spec is in: the way back would be refused."""
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     world.networks(a_network("before"), a_network("after"))
@@ -576,7 +574,7 @@ def test_an_update_without_a_way_back_pauses_and_says_so(world: World) -> None:
     assert end.message.endswith("it cannot be rolled back: network id-before not found")
 
 
-def test_a_port_that_somebody_took_is_no_way_back_either(world: World) -> None:
+def test_a_port_that_somebody_took_is_no_way_back_either(world):
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     port = replace(PORT, publish_mode="ingress")
     world.networks(a_network("ingress"))
@@ -588,7 +586,7 @@ def test_a_port_that_somebody_took_is_no_way_back_either(world: World) -> None:
     assert "it cannot be rolled back: port '8080' is already in use by service" in end.message
 
 
-def test_a_rollback_keeps_to_its_own_terms(world: World) -> None:
+def test_a_rollback_keeps_to_its_own_terms(world):
     update = UpdateConfig(parallelism=1, failure_action="rollback", max_failure_ratio=0.5)
     back = UpdateConfig(parallelism=2, order="start-first", monitor=77 * SECOND)
     deployed(world, 4, update=update, rollback=back)
@@ -605,7 +603,7 @@ def test_a_rollback_keeps_to_its_own_terms(world: World) -> None:
     assert status(world).completed_at - began == 77 * SECOND
 
 
-def test_a_rollback_that_fails_pauses_and_never_rolls_back(world: World) -> None:
+def test_a_rollback_that_fails_pauses_and_never_rolls_back(world):
     deployed(world, image=BROKEN)
     world.update(a_service(image=NEW))
     world.finish()
@@ -616,7 +614,7 @@ def test_a_rollback_that_fails_pauses_and_never_rolls_back(world: World) -> None
     assert images(world) == [NEW, NEW]
 
 
-def test_a_first_spec_has_nothing_to_go_back_to(world: World) -> None:
+def test_a_first_spec_has_nothing_to_go_back_to(world):
     """After an automatic rollback neither: what failed is no way out."""
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     deployed(world, update=config)
@@ -627,7 +625,7 @@ def test_a_first_spec_has_nothing_to_go_back_to(world: World) -> None:
     assert world.finish().state is UpdateState.PAUSED
 
 
-def test_a_change_of_labels_is_no_way_back(world: World) -> None:
+def test_a_change_of_labels_is_no_way_back(world):
     """The previous spec has the same template then, so going back to it would cure nothing."""
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     deployed(world, update=config)
@@ -639,7 +637,7 @@ def test_a_change_of_labels_is_no_way_back(world: World) -> None:
     assert world.finish().state is UpdateState.PAUSED
 
 
-def test_going_back_by_hand_leaves_alone_what_was_not_replaced(world: World) -> None:
+def test_going_back_by_hand_leaves_alone_what_was_not_replaced(world):
     """A new deployment of the old file is a rollback in all but name."""
     deployed(world)
     before = {task.slot: task.id for task in world.wanted()}
@@ -667,9 +665,7 @@ def test_going_back_by_hand_leaves_alone_what_was_not_replaced(world: World) -> 
         {},
     ],
 )
-def test_what_concerns_no_container_restarts_nothing(
-    world: World, change: dict[str, object]
-) -> None:
+def test_what_concerns_no_container_restarts_nothing(world, change):
     deployed(world)
     before = world.wanted()
     world.update(a_service(**change))
@@ -678,7 +674,7 @@ def test_what_concerns_no_container_restarts_nothing(
     assert world.wanted() == before
 
 
-def test_secrets_and_configs_in_another_order_restart_nothing(world: World) -> None:
+def test_secrets_and_configs_in_another_order_restart_nothing(world):
     """The stock client names two files of one secret in a new order at each deploy."""
     world.secrets(a_secret("a"), a_secret("b"))
     world.configs(a_config("c"), a_config("d"))
@@ -690,7 +686,7 @@ def test_secrets_and_configs_in_another_order_restart_nothing(world: World) -> N
     assert world.wanted() == before
 
 
-def test_the_tag_that_the_stock_client_adds_to_an_image_restarts_nothing(world: World) -> None:
+def test_the_tag_that_the_stock_client_adds_to_an_image_restarts_nothing(world):
     deployed(world, image="app")
     before = world.wanted()
     world.update(a_service(image="app:latest"))
@@ -699,9 +695,7 @@ def test_the_tag_that_the_stock_client_adds_to_an_image_restarts_nothing(world: 
     assert world.wanted() == before
 
 
-def test_a_name_server_that_no_client_was_shown_restarts_nothing_when_it_goes(
-    world: World,
-) -> None:
+def test_a_name_server_that_no_client_was_shown_restarts_nothing_when_it_goes(world):
     def asking(*servers: str) -> Service:
         service = a_service()
         made = service.spec.task_template
@@ -717,7 +711,7 @@ def test_a_name_server_that_no_client_was_shown_restarts_nothing_when_it_goes(
     assert world.wanted() == before
 
 
-def test_what_a_client_writes_though_it_is_empty_restarts_nothing(world: World) -> None:
+def test_what_a_client_writes_though_it_is_empty_restarts_nothing(world):
     """As ``docker stack deploy`` does with ``Resources: {}`` and privileges that are null."""
     deployed(world)
     before = world.wanted()
@@ -731,7 +725,7 @@ def test_what_a_client_writes_though_it_is_empty_restarts_nothing(world: World) 
     assert world.wanted() == before
 
 
-def test_new_constraints_move_only_who_breaks_them(world: World) -> None:
+def test_new_constraints_move_only_who_breaks_them(world):
     deployed(world)
     before = {task.node_id: task.id for task in world.wanted()}
     world.update(a_service(placement=Placement(constraints=("node.id != n1",))))
@@ -741,7 +735,7 @@ def test_new_constraints_move_only_who_breaks_them(world: World) -> None:
     assert "n1" not in after.values()
 
 
-def test_the_constraints_of_the_service_count_from_then_on(world: World) -> None:
+def test_the_constraints_of_the_service_count_from_then_on(world):
     """Of a task that was made before them, too."""
     zone = {"zone": "a"}
     world.nodes(*(a_node(f"n{i}", labels=zone) for i in range(3)))
@@ -753,7 +747,7 @@ def test_the_constraints_of_the_service_count_from_then_on(world: World) -> None
     assert {task.node_id for task in world.wanted()} == {"n1", "n2"}
 
 
-def test_an_update_of_global_tasks_passes_over_a_paused_node(world: World) -> None:
+def test_an_update_of_global_tasks_passes_over_a_paused_node(world):
     deployed(world, None)
     world.nodes(a_node("n0", availability=Availability.PAUSE))
     world.update(a_service(replicas=None, image=NEW))
@@ -764,7 +758,7 @@ def test_an_update_of_global_tasks_passes_over_a_paused_node(world: World) -> No
     assert images(world) == [NEW] * 3
 
 
-def test_the_message_of_an_old_wait_goes_when_it_is_over(world: World) -> None:
+def test_the_message_of_an_old_wait_goes_when_it_is_over(world):
     deployed(world, cpus=6)
     world.update(a_service(image=NEW, cpus=6, update=UpdateConfig(order="start-first", delay=1)))
     world.run()
@@ -782,9 +776,7 @@ ONE_A_NODE = Placement(max_replicas=1)
 @pytest.mark.parametrize("order", ["stop-first", "start-first"])
 @pytest.mark.parametrize("parallelism", [0, 1, 2])
 @pytest.mark.parametrize("replicas", [4, 6])
-def test_replicas_without_a_place_hold_up_no_update(
-    world: World, order: str, parallelism: int, replicas: int
-) -> None:
+def test_replicas_without_a_place_hold_up_no_update(world, order, parallelism, replicas):
     config = UpdateConfig(parallelism=parallelism, order=order)
     deployed(world, replicas, placement=ONE_A_NODE)
     for release in (NEW, "app:3"):
@@ -802,7 +794,7 @@ def test_replicas_without_a_place_hold_up_no_update(
         )
 
 
-def test_an_update_goes_on_when_memory_is_short(world: World) -> None:
+def test_an_update_goes_on_when_memory_is_short(world):
     """Room for three of five, and another service that waits for any that gets free."""
     deployed(world, 5, cpus=6)
     world.service(a_service("other", cpus=6))
@@ -814,7 +806,7 @@ def test_an_update_goes_on_when_memory_is_short(world: World) -> None:
 
 
 @pytest.mark.parametrize("before", [True, False])
-def test_a_node_that_is_off_holds_up_no_update(world: World, *, before: bool) -> None:
+def test_a_node_that_is_off_holds_up_no_update(world, *, before):
     deployed(world, placement=ONE_A_NODE)
     wish = a_service(image=NEW, placement=ONE_A_NODE)
     if before:
@@ -830,7 +822,7 @@ def test_a_node_that_is_off_holds_up_no_update(world: World, *, before: bool) ->
     assert images(world) == [NEW] * 3
 
 
-def test_versions_that_fit_nowhere_take_no_more_than_one_replica(world: World) -> None:
+def test_versions_that_fit_nowhere_take_no_more_than_one_replica(world):
     """Neither the first nor the next; the one that cures it takes all."""
     world.history_limit(0)
     deployed(world, 4, placement=ONE_A_NODE)
@@ -846,7 +838,7 @@ def test_versions_that_fit_nowhere_take_no_more_than_one_replica(world: World) -
     assert images(world) == [NEW] * 3
 
 
-def test_a_fix_that_comes_meanwhile_reaches_what_waits(world: World) -> None:
+def test_a_fix_that_comes_meanwhile_reaches_what_waits(world):
     deployed(world, 5, placement=ONE_A_NODE)
     world.update(a_service(replicas=5, image=BROKEN, placement=ONE_A_NODE))
     world.settle()
@@ -857,7 +849,7 @@ def test_a_fix_that_comes_meanwhile_reaches_what_waits(world: World) -> None:
     assert len(images(world)) == 3
 
 
-def test_a_rollback_passes_over_replicas_without_a_place(world: World) -> None:
+def test_a_rollback_passes_over_replicas_without_a_place(world):
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     deployed(world, 5, placement=ONE_A_NODE)
     world.update(a_service(replicas=5, image=BROKEN, placement=ONE_A_NODE, update=config))
@@ -867,7 +859,7 @@ def test_a_rollback_passes_over_replicas_without_a_place(world: World) -> None:
     assert [image(task) for task in world.wanted()] == [OLD] * 5
 
 
-def test_a_global_task_without_a_place_holds_up_no_update(world: World) -> None:
+def test_a_global_task_without_a_place_holds_up_no_update(world):
     world.service(a_service("other", replicas=1, cpus=6))
     world.run()
     deployed(world, None, cpus=6)
@@ -881,7 +873,7 @@ def test_a_global_task_without_a_place_holds_up_no_update(world: World) -> None:
     assert images(world) == [NEW] * 2
 
 
-def test_an_update_that_waits_for_room_beside_can_go_on_stop_first(world: World) -> None:
+def test_an_update_that_waits_for_room_beside_can_go_on_stop_first(world):
     deployed(world, ports=(PORT,))
     world.update(a_service(image=NEW, ports=(PORT,), update=START_FIRST))
     world.run()
@@ -891,9 +883,7 @@ def test_an_update_that_waits_for_room_beside_can_go_on_stop_first(world: World)
     assert images(world) == [NEW] * 3
 
 
-def test_a_fix_goes_on_though_others_took_the_room_of_a_version_that_fits_nowhere(
-    world: World,
-) -> None:
+def test_a_fix_goes_on_though_others_took_the_room_of_a_version_that_fits_nowhere(world):
     deployed(world, cpus=6)
     world.service(a_service("other", replicas=1, cpus=6))
     world.run()
@@ -908,7 +898,7 @@ def test_a_fix_goes_on_though_others_took_the_room_of_a_version_that_fits_nowher
     assert images(world) == [NEW, NEW]
 
 
-def test_versions_that_need_more_than_is_left_take_no_more_than_one_replica(world: World) -> None:
+def test_versions_that_need_more_than_is_left_take_no_more_than_one_replica(world):
     """Each would fit on a node that is empty, and none is."""
     world.service(a_service("base", replicas=None, cpus=2))
     deployed(world, cpus=6)
@@ -922,7 +912,7 @@ def test_versions_that_need_more_than_is_left_take_no_more_than_one_replica(worl
 
 
 @pytest.mark.parametrize(("parallelism", "nodes"), [(49, 49), (50, 25), (75, 25)])
-def test_a_wide_update_takes_tasks_of_one_node_together(parallelism: int, nodes: int) -> None:
+def test_a_wide_update_takes_tasks_of_one_node_together(parallelism, nodes):
     world = World()
     world.nodes(*(a_node(f"n{number}") for number in range(50)))
     world.service(a_service(replicas=150))

@@ -2,7 +2,6 @@
 
 import json
 import tempfile
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -18,19 +17,19 @@ from tests.fakes.fake_podman import FakePodman
 
 
 @pytest.fixture
-def socket_path() -> Iterator[Path]:
+def socket_path():
     with tempfile.TemporaryDirectory(prefix="swlt-") as path:
         yield Path(path) / "docker.sock"
 
 
 @pytest.fixture
-async def fake(socket_path: Path) -> AsyncIterator[FakeEngine]:
+async def fake(socket_path):
     async with FakeEngine(socket_path).serve() as fake:
         yield fake
 
 
 @pytest.fixture
-def engine(fake: FakeEngine) -> Engine:
+def engine(fake):
     return Engine(fake.socket_path)
 
 
@@ -49,17 +48,13 @@ def refuse() -> None:
 @pytest.mark.parametrize(
     ("offered", "used"), [("1.41", "1.41"), ("1.44", "1.44"), ("1.47", "1.47"), ("1.52", "1.47")]
 )
-async def test_the_newest_version_that_both_know_is_used(
-    engine: Engine, fake: FakeEngine, offered: str, used: str
-) -> None:
+async def test_the_newest_version_that_both_know_is_used(engine, fake, offered, used):
     fake.api_version = offered
     await engine.containers()
     assert engine.api_version == used
 
 
-async def test_an_engine_that_is_replaced_is_asked_in_its_own_version(
-    engine: Engine, fake: FakeEngine
-) -> None:
+async def test_an_engine_that_is_replaced_is_asked_in_its_own_version(engine, fake):
     """Upgraded, downgraded, and upgraded to one that has forgotten the first one's version."""
     for oldest, newest, used in (
         ("1.12", "1.41", "1.41"),
@@ -75,9 +70,7 @@ async def test_an_engine_that_is_replaced_is_asked_in_its_own_version(
         assert (await engine.http.versions()).newest == parse_version(newest)
 
 
-async def test_what_an_engine_refuses_for_good_is_asked_once(
-    engine: Engine, fake: FakeEngine
-) -> None:
+async def test_what_an_engine_refuses_for_good_is_asked_once(engine, fake):
     await engine.containers()
     asked = fake.count("POST")
     with fake.fault("POST", bad), pytest.raises(EngineError, match="no such option"):
@@ -86,9 +79,7 @@ async def test_what_an_engine_refuses_for_good_is_asked_once(
 
 
 @pytest.mark.parametrize("version", ["1.41", "1.45", "1.46", "1.47", "1.48", "1.52"])
-async def test_networks_are_made_on_every_engine(
-    engine: Engine, fake: FakeEngine, version: str
-) -> None:
+async def test_networks_are_made_on_every_engine(engine, fake, version):
     """Engine 27 refuses the mode without which 28 and later drop what comes from other nodes."""
     fake.api_version = version
     record = NetworkRecord(id="n1", name="front", subnet="10.0.1.0/24", gateway="10.0.1.1")
@@ -96,7 +87,7 @@ async def test_networks_are_made_on_every_engine(
     assert (GATEWAY_MODE in made["Options"]) == (parse_version(version) >= (1, 48))
 
 
-async def test_a_long_list_is_read_whole(engine: Engine, fake: FakeEngine) -> None:
+async def test_a_long_list_is_read_whole(engine, fake):
     """Of containers with many labels, by the API's proxy as well."""
     for number in range(40):
         await engine.create(f"c{number}", {"Image": "busybox:lab", "Labels": {"l": "x" * 200_000}})
@@ -105,13 +96,13 @@ async def test_a_long_list_is_read_whole(engine: Engine, fake: FakeEngine) -> No
     assert len(json.loads(answer.body)) == 40
 
 
-async def test_an_engine_too_old_is_refused_by_name(engine: Engine, fake: FakeEngine) -> None:
+async def test_an_engine_too_old_is_refused_by_name(engine, fake):
     fake.api_version = "1.40"
     with pytest.raises(EngineError, match=r"offers API 1\.40, swarmlet needs 1\.41"):
         await engine.containers()
 
 
-async def test_no_engine_is_unavailable(socket_path: Path) -> None:
+async def test_no_engine_is_unavailable(socket_path):
     engine = Engine(socket_path)
     with pytest.raises(EngineUnavailable, match="cannot connect to the Docker Engine"):
         await engine.ping()
@@ -119,43 +110,41 @@ async def test_no_engine_is_unavailable(socket_path: Path) -> None:
         await engine.incarnation()
 
 
-async def test_a_dropped_connection_is_unavailable(engine: Engine, fake: FakeEngine) -> None:
+async def test_a_dropped_connection_is_unavailable(engine, fake):
     with fake.fault("GET /containers", drop), pytest.raises(EngineUnavailable):
         await engine.containers()
 
 
-async def test_an_engines_error_keeps_its_words_and_status(
-    engine: Engine, fake: FakeEngine
-) -> None:
+async def test_an_engines_error_keeps_its_words_and_status(engine, fake):
     with fake.fault("GET /containers", refuse), pytest.raises(EngineError) as caught:
         await engine.containers()
     assert (caught.value.message, caught.value.status) == ("disk is on fire", 500)
 
 
-async def test_what_is_not_there_is_not_found(engine: Engine) -> None:
+async def test_what_is_not_there_is_not_found(engine):
     with pytest.raises(NotFound, match="No such container: x"):
         await engine.inspect("x")
     with pytest.raises(NotFound, match="No such image: x"):
         await engine.image("x")
 
 
-async def test_removing_what_is_gone_is_fine(engine: Engine) -> None:
+async def test_removing_what_is_gone_is_fine(engine):
     await engine.remove("x")
 
 
-async def test_a_pull_reports_the_digest(engine: Engine, fake: FakeEngine) -> None:
+async def test_a_pull_reports_the_digest(engine, fake):
     fake.registry["web:2"] = ""
     assert await engine.pull("web:2") == "sha256:0"
     await engine.image("web:2")
 
 
-async def test_a_pull_that_fails_in_its_stream_raises(engine: Engine, fake: FakeEngine) -> None:
+async def test_a_pull_that_fails_in_its_stream_raises(engine, fake):
     fake.registry["web:2"] = "unexpected EOF"
     with pytest.raises(EngineError, match="unexpected EOF"):
         await engine.pull("web:2")
 
 
-async def test_events_are_streamed_until_the_engine_goes(engine: Engine, fake: FakeEngine) -> None:
+async def test_events_are_streamed_until_the_engine_goes(engine, fake):
     async with engine.events(actions=("start",)) as events:
         container = await engine.create("a", {"Image": "busybox:lab", "Labels": {"k": "v"}})
         await engine.start(container)
@@ -168,7 +157,7 @@ async def test_events_are_streamed_until_the_engine_goes(engine: Engine, fake: F
             await anext(events)
 
 
-async def test_many_calls_at_once_ask_once_for_versions(engine: Engine, fake: FakeEngine) -> None:
+async def test_many_calls_at_once_ask_once_for_versions(engine, fake):
     async with trio.open_nursery() as nursery:
         for _ in range(100):
             nursery.start_soon(engine.containers)
@@ -176,7 +165,7 @@ async def test_many_calls_at_once_ask_once_for_versions(engine: Engine, fake: Fa
     assert fake.count("GET /version") == 1
 
 
-async def test_podman_reports_events_by_the_name_of_a_label(socket_path: Path) -> None:
+async def test_podman_reports_events_by_the_name_of_a_label(socket_path):
     async with FakePodman(socket_path).serve():
         engine = Engine(socket_path)
         async with engine.events(labels=("task",), actions=("destroy",)) as events:
@@ -186,13 +175,13 @@ async def test_podman_reports_events_by_the_name_of_a_label(socket_path: Path) -
             assert (await anext(events)).attributes == {"task": "1"}
 
 
-async def test_podman_offers_the_default_log_driver_of_docker(socket_path: Path) -> None:
+async def test_podman_offers_the_default_log_driver_of_docker(socket_path):
     """The scheduler looks for it when a service names it."""
     async with FakePodman(socket_path).serve():
         assert "json-file" in (await Engine(socket_path).info())["Plugins"]["Log"]
 
 
-async def test_podman_is_asked_and_understood_like_docker(socket_path: Path) -> None:
+async def test_podman_is_asked_and_understood_like_docker(socket_path):
     async with FakePodman(socket_path).serve() as podman:
         engine = Engine(socket_path)
         record = NetworkRecord(id="n1", name="front", subnet="10.0.1.0/24", gateway="10.0.1.1")
@@ -210,9 +199,7 @@ async def test_podman_is_asked_and_understood_like_docker(socket_path: Path) -> 
         assert podman.count("GET /version") == 0  # that takes seconds
 
 
-async def test_podmans_containers_live_as_long_as_the_host(
-    engine: Engine, fake: FakeEngine
-) -> None:
+async def test_podmans_containers_live_as_long_as_the_host(engine, fake):
     """One life of Docker is a process; this one serves both here."""
     of_docker = await engine.incarnation()
     fake.server = FakePodman.server

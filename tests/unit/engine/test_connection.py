@@ -29,13 +29,13 @@ class Joined:
 
 
 @pytest.fixture
-async def joined(nursery: trio.Nursery) -> Joined:
+async def joined(nursery):
     pair = Joined()
     nursery.start_soon(pair.run)
     return pair
 
 
-async def test_the_end_of_input_leaves_the_output(joined: Joined) -> None:
+async def test_the_end_of_input_leaves_the_output(joined):
     await joined.client.send_all(b"in")
     await joined.client.send_eof()
     assert await joined.engine.receive_some() == b"in"
@@ -44,7 +44,7 @@ async def test_the_end_of_input_leaves_the_output(joined: Joined) -> None:
     assert await joined.client.receive_some() == b"out"
 
 
-async def test_a_client_that_breaks_off_has_not_ended_its_input(joined: Joined) -> None:
+async def test_a_client_that_breaks_off_has_not_ended_its_input(joined):
     """Half a file is no file."""
     await joined.client.send_all(b"half")
     await joined.client.aclose()
@@ -53,7 +53,7 @@ async def test_a_client_that_breaks_off_has_not_ended_its_input(joined: Joined) 
         await joined.engine.receive_some()
 
 
-async def test_an_engine_that_breaks_off_has_not_ended_its_output(joined: Joined) -> None:
+async def test_an_engine_that_breaks_off_has_not_ended_its_output(joined):
     await joined.engine.send_all(b"half")
     await joined.engine.aclose()
     assert await joined.client.receive_some() == b"half"

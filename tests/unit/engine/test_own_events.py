@@ -16,7 +16,7 @@ def shown(doings: OwnEventFilter, line: bytes) -> Any:
     return found and msgspec.json.decode(found)
 
 
-def test_a_copy_of_an_overlay_is_nobodys_network() -> None:
+def test_a_copy_of_an_overlay_is_nobodys_network():
     """Its event may come before the engine has said what the copy is called."""
     doings = OwnEventFilter()
     made = event("network", "create", "e1", name="net", type="bridge")
@@ -28,7 +28,7 @@ def test_a_copy_of_an_overlay_is_nobodys_network() -> None:
     assert doings.filter_event(event("network", "destroy", "e1", name="net")) is None
 
 
-def test_a_container_joins_the_overlay_and_not_the_copy() -> None:
+def test_a_container_joins_the_overlay_and_not_the_copy():
     doings = OwnEventFilter()
     doings.record_network("e1", "n1")
     joined = event("network", "connect", "e1", name="net", type="bridge", container="c1")
@@ -38,7 +38,7 @@ def test_a_container_joins_the_overlay_and_not_the_copy() -> None:
     assert told["timeNano"] == 7
 
 
-def test_health_checks_of_ours_are_not_shown_and_users_commands_are() -> None:
+def test_health_checks_of_ours_are_not_shown_and_users_commands_are():
     doings = OwnEventFilter()
     ours = event("container", "exec_create: curl x", "c1", execID="x1")
     theirs = event("container", "exec_create: sh ", "c1", execID="x2")
@@ -51,12 +51,12 @@ def test_health_checks_of_ours_are_not_shown_and_users_commands_are() -> None:
     assert doings.filter_event(event("container", "exec_die", "c1", execID="x2")) is not None
 
 
-def test_everything_else_is_shown_as_it_is() -> None:
+def test_everything_else_is_shown_as_it_is():
     line = b'{"status":"start","Type":"container","Action":"start","Actor":{"ID":"c1"}}'
     assert OwnEventFilter().filter_event(line) is line
 
 
-def test_memory_has_a_bound() -> None:
+def test_memory_has_a_bound():
     doings = OwnEventFilter()
     for number in range(REMEMBERED + 1):
         doings.record_network(str(number), "n1")

@@ -1,8 +1,5 @@
 """What managers on other nodes may ask of an engine."""
 
-from collections.abc import AsyncIterator
-from pathlib import Path
-
 import h11
 import msgspec
 import pytest
@@ -16,7 +13,7 @@ from swarmlet.errors import EngineError, NotFound
 from swarmlet.node.transport import FramedDuplexStream
 from trio.testing import memory_stream_pair
 
-from tests.fakes.engine import FakeEngine, Visit, fake_engine
+from tests.fakes.engine import Visit, fake_engine
 
 OURS, THEIRS = "a" * 64, "b" * 64
 
@@ -36,7 +33,7 @@ async def own(stream: trio.abc.SendStream) -> None:
 
 
 @pytest.fixture
-async def engine(tmp_path: Path) -> AsyncIterator[FakeEngine]:
+async def engine(tmp_path):
     async with fake_engine(tmp_path / "engine.sock") as running:
         for container in (OURS, THEIRS):
             running.scripts[f"/v1.41/containers/{container}/json"] = inspected
@@ -45,7 +42,7 @@ async def engine(tmp_path: Path) -> AsyncIterator[FakeEngine]:
 
 
 @pytest.fixture
-def gate(engine: FakeEngine, nursery: trio.Nursery) -> EngineHttpClient:
+def gate(engine, nursery):
     """The engine, for a manager: through the door, over a connection of the other kind."""
     client = Engine(engine.path)
     door = RemoteEngineProxy(
@@ -64,15 +61,13 @@ async def ask(gate: EngineHttpClient, target: str, method: str = "GET") -> bytes
     return (await gate.request(method, target, seconds=5)).body
 
 
-async def test_the_log_of_a_task_is_passed_on(gate: EngineHttpClient, engine: FakeEngine) -> None:
+async def test_the_log_of_a_task_is_passed_on(gate, engine):
     target = f"/v1.41/containers/{OURS}/logs?stdout=1"
     assert await ask(gate, target) == b"what it said"
     assert engine.visits[-1].target == target
 
 
-async def test_what_the_node_knows_its_engine_is_not_asked(
-    gate: EngineHttpClient, engine: FakeEngine
-) -> None:
+async def test_what_the_node_knows_its_engine_is_not_asked(gate, engine):
     async with gate.stream("/swarmlet/own") as pieces:
         assert b"".join([piece async for piece in pieces]) == b"what the node knows"
     with pytest.raises(EngineError, match="managers may not ask this"):
@@ -80,9 +75,7 @@ async def test_what_the_node_knows_its_engine_is_not_asked(
     assert engine.visits == []
 
 
-async def test_volumes_of_stacks_can_be_removed_and_no_others(
-    gate: EngineHttpClient, engine: FakeEngine
-) -> None:
+async def test_volumes_of_stacks_can_be_removed_and_no_others(gate, engine):
     async def described(visit: Visit) -> None:
         labels = {"com.docker.stack.namespace": "shop"} if "shop" in visit.target else None
         await visit.answer(200, msgspec.json.encode({"Name": "x", "Labels": labels}))
@@ -96,7 +89,7 @@ async def test_volumes_of_stacks_can_be_removed_and_no_others(
         await ask(gate, "/volumes/mine", "DELETE")
 
 
-async def test_a_container_of_nobodys_is_not_there(gate: EngineHttpClient) -> None:
+async def test_a_container_of_nobodys_is_not_there(gate):
     with pytest.raises(EngineError, match="No such container") as refusal:
         await ask(gate, f"/v1.41/containers/{THEIRS}/logs")
     assert refusal.value.status == 404
@@ -116,9 +109,7 @@ async def test_a_container_of_nobodys_is_not_there(gate: EngineHttpClient) -> No
         ("POST", "/v1.41/containers/create"),
     ],
 )
-async def test_nothing_else_is(
-    gate: EngineHttpClient, engine: FakeEngine, method: str, target: str
-) -> None:
+async def test_nothing_else_is(gate, engine, method, target):
     with pytest.raises(EngineError, match="managers may not ask this"):
         await ask(gate, target, method)
     assert engine.visits == []
@@ -132,22 +123,20 @@ async def test_nothing_else_is(
         f"/containers/{OURS}/logs#/x",
     ],
 )
-async def test_a_target_that_others_may_read_otherwise_is_refused(
-    gate: EngineHttpClient, engine: FakeEngine, target: str
-) -> None:
+async def test_a_target_that_others_may_read_otherwise_is_refused(gate, engine, target):
     with pytest.raises(EngineError, match="invalid path"):
         await ask(gate, target)
     assert engine.visits == []
 
 
-async def test_a_connection_is_for_one_request(gate: EngineHttpClient, engine: FakeEngine) -> None:
+async def test_a_connection_is_for_one_request(gate, engine):
     """The engine is told to end it after its answer, whatever the manager wants."""
     await ask(gate, f"/v1.41/containers/{OURS}/logs")
     assert engine.visits[-1].headers[b"connection"] == b"close"
 
 
 @pytest.mark.parametrize("head", [b"\x16\x03\x01" * 10 + b"\r\n\r\n", b"x" * (HEAD_BYTES + 1)])
-async def test_what_is_no_request_is_refused(engine: FakeEngine, head: bytes) -> None:
+async def test_what_is_no_request_is_refused(engine, head):
     client = Engine(engine.path)
     near, far = memory_stream_pair()
     await near.send_all(head)
@@ -160,7 +149,7 @@ async def test_what_is_no_request_is_refused(engine: FakeEngine, head: bytes) ->
     assert answer.status_code == 400
 
 
-async def test_an_engine_that_is_not_there_is_an_answer(tmp_path: Path) -> None:
+async def test_an_engine_that_is_not_there_is_an_answer(tmp_path):
     client = Engine(tmp_path / "none.sock")
     near, far = memory_stream_pair()
     await near.send_all(f"GET /containers/{OURS}/logs HTTP/1.1\r\nHost: x\r\n\r\n".encode())
@@ -170,9 +159,7 @@ async def test_an_engine_that_is_not_there_is_an_answer(tmp_path: Path) -> None:
     assert b"503" in await near.receive_some()
 
 
-async def test_a_stream_that_is_refused_has_the_engines_words(
-    gate: EngineHttpClient, engine: FakeEngine
-) -> None:
+async def test_a_stream_that_is_refused_has_the_engines_words(gate, engine):
     async def gone(visit: Visit) -> None:
         await visit.answer(404, b'{"message":"No such container: a"}')
 
@@ -182,9 +169,7 @@ async def test_a_stream_that_is_refused_has_the_engines_words(
             pass
 
 
-async def test_about_the_node_its_own_api_is_asked(
-    engine: FakeEngine, tmp_path: Path, nursery: trio.Nursery
-) -> None:
+async def test_about_the_node_its_own_api_is_asked(engine, tmp_path, nursery):
     """In the version of the asker, which every daemon knows; and only once a connection."""
 
     async def pruned(visit: Visit) -> None:

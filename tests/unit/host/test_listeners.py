@@ -23,7 +23,7 @@ TCP6 = """\
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
-def test_sockets_are_read_as_the_kernel_lists_them() -> None:
+def test_sockets_are_read_as_the_kernel_lists_them():
     """Those that listen, at IPv4 addresses: IPv6's "any" is one of them, too."""
     assert list(parse_sockets(TCP, "tcp")) == [
         ("tcp", "", 22, "811"),
@@ -35,7 +35,7 @@ def test_sockets_are_read_as_the_kernel_lists_them() -> None:
     ]
 
 
-def test_a_program_is_found_by_its_port() -> None:
+def test_a_program_is_found_by_its_port():
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         (found,) = (one for one in list_listeners() if one.port == port)

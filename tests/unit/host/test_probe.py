@@ -24,7 +24,7 @@ async def engine_says(visit: Visit) -> None:
     await visit.answer(200, msgspec.json.encode(info))
 
 
-async def test_this_machine_is_looked_at(tmp_path: Path) -> None:
+async def test_this_machine_is_looked_at(tmp_path):
     async with fake_engine(tmp_path / "engine.sock") as engine:
         engine.scripts["/v1.41/info"] = engine_says
         client = Engine(engine.path)
@@ -41,7 +41,7 @@ async def test_this_machine_is_looked_at(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
-async def test_the_kernel_is_tried_with_the_rules_of_a_node(tmp_path: Path) -> None:
+async def test_the_kernel_is_tried_with_the_rules_of_a_node(tmp_path):
     client = Engine(tmp_path / "none.sock")
     facts = await probe.gather_essential_facts(client, tmp_path)
     assert facts.refused is not None
@@ -49,25 +49,25 @@ async def test_the_kernel_is_tried_with_the_rules_of_a_node(tmp_path: Path) -> N
     assert facts.engine.error == f"cannot reach the Docker Engine: there is no {tmp_path}/none.sock"
 
 
-async def test_who_wants_podman_is_not_told_to_start_docker(tmp_path: Path) -> None:
+async def test_who_wants_podman_is_not_told_to_start_docker(tmp_path):
     facts = await probe.gather_essential_facts(Engine(tmp_path / "podman.sock"), tmp_path)
     assert facts.engine.advice.endswith("sudo systemctl enable --now podman.socket")
 
 
-def test_who_has_a_port_is_named() -> None:
+def test_who_has_a_port_is_named():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
         assert f"(process {os.getpid()})" in probe._owner("udp", taken.getsockname()[1])
 
 
-def test_only_a_listener_has_a_tcp_port() -> None:
+def test_only_a_listener_has_a_tcp_port():
     assert find_socket_inode(LISTENING, "tcp", 2377) == "812"
     assert find_socket_inode(CONNECTED, "tcp", 2377) == ""
     assert find_socket_inode(CONNECTED, "udp", 2377) == "813"
     assert find_socket_inode(LISTENING, "tcp", 80) == find_socket_inode("", "tcp", 2377) == ""
 
 
-def test_a_trial_that_did_not_end_says_nothing() -> None:
+def test_a_trial_that_did_not_end_says_nothing():
     assert parse_probe_output("done") == {}
     assert parse_probe_output("vxlan\x1fError: Unknown\ndevice\x1edone") == {
         "vxlan": "Error: Unknown"

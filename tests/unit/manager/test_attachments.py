@@ -31,7 +31,7 @@ def who(node_id: str) -> RemoteNode:
 
 
 @pytest.fixture
-async def rig() -> Rig:
+async def rig():
     """A manager that leads, workers ``w1`` and ``w2``, and an attachable network ``net``."""
     rig = Rig()
     await rig.found()
@@ -44,7 +44,7 @@ async def rig() -> Rig:
 
 
 @pytest.fixture
-def attaching(rig: Rig) -> AttachmentHandler:
+def attaching(rig):
     return AttachmentHandler(rig.replica, rig.proposer)
 
 
@@ -63,9 +63,7 @@ async def attach(attaching: AttachmentHandler, by: str = "w1", **fields: object)
     return answer.containers[0].attachments[0].address
 
 
-async def test_a_node_gets_an_address_that_is_committed(
-    rig: Rig, attaching: AttachmentHandler, autojump_clock
-) -> None:
+async def test_a_node_gets_an_address_that_is_committed(rig, attaching, autojump_clock):
     assert await attach(attaching) == "10.9.0.2"
     assert rig.replica.view.address_owners("net") == {"10.9.0.2": IDENT}
     own = await attaching.handle(ContainersRequest(), who("w1"))
@@ -75,9 +73,7 @@ async def test_a_node_gets_an_address_that_is_committed(
     assert others == ContainersResponse(containers=())
 
 
-async def test_a_node_asks_for_itself_whatever_it_says(
-    rig: Rig, attaching: AttachmentHandler, autojump_clock
-) -> None:
+async def test_a_node_asks_for_itself_whatever_it_says(rig, attaching, autojump_clock):
     """Neither can it say that a container runs with the attachment, nor when it was made."""
     await attach(attaching, "w2", node_id="w1", running=True, version=99)
     found = rig.replica.view.container(IDENT)
@@ -91,9 +87,7 @@ async def test_a_node_asks_for_itself_whatever_it_says(
     assert rig.replica.view.container(IDENT) is found
 
 
-async def test_a_node_that_was_removed_asks_in_vain(
-    rig: Rig, attaching: AttachmentHandler, autojump_clock
-) -> None:
+async def test_a_node_that_was_removed_asks_in_vain(rig, attaching, autojump_clock):
     await rig.proposer.propose(DeleteNode(id="w1", expect=rig.the_node("w1").version))
     for request in (AttachRequest(container=a_container()), ContainersRequest()):
         with pytest.raises(NotAllowed, match="removed"):
@@ -112,21 +106,19 @@ async def test_a_node_that_was_removed_asks_in_vain(
         {"hostname": "h" * 256},
     ],
 )
-async def test_what_would_fill_the_log_is_refused(
-    attaching: AttachmentHandler, fields: dict[str, object]
-) -> None:
+async def test_what_would_fill_the_log_is_refused(attaching, fields):
     request = AttachRequest(container=a_container(**fields))
     with pytest.raises(InvalidInput):
         await attaching.handle(request, who("w1"))
 
 
-async def test_reports_are_bounded(attaching: AttachmentHandler) -> None:
+async def test_reports_are_bounded(attaching):
     report = ContainerReport(IDENT, "abc", "n" * 256, running=True)
     with pytest.raises(InvalidInput):
         await attaching.handle(ReportContainersRequest(reports=(report,)), who("w1"))
 
 
-async def test_a_refusal_keeps_its_reason(attaching: AttachmentHandler) -> None:
+async def test_a_refusal_keeps_its_reason(attaching):
     await attach(attaching)
     asked = (Attachment("net", "10.9.0.2"),)
     with pytest.raises(FailedPrecondition, match="in use by container box on node w1"):
@@ -146,9 +138,7 @@ async def tasks_told(agent: Agent) -> tuple[TaskRecord, ...]:
     return message.tasks
 
 
-async def test_nodes_in_the_network_are_told_of_a_container(
-    rig: Rig, attaching: AttachmentHandler, autojump_clock
-) -> None:
+async def test_nodes_in_the_network_are_told_of_a_container(rig, attaching, autojump_clock):
     """Its own too, which takes part in the network with it; one in no network is not."""
     async with rig.running() as nursery:
         near = await rig.agent(nursery, "w1")
@@ -176,7 +166,7 @@ async def test_nodes_in_the_network_are_told_of_a_container(
             pass
 
 
-async def test_a_node_is_told_which_network_has_a_name_now(attaching: AttachmentHandler) -> None:
+async def test_a_node_is_told_which_network_has_a_name_now(attaching):
     """By name, identifier or the beginning of one; its own news may be older."""
 
     async def asked(wanted: str) -> str | None:
@@ -188,9 +178,7 @@ async def test_a_node_is_told_which_network_has_a_name_now(attaching: Attachment
     assert [await asked(name) for name in ("fron", "")] == [None] * 2
 
 
-async def test_a_beginning_that_several_networks_have_is_an_error(
-    attaching: AttachmentHandler,
-) -> None:
+async def test_a_beginning_that_several_networks_have_is_an_error(attaching):
     """But for the whole identifier or name of one of them."""
     for ident, name in (("nest1", "first"), ("nest2", "nest")):
         spec = NetworkSpec(name=name, attachable=True)

@@ -34,9 +34,7 @@ from tests.unit.manager.rig import Rig
         ({"m1": b"a", "m2": b"a", "m3": b"b"}, 5, "m3", False),  # two did not answer
     ],
 )
-def test_who_differs_from_most_managers_or_else_from_the_leader(
-    digests: dict[str, bytes], voters: int, odd: str, sure: bool
-) -> None:
+def test_who_differs_from_most_managers_or_else_from_the_leader(digests, voters, odd, sure):
     assert find_divergence(digests, "m1", voters=voters) == (frozenset(odd.split()), sure)
 
 
@@ -74,7 +72,7 @@ async def at_once(compute: Callable[[], bytes]) -> bytes:
 
 
 @pytest.fixture
-async def others(monkeypatch: pytest.MonkeyPatch) -> Others:
+async def others(monkeypatch):
     # A clock that jumps would do so while a thread computes.
     monkeypatch.setattr(trio.to_thread, "run_sync", at_once)
     others = Others()
@@ -106,15 +104,13 @@ async def compare(others: Others, reads: int = FORMAT, times: int = 2) -> None:
 
 
 async def test_managers_that_agree_are_compared_once_until_something_changes(
-    others: Others, autojump_clock: object
-) -> None:
+    others, autojump_clock
+):
     await compare(others, times=5)
     assert sorted(others.asked) == ["m2", "m3"]
 
 
-async def test_a_manager_that_differs_is_named_and_begins_anew(
-    others: Others, autojump_clock: object
-) -> None:
+async def test_a_manager_that_differs_is_named_and_begins_anew(others, autojump_clock):
     others.odd = {"m3"}
     rig = others.rig
     assert rig
@@ -126,18 +122,14 @@ async def test_a_manager_that_differs_is_named_and_begins_anew(
     assert rig.the_node("m3").status.message == ""
 
 
-async def test_a_lost_request_to_begin_anew_is_repeated(
-    others: Others, autojump_clock: object
-) -> None:
+async def test_a_lost_request_to_begin_anew_is_repeated(others, autojump_clock):
     """Also when nothing else changes in the cluster."""
     others.odd, others.lost_requests = {"m3"}, 2
     await compare(others, times=50)
     assert others.renewed == ["m3"]
 
 
-async def test_a_leader_that_differs_lets_another_lead(
-    others: Others, autojump_clock: object
-) -> None:
+async def test_a_leader_that_differs_lets_another_lead(others, autojump_clock):
     others.odd = {"m2", "m3"}
     rig = others.rig
     assert rig
@@ -145,9 +137,7 @@ async def test_a_leader_that_differs_lets_another_lead(
     assert (others.renewed, rig.consensus.leadership.is_leader) == ([], False)
 
 
-async def test_of_two_managers_nobody_knows_which_is_right(
-    others: Others, autojump_clock: object
-) -> None:
+async def test_of_two_managers_nobody_knows_which_is_right(others, autojump_clock):
     others.odd = {"m2"}
     rig = others.rig
     assert rig
@@ -157,9 +147,7 @@ async def test_of_two_managers_nobody_knows_which_is_right(
     assert rig.the_node("m2").status.message == STATE_DIFFERS
 
 
-async def test_a_manager_of_an_older_release_is_not_asked(
-    others: Others, autojump_clock: object
-) -> None:
+async def test_a_manager_of_an_older_release_is_not_asked(others, autojump_clock):
     """It would close the connection."""
     await compare(others, reads=FORMAT - 1)
     assert others.asked == []

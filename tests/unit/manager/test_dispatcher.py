@@ -52,7 +52,7 @@ from tests.unit.manager.rig import DESCRIPTION, NOW, Rig
 
 
 @pytest.fixture
-async def rig() -> Rig:
+async def rig():
     """A manager that leads, and a node ``w1`` that has not come yet."""
     rig = Rig()
     await rig.found()
@@ -68,7 +68,7 @@ async def greeted(port: int = 2377) -> trio.abc.Stream:
     return ours
 
 
-async def test_agent_gets_everything_of_its_node_and_nothing_else(rig: Rig, autojump_clock) -> None:
+async def test_agent_gets_everything_of_its_node_and_nothing_else(rig, autojump_clock):
     """The first assignment set is full, and holds only tasks of that node."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "m1", slot=2)
@@ -78,7 +78,7 @@ async def test_agent_gets_everything_of_its_node_and_nothing_else(rig: Rig, auto
         assert [task.task_id for task in full.tasks] == ["t1"]
 
 
-async def test_changes_follow_as_differences(rig: Rig, autojump_clock) -> None:
+async def test_changes_follow_as_differences(rig, autojump_clock):
     """A new task, a changed desired state and a deleted task each arrive once."""
     async with rig.welcomed() as agent:
         await rig.task("t1", "w1")
@@ -96,7 +96,7 @@ async def test_changes_follow_as_differences(rig: Rig, autojump_clock) -> None:
         assert third.gone == ("t1",)
 
 
-async def test_report_is_acknowledged_only_when_it_is_committed(rig: Rig, autojump_clock) -> None:
+async def test_report_is_acknowledged_only_when_it_is_committed(rig, autojump_clock):
     """At the acknowledgement, the store already has the status."""
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
@@ -106,7 +106,7 @@ async def test_report_is_acknowledged_only_when_it_is_committed(rig: Rig, autoju
         assert rig.status_of("t1").state is TaskState.RUNNING
 
 
-async def test_agent_cannot_report_the_task_of_another_node(rig: Rig, autojump_clock) -> None:
+async def test_agent_cannot_report_the_task_of_another_node(rig, autojump_clock):
     """A worker that lies about others changes nothing."""
     await rig.task("t1", "m1")
     async with rig.welcomed() as agent:
@@ -116,9 +116,7 @@ async def test_agent_cannot_report_the_task_of_another_node(rig: Rig, autojump_c
         assert rig.status_of("t1").state is TaskState.ASSIGNED
 
 
-async def test_a_worker_cannot_have_the_container_of_another_ones_task(
-    rig: Rig, autojump_clock
-) -> None:
+async def test_a_worker_cannot_have_the_container_of_another_ones_task(rig, autojump_clock):
     """What users ask of that container would go to it."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "m1", slot=2)
@@ -140,9 +138,7 @@ async def test_a_worker_cannot_have_the_container_of_another_ones_task(
         assert found.id == "t2"
 
 
-async def test_hello_makes_a_node_ready_at_the_address_it_calls_from(
-    rig: Rig, autojump_clock
-) -> None:
+async def test_hello_makes_a_node_ready_at_the_address_it_calls_from(rig, autojump_clock):
     """State, address and description of a node come from its session."""
     async with rig.running() as nursery:
         await (await rig.agent(nursery)).welcomed()
@@ -156,8 +152,8 @@ async def test_hello_makes_a_node_ready_at_the_address_it_calls_from(
 
 @pytest.mark.parametrize("runs", [True, False])
 async def test_a_node_that_is_back_does_not_start_again_what_others_do(
-    rig: Rig, *, runs: bool, autojump_clock
-) -> None:
+    rig, *, runs, autojump_clock
+):
     """A reboot ended it, and its successor runs. What only stood still goes on."""
     up = TaskStatus(state=TaskState.RUNNING, at=NOW)
     for task_id, node_id in (("t1", "w1"), ("t2", "m1")):
@@ -172,7 +168,7 @@ async def test_a_node_that_is_back_does_not_start_again_what_others_do(
         assert task.desired is (TaskState.RUNNING if runs else TaskState.SHUTDOWN)
 
 
-async def test_what_a_node_says_of_itself_may_change(rig: Rig, autojump_clock) -> None:
+async def test_what_a_node_says_of_itself_may_change(rig, autojump_clock):
     """Its keys, say; others are told, and it stays what it was besides."""
     tunnel = TunnelKeys(lanes=("key", ""))
     async with rig.welcomed() as agent:
@@ -187,7 +183,7 @@ async def test_what_a_node_says_of_itself_may_change(rig: Rig, autojump_clock) -
         assert record.tunnel == tunnel
 
 
-async def test_a_node_cannot_have_the_key_of_another_one(rig: Rig, autojump_clock) -> None:
+async def test_a_node_cannot_have_the_key_of_another_one(rig, autojump_clock):
     """It would be sent that node's packets. What the other one has let go of is free."""
     first, second = TunnelKeys(lanes=("key1", "key2")), TunnelKeys(lanes=("key3", "key1"))
     own = TunnelKeys(lanes=("key2", "key4"), lane=1)
@@ -209,7 +205,7 @@ async def test_a_node_cannot_have_the_key_of_another_one(rig: Rig, autojump_cloc
             assert description.tunnel == kept, name
 
 
-async def test_of_many_descriptions_the_last_one_counts(rig: Rig, autojump_clock) -> None:
+async def test_of_many_descriptions_the_last_one_counts(rig, autojump_clock):
     """The log gets few of them, however fast they come."""
     async with rig.welcomed() as agent:
         before = rig.replica.view.index
@@ -223,7 +219,7 @@ async def test_of_many_descriptions_the_last_one_counts(rig: Rig, autojump_clock
         assert rig.replica.view.index - before < 10
 
 
-async def test_a_node_cannot_fill_the_log_with_its_description(rig: Rig, autojump_clock) -> None:
+async def test_a_node_cannot_fill_the_log_with_its_description(rig, autojump_clock):
     async with rig.welcomed() as agent:
         await agent.say(
             DescriptionUpdate(description=replace(DESCRIPTION, subnets=("x" * 70_000,)))
@@ -233,7 +229,7 @@ async def test_a_node_cannot_fill_the_log_with_its_description(rig: Rig, autojum
         assert rig.the_node("w1").description == DESCRIPTION
 
 
-async def test_beats_are_heard_and_answered(rig: Rig, autojump_clock) -> None:
+async def test_beats_are_heard_and_answered(rig, autojump_clock):
     """Each side learns from a beat that the other lives."""
     async with rig.welcomed() as agent:
         before = len(rig.ears.nodes)
@@ -242,7 +238,7 @@ async def test_beats_are_heard_and_answered(rig: Rig, autojump_clock) -> None:
         assert len(rig.ears.nodes) == before + 1
 
 
-async def test_unknown_node_is_refused(rig: Rig, autojump_clock) -> None:
+async def test_unknown_node_is_refused(rig, autojump_clock):
     """A node that was removed is told so, not ignored."""
     async with rig.running() as nursery:
         agent = await rig.agent(nursery, "gone")
@@ -251,7 +247,7 @@ async def test_unknown_node_is_refused(rig: Rig, autojump_clock) -> None:
         assert answer.code == "node-removed"
 
 
-async def test_session_of_a_removed_node_ends(rig: Rig, autojump_clock) -> None:
+async def test_session_of_a_removed_node_ends(rig, autojump_clock):
     """Removing a node ends its session at once."""
     async with rig.welcomed() as agent:
         node = rig.the_node("w1")
@@ -260,7 +256,7 @@ async def test_session_of_a_removed_node_ends(rig: Rig, autojump_clock) -> None:
             await agent.hear()
 
 
-async def test_newer_session_of_a_node_replaces_the_older(rig: Rig, autojump_clock) -> None:
+async def test_newer_session_of_a_node_replaces_the_older(rig, autojump_clock):
     """A connection that is dead without knowing it does not keep its node out."""
     async with rig.running() as nursery:
         old = await rig.agent(nursery)
@@ -278,8 +274,8 @@ async def test_newer_session_of_a_node_replaces_the_older(rig: Rig, autojump_clo
     ("instance", "resumed", "wins"), [("b", False, False), ("b", True, True), ("a", True, False)]
 )
 async def test_of_two_machines_with_one_identity_the_first_keeps_its_place(
-    instance: str, resumed: bool, wins: bool, rig: Rig, autojump_clock
-) -> None:
+    instance, resumed, wins, rig, autojump_clock
+):
     """A copy is told the way out, and operators where it is.
 
     Unless it was quicker after a change of leaders: only the other one had a session before. Where
@@ -307,9 +303,7 @@ async def test_of_two_machines_with_one_identity_the_first_keeps_its_place(
 
 
 @pytest.mark.parametrize("reason", GoodbyeReason)
-async def test_only_who_leaves_has_no_certificate_any_more(
-    reason: GoodbyeReason, rig: Rig, autojump_clock
-) -> None:
+async def test_only_who_leaves_has_no_certificate_any_more(reason, rig, autojump_clock):
     """A rotation of the CA waits for all others."""
     has = Credentials("root")
     async with rig.welcomed() as agent:
@@ -324,9 +318,7 @@ async def test_only_who_leaves_has_no_certificate_any_more(
 
 
 @pytest.mark.parametrize("reason", GoodbyeReason)
-async def test_goodbye_tells_why_a_session_ends(
-    reason: GoodbyeReason, rig: Rig, autojump_clock
-) -> None:
+async def test_goodbye_tells_why_a_session_ends(reason, rig, autojump_clock):
     """The failure detector learns whether the host, or only the daemon, went away."""
     async with rig.welcomed() as agent:
         await agent.say(Goodbye(reason=reason))
@@ -334,9 +326,7 @@ async def test_goodbye_tells_why_a_session_ends(
         assert rig.ears.goodbyes == [("w1", reason)]
 
 
-async def test_a_state_of_a_later_release_keeps_no_other_report_back(
-    rig: Rig, autojump_clock
-) -> None:
+async def test_a_state_of_a_later_release_keeps_no_other_report_back(rig, autojump_clock):
     """It is passed over and acknowledged: an agent would repeat it for ever, with all others."""
     for task_id, slot in (("t1", 1), ("t2", 2)):
         await rig.task(task_id, "w1", slot=slot)
@@ -350,9 +340,7 @@ async def test_a_state_of_a_later_release_keeps_no_other_report_back(
         assert rig.status_of("t2").state is TaskState.RUNNING
 
 
-async def test_a_goodbye_is_read_though_who_said_it_has_hung_up(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock
-) -> None:
+async def test_a_goodbye_is_read_though_who_said_it_has_hung_up(rig, monkeypatch, autojump_clock):
     """A leader that restarts says it to the next one while that still tells it what to run."""
     hung_up = trio.Event()
 
@@ -370,7 +358,7 @@ async def test_a_goodbye_is_read_though_who_said_it_has_hung_up(
         assert rig.ears.goodbyes == [("w1", GoodbyeReason.RESTART)]
 
 
-async def test_new_manager_is_made_known_to_agents(rig: Rig, autojump_clock) -> None:
+async def test_new_manager_is_made_known_to_agents(rig, autojump_clock):
     """Agents always know where all managers are."""
     async with rig.welcomed() as agent:
         manager = rig.the_node("m1")
@@ -383,7 +371,7 @@ async def test_new_manager_is_made_known_to_agents(rig: Rig, autojump_clock) -> 
         assert [peer.addr for peer in news.managers] == ["10.0.0.1:2377", "10.0.0.2:2377"]
 
 
-async def test_worker_cannot_fill_the_log_with_words(rig: Rig, autojump_clock) -> None:
+async def test_worker_cannot_fill_the_log_with_words(rig, autojump_clock):
     """A status of megabytes is cut before it is replicated, and still acknowledged."""
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
@@ -394,9 +382,7 @@ async def test_worker_cannot_fill_the_log_with_words(rig: Rig, autojump_clock) -
         assert len(rig.status_of("t1").err) <= MAX_TEXT
 
 
-async def test_report_of_thousands_of_tasks_is_committed_in_pieces(
-    rig: Rig, autojump_clock
-) -> None:
+async def test_report_of_thousands_of_tasks_is_committed_in_pieces(rig, autojump_clock):
     """However much an agent reports at once, each Raft entry stays small."""
     await rig.task("t1", "w1")
     async with rig.welcomed() as agent:
@@ -407,9 +393,7 @@ async def test_report_of_thousands_of_tasks_is_committed_in_pieces(
         assert rig.status_of("t1").state is TaskState.RUNNING
 
 
-async def test_what_a_worker_says_of_foreign_tasks_never_reaches_the_log(
-    rig: Rig, autojump_clock
-) -> None:
+async def test_what_a_worker_says_of_foreign_tasks_never_reaches_the_log(rig, autojump_clock):
     """Not even as something to skip: identifiers of megabytes would kill the leader."""
     async with rig.welcomed() as agent:
         before = rig.consensus.applied
@@ -420,9 +404,7 @@ async def test_what_a_worker_says_of_foreign_tasks_never_reaches_the_log(
 
 
 @pytest.mark.parametrize("port", [0, -1, 65_536, 2**63 - 1])
-async def test_agent_that_listens_on_no_port_gets_no_session(
-    port: int, rig: Rig, autojump_clock
-) -> None:
+async def test_agent_that_listens_on_no_port_gets_no_session(port, rig, autojump_clock):
     """Others will be asked to probe that port; it must be one."""
     async with rig.running():
         stream = await greeted(port)
@@ -430,9 +412,7 @@ async def test_agent_that_listens_on_no_port_gets_no_session(
             await rig.dispatcher.serve(stream, "w1", "10.0.0.9")
 
 
-async def test_hello_that_arrives_after_the_leadership_gets_no_session(
-    rig: Rig, autojump_clock
-) -> None:
+async def test_hello_that_arrives_after_the_leadership_gets_no_session(rig, autojump_clock):
     """A dispatcher whose leadership ended must not keep an agent from the real leader."""
     async with rig.running():
         pass
@@ -441,7 +421,7 @@ async def test_hello_that_arrives_after_the_leadership_gets_no_session(
         await rig.dispatcher.serve(stream, "w1", "10.0.0.9")
 
 
-async def test_only_a_quorum_may_say_that_a_node_was_removed(rig: Rig, autojump_clock) -> None:
+async def test_only_a_quorum_may_say_that_a_node_was_removed(rig, autojump_clock):
     """A leader that was deposed without noticing does not know who joined since."""
     async with rig.running():
         rig.consensus.lose_leadership()
@@ -450,7 +430,7 @@ async def test_only_a_quorum_may_say_that_a_node_was_removed(rig: Rig, autojump_
             await rig.dispatcher.serve(stream, "w9", "10.0.0.9")
 
 
-async def test_promotion_during_the_greeting_is_told(rig: Rig, autojump_clock) -> None:
+async def test_promotion_during_the_greeting_is_told(rig, autojump_clock):
     """What changes while an agent is greeted is not taken for told."""
     async with rig.running() as nursery:
         agent = await rig.agent(nursery)
@@ -463,9 +443,7 @@ async def test_promotion_during_the_greeting_is_told(rig: Rig, autojump_clock) -
         assert news.role is Role.MANAGER
 
 
-async def test_large_assignment_set_comes_in_pieces_that_fit(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock
-) -> None:
+async def test_large_assignment_set_comes_in_pieces_that_fit(rig, monkeypatch, autojump_clock):
     """However much is assigned to a node, each message fits in a frame, and the first names all."""
     monkeypatch.setattr("swarmlet.manager.core.assignments.MAX_ASSIGNMENTS", 300)
     for number in range(1, 6):
@@ -486,8 +464,8 @@ async def test_large_assignment_set_comes_in_pieces_that_fit(
 
 @pytest.mark.parametrize("leads_there", [True, False])
 async def test_packets_for_a_node_go_to_the_address_that_it_advertises(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch, *, leads_there: bool, autojump_clock
-) -> None:
+    rig, monkeypatch, *, leads_there, autojump_clock
+):
     """Not to the one that the present leader sees, unless the other leads nowhere."""
 
     async def reaches(node_id: str, addr: str) -> bool:
@@ -510,7 +488,7 @@ async def test_packets_for_a_node_go_to_the_address_that_it_advertises(
     assert record.addr == ("192.168.50.7" if leads_there else "10.0.0.9")
 
 
-async def test_a_status_that_the_state_has_costs_no_entry(rig: Rig) -> None:
+async def test_a_status_that_the_state_has_costs_no_entry(rig):
     await rig.task("t1", "w1")
     statuses = (("t1", TaskStatus(state=TaskState.RUNNING, at=NOW)),)
     async with rig.welcomed() as agent:
@@ -523,8 +501,8 @@ async def test_a_status_that_the_state_has_costs_no_entry(rig: Rig) -> None:
 
 
 async def test_a_released_agent_is_polled_while_it_sleeps_out_a_longer_heartbeat(
-    rig: Rig, autojump_clock: object
-) -> None:
+    rig, autojump_clock
+):
     async def set_heartbeat(seconds: float) -> None:
         cluster = rig.replica.view.cluster
         spec = replace(
@@ -545,9 +523,7 @@ async def test_a_released_agent_is_polled_while_it_sleeps_out_a_longer_heartbeat
 
 
 @pytest.mark.parametrize("other_change", [False, True])
-async def test_many_joins_are_announced_together(
-    other_change: bool, rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
-) -> None:
+async def test_many_joins_are_announced_together(other_change, rig, monkeypatch, autojump_clock):
     """The first ones do not wait, and no other change does."""
     monkeypatch.setattr(fanout, "RECORD_RATE", 0.1)
     joiners = [f"new{number}" for number in range(20)]
@@ -571,7 +547,7 @@ async def test_many_joins_are_announced_together(
         assert announced()[fanout.JOIN_BURST :] == [len(joiners) - fanout.JOIN_BURST]
 
 
-async def test_no_probe_comes_before_the_welcome(rig: Rig) -> None:
+async def test_no_probe_comes_before_the_welcome(rig):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(rig.dispatcher.run)
         agent = await rig.agent(nursery)
@@ -583,7 +559,7 @@ async def test_no_probe_comes_before_the_welcome(rig: Rig) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_heartbeats_of_a_large_cluster_are_grouped(rig: Rig, autojump_clock: object) -> None:
+async def test_heartbeats_of_a_large_cluster_are_grouped(rig, autojump_clock):
     for number in range(200):
         await rig.node(f"n{number}")
     async with rig.welcomed() as agent:
@@ -593,9 +569,7 @@ async def test_heartbeats_of_a_large_cluster_are_grouped(rig: Rig, autojump_cloc
             assert (await agent.hear()).shift == pytest.approx(shift)
 
 
-async def test_new_tasks_gather_in_a_large_cluster_but_stops_do_not(
-    rig: Rig, autojump_clock: object
-) -> None:
+async def test_new_tasks_gather_in_a_large_cluster_but_stops_do_not(rig, autojump_clock):
     async def received() -> tuple[float, list[str]]:
         tasks = (await agent.hear()).tasks
         return round(trio.current_time(), 1), sorted(task.task_id for task in tasks)

@@ -25,7 +25,6 @@ from swarmlet.state.commands import (
     TaskReport,
 )
 from swarmlet.state.store import StoreView
-from trio.testing import MockClock
 
 from tests.fakes.world import a_network, a_service
 from tests.unit.manager.rig import NOW, Agent, Rig
@@ -66,7 +65,7 @@ class Subscribers:
 
 
 @pytest.fixture
-async def rig() -> Rig:
+async def rig():
     rig = Rig()
     await rig.found()
     for node_id in NODES:
@@ -129,9 +128,7 @@ def expected(view: StoreView, node_id: str) -> dict[str, ForwardingRecord]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_nodes_converge_on_their_records(
-    rig: Rig, seed: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_nodes_converge_on_their_records(rig, seed, autojump_clock, monkeypatch):
     rng, agents, view, make = (
         Random(seed),
         Subscribers(rig),
@@ -162,9 +159,7 @@ async def test_nodes_converge_on_their_records(
                 assert records.tables.services | records.tables.tasks == expected(view, node_id)
 
 
-async def test_changes_gather_and_go_only_to_their_network(
-    rig: Rig, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_changes_gather_and_go_only_to_their_network(rig, autojump_clock, monkeypatch):
     monkeypatch.setattr(fanout, "RECORD_RATE", 2)
     monkeypatch.setattr(fanout, "RECORD_BURST", 0)
     agents = Subscribers(rig)
@@ -181,9 +176,7 @@ async def test_changes_gather_and_go_only_to_their_network(
     assert len(agents.records["w2"].tables.tasks) == 11
 
 
-async def test_a_stop_asks_again_a_node_that_was_not_asked_to_confirm(
-    rig: Rig, autojump_clock: MockClock
-) -> None:
+async def test_a_stop_asks_again_a_node_that_was_not_asked_to_confirm(rig, autojump_clock):
     """Nodes outside the network hear nothing of the stop itself once the port is unpublished."""
     agents = Subscribers(rig)
     await deploy(rig, 0, "a", published=True)
@@ -200,8 +193,8 @@ async def test_a_stop_asks_again_a_node_that_was_not_asked_to_confirm(
 
 
 async def test_a_late_subscriber_gets_what_changed_since_the_shared_snapshot(
-    rig: Rig, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    rig, autojump_clock, monkeypatch
+):
     monkeypatch.setattr(forwarding_sync, "MAX_RECORDS", 3)
     agents = Subscribers(rig)
     await deploy(rig, 0, "a")

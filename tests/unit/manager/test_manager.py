@@ -101,7 +101,7 @@ class ManagerRig(Rig):
         await self.manager.serve_raft(stream, RemoteNode(node_id, role, "c1", "10.0.0.9"))
 
 
-async def test_new_member_with_an_empty_replica_listens_to_any_manager() -> None:
+async def test_new_member_with_an_empty_replica_listens_to_any_manager():
     """It knows nobody yet: the certificate must do."""
     rig = ManagerRig()
     with trio.move_on_after(0.01):
@@ -110,9 +110,7 @@ async def test_new_member_with_an_empty_replica_listens_to_any_manager() -> None
 
 
 @pytest.mark.parametrize("stored", ["unknown", "worker"])
-async def test_certificate_of_a_manager_that_is_none_any_more_is_refused(
-    stored: str, autojump_clock: object
-) -> None:
+async def test_certificate_of_a_manager_that_is_none_any_more_is_refused(stored, autojump_clock):
     """A certificate lives 90 days; a demotion or a removal counts at once, and it is told so.
 
     Of several that come back together, none may lead the others.
@@ -126,7 +124,7 @@ async def test_certificate_of_a_manager_that_is_none_any_more_is_refused(
     assert rig.member.talking == []
 
 
-async def test_worker_is_refused_whatever_the_store_says() -> None:
+async def test_worker_is_refused_whatever_the_store_says():
     """Both must agree: certificate and state."""
     rig = ManagerRig()
     await rig.found()
@@ -135,7 +133,7 @@ async def test_worker_is_refused_whatever_the_store_says() -> None:
         await rig.talk("m2", Role.WORKER)
 
 
-async def test_open_stream_of_a_removed_manager_is_cut(autojump_clock: object) -> None:
+async def test_open_stream_of_a_removed_manager_is_cut(autojump_clock):
     """Who was let in while a manager is cut off when it is none any more."""
     rig = ManagerRig()
     await rig.found()
@@ -154,7 +152,7 @@ async def test_open_stream_of_a_removed_manager_is_cut(autojump_clock: object) -
         nursery.cancel_scope.cancel()
 
 
-async def test_member_that_the_cluster_does_not_list_was_let_go() -> None:
+async def test_member_that_the_cluster_does_not_list_was_let_go():
     """Demoted and promoted again before it noticed: it must not wait for ever as it is."""
     rig = ManagerRig()
     await rig.found()
@@ -164,7 +162,7 @@ async def test_member_that_the_cluster_does_not_list_was_let_go() -> None:
     assert rig.manager.is_stranded(["m2"])
 
 
-async def test_lost_leader_gets_no_more_time_than_a_lost_worker(autojump_clock: object) -> None:
+async def test_lost_leader_gets_no_more_time_than_a_lost_worker(autojump_clock):
     """Its successor knows that it is gone; the others get longer, to find the successor.
 
     A member names itself the leader some time before it leads: that is nobody's loss.
@@ -188,9 +186,7 @@ async def test_lost_leader_gets_no_more_time_than_a_lost_worker(autojump_clock: 
         nursery.cancel_scope.cancel()
 
 
-async def test_a_leader_that_restarts_has_the_time_that_its_goodbye_asks_for(
-    autojump_clock: object,
-) -> None:
+async def test_a_leader_that_restarts_has_the_time_that_its_goodbye_asks_for(autojump_clock):
     """Also if its successor hears the goodbye at once."""
     rig = ManagerRig()
     await rig.found()
@@ -212,9 +208,7 @@ async def test_a_leader_that_restarts_has_the_time_that_its_goodbye_asks_for(
 
 
 @pytest.mark.parametrize("others", [["w1"], ["m2", "w1", "w2"]])
-async def test_a_leader_that_nobody_gets_through_to_calls_nobody_down(
-    others: list[str], autojump_clock: object
-) -> None:
+async def test_a_leader_that_nobody_gets_through_to_calls_nobody_down(others, autojump_clock):
     """They live, as it finds itself: it says what is wrong, and lets another manager lead."""
     rig = ManagerRig(finds_fit=_alive)
     await rig.found()
@@ -233,7 +227,7 @@ async def test_a_leader_that_nobody_gets_through_to_calls_nobody_down(
     assert rig.member.leadership.leader == ("m2" if "m2" in others else "m1")
 
 
-async def test_each_loss_of_a_managers_log_is_told_once(autojump_clock: object) -> None:
+async def test_each_loss_of_a_managers_log_is_told_once(autojump_clock):
     """The second as well: the operator who mended the first must hear of it."""
     rig = ManagerRig()
     await rig.found()
@@ -251,8 +245,8 @@ async def test_each_loss_of_a_managers_log_is_told_once(autojump_clock: object) 
 
 @pytest.mark.parametrize("refused", ["", "the node had a newer one", "another machine is node w1"])
 async def test_an_expired_certificate_gets_its_node_a_new_one_and_nothing_else(
-    refused: str, autojump_clock: object
-) -> None:
+    refused, autojump_clock
+):
     """Unless the node was heard since, or answers now: then this is an old copy of its disk."""
     rig = ManagerRig()
     await rig.found()
@@ -288,7 +282,7 @@ async def test_an_expired_certificate_gets_its_node_a_new_one_and_nothing_else(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_copy_of_the_leader_is_found_where_it_is(autojump_clock: object) -> None:
+async def test_a_copy_of_the_leader_is_found_where_it_is(autojump_clock):
     """Not where others reach the leader, which calls itself by another way."""
     rig = ManagerRig()
     await rig.found()
@@ -310,9 +304,7 @@ async def test_a_copy_of_the_leader_is_found_where_it_is(autojump_clock: object)
         nursery.cancel_scope.cancel()
 
 
-async def test_managers_of_another_cluster_of_two_are_named_and_not_served(
-    autojump_clock: object,
-) -> None:
+async def test_managers_of_another_cluster_of_two_are_named_and_not_served(autojump_clock):
     """As workers of this one they would forget what only they have. It is logged once."""
     rig = ManagerRig()
     await rig.found()
@@ -343,7 +335,7 @@ async def test_managers_of_another_cluster_of_two_are_named_and_not_served(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_leader_that_hangs_up_is_perhaps_older(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_leader_that_hangs_up_is_perhaps_older(monkeypatch):
     """It does not know the call. Its cluster goes on, and the operator learns another way."""
 
     async def broken(*_: object) -> None:
@@ -358,9 +350,7 @@ async def test_a_leader_that_hangs_up_is_perhaps_older(monkeypatch: pytest.Monke
     assert "older version" in caught.value.advice
 
 
-async def test_a_newer_format_is_written_once_all_managers_say_that_they_read_it(
-    autojump_clock: object,
-) -> None:
+async def test_a_newer_format_is_written_once_all_managers_say_that_they_read_it(autojump_clock):
     """Each says so to the leader when its agent connects; one of before says nothing."""
     rig = ManagerRig()
     await rig.found()

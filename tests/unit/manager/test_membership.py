@@ -38,7 +38,7 @@ STRANGER = RemoteNode("", None, "", "10.0.0.9")
 
 
 @pytest.fixture
-async def rig() -> Rig:
+async def rig():
     """A manager that leads."""
     rig = Rig()
     await rig.found()
@@ -54,7 +54,7 @@ def _ask(token: str) -> JoinClusterRequest:
     )
 
 
-async def test_stranger_learns_the_ca_and_nothing_else(rig: Rig) -> None:
+async def test_stranger_learns_the_ca_and_nothing_else(rig):
     """Without a certificate one may ask for the CA or to join; all else is refused."""
     cluster = rig.replica.view.cluster
     assert cluster is not None
@@ -65,7 +65,7 @@ async def test_stranger_learns_the_ca_and_nothing_else(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("role", Role)
-async def test_token_makes_a_node_of_its_role(role: Role, rig: Rig) -> None:
+async def test_token_makes_a_node_of_its_role(role, rig):
     """Whoever joins is in the store, with a certificate for the token's role."""
     cluster = rig.replica.view.cluster
     assert cluster is not None
@@ -78,7 +78,7 @@ async def test_token_makes_a_node_of_its_role(role: Role, rig: Rig) -> None:
     assert (node.role, node.spec.role) == (role, role)
 
 
-async def test_wrong_token_leaves_no_trace(rig: Rig) -> None:
+async def test_wrong_token_leaves_no_trace(rig):
     """A refused join adds no node."""
     cluster = rig.replica.view.cluster
     assert cluster is not None
@@ -88,7 +88,7 @@ async def test_wrong_token_leaves_no_trace(rig: Rig) -> None:
     assert [node.id for node in rig.replica.view.nodes()] == ["m1"]
 
 
-async def test_worker_cannot_call_what_is_the_managers(rig: Rig) -> None:
+async def test_worker_cannot_call_what_is_the_managers(rig):
     """Role is checked on every call, by certificate and by store."""
     await rig.node("w1")
     for certified in Role:
@@ -97,21 +97,21 @@ async def test_worker_cannot_call_what_is_the_managers(rig: Rig) -> None:
             await rig.members.handle_node_call(ReadIndexRequest(), who)
 
 
-async def test_who_cannot_take_over_is_told_so_and_nothing_changes(rig: Rig) -> None:
+async def test_who_cannot_take_over_is_told_so_and_nothing_changes(rig):
     manager = RemoteNode("m1", Role.MANAGER, "c1", "10.0.0.1")
     with pytest.raises(FailedPrecondition, match="m9 cannot take over now"):
         await rig.members.handle_node_call(TransferLeadershipRequest(member="m9"), manager)
     assert rig.consensus.leadership.is_leader
 
 
-async def test_removed_node_gets_no_new_certificate(rig: Rig) -> None:
+async def test_removed_node_gets_no_new_certificate(rig):
     """A certificate that is still valid does not renew itself once its node is gone."""
     request = RenewRequest(csr=ca.signing_request(ca.new_key()))
     with pytest.raises(NotAllowed, match="removed"):
         await rig.members.handle_node_call(request, RemoteNode("gone", Role.WORKER, "c1", "h"))
 
 
-async def test_promoted_worker_is_certified_as_manager_at_renewal(rig: Rig) -> None:
+async def test_promoted_worker_is_certified_as_manager_at_renewal(rig):
     """Promotion takes effect when the node fetches its certificate."""
     await rig.node("w1")
     node = rig.the_node("w1")
@@ -124,14 +124,14 @@ async def test_promoted_worker_is_certified_as_manager_at_renewal(rig: Rig) -> N
     assert promoted.role is Role.MANAGER
 
 
-async def test_last_manager_cannot_be_demoted(rig: Rig) -> None:
+async def test_last_manager_cannot_be_demoted(rig):
     """Docker's words, which clients match."""
     node = rig.the_node("m1")
     with pytest.raises(FailedPrecondition, match="attempting to demote the last manager"):
         await rig.members.update_node("m1", node.version, replace(node.spec, role=Role.WORKER))
 
 
-async def test_update_of_a_node_is_one_entry(rig: Rig) -> None:
+async def test_update_of_a_node_is_one_entry(rig):
     """Role and labels change together, on the version that was read."""
     await rig.node("w1")
     node = rig.the_node("w1")
@@ -146,7 +146,7 @@ async def test_update_of_a_node_is_one_entry(rig: Rig) -> None:
         await rig.members.update_node("w1", node.version, replace(spec, labels={}))
 
 
-async def test_refused_demotion_leaves_the_rest_of_the_spec(rig: Rig) -> None:
+async def test_refused_demotion_leaves_the_rest_of_the_spec(rig):
     """An update that is refused changed nothing; one without a demotion is not refused."""
     node = rig.the_node("m1")
     spec = replace(node.spec, role=Role.WORKER, labels={"zone": "a"})
@@ -158,7 +158,7 @@ async def test_refused_demotion_leaves_the_rest_of_the_spec(rig: Rig) -> None:
         await rig.members.update_node("gone", 1, spec)
 
 
-async def test_manager_and_ready_node_cannot_be_removed(rig: Rig) -> None:
+async def test_manager_and_ready_node_cannot_be_removed(rig):
     """Docker's words again, for both refusals; force overrides the second only."""
     with pytest.raises(FailedPrecondition, match="is a member of the raft"):
         await rig.members.remove_node("m1", force=True)
@@ -183,19 +183,19 @@ async def test_manager_and_ready_node_cannot_be_removed(rig: Rig) -> None:
         ("host.example:99", "host.example:99"),
     ],
 )
-def test_address_is_completed_by_where_the_caller_is(given: str, expected: str) -> None:
+def test_address_is_completed_by_where_the_caller_is(given, expected):
     """An unspecified address is replaced by the caller's own."""
     assert complete_addr(given, "10.0.0.9") == expected
 
 
 @pytest.mark.parametrize("given", ["", "host", "host:0", "host:99999", "host:port"])
-def test_address_without_a_usable_port_is_refused(given: str) -> None:
+def test_address_without_a_usable_port_is_refused(given):
     """A member that nobody can reach is not added."""
     with pytest.raises(InvalidInput):
         complete_addr(given, "10.0.0.9")
 
 
-async def test_manager_that_nobody_reaches_is_not_made_a_member(rig: Rig) -> None:
+async def test_manager_that_nobody_reaches_is_not_made_a_member(rig):
     """It would hold up every later change of members; its address must not spread either."""
     await rig.node("m2", role=Role.MANAGER)
 
@@ -210,7 +210,7 @@ async def test_manager_that_nobody_reaches_is_not_made_a_member(rig: Rig) -> Non
     assert [m.id for m in rig.consensus.members()] == ["m1"]
 
 
-async def test_manager_that_cannot_read_the_log_is_not_made_a_member(rig: Rig) -> None:
+async def test_manager_that_cannot_read_the_log_is_not_made_a_member(rig):
     """It would stop at the first entry, and count as a voter all the same."""
     await rig.node("m2", role=Role.MANAGER)
     who = RemoteNode("m2", Role.MANAGER, "c1", "10.0.0.9")
@@ -229,7 +229,7 @@ async def test_manager_that_cannot_read_the_log_is_not_made_a_member(rig: Rig) -
     assert [m.id for m in rig.consensus.members()] == ["m1", "m2"]
 
 
-async def test_proposal_of_a_newer_version_is_refused_before_it_is_committed(rig: Rig) -> None:
+async def test_proposal_of_a_newer_version_is_refused_before_it_is_committed(rig):
     """Committed, it would stop this member: upgrades must not cost the quorum."""
     before = rig.consensus.applied
     newer = msgspec.msgpack.encode((99, 0, []))
@@ -241,7 +241,7 @@ async def test_proposal_of_a_newer_version_is_refused_before_it_is_committed(rig
     assert rig.consensus.applied == before
 
 
-async def test_a_manager_that_goes_on_alone_makes_workers_of_the_others(rig: Rig) -> None:
+async def test_a_manager_that_goes_on_alone_makes_workers_of_the_others(rig):
     """Those that were on their way to be managers too; repeated, it changes nothing more."""
     await rig.node("m2", role=Role.MANAGER, addr="10.0.0.2:2377")
     await rig.node("w1")
@@ -260,9 +260,7 @@ async def test_a_manager_that_goes_on_alone_makes_workers_of_the_others(rig: Rig
     assert rig.the_node("w1").spec.labels == {"zone": "a"}
 
 
-async def test_who_joins_while_the_ca_is_replaced_trusts_the_old_and_is_certified_by_the_new(
-    rig: Rig,
-) -> None:
+async def test_who_joins_while_the_ca_is_replaced_trusts_the_old_and_is_certified_by_the_new(rig):
     """Like everybody else then; and rubbish for a request leaves no node that is waited for."""
     cluster = rig.replica.view.cluster
     assert cluster is not None
@@ -291,8 +289,8 @@ def node_ids(rig: Rig) -> set[str]:
 
 
 async def test_a_join_that_commits_after_its_caller_gave_up_is_undone(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
-) -> None:
+    rig, monkeypatch, autojump_clock
+):
     complete, delayed = await join(rig), []
 
     async def stall(command: object) -> None:
@@ -312,7 +310,7 @@ async def test_a_join_that_commits_after_its_caller_gave_up_is_undone(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_that_never_connects_expires(rig: Rig, autojump_clock: object) -> None:
+async def test_a_node_that_never_connects_expires(rig, autojump_clock):
     _, slow = await join(rig), await join(rig)
     async with rig.running() as nursery:
         nursery.start_soon(rig.members.expire_joins)
@@ -324,9 +322,7 @@ async def test_a_node_that_never_connects_expires(rig: Rig, autojump_clock: obje
 
 
 @pytest.mark.parametrize("noticed_by", [membership, allocator], ids=["before", "at the commit"])
-async def test_a_full_cluster_refuses_a_join(
-    noticed_by: object, rig: Rig, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
-) -> None:
+async def test_a_full_cluster_refuses_a_join(noticed_by, rig, monkeypatch, autojump_clock):
     monkeypatch.setattr(noticed_by, "LAST_NUMBER", 2)
     last = await join(rig)
     with pytest.raises(FailedPrecondition, match="the cluster is full"):

@@ -1,7 +1,6 @@
 """Proposals from any manager, and the reconcile loop around decisions."""
 
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -48,7 +47,7 @@ def _service(name: str, id_: str = "s1") -> PutService:
     return PutService(service=Service(id=id_, spec=ServiceSpec(name=name)), expect=0)
 
 
-async def test_refused_command_raises_the_error_that_it_stands_for() -> None:
+async def test_refused_command_raises_the_error_that_it_stands_for():
     """A refusal of the state machine reaches the caller as its own type."""
     rig = Rig()
     await rig.proposer.propose(_service("web"))
@@ -60,7 +59,7 @@ async def test_refused_command_raises_the_error_that_it_stands_for() -> None:
         await rig.proposer.propose(DeleteService(id="nope"))
 
 
-async def test_lost_answer_is_not_a_second_proposal() -> None:
+async def test_lost_answer_is_not_a_second_proposal():
     """When the answer is lost, the retry is the same proposal: it is applied once."""
     rig = Rig()
     rig.consensus.lose_answers(2)
@@ -69,7 +68,7 @@ async def test_lost_answer_is_not_a_second_proposal() -> None:
     assert rig.replica.view.index == 1
 
 
-async def test_write_without_a_leader_fails_within_two_seconds(autojump_clock: object) -> None:
+async def test_write_without_a_leader_fails_within_two_seconds(autojump_clock):
     """A write does not hang when there is no leader; it says what is missing."""
     rig = Rig()
     rig.consensus.lose_leadership()
@@ -79,7 +78,7 @@ async def test_write_without_a_leader_fails_within_two_seconds(autojump_clock: o
     assert trio.current_time() - start < 2
 
 
-async def test_write_waits_for_an_election(autojump_clock: object, nursery: trio.Nursery) -> None:
+async def test_write_waits_for_an_election(autojump_clock, nursery):
     """A leader that is found in time serves the write that waited."""
     rig = Rig()
     rig.consensus.lose_leadership()
@@ -93,9 +92,7 @@ async def test_write_waits_for_an_election(autojump_clock: object, nursery: trio
     assert rig.replica.view.service_by_name("web") is not None
 
 
-async def test_call_to_a_dead_leader_ends_when_another_leads(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_call_to_a_dead_leader_ends_when_another_leads(autojump_clock, nursery):
     """A leader whose host lost its power never answers; the write goes to its successor."""
     hung, _kept = trio.testing.memory_stream_pair()
 
@@ -118,9 +115,7 @@ async def test_call_to_a_dead_leader_ends_when_another_leads(
     nursery.cancel_scope.cancel()
 
 
-async def test_forwarded_write_returns_when_the_local_replica_has_it(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_forwarded_write_returns_when_the_local_replica_has_it(autojump_clock, nursery):
     """A follower forwards to the leader, and its caller reads its own write afterwards."""
     leader = Rig()
     ours, theirs = trio.testing.memory_stream_pair()
@@ -188,8 +183,8 @@ class Lagging:
 
 
 async def test_committed_write_is_no_failure_where_the_replica_does_not_follow(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+    autojump_clock, nursery
+):
     """It is durable, and will be here too; that this manager is behind is said and logged once."""
     lagging = Lagging(nursery)
     await lagging.start()
@@ -208,9 +203,7 @@ async def test_committed_write_is_no_failure_where_the_replica_does_not_follow(
     nursery.cancel_scope.cancel()
 
 
-async def test_barrier_of_a_replica_that_does_not_follow_says_so(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_barrier_of_a_replica_that_does_not_follow_says_so(autojump_clock, nursery):
     """There is a leader: that there is none would send the operator the wrong way."""
     lagging = Lagging(nursery)
     await lagging.start()
@@ -224,9 +217,7 @@ async def test_barrier_of_a_replica_that_does_not_follow_says_so(
     nursery.cancel_scope.cancel()
 
 
-async def test_leader_that_is_known_and_silent_is_not_missing(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_leader_that_is_known_and_silent_is_not_missing(autojump_clock, nursery):
     """What became of the write is not known, and neither of them says more than that."""
     lagging = Lagging(nursery, silent=True)
     await lagging.start()
@@ -238,8 +229,8 @@ async def test_leader_that_is_known_and_silent_is_not_missing(
 
 
 async def test_leader_that_is_slow_is_waited_for_longer_than_one_that_is_missing(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+    autojump_clock, nursery
+):
     lagging = Lagging(nursery, slow=NO_QUORUM_AFTER + 1)
     await lagging.start()
     nursery.start_soon(lagging.follow_always)
@@ -249,9 +240,7 @@ async def test_leader_that_is_slow_is_waited_for_longer_than_one_that_is_missing
     nursery.cancel_scope.cancel()
 
 
-async def test_leader_that_is_lost_while_it_is_waited_for_is_missing(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_leader_that_is_lost_while_it_is_waited_for_is_missing(autojump_clock, nursery):
     lagging = Lagging(nursery, silent=True)
     await lagging.start()
 
@@ -265,9 +254,7 @@ async def test_leader_that_is_lost_while_it_is_waited_for_is_missing(
     nursery.cancel_scope.cancel()
 
 
-async def test_leader_that_reaches_no_quorum_says_so(
-    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_leader_that_reaches_no_quorum_says_so(autojump_clock, monkeypatch):
     """It leads for a moment longer: a silent leader would be the wrong word."""
     rig = Rig()
 
@@ -281,9 +268,7 @@ async def test_leader_that_reaches_no_quorum_says_so(
         await rig.proposer.propose(_service("web"))
 
 
-async def test_leader_that_is_cut_off_says_so_within_two_seconds(
-    autojump_clock: object, tmp_path: Path
-) -> None:
+async def test_leader_that_is_cut_off_says_so_within_two_seconds(autojump_clock, tmp_path):
     """It steps down, and whoever waits for it hears of the missing quorum."""
     async with running(tmp_path, "a", "b", "c") as cluster:
         leader = await cluster.leader()
@@ -308,7 +293,7 @@ async def _serve(
         pass
 
 
-def test_large_decisions_are_cut_into_proposals_of_bounded_size() -> None:
+def test_large_decisions_are_cut_into_proposals_of_bounded_size():
     """No proposal holds more items than fit in a Raft entry, and none is lost or reordered."""
     ids = tuple(str(i) for i in range(MAX_ITEMS * 2 + 5))
     commands = (DeleteService(id="a"), DeleteTasks(ids=ids), DeleteNode(id="n", expect=1))
@@ -321,9 +306,7 @@ def test_large_decisions_are_cut_into_proposals_of_bounded_size() -> None:
     assert isinstance(cut[-1][-1], DeleteNode)
 
 
-async def test_loop_decides_again_when_its_proposal_is_refused(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_loop_decides_again_when_its_proposal_is_refused(autojump_clock, nursery):
     """A decision made on a state that moved on is made again, on the new one, until it holds."""
     rig = Rig()
     seen: list[set[str]] = []
@@ -346,9 +329,7 @@ async def test_loop_decides_again_when_its_proposal_is_refused(
     nursery.cancel_scope.cancel()
 
 
-async def test_loop_is_not_kept_busy_by_what_is_refused_for_good(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_loop_is_not_kept_busy_by_what_is_refused_for_good(autojump_clock, nursery):
     """It tries again now and then, and at once when something changes."""
     rig = Rig()
     refused = PutService(service=_service("web").service, expect=99)
@@ -368,9 +349,7 @@ async def test_loop_is_not_kept_busy_by_what_is_refused_for_good(
     nursery.cancel_scope.cancel()
 
 
-async def test_loop_sees_every_change_that_came_while_it_was_busy(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_loop_sees_every_change_that_came_while_it_was_busy(autojump_clock, nursery):
     """Dirty identifiers gather while a loop proposes; none is forgotten."""
     rig = Rig()
     seen: set[str] = set()
@@ -394,8 +373,8 @@ async def test_loop_sees_every_change_that_came_while_it_was_busy(
 
 
 async def test_loop_catches_up_in_parts_before_it_decides_in_batches(
-    autojump_clock: object, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    autojump_clock, nursery, monkeypatch
+):
     """A cache that has seen only a part of a change must not be asked."""
     monkeypatch.setattr("swarmlet.manager.loops.PART_ITEMS", 3)
     rig = Rig()
@@ -420,12 +399,8 @@ async def test_loop_catches_up_in_parts_before_it_decides_in_batches(
 
 @pytest.mark.parametrize(("nodes", "expected"), [(1, [1, 1, 1]), (2, [1, 2])])
 async def test_changes_gather_only_in_a_large_cluster(
-    nodes: int,
-    expected: list[int],
-    autojump_clock: object,
-    nursery: trio.Nursery,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+    nodes, expected, autojump_clock, nursery, monkeypatch
+):
     monkeypatch.setattr("swarmlet.manager.loops.DEBOUNCE_NODES", 2)
     rig, sizes = Rig(), list[int]()
     for number in range(nodes):

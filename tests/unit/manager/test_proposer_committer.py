@@ -1,6 +1,5 @@
 """Group commit."""
 
-import pytest
 import trio
 from swarmlet.consensus.interface import ApplyResult, ProposalId
 from swarmlet.manager.proposer import MAX_BATCH, Committer
@@ -10,9 +9,7 @@ from swarmlet.state.commands import DeleteTasks, ReportTasks, TaskReport
 from tests.unit.manager.rig import NOW, Rig
 
 
-async def test_what_waits_together_is_committed_together(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_what_waits_together_is_committed_together(autojump_clock, nursery):
     """A hundred commands that wait cost one log entry."""
     rig = Rig()
     committer = Committer(rig.proposer)
@@ -24,9 +21,7 @@ async def test_what_waits_together_is_committed_together(
     nursery.cancel_scope.cancel()
 
 
-async def test_no_proposal_outgrows_its_limit(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_no_proposal_outgrows_its_limit(autojump_clock, nursery):
     """Large commands are spread over proposals; one that is too large goes alone."""
     rig = Rig()
     committer = Committer(rig.proposer)
@@ -42,8 +37,8 @@ async def test_no_proposal_outgrows_its_limit(
 
 
 async def test_commit_whose_outcome_is_not_known_is_not_dropped(
-    autojump_clock: object, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    autojump_clock, nursery, monkeypatch
+):
     """A leader with a slow disk has a quorum, and nothing commits in time."""
     rig = Rig()
     committer = Committer(rig.proposer)
@@ -62,9 +57,7 @@ async def test_commit_whose_outcome_is_not_known_is_not_dropped(
     nursery.cancel_scope.cancel()
 
 
-async def test_commit_is_tried_again_until_there_is_a_quorum(
-    autojump_clock: object, nursery: trio.Nursery
-) -> None:
+async def test_commit_is_tried_again_until_there_is_a_quorum(autojump_clock, nursery):
     """Losing the quorum delays a report; it does not lose it."""
     rig = Rig()
     committer = Committer(rig.proposer)

@@ -17,7 +17,7 @@ def an_event(number: int) -> ClusterEvent:
     )
 
 
-def test_it_forgets_the_oldest_and_a_follower_sees_the_gap() -> None:
+def test_it_forgets_the_oldest_and_a_follower_sees_the_gap():
     chronicle = EventLog()
     for number in range(EVENTS_KEPT + 3):
         chronicle.publish(an_event(number))
@@ -30,7 +30,7 @@ def test_it_forgets_the_oldest_and_a_follower_sees_the_gap() -> None:
     assert (last.first, last.end, last.events) == (EVENTS_KEPT + 3, EVENTS_KEPT + 3, [])
 
 
-async def test_a_new_event_wakes_all_who_wait(autojump_clock: object) -> None:
+async def test_a_new_event_wakes_all_who_wait(autojump_clock):
     chronicle = EventLog()
     async with trio.open_nursery() as nursery:
         for _ in range(3):
@@ -44,7 +44,7 @@ def write(replica: Replica, second: int, *commands: AnyCommand) -> None:
     replica.apply(index, encode(commands, Instant(second * SECOND)))
 
 
-def test_a_replica_tells_each_entry_once_at_the_managers_time() -> None:
+def test_a_replica_tells_each_entry_once_at_the_managers_time():
     replica = Replica()
     write(replica, 1, PutService(service=a_service(), expect=0))
     write(replica, 2, PutService(service=a_service(), expect=7))  # refused: nothing happened
@@ -53,7 +53,7 @@ def test_a_replica_tells_each_entry_once_at_the_managers_time() -> None:
     assert told == [("create", 1), ("remove", 3)]
 
 
-def test_a_snapshot_tells_a_new_replica_nothing_and_an_old_one_what_it_missed() -> None:
+def test_a_snapshot_tells_a_new_replica_nothing_and_an_old_one_what_it_missed():
     ahead, behind, new = Replica(), Replica(), Replica()
     for replica in (ahead, behind):
         write(replica, 1, PutService(service=a_service(), expect=0))
@@ -64,7 +64,7 @@ def test_a_snapshot_tells_a_new_replica_nothing_and_an_old_one_what_it_missed() 
     assert new.event_log.page().events == []
 
 
-async def test_another_leader_is_told_of_and_the_first_is_not() -> None:
+async def test_another_leader_is_told_of_and_the_first_is_not():
     rig = ManagerRig()
     managers = [a_node(ident, role=Role.MANAGER) for ident in ("m1", "m2")]
     write(rig.replica, 1, *(PutNode(node=node, expect=0) for node in managers))

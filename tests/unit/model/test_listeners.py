@@ -9,7 +9,7 @@ def hosts(*listeners: Listener, count: int = 1) -> list[HostListeners]:
     return [HostListeners(f"m{n}", f"192.0.2.{n}", listeners) for n in range(1, count + 1)]
 
 
-def test_programs_are_named_with_their_nodes() -> None:
+def test_programs_are_named_with_their_nodes():
     """Once, however many nodes have them; other protocols and ports are nobody's loss."""
     there = hosts(SSH, Listener("udp", 53, "dnsmasq"), count=5)
     (found,) = find_conflicts({("tcp", 22), ("tcp", 53), ("udp", 54)}, there)
@@ -18,7 +18,7 @@ def test_programs_are_named_with_their_nodes() -> None:
     assert find_conflicts({("udp", 53)}, there)[0].is_ssh is False
 
 
-def test_ssh_is_known_by_its_port_or_its_program() -> None:
+def test_ssh_is_known_by_its_port_or_its_program():
     """Unless only the host itself can come in by it."""
     for listener, is_ssh in (
         (Listener("tcp", 22, "systemd"), True),
@@ -31,7 +31,7 @@ def test_ssh_is_known_by_its_port_or_its_program() -> None:
         assert found.is_ssh is is_ssh
 
 
-def test_a_port_at_one_address_takes_only_that() -> None:
+def test_a_port_at_one_address_takes_only_that():
     """From who listens there, or everywhere on the node that has it; all can still be reached."""
     (found,) = find_conflicts({("tcp", 22)}, hosts(SSH, count=3), address="192.0.2.2")
     assert (found.nodes, found.is_ssh) == (("m2",), False)

@@ -71,7 +71,7 @@ def filled(text: str) -> str:
         ("a {{-1}}", "a -1"),
     ],
 )
-def test_filled_in_as_by_go(text: str, result: str) -> None:
+def test_filled_in_as_by_go(text, result):
     assert filled(text) == result
 
 
@@ -113,7 +113,7 @@ def test_filled_in_as_by_go(text: str, result: str) -> None:
         ("{{if true}}" * 21 + "{{end}}" * 21, "line 1, column 223", "more than 20 levels"),
     ],
 )
-def test_what_cannot_be_read_is_refused(text: str, place: str, reason: str) -> None:
+def test_what_cannot_be_read_is_refused(text, place, reason):
     with pytest.raises(BadTemplate) as refusal:
         Template(text, LOOKUPS)
     assert str(refusal.value).startswith(f"template, {place}: ")
@@ -135,14 +135,14 @@ def test_what_cannot_be_read_is_refused(text: str, place: str, reason: str) -> N
         ("{{ join `,` 1 }}", "join cannot take these arguments"),
     ],
 )
-def test_what_cannot_be_filled_in_is_said(text: str, reason: str) -> None:
+def test_what_cannot_be_filled_in_is_said(text, reason):
     template = Template(f"\n{text}", LOOKUPS)
     with pytest.raises(BadTemplate) as refusal:
         template.render(SCOPE)
     assert str(refusal.value) == f"template, line 2, column 4: {reason}"
 
 
-def test_specs_have_no_lookups() -> None:
+def test_specs_have_no_lookups():
     with pytest.raises(
         BadTemplate, match="there is no such function; the functions here are and, eq,"
     ):
@@ -152,12 +152,12 @@ def test_specs_have_no_lookups() -> None:
 @pytest.mark.parametrize(
     "text", ["{{print " + "1 " * 80_000 + "}}", '{{"a"' + " | print" * 3_000 + "}}"]
 )
-def test_a_long_action_is_refused_at_once(text: str) -> None:
+def test_a_long_action_is_refused_at_once(text):
     with pytest.raises(BadTemplate, match="words in one action"):
         Template(text, LOOKUPS)
 
 
-def test_the_longest_pipeline_is_filled_in() -> None:
+def test_the_longest_pipeline_is_filled_in():
     assert filled('{{"a"' + " | print" * 99 + "}}") == "a"
 
 
@@ -170,7 +170,7 @@ def test_the_longest_pipeline_is_filled_in() -> None:
         '{{join (secret "key") "a" "b" "c" "d" | eq ""}}',
     ],
 )
-def test_a_result_has_a_bound(text: str) -> None:
+def test_a_result_has_a_bound(text):
     """A short template could name a large secret many thousand times."""
     scope = TemplateScope(FACTS.fields, {"secret": lambda _: "x" * (RESULT // 2)})
     assert len(Template('{{secret "key"}}' * 2, LOOKUPS).render(scope)) == RESULT
@@ -178,7 +178,7 @@ def test_a_result_has_a_bound(text: str) -> None:
         Template(text, LOOKUPS).render(scope)
 
 
-def test_no_refusal_quotes_the_text() -> None:
+def test_no_refusal_quotes_the_text():
     for text in ('{{ hidden "x" }}', "{{ .Hidden }}", "hidden {{", '{{ printf "hidden%d" }}'):
         with pytest.raises(BadTemplate) as refusal:
             filled(text)
@@ -195,7 +195,7 @@ PIECES = st.sampled_from(
 
 
 @given(st.lists(PIECES, max_size=25).map("".join))
-def test_any_text_is_filled_in_or_refused(text: str) -> None:
+def test_any_text_is_filled_in_or_refused(text):
     try:
         filled(text)
     except BadTemplate as exc:
@@ -203,14 +203,14 @@ def test_any_text_is_filled_in_or_refused(text: str) -> None:
 
 
 @given(st.text().filter(lambda text: "{{" not in text))
-def test_text_without_actions_stays_as_it_is(text: str) -> None:
+def test_text_without_actions_stays_as_it_is(text):
     assert filled(text) == text
 
 
 # --- specs --------------------------------------------------------------------------------------
 
 
-def test_places_of_a_spec_are_filled_in() -> None:
+def test_places_of_a_spec_are_filled_in():
     container = ContainerSpec(
         hostname="{{.Service.Name}}-{{.Task.Slot}}",
         env=("{{A}}={{.Node.Hostname}}", "BARE", "B=x={{.Task.ID}}", "C="),

@@ -1,7 +1,6 @@
 """The loop around plan and kernel, with a kernel that obeys, and one that refuses."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import Path
 
 import pytest
 import trio
@@ -116,7 +115,7 @@ class Rig:
 
 
 @pytest.fixture
-def rig(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Rig:
+def rig(tmp_path, monkeypatch):
     async def deaf(*_: object, **__: object) -> None:
         await trio.sleep_forever()
 
@@ -168,9 +167,7 @@ def tables(*, serving: bool = True, weight: int = 1) -> ForwardingTables:
     )
 
 
-async def test_what_is_given_is_applied_whole_and_then_by_changes(
-    rig: Rig, nursery: trio.Nursery
-) -> None:
+async def test_what_is_given_is_applied_whole_and_then_by_changes(rig, nursery):
     """The first time the tables are put in place; then only what changed."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
@@ -202,7 +199,7 @@ def encrypted() -> ForwardingTables:
     )
 
 
-async def test_tunnels_come_before_what_needs_them(rig: Rig, nursery: trio.Nursery) -> None:
+async def test_tunnels_come_before_what_needs_them(rig, nursery):
     """With the private key that belongs to the public one; and they go with their need."""
     await nursery.start(rig.forwarder.run)
     own = keys(1)
@@ -218,9 +215,7 @@ async def test_tunnels_come_before_what_needs_them(rig: Rig, nursery: trio.Nurse
     assert "10.1.0.9/32" in rig.kernel.links.routes
 
 
-async def test_other_networks_do_without_tunnels_that_cannot_be_made(
-    rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_other_networks_do_without_tunnels_that_cannot_be_made(rig, nursery, autojump_clock):
     """Encrypted ones are refused meanwhile, with the reason; and it is tried again."""
     await nursery.start(rig.forwarder.run)
     rig.kernel.no_tunnels = True
@@ -239,7 +234,7 @@ async def test_other_networks_do_without_tunnels_that_cannot_be_made(
     assert rig.forwarder.tunnel_problem() == ""
 
 
-async def test_a_burst_of_records_is_one_change(rig: Rig, nursery: trio.Nursery) -> None:
+async def test_a_burst_of_records_is_one_change(rig, nursery):
     """Only the last one counts."""
     await nursery.start(rig.forwarder.run)
     for weight in range(1, 50):
@@ -249,9 +244,7 @@ async def test_a_burst_of_records_is_one_change(rig: Rig, nursery: trio.Nursery)
     assert rig.forwarder.statistics().applied == 49
 
 
-async def test_a_node_that_does_not_know_itself_touches_nothing(
-    rig: Rig, nursery: trio.Nursery
-) -> None:
+async def test_a_node_that_does_not_know_itself_touches_nothing(rig, nursery):
     """What an earlier life of it left in the kernel goes on."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(ForwardingTables())
@@ -261,9 +254,7 @@ async def test_a_node_that_does_not_know_itself_touches_nothing(
 
 
 @pytest.mark.parametrize("broken", ["kernel", "nft"])
-async def test_what_fails_is_tried_until_it_works(
-    rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock, broken: str
-) -> None:
+async def test_what_fails_is_tried_until_it_works(rig, nursery, autojump_clock, broken):
     """Said once, and then what the kernel holds is looked at anew."""
     rig.kernel.broken = broken == "kernel"
     rig.nft.refuse = lambda _: broken == "nft"
@@ -280,9 +271,7 @@ async def test_what_fails_is_tried_until_it_works(
     assert "10.1.0.9/32" in rig.kernel.links.routes
 
 
-async def test_a_change_that_the_kernel_refuses_becomes_a_replacement(
-    rig: Rig, nursery: trio.Nursery
-) -> None:
+async def test_a_change_that_the_kernel_refuses_becomes_a_replacement(rig, nursery):
     """Somebody took away what it builds on."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
@@ -297,9 +286,7 @@ async def test_a_change_that_the_kernel_refuses_becomes_a_replacement(
 
 
 @pytest.mark.parametrize("heard", [True, False])
-async def test_foreign_changes_are_repaired(
-    rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock, heard: bool
-) -> None:
+async def test_foreign_changes_are_repaired(rig, nursery, autojump_clock, heard):
     """At once where they are heard of, within a minute where not."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
@@ -313,12 +300,8 @@ async def test_foreign_changes_are_repaired(
 
 @pytest.mark.parametrize(("news", "walks"), [(KernelChange.LINKS, 0), (KernelChange.RULES, 1)])
 async def test_all_flows_are_walked_only_when_rules_were_in_doubt(
-    rig: Rig,
-    nursery: trio.Nursery,
-    autojump_clock: trio.testing.MockClock,
-    news: KernelChange,
-    walks: int,
-) -> None:
+    rig, nursery, autojump_clock, news, walks
+):
     """Each container that starts changes links; a walk takes milliseconds, however few flows."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
@@ -329,9 +312,7 @@ async def test_all_flows_are_walked_only_when_rules_were_in_doubt(
     assert rig.walks - before == walks
 
 
-async def test_a_changed_setting_is_noticed_though_nobody_tells_of_it(
-    rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_changed_setting_is_noticed_though_nobody_tells_of_it(rig, nursery, autojump_clock):
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
     await rig.forwarder.wait_applied()
@@ -345,12 +326,8 @@ async def test_a_changed_setting_is_noticed_though_nobody_tells_of_it(
 
 @pytest.mark.parametrize("doubted", [False, True])
 async def test_clients_of_a_node_that_is_lost_are_made_to_speak(
-    rig: Rig,
-    nursery: trio.Nursery,
-    autojump_clock: trio.testing.MockClock,
-    monkeypatch: pytest.MonkeyPatch,
-    doubted: bool,
-) -> None:
+    rig, nursery, autojump_clock, monkeypatch, doubted
+):
     """Also when all that the host holds is looked at in the same moment; and nobody else's are."""
     asked: list[set[str]] = []
 
@@ -372,8 +349,8 @@ async def test_clients_of_a_node_that_is_lost_are_made_to_speak(
 
 
 async def test_bridges_that_begin_to_ask_iptables_are_noticed_though_nobody_tells_of_it(
-    rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+    rig, nursery, autojump_clock
+):
     """A module is loaded: redirected packets between two tasks of this node would be lost."""
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
@@ -411,7 +388,7 @@ class Host:
 
 
 @pytest.fixture
-async def host(rig: Rig, nursery: trio.Nursery) -> Host:
+async def host(rig, nursery):
     host = Host(rig)
     await nursery.start(rig.forwarder.run)
     there = tables()
@@ -422,7 +399,7 @@ async def host(rig: Rig, nursery: trio.Nursery) -> Host:
     return host
 
 
-async def test_what_comes_and_goes_with_tasks_is_no_damage(host: Host, autojump_clock) -> None:
+async def test_what_comes_and_goes_with_tasks_is_no_damage(host, autojump_clock):
     """A bridge that the engine has just made, a container that was plugged in, or that ended."""
     host.kernel.bridges = frozenset({host.bridge})
     host.kernel.others_set(host.setting, "1")
@@ -435,7 +412,7 @@ async def test_what_comes_and_goes_with_tasks_is_no_damage(host: Host, autojump_
     assert await host.repairs() == 0
 
 
-async def test_what_others_did_to_bridges_and_ports_is_damage(host: Host, autojump_clock) -> None:
+async def test_what_others_did_to_bridges_and_ports_is_damage(host, autojump_clock):
     host.kernel.bridges = frozenset({host.bridge})
     host.ports("veth1")
     await host.repairs()
@@ -446,7 +423,7 @@ async def test_what_others_did_to_bridges_and_ports_is_damage(host: Host, autoju
     assert await host.repairs() == 1
 
 
-async def test_a_bridge_that_was_set_up_is_nobodys_to_change(host: Host, autojump_clock) -> None:
+async def test_a_bridge_that_was_set_up_is_nobodys_to_change(host, autojump_clock):
     """Before any look at it: who had it made sets it up at once."""
     host.kernel.bridges = frozenset({host.bridge})
     await host.forwarder.configure_bridge(network(1))
@@ -454,9 +431,7 @@ async def test_a_bridge_that_was_set_up_is_nobodys_to_change(host: Host, autojum
     assert await host.repairs() == 1
 
 
-async def test_an_engine_whose_rules_were_flushed_is_said_once(
-    host: Host, capsys: pytest.CaptureFixture[str], autojump_clock
-) -> None:
+async def test_an_engine_whose_rules_were_flushed_is_said_once(host, capsys, autojump_clock):
     """Until it has made them anew; one that never had any is no news."""
     capsys.readouterr()
     for chain, gone, said in (
@@ -481,9 +456,7 @@ def plugged(kernel: FakeKernel, **ports: BridgePort) -> None:
     kernel.facts = replace(kernel.facts, ports=ports)
 
 
-async def test_a_container_that_is_named_is_pinned_at_once(
-    host: Host, rig: Rig, autojump_clock
-) -> None:
+async def test_a_container_that_is_named_is_pinned_at_once(host, rig, autojump_clock):
     """At the port that leads to its namespace, in that network; and gets what is its."""
     plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1), veth2=BridgePort(BRIDGE, 8, 2))
     scripts = len(rig.nft.scripts)
@@ -503,7 +476,7 @@ async def test_a_container_that_is_named_is_pinned_at_once(
     assert rig.kernel.seated == [OWNER, OWNER]
 
 
-async def test_an_owner_goes_with_its_port(host: Host, rig: Rig, autojump_clock) -> None:
+async def test_an_owner_goes_with_its_port(host, rig, autojump_clock):
     """A number of a namespace is used again; who has it next is somebody else."""
     plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
     await host.forwarder.set_port_owners([Sandbox(1, {BRIDGE: OWNER})])
@@ -515,8 +488,8 @@ async def test_an_owner_goes_with_its_port(host: Host, rig: Rig, autojump_clock)
 
 @pytest.mark.parametrize("named", [True, False])
 async def test_rules_of_before_stay_until_it_is_known_whom_they_are_about(
-    rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock, named: bool
-) -> None:
+    rig, nursery, autojump_clock, named
+):
     """But an engine that does not answer is not waited for for ever."""
     plugged(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1))
     rig.forwarder.set_tables(replace(tables(), me=2))

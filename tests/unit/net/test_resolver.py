@@ -6,7 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import msgspec
@@ -51,13 +51,13 @@ def with_backends(count: int, port: int) -> NameTable:
 # --- files --------------------------------------------------------------------------------------
 
 
-def test_table_is_read_back_as_it_was_written() -> None:
+def test_table_is_read_back_as_it_was_written():
     whole = table(53, nameservers={"t1": ("192.0.2.53",)})
     assert files.decode_table(files.encode_table(whole)) == whole
 
 
 @given(st.data())
-def test_damaged_table_is_never_taken_for_a_good_one(data: st.DataObject) -> None:
+def test_damaged_table_is_never_taken_for_a_good_one(data):
     good = files.encode_table(with_backends(2, 53))
     at = data.draw(st.integers(0, len(good) - 1))
     bad = bytearray(good)
@@ -69,24 +69,24 @@ def test_damaged_table_is_never_taken_for_a_good_one(data: st.DataObject) -> Non
 
 
 @given(st.binary(max_size=100))
-def test_any_bytes_as_a_table_are_damaged(raw: bytes) -> None:
+def test_any_bytes_as_a_table_are_damaged(raw):
     with pytest.raises(BadNameTable):
         files.decode_table(raw)
 
 
-def test_table_of_another_format_says_so() -> None:
+def test_table_of_another_format_says_so():
     with pytest.raises(BadNameTable, match="format 9"):
         files.decode_table(b"\x09" + files.encode_table(with_backends(1, 53))[1:])
 
 
-def test_table_is_its_owners_only(tmp_path: Path) -> None:
+def test_table_is_its_owners_only(tmp_path):
     files.replace(tmp_path / "new" / "file", b"x")
     assert (tmp_path / "new" / "file").stat().st_mode & 0o777 == 0o600
     assert (tmp_path / "new").stat().st_mode & 0o777 == 0o700
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["file"]
 
 
-def test_record_names_a_running_process_only(tmp_path: Path) -> None:
+def test_record_names_a_running_process_only(tmp_path):
     file = tmp_path / RECORD
     assert files.read_record(file) is None
     mine = files.this_process("1")
@@ -133,7 +133,7 @@ def write(directory: Path, data: NameTable | bytes) -> None:
     files.replace(directory / TABLE, raw)
 
 
-async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path: Path) -> None:
+async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path):
     port = dns_lab.free_port()
     write(tmp_path, with_backends(1, port))
     async with process(tmp_path):
@@ -153,7 +153,7 @@ async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path: P
         await until_backends(3, port)
 
 
-async def test_process_ends_at_sigterm_and_takes_its_name_off_the_record(tmp_path: Path) -> None:
+async def test_process_ends_at_sigterm_and_takes_its_name_off_the_record(tmp_path):
     write(tmp_path, with_backends(1, dns_lab.free_port()))
     async with process(tmp_path, "--record", str(tmp_path / RECORD)) as running:
         record = files.read_record(tmp_path / RECORD)
@@ -166,9 +166,7 @@ async def test_process_ends_at_sigterm_and_takes_its_name_off_the_record(tmp_pat
     assert not (tmp_path / RECORD).exists()
 
 
-async def test_process_ends_when_another_is_the_resolver_and_no_question_is_lost(
-    tmp_path: Path,
-) -> None:
+async def test_process_ends_when_another_is_the_resolver_and_no_question_is_lost(tmp_path):
     port = dns_lab.free_port()
     write(tmp_path, with_backends(1, port))
     record = ("--record", str(tmp_path / RECORD))
@@ -181,9 +179,7 @@ async def test_process_ends_when_another_is_the_resolver_and_no_question_is_lost
         assert second.poll() is None
 
 
-async def test_process_without_a_table_ends(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_process_without_a_table_ends(tmp_path, monkeypatch):
     monkeypatch.setattr(resolver, "TABLE_WITHIN", 0.01)
     options = resolver.parse_args(["--table", str(tmp_path / TABLE)])
     assert await resolver._run(options) == 1
@@ -193,7 +189,7 @@ async def test_process_without_a_table_ends(
 
 
 @pytest.fixture
-def directory(tmp_path: Path) -> Iterator[Path]:
+def directory(tmp_path):
     """Where a keeper keeps a resolver. It outlives its keeper, so it is killed here."""
     yield tmp_path
     (tmp_path / TABLE).unlink(missing_ok=True)
@@ -235,7 +231,7 @@ def alive(record: ProcessRecord) -> bool:
     return Path(f"/proc/{record.pid}/fd/0").exists()
 
 
-async def test_first_table_starts_a_resolver(directory: Path) -> None:
+async def test_first_table_starts_a_resolver(directory):
     port = dns_lab.free_port()
     async with kept(directory, port) as keeper:
         await publish(keeper, 2)
@@ -246,7 +242,7 @@ async def test_first_table_starts_a_resolver(directory: Path) -> None:
         await until_backends(3, port)
 
 
-async def test_resolver_outlives_its_keeper_and_the_next_keeper_keeps_it(directory: Path) -> None:
+async def test_resolver_outlives_its_keeper_and_the_next_keeper_keeps_it(directory):
     port = dns_lab.free_port()
     async with kept(directory, port) as keeper:
         await publish(keeper, 2)
@@ -258,7 +254,7 @@ async def test_resolver_outlives_its_keeper_and_the_next_keeper_keeps_it(directo
         await until_backends(3, port)
 
 
-async def test_killed_resolver_is_started_again(directory: Path) -> None:
+async def test_killed_resolver_is_started_again(directory):
     port = dns_lab.free_port()
     async with kept(directory, port) as keeper:
         await publish(keeper, 2)
@@ -268,7 +264,7 @@ async def test_killed_resolver_is_started_again(directory: Path) -> None:
         assert (await running(keeper, but=first.pid)).pid != first.pid
 
 
-async def test_resolver_killed_while_no_daemon_ran_is_started_by_the_next(directory: Path) -> None:
+async def test_resolver_killed_while_no_daemon_ran_is_started_by_the_next(directory):
     port = dns_lab.free_port()
     async with kept(directory, port) as keeper:
         await publish(keeper, 2)
@@ -280,7 +276,7 @@ async def test_resolver_killed_while_no_daemon_ran_is_started_by_the_next(direct
         assert await backends(port) == 2
 
 
-async def test_resolver_of_another_version_is_succeeded_without_a_gap(directory: Path) -> None:
+async def test_resolver_of_another_version_is_succeeded_without_a_gap(directory):
     port = dns_lab.free_port()
     async with kept(directory, port, version="1") as keeper:
         await publish(keeper, 2)
@@ -297,7 +293,7 @@ async def test_resolver_of_another_version_is_succeeded_without_a_gap(directory:
         assert second.version == "2"
 
 
-async def test_stopped_resolver_ends_and_stays_ended_until_the_next_table(directory: Path) -> None:
+async def test_stopped_resolver_ends_and_stays_ended_until_the_next_table(directory):
     port = dns_lab.free_port()
     async with kept(directory, port) as keeper:
         await publish(keeper, 2)
@@ -313,9 +309,7 @@ async def test_stopped_resolver_ends_and_stays_ended_until_the_next_table(direct
         assert await backends(port) == 2
 
 
-async def test_stop_ends_a_resolver_that_is_deaf(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_stop_ends_a_resolver_that_is_deaf(directory, monkeypatch):
     monkeypatch.setattr(supervisor, "ENDS_WITHIN", 0.2)
     async with kept(directory) as keeper:
         await publish(keeper, 2)
@@ -325,9 +319,7 @@ async def test_stop_ends_a_resolver_that_is_deaf(
         await eventually(lambda: not alive(first))
 
 
-async def test_a_resolver_that_hangs_is_noticed_and_replaced(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_resolver_that_hangs_is_noticed_and_replaced(directory, monkeypatch):
     """It has its process and its port, and no word comes from it."""
     monkeypatch.setattr(supervisor, "ENDS_WITHIN", 0.2)
     monkeypatch.setattr(supervisor, "ANSWERS_WITHIN", 0.2)
@@ -343,9 +335,7 @@ async def test_a_resolver_that_hangs_is_noticed_and_replaced(
         await eventually_async(lambda: well(keeper))
 
 
-async def test_a_resolver_answers_for_itself_while_the_hosts_own_are_silent(
-    directory: Path,
-) -> None:
+async def test_a_resolver_answers_for_itself_while_the_hosts_own_are_silent(directory):
     """A host without a way to its name servers has a resolver that is well."""
     port = dns_lab.free_port()
     (directory / "resolv.conf").write_text(f"nameserver {dns_lab.outside(1)}\n")
@@ -363,9 +353,7 @@ async def well(keeper: ResolverSupervisor) -> bool:
     return await keeper.problem() == ""
 
 
-async def test_resolver_that_cannot_start_is_tried_again(
-    directory: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_resolver_that_cannot_start_is_tried_again(directory, monkeypatch):
     monkeypatch.setattr(supervisor, "FIRST_PAUSE", 0.01)
     port = dns_lab.free_port()
     with monkeypatch.context() as patch:
@@ -381,7 +369,7 @@ async def test_resolver_that_cannot_start_is_tried_again(
         assert await backends(port) == 2
 
 
-async def test_names_are_answered_once_they_are_published(directory: Path) -> None:
+async def test_names_are_answered_once_they_are_published(directory):
     port = dns_lab.free_port()
     async with kept(directory, port) as keeper:
         await trio.testing.wait_all_tasks_blocked()
@@ -390,8 +378,8 @@ async def test_names_are_answered_once_they_are_published(directory: Path) -> No
 
 
 async def test_names_that_cannot_be_answered_keep_nobody_waiting(
-    tmp_path: Path, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    tmp_path, autojump_clock, monkeypatch
+):
     async def never(_keeper: ResolverSupervisor) -> bool:
         return False
 
@@ -402,13 +390,13 @@ async def test_names_that_cannot_be_answered_keep_nobody_waiting(
         assert trio.current_time() < 60
 
 
-async def test_table_that_cannot_be_written_is_a_failure_of_the_disk(tmp_path: Path) -> None:
+async def test_table_that_cannot_be_written_is_a_failure_of_the_disk(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(DiskFailed):
         await publish(ResolverSupervisor(tmp_path / "file"), 2)
 
 
-async def test_same_table_is_not_written_twice(tmp_path: Path) -> None:
+async def test_same_table_is_not_written_twice(tmp_path):
     keeper = ResolverSupervisor(tmp_path)
     await publish(keeper, 2)
     before = keeper.table.stat()

@@ -62,13 +62,11 @@ class Host:
 
 
 @pytest.fixture
-def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, inline_threads) -> Host:
+def host(tmp_path, monkeypatch, inline_threads):
     return Host(tmp_path, monkeypatch)
 
 
-async def test_an_address_that_is_gone_is_replaced_by_the_only_other(
-    host: Host, autojump_clock
-) -> None:
+async def test_an_address_that_is_gone_is_replaced_by_the_only_other(host, autojump_clock):
     host.addresses = ["10.0.0.13"]
     file, trouble = await host.looks()
     assert (file.advertise_addr, trouble, host.changes) == ("10.0.0.13:2377", "", 1)
@@ -76,9 +74,7 @@ async def test_an_address_that_is_gone_is_replaced_by_the_only_other(
 
 
 @pytest.mark.parametrize("left", [["10.0.0.13", "10.0.0.14"], []])
-async def test_where_there_is_a_choice_or_none_an_operator_is_asked(
-    host: Host, autojump_clock, left: list[str]
-) -> None:
+async def test_where_there_is_a_choice_or_none_an_operator_is_asked(host, autojump_clock, left):
     host.addresses = left
     file, trouble = await host.looks()
     assert file.advertise_addr == FILE.advertise_addr
@@ -86,9 +82,7 @@ async def test_where_there_is_a_choice_or_none_an_operator_is_asked(
     assert all(address in trouble for address in left)
 
 
-async def test_the_address_of_an_address_translation_is_not_missed(
-    host: Host, autojump_clock
-) -> None:
+async def test_the_address_of_an_address_translation_is_not_missed(host, autojump_clock):
     """This machine never had it."""
     outside = replace(FILE, advertise_addr="203.0.113.7:2377", had_addr=False)
     assert await host.looks(outside) == (outside, "")
@@ -96,8 +90,8 @@ async def test_the_address_of_an_address_translation_is_not_missed(
 
 @pytest.mark.parametrize("setting", ["10.0.0.13", "203.0.113.7:7946", "lo"])
 async def test_a_daemon_that_is_started_with_another_address_has_that(
-    host: Host, autojump_clock, setting: str
-) -> None:
+    host, autojump_clock, setting
+):
     file, trouble = await host.looks(setting=setting)
     expected = {"10.0.0.13": "10.0.0.13:2377", "lo": "127.0.0.1:2377"}.get(setting, setting)
     assert (file.advertise_addr, file.asked_addr, trouble) == (
@@ -111,15 +105,13 @@ async def test_a_daemon_that_is_started_with_another_address_has_that(
     assert after.advertise_addr == FILE.advertise_addr
 
 
-async def test_a_setting_that_is_no_address_changes_nothing_and_is_named(
-    host: Host, autojump_clock
-) -> None:
+async def test_a_setting_that_is_no_address_changes_nothing_and_is_named(host, autojump_clock):
     file, trouble = await host.looks(setting="0.0.0.0")
     assert file == FILE
     assert "0.0.0.0" in trouble
 
 
-async def test_a_chosen_address_is_taken_again_when_it_is_back(host: Host, autojump_clock) -> None:
+async def test_a_chosen_address_is_taken_again_when_it_is_back(host, autojump_clock):
     chosen = replace(FILE, asked_addr=f"{OLD}:2377", advertise_addr="10.0.0.13:2377")
     host.addresses = [OLD, "10.0.0.13"]
     file, _ = await host.looks(chosen)
@@ -132,7 +124,7 @@ def device(name: str, *addresses: str, **marks: object) -> dict[str, Any]:
     return {"ifname": name, "addr_info": shown}
 
 
-def test_addresses_of_containers_and_overlays_are_not_for_other_nodes() -> None:
+def test_addresses_of_containers_and_overlays_are_not_for_other_nodes():
     inside = ["lo", "docker0", "docker_gwbridge", "br-0123456789ab", "sl-5iit4g8zk5q4", "swl0"]
     listing = [device(name, "172.17.0.1") for name in inside]
     listing += [device("eth0", "10.0.0.3"), device("eth1", "10.1.0.3"), device("br0", "10.2.0.3")]
@@ -145,8 +137,8 @@ def test_addresses_of_containers_and_overlays_are_not_for_other_nodes() -> None:
 
 @pytest.mark.parametrize("reached", [True, False])
 async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_manager(
-    tmp_path: Path, autojump_clock: object, *, reached: bool
-) -> None:
+    tmp_path, autojump_clock, *, reached
+):
     """A slip must not make a manager unreachable that is well."""
     rig = Rig()
     await rig.found()
@@ -176,9 +168,7 @@ async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_m
         (FILE, "", ""),
     ],
 )
-def test_the_address_of_a_node_does_not_depend_on_who_leads(
-    monkeypatch: pytest.MonkeyPatch, file: NodeFile, known: str, said: str
-) -> None:
+def test_the_address_of_a_node_does_not_depend_on_who_leads(monkeypatch, file, known, said):
     monkeypatch.setattr(addresses, "has_address", lambda host: host in {OLD, "10.9.0.3"})
     peers = {"w1": SimpleNamespace(number=1, addr=known)}
     agent = SimpleNamespace(

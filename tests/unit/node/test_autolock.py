@@ -130,7 +130,7 @@ class Member:
 
 
 @pytest.fixture
-def found(tmp_path: Path) -> Callable[[str], Identity]:
+def found(tmp_path):
     """Make the files of a manager, under a lock or not."""
 
     def make(name: str) -> Identity:
@@ -155,8 +155,8 @@ def found(tmp_path: Path) -> Callable[[str], Identity]:
     ("before", "after"), [("", OLD), (OLD, NEW), (OLD, "")], ids=["locked", "rotated", "unlocked"]
 )
 async def test_a_power_cut_after_any_write_leaves_the_old_key_or_the_new_one(
-    tmp_path: Path, found: Callable[[str], Identity], before: str, after: str
-) -> None:
+    tmp_path, found, before, after
+):
     """Everything opens with just one of them, and the change goes on from there."""
     opened_by = []
     for writes in range(99):
@@ -183,9 +183,7 @@ async def test_a_power_cut_after_any_write_leaves_the_old_key_or_the_new_one(
     assert len(opened_by) > 6
 
 
-async def test_nothing_that_lay_open_opens_a_locked_manager(
-    tmp_path: Path, found: Callable[[str], Identity]
-) -> None:
+async def test_nothing_that_lay_open_opens_a_locked_manager(tmp_path, found):
     """A copy of the keys from before autolock is worth nothing, nor is what is on the disk now."""
     was = found("m")
     root = tmp_path / "m"
@@ -206,7 +204,7 @@ async def test_nothing_that_lay_open_opens_a_locked_manager(
     assert (locked.node_id, locked.key) == ("m1", "")
 
 
-async def test_a_worker_is_never_locked(tmp_path: Path, found: Callable[[str], Identity]) -> None:
+async def test_a_worker_is_never_locked(tmp_path, found):
     """Nor is one whose demotion was cut off before the manager's keyring was removed."""
     found("m")
     member = Member(tmp_path / "m")
@@ -221,9 +219,7 @@ async def test_a_worker_is_never_locked(tmp_path: Path, found: Callable[[str], I
         assert again.load_identity() is not None
 
 
-async def test_a_replica_that_catches_up_does_not_bring_old_locks_back(
-    tmp_path: Path, found: Callable[[str], Identity]
-) -> None:
+async def test_a_replica_that_catches_up_does_not_bring_old_locks_back(tmp_path, found):
     """What it shows of the past is followed only if a quorum says that it is the present."""
     found("m")
     member = Member(tmp_path / "m")
@@ -262,9 +258,7 @@ async def locked_member(root: Path) -> Member:
     return member
 
 
-async def test_a_power_cut_while_a_manager_begins_anew_costs_no_private_key(
-    tmp_path: Path, found: Callable[[str], Identity]
-) -> None:
+async def test_a_power_cut_while_a_manager_begins_anew_costs_no_private_key(tmp_path, found):
     """It was demoted and promoted again before it noticed; its log goes whole, or is there."""
     terms = []
     for changes in range(99):
@@ -292,9 +286,7 @@ async def test_a_power_cut_while_a_manager_begins_anew_costs_no_private_key(
     assert set(terms) == {0, 3}
 
 
-async def test_a_demotion_that_was_cut_off_is_finished_at_the_next_start(
-    tmp_path: Path, found: Callable[[str], Identity]
-) -> None:
+async def test_a_demotion_that_was_cut_off_is_finished_at_the_next_start(tmp_path, found):
     """A keyring that stayed would be in the way of the next promotion."""
     for changes in range(99):
         root = tmp_path / str(changes)

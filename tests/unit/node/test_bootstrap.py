@@ -29,12 +29,12 @@ def ingress_subnet(store: Store) -> str:
     return network.subnet
 
 
-def test_a_cluster_has_an_ingress_network_that_keeps_clear_of_its_first_host() -> None:
+def test_a_cluster_has_an_ingress_network_that_keeps_clear_of_its_first_host():
     assert ingress_subnet(founded(InitRequest())) == "10.0.0.0/24"
     assert ingress_subnet(founded(InitRequest(), "10.0.0.0/16")) == "10.1.0.0/24"
 
 
-def test_networks_get_their_addresses_from_where_the_user_said() -> None:
+def test_networks_get_their_addresses_from_where_the_user_said():
     request = InitRequest(address_pools=("172.30.0.0/16",), subnet_size=26, data_port=7789)
     store = founded(request)
     assert ingress_subnet(store) == "172.30.0.0/26"
@@ -42,11 +42,11 @@ def test_networks_get_their_addresses_from_where_the_user_said() -> None:
     assert (store.cluster.subnet_size, store.cluster.data_port) == (26, 7789)
 
 
-def test_a_host_that_routes_the_whole_pool_can_still_found_a_cluster() -> None:
+def test_a_host_that_routes_the_whole_pool_can_still_found_a_cluster():
     assert ingress_subnet(founded(InitRequest(), "10.0.0.0/8")) == "10.0.0.0/24"
 
 
-def test_a_new_cluster_has_the_settings_of_its_ca_that_it_was_given() -> None:
+def test_a_new_cluster_has_the_settings_of_its_ca_that_it_was_given():
     """A client that counts its wishes for a new CA goes on from where it began."""
     config = CaConfig(node_cert_expiry=7_776_000_000_000_000, force_rotate=6)
     cluster = founded(InitRequest(spec=ClusterSpec(ca_config=config))).cluster

@@ -29,7 +29,7 @@ CLUSTER = Cluster(
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     """Two nodes that run a service, and have completed a job."""
     world = World()
     world.fates["once:1"] = TaskState.COMPLETE
@@ -62,7 +62,7 @@ def restored(world: World, hostname: str = "new") -> tuple[World, Node]:
     return again, node
 
 
-def test_its_services_run_again_and_what_was_done_is_not_done_twice(world: World) -> None:
+def test_its_services_run_again_and_what_was_done_is_not_done_twice(world):
     """A job may have sent letters."""
     again, node = restored(world)
     again.fates["once:1"] = TaskState.COMPLETE
@@ -73,7 +73,7 @@ def test_its_services_run_again_and_what_was_done_is_not_done_twice(world: World
     assert {task.id for task in again.store.tasks_of_service("job")} == before
 
 
-def test_it_is_another_cluster_with_the_same_secrets(world: World) -> None:
+def test_it_is_another_cluster_with_the_same_secrets(world):
     """Its identifier keeps the two apart; who has a token can join it."""
     again, _ = restored(world)
     cluster = again.store.cluster
@@ -83,7 +83,7 @@ def test_it_is_another_cluster_with_the_same_secrets(world: World) -> None:
     assert [secret.data for secret in again.store.secrets.all()] == [b"s3cret"]
 
 
-def test_a_machine_that_was_in_it_keeps_its_labels(world: World) -> None:
+def test_a_machine_that_was_in_it_keeps_its_labels(world):
     """Services that want them find them again; of the others an operator is told."""
     manager, worker = bootstrap.former_nodes(world.store)
     assert (manager.hostname, manager.role) == ("host-m1", Role.MANAGER)
@@ -92,7 +92,7 @@ def test_a_machine_that_was_in_it_keeps_its_labels(world: World) -> None:
     assert restored(world, "host-m1")[1].spec.labels == {}
 
 
-def test_a_backup_of_a_newer_version_is_refused(world: World) -> None:
+def test_a_backup_of_a_newer_version_is_refused(world):
     newer = msgspec.msgpack.decode(snapshot.snapshot_store(world.store)())
     newer[0] = FORMAT + 1
     with pytest.raises(InvalidInput, match="reads up to"):
@@ -102,7 +102,7 @@ def test_a_backup_of_a_newer_version_is_refused(world: World) -> None:
             bootstrap.read_backup(rubbish)
 
 
-async def test_it_is_refused_while_the_cluster_of_before_answers(world: World) -> None:
+async def test_it_is_refused_while_the_cluster_of_before_answers(world):
     """Both would run every service."""
     alive = mock.AsyncMock(return_value="10.0.0.1:2377")
     with (

@@ -30,15 +30,13 @@ def _issue(now: Instant) -> str:
 ROOT = ca.create_root(START)
 
 
-def test_renewal_is_due_well_before_the_end() -> None:
+def test_renewal_is_due_well_before_the_end():
     """At about two thirds of 90 days."""
     days = (renewal_time(_issue(START)) - START) / DAY
     assert 59 < days < 61
 
 
-async def test_certificate_is_renewed_whenever_it_is_due(
-    autojump_clock: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_certificate_is_renewed_whenever_it_is_due(autojump_clock, monkeypatch):
     """In a year a certificate of 90 days is renewed six times, and never runs out."""
     monkeypatch.setattr(certificate, "CHECK", 3600.0)
 
@@ -58,9 +56,7 @@ async def test_certificate_is_renewed_whenever_it_is_due(
     assert len(held) == 1 + 6
 
 
-async def test_why_a_certificate_is_not_renewed_is_logged_once(
-    tmp_path: Path, autojump_clock: object
-) -> None:
+async def test_why_a_certificate_is_not_renewed_is_logged_once(tmp_path, autojump_clock):
     """A node that was off for too long asks on until somebody looks at its log."""
     keeper = CertificateRenewer(
         Identity("n1", Role.WORKER, "c1", "key", _issue(START), ROOT.cert),
@@ -97,9 +93,7 @@ def _keeper(
     ("role", "days", "renewed"),
     [(Role.MANAGER, 400, True), (Role.MANAGER, 80, False), (Role.WORKER, 400, False)],
 )
-def test_a_manager_signs_for_itself_once_its_certificate_has_expired(
-    role: Role, days: int, renewed: bool, tmp_path: Path
-) -> None:
+def test_a_manager_signs_for_itself_once_its_certificate_has_expired(role, days, renewed, tmp_path):
     """After a winter without power no other manager has a certificate to do it with."""
     now = Instant(START + days * DAY)
     keeper, port = _keeper(tmp_path, role, now)
@@ -113,7 +107,7 @@ def test_a_manager_signs_for_itself_once_its_certificate_has_expired(
         assert ca.validity(keeper.identity.cert)[1] > now
 
 
-async def test_a_certificate_that_begins_later_is_renewed_now(autojump_clock: object) -> None:
+async def test_a_certificate_that_begins_later_is_renewed_now(autojump_clock):
     """A manager whose clock was a year ahead gave it: by its dates it would be due in a year."""
     renewed = list[float]()
 
@@ -126,9 +120,7 @@ async def test_a_certificate_that_begins_later_is_renewed_now(autojump_clock: ob
     assert len(renewed) == 1
 
 
-async def test_a_new_certificate_that_is_over_is_not_taken(
-    tmp_path: Path, autojump_clock: object
-) -> None:
+async def test_a_new_certificate_that_is_over_is_not_taken(tmp_path, autojump_clock):
     """The clock of the manager that gave it stands in 1970: the present one counts longer."""
     answer = RenewResponse(cert=_issue(Instant(0)), role=Role.WORKER, ca=ROOT.cert)
     keeper, port = _keeper(tmp_path, Role.WORKER, START, answer=answer)
@@ -140,7 +132,7 @@ async def test_a_new_certificate_that_is_over_is_not_taken(
     assert "clock" in logs[0]["reason"]
 
 
-async def test_an_old_copy_of_a_disk_learns_that_its_node_lives(tmp_path: Path) -> None:
+async def test_an_old_copy_of_a_disk_learns_that_its_node_lives(tmp_path):
     refusal = IdentityInUse("n1")
     keeper, port = _keeper(tmp_path, Role.WORKER, Instant(START + 100 * DAY))
     port.call_any.side_effect = CallRefused(

@@ -56,8 +56,8 @@ async def manager(folder: Path, issuer: RootCa, life: Nanos = DAY) -> AsyncItera
 
 @pytest.mark.parametrize(("node_id", "removed"), [("w9", True), ("m1", False)])
 async def test_who_was_away_while_the_ca_was_replaced_learns_whether_it_was_removed(
-    node_id: str, removed: bool, tmp_path: Path
-) -> None:
+    node_id, removed, tmp_path
+):
     """Its certificate is refused, and those of managers still lead back to the CA that it knows."""
     late = identity(node_id, OLD, OLD)
     async with manager(tmp_path, NEXT) as peer:
@@ -65,7 +65,7 @@ async def test_who_was_away_while_the_ca_was_replaced_learns_whether_it_was_remo
         assert await join.is_removed(late, [gone, peer]) is removed
 
 
-async def test_only_who_proves_to_be_of_its_cluster_can_tell_a_node_to_go(tmp_path: Path) -> None:
+async def test_only_who_proves_to_be_of_its_cluster_can_tell_a_node_to_go(tmp_path):
     """Anybody could say that it was removed. But it learns that its certificate is of no use."""
     gone = Peer("m2", "127.0.0.1:1")
     async with manager(tmp_path / "1", PLAIN) as stranger, manager(tmp_path / "2", NEXT) as ours:
@@ -76,13 +76,13 @@ async def test_only_who_proves_to_be_of_its_cluster_can_tell_a_node_to_go(tmp_pa
         assert await join.is_removed(identity("w9", OLD, OLD), [stranger, ours])
 
 
-async def test_a_wrong_clock_says_nothing_about_a_ca(tmp_path: Path) -> None:
+async def test_a_wrong_clock_says_nothing_about_a_ca(tmp_path):
     """The certificate that is over, or not valid yet, may still be of this node's cluster."""
     async with manager(tmp_path, OLD, life=Nanos(0)) as late:
         assert not await join.is_removed(identity("w9", OLD, OLD), [late])
 
 
-def test_a_certificate_that_does_not_count_now_is_no_admission() -> None:
+def test_a_certificate_that_does_not_count_now_is_no_admission():
     """The leader's clock is wrong: others would hang up on this node without a word."""
     cert = identity("w1", NEXT, NEXT).cert
     join.check_clock_skew(cert, Instant(NOW - 3500 * SECOND))
@@ -92,7 +92,7 @@ def test_a_certificate_that_does_not_count_now_is_no_admission() -> None:
         join.check_clock_skew(cert, Instant(NOW + DAY))
 
 
-async def test_a_cluster_made_of_a_backup_cannot_tell_a_node_to_go(tmp_path: Path) -> None:
+async def test_a_cluster_made_of_a_backup_cannot_tell_a_node_to_go(tmp_path):
     """It has the same CA, perhaps the same address, and does not know the nodes of the first."""
     stranger = replace(identity("w9", NEXT, NEXT), cluster_id="c0")
     async with manager(tmp_path, NEXT) as peer:
@@ -100,7 +100,7 @@ async def test_a_cluster_made_of_a_backup_cannot_tell_a_node_to_go(tmp_path: Pat
             await join.is_removed(stranger, [peer])
 
 
-async def test_a_cluster_that_is_alive_is_found_by_its_ca(tmp_path: Path) -> None:
+async def test_a_cluster_that_is_alive_is_found_by_its_ca(tmp_path):
     """One that was replaced since counts too; another cluster at that address does not."""
     async with manager(tmp_path, NEXT) as peer:
         managers = ["127.0.0.1:1", peer.addr]

@@ -1,11 +1,10 @@
 """What a manager must be that goes on alone, and what is refused before anything changes."""
 
-from collections.abc import Callable
 from unittest import mock
 
 import pytest
 from swarmlet.api.backend import InitRequest
-from swarmlet.errors import FailedPrecondition, InvalidInput, LeaderTimeout, NoQuorum, SwarmletError
+from swarmlet.errors import FailedPrecondition, InvalidInput, LeaderTimeout, NoQuorum
 from swarmlet.node import lifecycle
 from swarmlet.node.state_dir import NodeFile
 
@@ -13,7 +12,7 @@ FORCE = InitRequest(force_new_cluster=True)
 
 
 @pytest.fixture
-def membership() -> mock.Mock:
+def membership():
     """A manager that hears no other."""
     found = mock.Mock()
     found.agent.listen_port = 2377
@@ -34,15 +33,13 @@ def membership() -> mock.Mock:
         (InitRequest(listen_addr="0.0.0.0:2377", advertise_addr="10.0.0.7"), "10.0.0.7:2377"),
     ],
 )
-async def test_it_goes_on_where_it_was_or_where_it_is_now(
-    membership: mock.Mock, asked: InitRequest, addr: str
-) -> None:
+async def test_it_goes_on_where_it_was_or_where_it_is_now(membership, asked, addr):
     """A machine may have got another address since."""
     await lifecycle.force_new_cluster(membership, membership.role_manager.manager, asked)
     membership.role_manager.force_new_cluster.assert_awaited_once_with(addr)
 
 
-async def test_the_only_manager_may_be_asked_too(membership: mock.Mock) -> None:
+async def test_the_only_manager_may_be_asked_too(membership):
     """As with Docker: it has a quorum, and nobody to lose."""
     membership.role_manager.manager.is_sole_voter.return_value = True
     membership.role_manager.manager.proposer.barrier.side_effect = None
@@ -66,9 +63,7 @@ def _astray(membership: mock.Mock) -> None:
     membership.agent.probe.return_value = False
 
 
-async def test_behind_address_translation_its_address_is_taken_on_trust(
-    membership: mock.Mock,
-) -> None:
+async def test_behind_address_translation_its_address_is_taken_on_trust(membership):
     """As at init: a machine does not find itself there. The operator says that others do."""
     _astray(membership)
     asked = InitRequest(advertise_addr="10.0.0.1")
@@ -93,13 +88,7 @@ async def test_behind_address_translation_its_address_is_taken_on_trust(
         (lambda _: None, InitRequest(data_addr="10.0.0.9"), InvalidInput, "packets of networks"),
     ],
 )
-async def test_nothing_changes_where_it_is_refused(
-    membership: mock.Mock,
-    trouble: Callable[[mock.Mock], None],
-    asked: InitRequest,
-    kind: type[SwarmletError],
-    words: str,
-) -> None:
+async def test_nothing_changes_where_it_is_refused(membership, trouble, asked, kind, words):
     """Two swarms of one are worse than one that waits."""
     trouble(membership)
     with pytest.raises(kind, match=words):

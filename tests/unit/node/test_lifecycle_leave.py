@@ -17,7 +17,7 @@ from swarmlet.node import lifecycle
         (3, "leaves 2 managers out of 3", "demote this node first"),
     ],
 )
-def test_advice_can_be_followed(managers: int, words: str, advice: str) -> None:
+def test_advice_can_be_followed(managers, words, advice):
     """Nobody can demote the last manager."""
     health = [ManagerHealth(leader=n == 0, reachable=True) for n in range(managers)]
     with pytest.raises(Unavailable, match=words) as caught:
@@ -25,7 +25,7 @@ def test_advice_can_be_followed(managers: int, words: str, advice: str) -> None:
     assert advice in caught.value.advice
 
 
-async def test_a_demotion_that_is_under_way_is_waited_for() -> None:
+async def test_a_demotion_that_is_under_way_is_waited_for():
     """`node demote` returns before the node has noticed; `leave` may follow in the next moment."""
     managing = mock.Mock()
     managing.is_demoted.return_value = True
@@ -43,17 +43,13 @@ async def test_a_demotion_that_is_under_way_is_waited_for() -> None:
         gone.set()
 
 
-async def test_a_demotion_that_does_not_end_is_not_waited_for_for_ever(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_a_demotion_that_does_not_end_is_not_waited_for_for_ever(autojump_clock):
     managing = mock.Mock(manager_gone=trio.Event())
     await lifecycle.wait_for_demotion(managing)
     assert trio.current_time() < 10
 
 
-async def test_a_manager_that_stays_one_is_not_waited_for(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_a_manager_that_stays_one_is_not_waited_for(autojump_clock):
     managing = mock.Mock(manager_gone=trio.Event())
     managing.is_demoted.return_value = False
     began = trio.current_time()

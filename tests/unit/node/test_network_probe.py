@@ -1,7 +1,6 @@
 """What a node looks at when it is asked, and whom it answers."""
 
 from collections.abc import Callable, Collection, Sequence
-from pathlib import Path
 from random import Random
 
 import pytest
@@ -108,7 +107,7 @@ class Others:
 
 
 @pytest.fixture(autouse=True)
-def pinged(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def pinged(monkeypatch):
     """The addresses that were pinged; the last byte of those that answer is odd."""
     pinged: list[str] = []
 
@@ -126,7 +125,7 @@ def pinged(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.fixture
-def state(tmp_path: Path) -> StateDir:
+def state(tmp_path):
     return StateDir(tmp_path)
 
 
@@ -139,7 +138,7 @@ def an_examiner(others: Others, *seconds: int) -> NetworkChecker:
     return NetworkChecker(Networks(), others, now=clock(*seconds), rng=Random(1))
 
 
-async def test_a_node_tries_both_ways_to_each_peer(pinged: list[str]) -> None:
+async def test_a_node_tries_both_ways_to_each_peer(pinged):
     """A peer that it was not told of has no address in the overlay; one without port is pinged."""
     peers = [Peer("m1", "10.0.0.1:2377"), Peer("w2", ""), Peer("w9", "10.0.0.9:2377")]
     found = await an_examiner(Others("m1"), 10, 11).check_local(peers, fix=False)
@@ -165,7 +164,7 @@ async def test_a_node_tries_both_ways_to_each_peer(pinged: list[str]) -> None:
     assert (found.began, found.ended) == (10 * SECOND, 11 * SECOND)
 
 
-async def test_encrypted_networks_are_tried_where_they_lead(pinged: list[str]) -> None:
+async def test_encrypted_networks_are_tried_where_they_lead(pinged):
     """To nodes with a key and with a task in one: others need have no tunnel."""
     networks = Networks()
     networks.encrypted_mtu = 1370
@@ -186,7 +185,7 @@ async def test_encrypted_networks_are_tried_where_they_lead(pinged: list[str]) -
     assert sorted(pinged) == ["100.64.0.1", "100.64.0.3", "100.64.16.1"]
 
 
-async def test_only_managers_of_now_are_answered() -> None:
+async def test_only_managers_of_now_are_answered():
     examiner = an_examiner(Others(), 10, 11)
     with pytest.raises(NotAllowed, match="w1 is not a manager"):
         await examiner.handle(CheckRequest(), WORKER, managers={"m1"})
@@ -198,7 +197,7 @@ async def test_only_managers_of_now_are_answered() -> None:
     assert isinstance(answer, CheckResponse)
 
 
-async def test_connections_are_counted_here_and_asked_of_others() -> None:
+async def test_connections_are_counted_here_and_asked_of_others():
     """Of which a manager may ask this node, too."""
     examiner = an_examiner(Others())
     assert await examiner.connections(None, ["t1"]) == {"t1": 7}
@@ -210,7 +209,7 @@ async def test_connections_are_counted_here_and_asked_of_others() -> None:
         await examiner.handle(request, WORKER, managers={"m1"})
 
 
-async def test_another_nodes_clock_is_compared_with_ours() -> None:
+async def test_another_nodes_clock_is_compared_with_ours():
     """It took a second there and half a second each way, by clocks that are 1.5 s apart."""
     others = Others()
     found = await an_examiner(others, 10, 12).check_remote(
@@ -220,12 +219,12 @@ async def test_another_nodes_clock_is_compared_with_ours() -> None:
     assert others.asked == [CheckRequest(peers=(Peer("m1", "10.0.0.1:2377"),), fix=True)]
 
 
-def test_what_the_way_takes_is_no_difference_of_clocks() -> None:
+def test_what_the_way_takes_is_no_difference_of_clocks():
     times = [Instant(n) for n in (100, 1110, 1150, 160)]
     assert clock_offset(*times) == Nanos(1000)
 
 
-def test_a_worker_tries_whom_it_knows_but_the_lost() -> None:
+def test_a_worker_tries_whom_it_knows_but_the_lost():
     managers = [Peer("m1", "10.0.0.1:2377")]
     assert known_peers(TABLES, managers) == [Peer("m1", "10.0.0.1:2377"), Peer("w2", "")]
 
@@ -259,13 +258,11 @@ async def ask_port(
     return sign, answer
 
 
-async def test_a_manager_may_go_on_after_the_sign_of_life(state: StateDir) -> None:
+async def test_a_manager_may_go_on_after_the_sign_of_life(state):
     assert await ask_port(state, MANAGER) == (b"!", CheckResponse(check=NodeCheck(mtu=1450)))
 
 
 @pytest.mark.parametrize(("who", "able"), [(WORKER, True), (MANAGER, False)])
-async def test_others_get_the_sign_of_life_only(
-    state: StateDir, who: RemoteNode, *, able: bool
-) -> None:
+async def test_others_get_the_sign_of_life_only(state, who, *, able):
     with pytest.RaisesGroup(ConnectionLost):
         await ask_port(state, who, able=able)

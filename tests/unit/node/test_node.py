@@ -91,8 +91,8 @@ def node_in(directory: Path) -> LocalNode:
 
 @pytest.mark.parametrize(("name", "inner"), REMAINS.values(), ids=REMAINS)
 async def test_a_member_without_its_identity_does_not_start_as_if_it_had_never_been_one(
-    tmp_path: Path, name: str, inner: str | None
-) -> None:
+    tmp_path, name, inner
+):
     """An `init` or `join` there would run on another member's log, or sweep the only copy away."""
     kept = lay(tmp_path, name, inner)
     with pytest.raises(Damaged, match=name) as caught:
@@ -102,9 +102,7 @@ async def test_a_member_without_its_identity_does_not_start_as_if_it_had_never_b
 
 
 @pytest.mark.parametrize("enter", [lambda n: n.init(INIT), lambda n: n.join(JOIN)])
-async def test_a_cluster_is_entered_from_an_empty_directory_only(
-    tmp_path: Path, enter: Callable[[LocalNode], Awaitable[object]]
-) -> None:
+async def test_a_cluster_is_entered_from_an_empty_directory_only(tmp_path, enter):
     """What somebody put there meanwhile is neither used nor swept away."""
     node = node_in(tmp_path)
     async with trio.open_nursery() as nursery:
@@ -119,9 +117,7 @@ async def test_a_cluster_is_entered_from_an_empty_directory_only(
 @pytest.mark.parametrize(
     ("part", "step"), [("_enrolment", "_save"), ("_membership_state", "start")]
 )
-async def test_an_init_or_join_that_fails_leaves_nothing(
-    tmp_path: Path, part: str, step: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_init_or_join_that_fails_leaves_nothing(tmp_path, part, step, monkeypatch):
     """The next try begins where the first did."""
 
     def full(*_: object) -> None:
@@ -155,9 +151,7 @@ async def test_an_init_or_join_that_fails_leaves_nothing(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_restored_cluster_needs_the_port_that_its_networks_had(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_restored_cluster_needs_the_port_that_its_networks_had(tmp_path, monkeypatch):
     """A program that has it is named before anything changes, as by an init."""
     look = mock.AsyncMock(side_effect=DiskFailed("enough"))
     monkeypatch.setattr(probe, "gather_essential_facts", look)
@@ -176,8 +170,8 @@ async def test_a_restored_cluster_needs_the_port_that_its_networks_had(
 )
 @pytest.mark.parametrize("role", Role)
 async def test_a_manager_that_is_demoted_meanwhile_answers_as_the_worker_that_it_is(
-    tmp_path: Path, failure: SwarmletError, role: Role
-) -> None:
+    tmp_path, failure, role
+):
     """`node demote m1 m2 m3` on m1 is a manager's command until m1 is none."""
     node = node_in(tmp_path)
     membership = node._membership_state.membership = mock.Mock()
@@ -198,8 +192,8 @@ async def test_a_manager_that_is_demoted_meanwhile_answers_as_the_worker_that_it
 
 
 async def test_who_writes_waits_for_a_slow_leader_as_long_as_the_proposer_does(
-    tmp_path: Path, autojump_clock: object
-) -> None:
+    tmp_path, autojump_clock
+):
     """A bound of the node's own would hide the proposer's: what readers wait is their affair."""
     node, rig = node_in(tmp_path), Rig()
 
@@ -215,9 +209,7 @@ async def test_who_writes_waits_for_a_slow_leader_as_long_as_the_proposer_does(
             await node.barrier(within=0.5)
 
 
-async def test_a_machine_with_an_address_that_a_node_may_have_is_refused(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_machine_with_an_address_that_a_node_may_have_is_refused(tmp_path, monkeypatch):
     """Its packets would go astray, whichever of the two they are for."""
     monkeypatch.setattr(probe, "addresses_in_vtep_range", lambda: ("100.64.0.7",))
     node = node_in(tmp_path)
@@ -239,12 +231,8 @@ async def test_a_machine_with_an_address_that_a_node_may_have_is_refused(
     ],
 )
 async def test_a_machine_that_cannot_be_a_node_is_told_all_that_it_lacks(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    facts: HostFacts,
-    error: type[SwarmletError],
-    said: str,
-) -> None:
+    tmp_path, monkeypatch, facts, error, said
+):
     """In the doctor's words, and before anything is changed."""
 
     async def found(*_: object, **__: object) -> HostFacts:
@@ -259,9 +247,7 @@ async def test_a_machine_that_cannot_be_a_node_is_told_all_that_it_lacks(
     assert names_in(tmp_path) == []
 
 
-async def test_a_locked_manager_starts_and_lets_nobody_guess_fast(
-    tmp_path: Path, autojump_clock: object
-) -> None:
+async def test_a_locked_manager_starts_and_lets_nobody_guess_fast(tmp_path, autojump_clock):
     """A service manager sees a daemon that is well; wrong keys cost a second each, one by one."""
     manager(tmp_path / "identity")
     keyring = Keyring(tmp_path / "raft.key")
@@ -291,8 +277,8 @@ async def test_a_locked_manager_starts_and_lets_nobody_guess_fast(
 
 
 async def test_a_node_whose_certificate_is_worth_nothing_says_so_once_and_goes_on(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
-) -> None:
+    tmp_path, monkeypatch, autojump_clock
+):
     """It slept while the CA was replaced twice, so nobody can prove to it that it was removed."""
     files, _ = manager(tmp_path / "identity")
     identity, node = files.load(), node_in(tmp_path)
@@ -318,8 +304,8 @@ async def test_a_node_whose_certificate_is_worth_nothing_says_so_once_and_goes_o
 
 
 async def test_a_leader_that_stops_says_goodbye_to_the_next_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, autojump_clock: object
-) -> None:
+    tmp_path, monkeypatch, autojump_clock
+):
     """Not to itself, in the session that it had as the leader, and that is about to end."""
     files, _ = manager(tmp_path / "identity")
     identity, node = files.load(), node_in(tmp_path)
@@ -340,6 +326,6 @@ async def test_a_leader_that_stops_says_goodbye_to_the_next_one(
     goodbye.assert_awaited_once_with(GoodbyeReason.RESTART)
 
 
-async def test_there_is_nothing_to_unlock_outside_of_a_swarm(tmp_path: Path) -> None:
+async def test_there_is_nothing_to_unlock_outside_of_a_swarm(tmp_path):
     with pytest.raises(NotASwarmManager):
         await node_in(tmp_path).unlock(UNLOCK_KEY)

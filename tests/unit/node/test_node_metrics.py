@@ -15,12 +15,12 @@ from swarmlet.state.commands import PutService
 from tests.fakes.backend import FakeBackend
 
 
-async def test_a_node_in_no_cluster_says_so() -> None:
+async def test_a_node_in_no_cluster_says_so():
     found = await node.node_metrics(None)
     assert MetricSample(metrics.MEMBER, 0) in found
 
 
-def test_the_leader_tells_what_is_missing() -> None:
+def test_the_leader_tells_what_is_missing():
     """A job that is done misses nothing."""
     backend = FakeBackend()
     modes = {

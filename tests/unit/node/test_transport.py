@@ -35,7 +35,7 @@ class Part:
             self.serving -= 1
 
 
-async def test_calls_to_a_manager_part_end_with_it(tmp_path: Path) -> None:
+async def test_calls_to_a_manager_part_end_with_it(tmp_path):
     """Demoted and promoted again, the node has a new one: other managers must not ask the old."""
     port, old, new = NodeTransport(IdentityFiles(tmp_path), "c1"), Part(), Part()
     ours, _ = trio.testing.memory_stream_pair()
@@ -54,9 +54,7 @@ async def test_calls_to_a_manager_part_end_with_it(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_reaches_itself_whatever_address_it_advertises(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_node_reaches_itself_whatever_address_it_advertises(tmp_path, monkeypatch):
     """One behind address translation has no interface with the address that others are told."""
     dialled = list[str]()
 
@@ -77,7 +75,7 @@ async def test_a_node_reaches_itself_whatever_address_it_advertises(
     assert dialled == ["127.0.0.1:2377"] * 2 + ["10.0.0.2:2377"] * 2
 
 
-async def test_a_manager_answers_checks_too(tmp_path: Path) -> None:
+async def test_a_manager_answers_checks_too(tmp_path):
     """Whatever becomes of its manager part."""
     port, asked = NodeTransport(IdentityFiles(tmp_path), "c1"), list[str]()
 
@@ -99,7 +97,7 @@ async def test_a_manager_answers_checks_too(tmp_path: Path) -> None:
     assert asked == ["m2", "m2"]
 
 
-async def test_nodes_of_a_cluster_with_the_same_ca_are_not_served(tmp_path: Path) -> None:
+async def test_nodes_of_a_cluster_with_the_same_ca_are_not_served(tmp_path):
     """One of the two was made of a backup of the other, and both may be alive."""
     port, served = NodeTransport(IdentityFiles(tmp_path), "c1"), list[str]()
 
@@ -136,8 +134,8 @@ def _node(folder: Path, name: str, *, begins: int, root: RootCa = ROOT) -> NodeT
     [(0, 0, True), (60, 60, True), (-100, 0, False), (0, -100, False)],
 )
 async def test_expired_certificates_are_refused_and_those_that_begin_later_are_not(
-    caller: int, called: int, heard: bool, tmp_path: Path
-) -> None:
+    caller, called, heard, tmp_path
+):
     """A clock that is behind, or was ahead, must lock nobody out; numbers are days from now."""
     one, other = _node(tmp_path, "m1", begins=caller), _node(tmp_path, "m2", begins=called)
     async with trio.open_nursery() as nursery:
@@ -148,7 +146,7 @@ async def test_expired_certificates_are_refused_and_those_that_begin_later_are_n
         nursery.cancel_scope.cancel()
 
 
-async def test_nodes_go_on_when_their_ca_is_over(tmp_path: Path) -> None:
+async def test_nodes_go_on_when_their_ca_is_over(tmp_path):
     """They know its key; and its successor can be certified still."""
     old = ca.create_root(Instant(NOW - 21 * 365 * DAY))
     new = ca.create_root(NOW)
@@ -166,7 +164,7 @@ async def test_nodes_go_on_when_their_ca_is_over(tmp_path: Path) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_finds_out_that_it_lives_elsewhere(tmp_path: Path) -> None:
+async def test_a_node_finds_out_that_it_lives_elsewhere(tmp_path):
     """A copy is answered by the other machine; behind address translation it is by itself."""
     node, copy = _node(tmp_path / "a", "m1", begins=0), _node(tmp_path / "b", "m1", begins=0)
     async with trio.open_nursery() as nursery:

@@ -10,7 +10,7 @@ from trio.testing import memory_stream_pair
 
 
 @pytest.fixture
-def pair() -> tuple[FramedDuplexStream, FramedDuplexStream]:
+def pair():
     ours, theirs = memory_stream_pair()
     return FramedDuplexStream(ours), FramedDuplexStream(theirs)
 
@@ -22,9 +22,7 @@ async def all_of(stream: trio.abc.ReceiveStream) -> bytes:
     return found
 
 
-async def test_one_direction_goes_on_when_the_other_has_ended(
-    pair: tuple[FramedDuplexStream, FramedDuplexStream],
-) -> None:
+async def test_one_direction_goes_on_when_the_other_has_ended(pair):
     one, other = pair
     await one.send_all(b"question")
     await one.send_eof()
@@ -35,9 +33,7 @@ async def test_one_direction_goes_on_when_the_other_has_ended(
     assert await all_of(one) == b"answer"
 
 
-async def test_a_connection_that_ends_before_its_streams_is_broken(
-    pair: tuple[FramedDuplexStream, FramedDuplexStream],
-) -> None:
+async def test_a_connection_that_ends_before_its_streams_is_broken(pair):
     one, other = pair
     await one.send_all(b"half")
     await one.aclose()
@@ -46,7 +42,7 @@ async def test_a_connection_that_ends_before_its_streams_is_broken(
         await other.receive_some()
 
 
-async def test_what_is_too_large_is_not_taken() -> None:
+async def test_what_is_too_large_is_not_taken():
     ours, theirs = memory_stream_pair()
     await ours.send_all(encode_frame(b"x" * (CHUNK + 1)))
     with pytest.raises(trio.BrokenResourceError, match="is the limit"):
@@ -54,7 +50,7 @@ async def test_what_is_too_large_is_not_taken() -> None:
 
 
 @given(pieces=st.lists(st.binary(max_size=3 * CHUNK), max_size=4), size=st.integers(1, 2 * CHUNK))
-def test_any_bytes_arrive_in_order(pieces: list[bytes], size: int) -> None:
+def test_any_bytes_arrive_in_order(pieces, size):
     async def main() -> bytes:
         ours, theirs = memory_stream_pair()
         one, other = FramedDuplexStream(ours), FramedDuplexStream(theirs)

@@ -51,20 +51,20 @@ class Nodes:
 
 
 @pytest.fixture
-def nodes() -> Nodes:
+def nodes():
     return Nodes("n1", "n2")
 
 
 @pytest.fixture
-def metering(nodes: Nodes, nursery: trio.Nursery) -> UsageMonitor:
+def metering(nodes, nursery):
     found = UsageMonitor(nodes.listed, nodes.follow)
     nursery.start_soon(found.run)
     return found
 
 
 async def test_nodes_are_asked_once_and_only_while_somebody_watches(
-    metering: UsageMonitor, nodes: Nodes, autojump_clock: object
-) -> None:
+    metering, nodes, autojump_clock
+):
     await trio.sleep(60)
     assert nodes.asked == []
     with metering.subscribe() as usage:
@@ -79,9 +79,7 @@ async def test_nodes_are_asked_once_and_only_while_somebody_watches(
     assert nodes.followed == {}
 
 
-async def test_who_comes_again_begins_anew(
-    metering: UsageMonitor, nodes: Nodes, autojump_clock: object
-) -> None:
+async def test_who_comes_again_begins_anew(metering, nodes, autojump_clock):
     for _ in range(2):
         with metering.subscribe() as usage:
             await usage.wait_ready()
@@ -90,8 +88,8 @@ async def test_who_comes_again_begins_anew(
 
 
 async def test_a_node_that_does_not_answer_is_left_out_and_asked_again(
-    metering: UsageMonitor, nodes: Nodes, autojump_clock: object
-) -> None:
+    metering, nodes, autojump_clock
+):
     nodes.dead.add("n2")
     with metering.subscribe() as usage:
         await usage.wait_ready()
@@ -101,9 +99,7 @@ async def test_a_node_that_does_not_answer_is_left_out_and_asked_again(
         assert set(usage.current(NOW).nodes) == {"n1", "n2"}
 
 
-async def test_a_node_that_falls_silent_is_left_out(
-    metering: UsageMonitor, nodes: Nodes, autojump_clock: object
-) -> None:
+async def test_a_node_that_falls_silent_is_left_out(metering, nodes, autojump_clock):
     with metering.subscribe() as usage:
         await usage.wait_ready()
         nodes.dead.add("n2")
@@ -113,9 +109,7 @@ async def test_a_node_that_falls_silent_is_left_out(
         assert set(usage.current(NOW).nodes) == {"n1"}
 
 
-async def test_a_node_that_hangs_is_not_waited_for(
-    metering: UsageMonitor, nodes: Nodes, autojump_clock: object
-) -> None:
+async def test_a_node_that_hangs_is_not_waited_for(metering, nodes, autojump_clock):
 
     async def hang(peer: Peer, take: Callable[[NodeUsage], None]) -> None:
         if peer.id == "n2":
@@ -130,7 +124,7 @@ async def test_a_node_that_hangs_is_not_waited_for(
         assert set(usage.current(NOW).nodes) == {"n1"}
 
 
-def test_the_past_of_nodes_is_added_up_by_time() -> None:
+def test_the_past_of_nodes_is_added_up_by_time():
     sums = UsageAggregator()
     for node in ("n1", "n2"):
         past = tuple(sample(node, at, web=ONE) for at in (0, 10))
@@ -139,7 +133,7 @@ def test_the_past_of_nodes_is_added_up_by_time() -> None:
     assert [set(one.nodes) for one in sums.history()] == [{"n1", "n2"}] * 2
 
 
-def test_a_node_that_tells_its_past_again_is_not_counted_twice() -> None:
+def test_a_node_that_tells_its_past_again_is_not_counted_twice():
     sums = UsageAggregator()
     for until in (10, 20):
         past = tuple(sample("n1", at, web=ONE) for at in range(0, until + 1, 10))
@@ -147,7 +141,7 @@ def test_a_node_that_tells_its_past_again_is_not_counted_twice() -> None:
     assert [one.services for one in sums.history()] == [{"web": ONE}] * 3
 
 
-def test_the_past_does_not_grow() -> None:
+def test_the_past_does_not_grow():
     sums = UsageAggregator()
     for at in range(PAST_SAMPLES + 9):
         sums.add("n1", NodeUsage(past=(sample("n1", at * 10),), now=sample("n1")))

@@ -1,9 +1,7 @@
 """A cluster is formed through the API alone."""
 
 import threading
-from collections.abc import Iterator
 from contextlib import ExitStack
-from pathlib import Path
 
 import pytest
 from swarmlet.client import Client
@@ -21,7 +19,7 @@ HOSTS = (
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[PlaygroundLayout]:
+def site(tmp_path):
     """Make a playground of which only the daemons' sockets exist."""
     site = PlaygroundLayout("lab", PlaygroundRoots(run=tmp_path))
     with ExitStack() as stack:
@@ -34,7 +32,7 @@ def site(tmp_path: Path) -> Iterator[PlaygroundLayout]:
         yield site
 
 
-def test_every_host_becomes_a_node_of_its_role(site: PlaygroundLayout) -> None:
+def test_every_host_becomes_a_node_of_its_role(site):
     api_calls.form_cluster(site, HOSTS)
     nodes = Client(site.host("m1").socket).get("/nodes")
     found = {(n["Description"]["Hostname"], n["Spec"]["Role"]) for n in nodes}

@@ -12,7 +12,7 @@ from swarmlet.playground.cli import playground
 VERBS = sorted(playground.commands)
 
 
-def test_the_verbs_are_those_of_the_design() -> None:
+def test_the_verbs_are_those_of_the_design():
     assert VERBS == [
         "cut",
         "down",
@@ -32,7 +32,7 @@ def test_the_verbs_are_those_of_the_design() -> None:
 
 
 @pytest.mark.parametrize("verb", ["kill", "freeze", "start", "stop-daemon", "start-daemon"])
-def test_several_hosts_are_switched_at_once(verb: str) -> None:
+def test_several_hosts_are_switched_at_once(verb):
     with mock.patch.object(cli, "_open") as opened:
         done = CliRunner().invoke(playground, [verb, "m1", "m2"])
     assert done.exit_code == 0
@@ -41,22 +41,22 @@ def test_several_hosts_are_switched_at_once(verb: str) -> None:
 
 
 @pytest.mark.parametrize("verb", VERBS)
-def test_every_verb_has_help_with_an_example_and_knows_name(verb: str) -> None:
+def test_every_verb_has_help_with_an_example_and_knows_name(verb):
     said = CliRunner().invoke(playground, [verb, "--help"]).output
     assert f"sudo swarmlet playground {verb}" in said
     assert "--name NAME" in said
 
 
-def test_a_playground_that_does_not_exist_is_not_found() -> None:
+def test_a_playground_that_does_not_exist_is_not_found():
     done = CliRunner().invoke(playground, ["status", "--name", "never-made"])
     assert isinstance(done.exception, NotFound)
 
 
-def test_a_name_that_cannot_be_is_refused_before_anything_is_done() -> None:
+def test_a_name_that_cannot_be_is_refused_before_anything_is_done():
     done = CliRunner().invoke(playground, ["status", "--name", "../etc"])
     assert isinstance(done.exception, InvalidInput)
 
 
-def test_the_group_can_be_mounted_below_another() -> None:
+def test_the_group_can_be_mounted_below_another():
     root = click.Group("swarmlet", commands={"playground": playground})
     assert CliRunner().invoke(root, ["playground", "--help"]).exit_code == 0

@@ -5,7 +5,7 @@ from swarmlet.errors import InvalidInput
 from swarmlet.playground.layout import PlaygroundLayout, check_name, host_names
 
 
-def test_hosts_are_numbered_by_role() -> None:
+def test_hosts_are_numbered_by_role():
     assert host_names(3, 2) == [
         ("m1", "manager"),
         ("m2", "manager"),
@@ -16,30 +16,30 @@ def test_hosts_are_numbered_by_role() -> None:
 
 
 @pytest.mark.parametrize(("managers", "workers"), [(0, 2), (1, -1), (60, 5)])
-def test_impossible_numbers_of_hosts_are_refused(managers: int, workers: int) -> None:
+def test_impossible_numbers_of_hosts_are_refused(managers, workers):
     with pytest.raises(InvalidInput, match="a playground cannot have"):
         host_names(managers, workers)
 
 
 @pytest.mark.parametrize("name", ["", "-a", "A", "a/b", "../x", "a b", "x" * 21, "a.json"])
-def test_names_that_would_not_fit_paths_and_links_are_refused(name: str) -> None:
+def test_names_that_would_not_fit_paths_and_links_are_refused(name):
     with pytest.raises(InvalidInput, match="is not a valid name"):
         check_name(name)
 
 
-def test_link_names_fit_the_kernels_fifteen_characters_for_the_longest_name() -> None:
+def test_link_names_fit_the_kernels_fifteen_characters_for_the_longest_name():
     site = PlaygroundLayout(check_name("x" * 20))
     names = [site.bridge, *[site.host(host).cable for host, _ in host_names(1, 63)]]
     assert max(map(len, names)) <= 15
     assert len(set(names)) == len(names)
 
 
-def test_containerds_socket_fits_a_socket_address_for_the_longest_name() -> None:
+def test_containerds_socket_fits_a_socket_address_for_the_longest_name():
     spot = PlaygroundLayout("x" * 20).host("w63")
     assert len(str(spot.run_dir / "exec/containerd/containerd-debug.sock")) < 108
 
 
-def test_a_playground_does_not_take_another_ones_namespaces_for_its_own() -> None:
+def test_a_playground_does_not_take_another_ones_namespaces_for_its_own():
     """Names with dashes nest: ``a`` must not match what belongs to ``a-b`` or ``a-m1``."""
     ours = PlaygroundLayout("a").netns_pattern
     assert ours.fullmatch(PlaygroundLayout("a").host("m1").netns)
@@ -47,7 +47,7 @@ def test_a_playground_does_not_take_another_ones_namespaces_for_its_own() -> Non
     assert not ours.fullmatch(PlaygroundLayout("a-m1").host("m1").netns)
 
 
-def test_processes_and_containers_have_cgroups_of_their_own_below_the_host() -> None:
+def test_processes_and_containers_have_cgroups_of_their_own_below_the_host():
     spot = PlaygroundLayout("lab").host("m1")
     assert spot.processes_cgroup == "swarmlet-playground/lab/m1/system"
     assert spot.containers_cgroup == "swarmlet-playground/lab/m1/containers"

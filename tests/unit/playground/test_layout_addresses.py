@@ -7,36 +7,36 @@ from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.playground import layout
 
 
-def test_the_first_network_is_taken_on_an_empty_machine() -> None:
+def test_the_first_network_is_taken_on_an_empty_machine():
     assert layout.choose_subnet([]) == IPv4Network("10.99.0.0/24")
 
 
-def test_a_network_in_use_is_passed_over_even_if_it_is_only_partly_in_use() -> None:
+def test_a_network_in_use_is_passed_over_even_if_it_is_only_partly_in_use():
     taken = [IPv4Network("10.99.0.0/24"), IPv4Network("10.99.1.128/25"), IPv4Network("10.99.2.7")]
     assert layout.choose_subnet(taken) == IPv4Network("10.99.3.0/24")
 
 
-def test_a_taken_pool_leads_to_the_next_pool() -> None:
+def test_a_taken_pool_leads_to_the_next_pool():
     assert layout.choose_subnet([IPv4Network("10.99.0.0/16")]) == IPv4Network("10.199.0.0/24")
 
 
-def test_a_route_to_all_private_addresses_takes_nothing() -> None:
+def test_a_route_to_all_private_addresses_takes_nothing():
     assert layout.choose_subnet([IPv4Network("10.0.0.0/8")]) == IPv4Network("10.99.0.0/24")
 
 
-def test_a_full_machine_is_told_what_to_do() -> None:
+def test_a_full_machine_is_told_what_to_do():
     with pytest.raises(FailedPrecondition, match="no free network") as caught:
         layout.choose_subnet(layout.POOLS)
     assert "down" in caught.value.advice
 
 
-def test_hosts_count_from_one_and_the_machine_itself_is_254() -> None:
+def test_hosts_count_from_one_and_the_machine_itself_is_254():
     network = IPv4Network("10.99.3.0/24")
     assert layout.host_address(network, 0) == IPv4Address("10.99.3.1")
     assert layout.gateway(network) == IPv4Address("10.99.3.254")
 
 
-def test_a_host_gets_an_address_that_nobody_has() -> None:
+def test_a_host_gets_an_address_that_nobody_has():
     network = IPv4Network("10.99.3.0/24")
     taken = ["10.99.3.1", "10.99.3.2"]
     assert layout.replacement_address(network, taken) == "10.99.3.3"

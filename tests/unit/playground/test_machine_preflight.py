@@ -3,11 +3,11 @@
 from swarmlet.playground import machine
 
 
-def test_a_machine_that_has_everything_is_not_refused() -> None:
+def test_a_machine_that_has_everything_is_not_refused():
     assert machine.preflight_error(0, [], namespaces=True) is None
 
 
-def test_missing_root_and_programs_are_told_in_one_error() -> None:
+def test_missing_root_and_programs_are_told_in_one_error():
     error = machine.preflight_error(1000, ["dockerd", "nsenter", "unshare"], namespaces=True)
     assert error is not None
     assert error.message == (
@@ -17,14 +17,14 @@ def test_missing_root_and_programs_are_told_in_one_error() -> None:
     assert error.advice == "run it with sudo; sudo apt-get install docker.io util-linux"
 
 
-def test_root_without_the_right_to_make_namespaces_is_told_where_to_go() -> None:
+def test_root_without_the_right_to_make_namespaces_is_told_where_to_go():
     error = machine.preflight_error(0, [], namespaces=False)
     assert error is not None
     assert "network and mount namespaces" in error.message
     assert "privileged container" in error.advice
 
 
-def test_missing_programs_are_those_that_the_path_lacks() -> None:
+def test_missing_programs_are_those_that_the_path_lacks():
     assert machine.missing_programs(lambda name: None if name == "nft" else f"/bin/{name}") == [
         "nft"
     ]

@@ -1,7 +1,5 @@
 """The state file survives crashes and says so when it cannot be read."""
 
-from pathlib import Path
-
 import msgspec
 import pytest
 from swarmlet.errors import Damaged, NotFound
@@ -11,7 +9,7 @@ from swarmlet.playground.state import HostRecord, PlaygroundRecord
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> PlaygroundLayout:
+def site(tmp_path):
     return PlaygroundLayout(
         "lab", PlaygroundRoots(run=tmp_path / "run", state=tmp_path / "s", data=tmp_path / "d")
     )
@@ -27,13 +25,13 @@ RECORD = PlaygroundRecord(
 )
 
 
-def test_what_was_saved_is_loaded(site: PlaygroundLayout) -> None:
+def test_what_was_saved_is_loaded(site):
     state.save_record(site, RECORD)
     assert state.load_record(site) == RECORD
     assert list(site.state_file.parent.iterdir()) == [site.state_file]
 
 
-def test_no_state_file_means_there_is_no_such_playground(site: PlaygroundLayout) -> None:
+def test_no_state_file_means_there_is_no_such_playground(site):
     with pytest.raises(NotFound, match="no playground named lab") as caught:
         state.load_record(site)
     assert caught.value.advice == "create it: swarmlet playground up --name lab"
@@ -41,9 +39,7 @@ def test_no_state_file_means_there_is_no_such_playground(site: PlaygroundLayout)
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"name": "lab"}'])
-def test_a_damaged_state_file_is_named_and_does_not_stop_cleaning_up(
-    site: PlaygroundLayout, text: str
-) -> None:
+def test_a_damaged_state_file_is_named_and_does_not_stop_cleaning_up(site, text):
     state.save_record(site, RECORD)
     site.state_file.write_text(text)
     with pytest.raises(Damaged, match=str(site.state_file)):
@@ -51,7 +47,7 @@ def test_a_damaged_state_file_is_named_and_does_not_stop_cleaning_up(
     assert state.find_record(site) is None
 
 
-def test_a_format_of_a_later_release_is_refused(site: PlaygroundLayout) -> None:
+def test_a_format_of_a_later_release_is_refused(site):
     state.save_record(site, msgspec.structs.replace(RECORD, format=99))
     with pytest.raises(Damaged, match="format 99"):
         state.load_record(site)

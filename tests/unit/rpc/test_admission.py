@@ -3,7 +3,6 @@
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from pathlib import Path
 
 import pytest
 import trio
@@ -38,7 +37,7 @@ async def connected() -> AsyncIterator[tuple[trio.SocketStream, trio.SocketStrea
             yield near, far
 
 
-async def test_hello_is_waited_for_whole_and_left_for_tls_to_read() -> None:
+async def test_hello_is_waited_for_whole_and_left_for_tls_to_read():
     whole = hello()
     arrived = trio.Event()
 
@@ -60,7 +59,7 @@ async def test_hello_is_waited_for_whole_and_left_for_tls_to_read() -> None:
 @pytest.mark.parametrize(
     "data", [b"GET / HTTP/1.1\r\n", b"\x16\x02\x00\x00\x05", b"\x16\x03\x01\xff\xff", b"\x16"]
 )
-async def test_who_does_not_say_hello_gets_no_tls(data: bytes) -> None:
+async def test_who_does_not_say_hello_gets_no_tls(data):
     """Another protocol, a record that none can be, half a head and the end."""
     async with connected() as (near, far):
         await near.send_all(data)
@@ -77,9 +76,7 @@ async def hold(places: EvictingLimiter, ended: list[str], name: str) -> None:
     ended.append(name)
 
 
-async def test_the_oldest_goes_when_others_have_waited_for_its_place(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_the_oldest_goes_when_others_have_waited_for_its_place(autojump_clock):
     """Not before: who was quick to come must not be the first to go."""
     places, ended = EvictingLimiter(2), list[str]()
     async with trio.open_nursery() as nursery:
@@ -96,9 +93,7 @@ async def test_the_oldest_goes_when_others_have_waited_for_its_place(
 
 
 @pytest.mark.parametrize("_order", range(100))  # trio shuffles who runs first
-async def test_many_who_wait_get_a_place_each(
-    autojump_clock: trio.testing.MockClock, _order: int
-) -> None:
+async def test_many_who_wait_get_a_place_each(autojump_clock, _order):
     """One that is given up makes room for one, not for the same one again and again."""
     places, ended = EvictingLimiter(3), list[str]()
     async with trio.open_nursery() as nursery:
@@ -114,9 +109,7 @@ async def test_many_who_wait_get_a_place_each(
     assert places.users == 0
 
 
-async def test_one_host_cannot_take_the_places_of_all(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_one_host_cannot_take_the_places_of_all(autojump_clock):
     handshakes = HandshakeLimiter(capacity=10, per_host=4)
 
     async def flood() -> None:
@@ -134,7 +127,7 @@ async def test_one_host_cannot_take_the_places_of_all(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_gets_in_past_a_crowd_that_does_not_finish(tmp_path: Path) -> None:
+async def test_a_node_gets_in_past_a_crowd_that_does_not_finish(tmp_path):
     """Whole hellos, half ones and silence, from another address; its own handshake is the last."""
     files, root = identity.manager(tmp_path)
     context = server_context(files)
@@ -157,7 +150,7 @@ async def test_a_node_gets_in_past_a_crowd_that_does_not_finish(tmp_path: Path) 
         nursery.cancel_scope.cancel()
 
 
-async def test_who_refuses_a_connection_is_said_to(tmp_path: Path) -> None:
+async def test_who_refuses_a_connection_is_said_to(tmp_path):
     _, root = identity.manager(tmp_path)
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"

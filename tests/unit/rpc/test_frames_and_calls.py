@@ -32,7 +32,7 @@ class AskLater(RpcBody, frozen=True, kw_only=True, tag="AskLater"):
 
 
 @given(st.lists(st.binary(max_size=200), max_size=20), st.lists(st.integers(1, 50), min_size=1))
-def test_payloads_survive_any_fragmentation(payloads: list[bytes], sizes: list[int]) -> None:
+def test_payloads_survive_any_fragmentation(payloads, sizes):
     """However a stream is cut, the payloads come out whole and in order."""
     stream = b"".join(encode_frame(p) for p in payloads)
     decoder, found, at, turn = FrameDecoder(), [], 0, 0
@@ -44,13 +44,13 @@ def test_payloads_survive_any_fragmentation(payloads: list[bytes], sizes: list[i
     assert decoder.empty
 
 
-def test_announced_giant_is_refused_before_it_is_buffered() -> None:
+def test_announced_giant_is_refused_before_it_is_buffered():
     """A peer cannot make us allocate what it merely announces."""
     with pytest.raises(RemoteProtocolError):
         FrameDecoder().feed((MAX_FRAME + 1).to_bytes(4, "big"))
 
 
-async def test_channel_carries_typed_messages_both_ways() -> None:
+async def test_channel_carries_typed_messages_both_ways():
     """What one side sends, the other receives as the same value."""
     left, right = memory_stream_pair()
     agent: Channel[ManagerMessage] = Channel(left, ManagerMessage, peer="manager")
@@ -70,7 +70,7 @@ async def test_channel_carries_typed_messages_both_ways() -> None:
         msgspec.msgpack.encode(["no", "map"]),
     ],
 )
-async def test_rubbish_in_a_frame_is_the_peers_fault(rubbish: bytes) -> None:
+async def test_rubbish_in_a_frame_is_the_peers_fault(rubbish):
     """A frame that holds no message ends in RemoteProtocolError, not in a crash."""
     left, right = memory_stream_pair()
     channel: Channel[ManagerMessage] = Channel(right, ManagerMessage, peer="manager")
@@ -88,7 +88,7 @@ async def test_rubbish_in_a_frame_is_the_peers_fault(rubbish: bytes) -> None:
         {"type": "Pulse"},  # what only managers say
     ],
 )
-async def test_what_only_a_later_release_understands_is_skipped(later: object) -> None:
+async def test_what_only_a_later_release_understands_is_skipped(later):
     """It is logged once, and what follows is heard."""
     left, right = memory_stream_pair()
     channel: Channel[AgentMessage] = Channel(right, AgentMessage, peer="agent")
@@ -100,7 +100,7 @@ async def test_what_only_a_later_release_understands_is_skipped(later: object) -
     assert [(entry["event"], entry["count"]) for entry in logs] == [("message-skipped", 1)]
 
 
-async def test_a_peer_cannot_fill_the_log_with_words_of_its_own() -> None:
+async def test_a_peer_cannot_fill_the_log_with_words_of_its_own():
     left, right = memory_stream_pair()
     channel: Channel[AgentMessage] = Channel(right, AgentMessage, peer="agent")
     with capture_logs() as logs:
@@ -111,7 +111,7 @@ async def test_a_peer_cannot_fill_the_log_with_words_of_its_own() -> None:
     assert len(str(logs)) < 20_000
 
 
-async def test_end_of_stream_is_connection_lost() -> None:
+async def test_end_of_stream_is_connection_lost():
     """A peer that goes away is one error type, whatever the transport says."""
     left, right = memory_stream_pair()
     await left.aclose()
@@ -119,7 +119,7 @@ async def test_end_of_stream_is_connection_lost() -> None:
         await Channel[AgentMessage](right, AgentMessage, peer="agent").receive()
 
 
-async def test_answers_find_their_calls_in_any_order(nursery: trio.Nursery) -> None:
+async def test_answers_find_their_calls_in_any_order(nursery):
     """A slow call does not hold up a fast one on the same connection."""
     left, right = memory_stream_pair()
     release = trio.Event()
@@ -148,7 +148,7 @@ async def test_answers_find_their_calls_in_any_order(nursery: trio.Nursery) -> N
     nursery.cancel_scope.cancel()
 
 
-async def test_refused_call_keeps_code_and_advice(nursery: trio.Nursery) -> None:
+async def test_refused_call_keeps_code_and_advice(nursery):
     """An error of the handler is the caller's answer; the connection goes on."""
     left, right = memory_stream_pair()
 
@@ -167,7 +167,7 @@ async def test_refused_call_keeps_code_and_advice(nursery: trio.Nursery) -> None
     nursery.cancel_scope.cancel()
 
 
-async def test_open_calls_fail_when_the_connection_breaks(nursery: trio.Nursery) -> None:
+async def test_open_calls_fail_when_the_connection_breaks(nursery):
     """Nobody waits for an answer that cannot come."""
     left, right = memory_stream_pair()
     caller = RpcClient(left, peer="server")
@@ -182,9 +182,7 @@ async def test_open_calls_fail_when_the_connection_breaks(nursery: trio.Nursery)
         await caller.call(ReadIndexRequest())
 
 
-async def test_a_call_that_only_a_later_release_understands_fails_alone(
-    nursery: trio.Nursery,
-) -> None:
+async def test_a_call_that_only_a_later_release_understands_fails_alone(nursery):
     """The others on its connection go on: they may be everybody's writes."""
     left, right = memory_stream_pair()
 
@@ -201,9 +199,7 @@ async def test_a_call_that_only_a_later_release_understands_fails_alone(
     nursery.cancel_scope.cancel()
 
 
-async def test_an_answer_that_only_a_later_release_understands_fails_its_call(
-    nursery: trio.Nursery,
-) -> None:
+async def test_an_answer_that_only_a_later_release_understands_fails_its_call(nursery):
     left, right = memory_stream_pair()
 
     async def handle(request: RpcRequest) -> object:

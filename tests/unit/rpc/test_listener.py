@@ -4,7 +4,7 @@ import trio
 from swarmlet.rpc.listener import ConnectionRegistry
 
 
-async def test_who_may_not_stay_is_cut_off(nursery: trio.Nursery) -> None:
+async def test_who_may_not_stay_is_cut_off(nursery):
     guests = ConnectionRegistry()
     there: list[str] = []
 

@@ -1,6 +1,5 @@
 """The file of a backup: who can open it, and what is said of one that nobody can."""
 
-from collections.abc import Iterator
 from unittest import mock
 
 import pytest
@@ -14,20 +13,20 @@ with CHEAP:
 
 
 @pytest.fixture(autouse=True)
-def _cheap() -> Iterator[None]:
+def _cheap():
     """Guesses are dear by design."""
     with CHEAP:
         yield
 
 
-def test_only_its_passphrase_opens_it() -> None:
+def test_only_its_passphrase_opens_it():
     assert backups.open_state(SEALED, "correct horse") == STATE
     assert b"key of the CA" not in SEALED
     with pytest.raises(backups.WrongPassphrase):
         backups.open_state(SEALED, "wrong horse")
 
 
-def test_anybody_may_read_what_it_is() -> None:
+def test_anybody_may_read_what_it_is():
     label = backups.read_header(SEALED)
     assert label.taken == "2026-12-18T16:00:00+00:00"
     assert SEALED.startswith(b'{"swarmlet-backup":1,')
@@ -38,7 +37,7 @@ def test_anybody_may_read_what_it_is() -> None:
     [(b"2026-12-18", b"2027-12-18"), (SEALED[-1:], b""), (b'"salt":"', b'"salt":"A')],
     ids=["date", "cut short", "salt"],
 )
-def test_a_damaged_one_does_not_open(before: bytes, after: bytes) -> None:
+def test_a_damaged_one_does_not_open(before, after):
     """Its label counts too: nobody makes an old backup look new."""
     head, _, tail = SEALED.rpartition(before)
     with pytest.raises(backups.WrongPassphrase, match="damaged"):
@@ -50,12 +49,12 @@ def test_a_damaged_one_does_not_open(before: bytes, after: bytes) -> None:
     [b"", b"\0\x01\xff", b"{}\n", b"[1]\nx", SEALED[:40], b"\n" + SEALED],
     ids=["empty", "binary", "object", "list", "cut short", "empty line first"],
 )
-def test_another_file_is_told_from_a_backup(raw: bytes) -> None:
+def test_another_file_is_told_from_a_backup(raw):
     with pytest.raises(InvalidInput, match="not a backup"):
         backups.open_state(raw, "correct horse")
 
 
-def test_a_newer_one_names_the_version_that_reads_it() -> None:
+def test_a_newer_one_names_the_version_that_reads_it():
     newer = b'{"swarmlet-backup":2,"version":"9.1","kdf":"new"}\nsealed'
     with pytest.raises(
         InvalidInput, match="format 2, but this version reads only up to format 1"

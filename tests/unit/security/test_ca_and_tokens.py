@@ -3,7 +3,6 @@
 import itertools
 import random
 import re
-from pathlib import Path
 
 import pytest
 from swarmlet.clock import SECOND, Instant, Nanos
@@ -18,7 +17,7 @@ DAY = Nanos(24 * 3600 * SECOND)
 
 
 @pytest.fixture(scope="module")
-def root() -> RootCa:
+def root():
     return ca.create_root(NOW)
 
 
@@ -34,13 +33,13 @@ def _issue(root: RootCa, role: Role = Role.WORKER) -> tuple[bytes, str]:
 
 
 @pytest.mark.parametrize("role", Role)
-def test_certificate_names_its_holder(root: RootCa, role: Role) -> None:
+def test_certificate_names_its_holder(root, role):
     """Node, role and cluster can be read back from a certificate."""
     _, cert = _issue(root, role)
     assert ca.subject_of_pem(cert) == ca.CertificateSubject("n1", role, "c1")
 
 
-def test_certificate_lasts_as_long_as_asked(root: RootCa) -> None:
+def test_certificate_lasts_as_long_as_asked(root):
     """Validity ends one life after now, and begins before now (clocks differ)."""
     _, cert = _issue(root)
     start, end = ca.validity(cert)
@@ -48,7 +47,7 @@ def test_certificate_lasts_as_long_as_asked(root: RootCa) -> None:
     assert end == NOW + DAY
 
 
-def test_request_signed_by_another_key_is_refused(root: RootCa) -> None:
+def test_request_signed_by_another_key_is_refused(root):
     """A request that does not prove possession of its key gets no certificate."""
     request = bytearray(ca.signing_request(ca.new_key()))
     request[200] = ord("A") if request[200] != ord("A") else ord("B")
@@ -62,20 +61,20 @@ def test_request_signed_by_another_key_is_refused(root: RootCa) -> None:
         )
 
 
-def test_token_grants_its_role(root: RootCa) -> None:
+def test_token_grants_its_role(root):
     """Each of the two tokens grants the role it was made for."""
     both = _tokens(root)
     assert tokens.role_of(both.worker, both) is Role.WORKER
     assert tokens.role_of(both.manager, both) is Role.MANAGER
 
 
-def test_token_has_swarms_form(root: RootCa) -> None:
+def test_token_has_swarms_form(root):
     """SWMTKN-1-, 50 digits of the CA's digest, 25 of a secret: tools parse it."""
     prefix, version, digest, secret = _tokens(root).worker.split("-")
     assert (prefix, version, len(digest), len(secret)) == ("SWMTKN", "1", 50, 25)
 
 
-def test_rotated_token_is_refused_with_its_own_error(root: RootCa) -> None:
+def test_rotated_token_is_refused_with_its_own_error(root):
     """A token of this cluster with an old secret says so."""
     old, new = _tokens(root), _tokens(root)
     new = JoinTokens(
@@ -85,7 +84,7 @@ def test_rotated_token_is_refused_with_its_own_error(root: RootCa) -> None:
         tokens.role_of(old.worker, new)
 
 
-def test_token_of_another_cluster_is_refused_with_its_own_error(root: RootCa) -> None:
+def test_token_of_another_cluster_is_refused_with_its_own_error(root):
     """A token that pins another CA says so."""
     foreign = _tokens(ca.create_root(NOW))
     with pytest.raises(tokens.TokenForeign, match="another cluster"):
@@ -95,13 +94,13 @@ def test_token_of_another_cluster_is_refused_with_its_own_error(root: RootCa) ->
 @pytest.mark.parametrize(
     "text", ["", "hello", "SWMTKN-1-abc-def", "SWMTKN-2-" + "0" * 50 + "-" + "0" * 25]
 )
-def test_malformed_token_is_refused_with_its_own_error(text: str) -> None:
+def test_malformed_token_is_refused_with_its_own_error(text):
     """What is not a token at all says what a token looks like."""
     with pytest.raises(tokens.TokenMalformed, match="SWMTKN-1-"):
         tokens.parse(text)
 
 
-def test_identity_survives_a_round_trip_through_its_files(root: RootCa, tmp_path: Path) -> None:
+def test_identity_survives_a_round_trip_through_its_files(root, tmp_path):
     """What was saved is loaded again, and nobody else can read it."""
     key, cert = _issue(root)
     identity = Identity("n1", Role.WORKER, "c1", key.decode(), cert, root.cert)
@@ -119,9 +118,7 @@ RUBBISH = [b"", b"rubbish", b"\xff\xfe", b"-----BEGIN CERTIFICATE-----\nAAAA\n"]
     ("name", "text"),
     [*itertools.product(["node.pem", "ca.pem"], RUBBISH), ("ca.pem", None)],
 )
-def test_damaged_identity_says_which_file_and_what_to_do(
-    root: RootCa, tmp_path: Path, name: str, text: bytes | None
-) -> None:
+def test_damaged_identity_says_which_file_and_what_to_do(root, tmp_path, name, text):
     """Either file, empty or rubbish, or no CA at all, stops the daemon with its path and advice."""
     key, cert = _issue(root)
     files = IdentityFiles(tmp_path)
@@ -135,7 +132,7 @@ def test_damaged_identity_says_which_file_and_what_to_do(
     assert "join again" in caught.value.advice
 
 
-def test_key_of_another_certificate_is_damage(root: RootCa, tmp_path: Path) -> None:
+def test_key_of_another_certificate_is_damage(root, tmp_path):
     """TLS would refuse the pair later, with words that name no file."""
     _, cert = _issue(root)
     files = IdentityFiles(tmp_path)

@@ -2,7 +2,6 @@
 
 import datetime as dt
 import ssl
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -46,9 +45,7 @@ def _shake_hands(one: IdentityFiles, other: IdentityFiles) -> None:
 
 @pytest.mark.parametrize("client", [(OLD, OLD), (OLD, NEXT), (NEXT, NEXT)])
 @pytest.mark.parametrize("server", [(OLD, OLD), (OLD, NEXT), (NEXT, NEXT)])
-def test_tls_holds_between_nodes_one_step_apart(
-    client: tuple[RootCa, RootCa], server: tuple[RootCa, RootCa], tmp_path: Path
-) -> None:
+def test_tls_holds_between_nodes_one_step_apart(client, server, tmp_path):
     """(trusted, issuer) of a node go from the first pair to the last; two steps apart is too far.
 
     That is why a rotation waits for every node before its last step.
@@ -107,7 +104,7 @@ def _given(config: CaConfig, present: RootCa | None = None) -> RootCa:
     return ca_rotation.load_external_root(ClusterSpec(ca_config=config), NOW, present)
 
 
-def test_an_rsa_root_may_be_brought_and_replaced_again(tmp_path: Path) -> None:
+def test_an_rsa_root_may_be_brought_and_replaced_again(tmp_path):
     """Companies have them."""
     config = _brought(key=rsa.generate_private_key(65537, 2048))
     ours = _given(config)
@@ -131,9 +128,7 @@ def test_an_rsa_root_may_be_brought_and_replaced_again(tmp_path: Path) -> None:
         (lambda: _brought(identified=False), "lacks an extension"),
     ],
 )
-def test_a_ca_that_cannot_be_a_clusters_root_is_refused(
-    config: Callable[[], CaConfig], reason: str
-) -> None:
+def test_a_ca_that_cannot_be_a_clusters_root_is_refused(config, reason):
     """With the reason, and before anything changes."""
     with pytest.raises(InvalidInput, match=reason):
         _given(config())
@@ -164,15 +159,13 @@ _SIGNS_NOTHING = x509.KeyUsage(
         (lambda: _brought(key=rsa.generate_private_key(65537, 1024)), "key too small"),
     ],
 )
-def test_a_ca_under_which_no_node_could_talk_to_another_is_refused(
-    config: Callable[[], CaConfig], reason: str, present: RootCa | None
-) -> None:
+def test_a_ca_under_which_no_node_could_talk_to_another_is_refused(config, reason, present):
     """It would shut out the whole cluster, and with it every way back."""
     with pytest.raises(InvalidInput, match=reason):
         _given(config(), present)
 
 
-def test_a_root_outlives_the_certificates_of_nodes() -> None:
+def test_a_root_outlives_the_certificates_of_nodes():
     """Else they would all be over at once, before anybody renews them."""
     config = _brought(days=40)  # thirty are left
     with pytest.raises(InvalidInput, match="expires before"):
@@ -180,7 +173,7 @@ def test_a_root_outlives_the_certificates_of_nodes() -> None:
     _given(replace(config, node_cert_expiry=29 * DAY))
 
 
-def test_a_rotation_is_taken_back_also_when_the_present_root_would_not_pass_now() -> None:
+def test_a_rotation_is_taken_back_also_when_the_present_root_would_not_pass_now():
     """Nothing is worse by that."""
     config = _brought(days=40)
     present = RootCa(cert=config.signing_ca_cert, key=config.signing_ca_key)

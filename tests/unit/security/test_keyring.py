@@ -13,7 +13,7 @@ LOCKING = ClusterSpec(encryption_config=EncryptionConfig(auto_lock_managers=True
 
 
 @pytest.fixture
-def path(tmp_path: Path) -> Path:
+def path(tmp_path):
     return tmp_path / "raft.key"
 
 
@@ -26,7 +26,7 @@ def changed(path: Path, unlock_key: str) -> Keyring:
     return keyring
 
 
-def test_unlock_keys_look_like_swarmkits() -> None:
+def test_unlock_keys_look_like_swarmkits():
     first, second = unlock_key_for(LOCKING), unlock_key_for(LOCKING)
     assert re.fullmatch(r"SWMKEY-1-[0-9A-Za-z+/]{43}", first)
     assert first != second
@@ -35,7 +35,7 @@ def test_unlock_keys_look_like_swarmkits() -> None:
     assert unlock_key_for(ClusterSpec(), first) == ""
 
 
-def test_keys_are_made_once_for_their_owner_only(path: Path) -> None:
+def test_keys_are_made_once_for_their_owner_only(path):
     """The second start finds the first one's; loose permissions are tightened."""
     keys = Keyring(path).keys
     path.chmod(0o644)
@@ -43,7 +43,7 @@ def test_keys_are_made_once_for_their_owner_only(path: Path) -> None:
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_a_sealed_keyring_opens_with_its_unlock_key_only(path: Path) -> None:
+def test_a_sealed_keyring_opens_with_its_unlock_key_only(path):
     """And shows nothing of what it holds."""
     right, wrong = unlock_key_for(LOCKING), unlock_key_for(LOCKING)
     keys = changed(path, right).keys
@@ -61,13 +61,13 @@ def test_a_sealed_keyring_opens_with_its_unlock_key_only(path: Path) -> None:
 @pytest.mark.parametrize(
     "text", ["", "SWMKEY-1-", "x", "SWMKEY-1-" + "A" * 42, "A" * 43, "SWMKEY-1-ä"]
 )
-def test_what_is_no_unlock_key_is_told_from_a_wrong_one(path: Path, text: str) -> None:
+def test_what_is_no_unlock_key_is_told_from_a_wrong_one(path, text):
     changed(path, unlock_key_for(LOCKING))
     with pytest.raises(InvalidInput, match="invalid key string"):
         Keyring(path).unlock(text)
 
 
-def test_a_change_draws_fresh_keys_and_keeps_the_former_until_it_is_finished(path: Path) -> None:
+def test_a_change_draws_fresh_keys_and_keeps_the_former_until_it_is_finished(path):
     """Those that lay open are worth nothing afterwards."""
     keyring = Keyring(path)
     open_keys = keyring.keys
@@ -81,14 +81,14 @@ def test_a_change_draws_fresh_keys_and_keeps_the_former_until_it_is_finished(pat
     assert Keyring(path).keys.identity == ""
 
 
-def test_a_key_of_earlier_versions_is_taken_over(path: Path) -> None:
+def test_a_key_of_earlier_versions_is_taken_over(path):
     path.write_bytes(bytes(range(32)))
     assert Keyring(path).keys == EncryptionKeys(bytes(range(32)))
     assert not Keyring(path).is_locked()
 
 
 @pytest.mark.parametrize("raw", [b"short", b"SWARMKEY\x01\x00rubbish"])
-def test_a_damaged_keyring_is_not_replaced(path: Path, raw: bytes) -> None:
+def test_a_damaged_keyring_is_not_replaced(path, raw):
     """New keys would make the log unreadable for good."""
     path.write_bytes(raw)
     with pytest.raises(Damaged, match=r"raft\.key"):

@@ -19,7 +19,7 @@ def sealer(*, key: bytes = KEY, salt: bytes = SALT, context: bytes = b"file") ->
 
 
 @given(st.binary(max_size=300), st.integers(0, 2**40))
-def test_what_was_sealed_opens(plain: bytes, ordinal: int) -> None:
+def test_what_was_sealed_opens(plain, ordinal):
     """A record opens in its place, and shows nothing of itself."""
     sealed = sealer().seal(ordinal, plain)
     assert sealer().open(ordinal, sealed) == plain
@@ -35,19 +35,19 @@ def test_what_was_sealed_opens(plain: bytes, ordinal: int) -> None:
     ],
     ids=["key", "salt", "context"],
 )
-def test_a_record_opens_nowhere_else(other: RecordSealer) -> None:
+def test_a_record_opens_nowhere_else(other):
     """Another key, or another file under the same key, does not open it."""
     with pytest.raises(Damaged):
         other.open(1, sealer().seal(1, b"data"))
 
 
-def test_a_record_opens_in_its_place_only() -> None:
+def test_a_record_opens_in_its_place_only():
     """Records cannot be reordered."""
     with pytest.raises(Damaged):
         sealer().open(2, sealer().seal(1, b"data"))
 
 
-def test_every_flipped_bit_is_noticed() -> None:
+def test_every_flipped_bit_is_noticed():
     """In the ciphertext as in the tag."""
     sealed = sealer().seal(0, b"data")
     for bit in range(len(sealed) * 8):
@@ -57,7 +57,7 @@ def test_every_flipped_bit_is_noticed() -> None:
             sealer().open(0, bytes(flipped))
 
 
-def test_the_same_file_sealed_twice_differs() -> None:
+def test_the_same_file_sealed_twice_differs():
     """Each file has a key of its own, so no nonce repeats."""
     first, second = (seal_blob(KEY, b"data", context=b"c") for _ in range(2))
     assert first != second

@@ -68,14 +68,12 @@ def container(keys: str, more: str = "", **given: Any) -> Json:
            "File": {"Name": "/run/secrets/s", "UID": "0", "GID": "0", "Mode": 0o400}}]),
     ],
 )  # fmt: skip
-def test_a_second_file_is_laid_over_the_first(
-    below: str, above: str, field: str, value: Json
-) -> None:
+def test_a_second_file_is_laid_over_the_first(below, above, field, value):
     assert container(below, above, variables={"MODE": "shell"}).get(field) == value
 
 
 @pytest.mark.parametrize("labels", ["labels", "deploy"])
-def test_an_empty_label_takes_the_place_of_another(labels: str) -> None:
+def test_an_empty_label_takes_the_place_of_another(labels):
     inner = "labels: {team: %s}" if labels == "labels" else "deploy: {labels: {team: %s}}"
     spec = service(inner % "front", inner % "")
     of = spec["TaskTemplate"]["ContainerSpec"]["Labels"] if labels == "labels" else spec["Labels"]
@@ -85,14 +83,14 @@ def test_an_empty_label_takes_the_place_of_another(labels: str) -> None:
 @pytest.mark.parametrize(
     "above", ["'8080:80'", "{target: 80, published: 8080}", "'0.0.0.0:8080:80'"]
 )
-def test_a_port_takes_the_place_of_the_same_port_at_one_address(above: str) -> None:
+def test_a_port_takes_the_place_of_the_same_port_at_one_address(above):
     spec = service("ports: ['127.0.0.1:8080:80', '9090:90']", f"ports: [{above}]")
     assert [port["PublishedPort"] for port in spec["EndpointSpec"]["Ports"]] == [8080, 9090]
     assert "swarmlet.publish.address" not in spec["Labels"]
 
 
 @pytest.mark.parametrize("name", ["test", "command", "labels", "environment", "logging", "config"])
-def test_a_service_may_be_called_like_a_key(name: str) -> None:
+def test_a_service_may_be_called_like_a_key(name):
     one = f"services: {{{name}: {{image: x, labels: {{a: b}}, logging: {{driver: d}}}}}}"
     two = f"services: {{{name}: {{labels: {{c: d}}}}}}"
     [spec] = stack_of({"a.yml": one, "b.yml": two}).services
@@ -102,7 +100,7 @@ def test_a_service_may_be_called_like_a_key(name: str) -> None:
     )  # fmt: skip
 
 
-def test_ranges_of_one_subnet_are_one() -> None:
+def test_ranges_of_one_subnet_are_one():
     one = (
         "services: {a: {image: x}}\nnetworks: {default: {ipam: {config: [{subnet: 10.7.0.0/24}]}}}"
     )
@@ -112,14 +110,14 @@ def test_ranges_of_one_subnet_are_one() -> None:
     assert network.body["IPAM"]["Config"] == [{"Subnet": "10.7.0.0/24", "Gateway": "10.7.0.9"}]
 
 
-def test_documents_of_one_file_are_as_good_as_files() -> None:
+def test_documents_of_one_file_are_as_good_as_files():
     text = "services: {a: {image: x}}\n---\nservices: {a: {hostname: h}, b: {image: y}}\n"
     a, b = stack_of(text).services
     assert a["TaskTemplate"]["ContainerSpec"]["Hostname"] == "h"
     assert b["Name"] == "shop_b"
 
 
-def test_a_service_extends_one_of_an_included_file() -> None:
+def test_a_service_extends_one_of_an_included_file():
     files = {
         "a.yml": "include: [lib/b.yml]\nservices: {job: {extends: base, command: work}}",
         "lib/b.yml": "services: {base: {image: x, volumes: ['./d:/d']}}",
@@ -144,9 +142,7 @@ def _environment(values: dict[str, str | None], *, as_list: bool) -> Json:
 
 
 @given(st.lists(st.tuples(_MAPPINGS, st.booleans()), min_size=1, max_size=4))
-def test_the_last_file_that_names_a_variable_wins_in_whatever_form(
-    layers: list[tuple[dict[str, str | None], bool]],
-) -> None:
+def test_the_last_file_that_names_a_variable_wins_in_whatever_form(layers):
     roots = []
     expected: dict[str, str | None] = {}
     for values, as_list in layers:
@@ -160,7 +156,7 @@ def test_the_last_file_that_names_a_variable_wins_in_whatever_form(
 
 
 @given(st.lists(_MAPPINGS, min_size=3, max_size=3))
-def test_it_makes_no_difference_which_files_are_merged_first(layers: list[Json]) -> None:
+def test_it_makes_no_difference_which_files_are_merged_first(layers):
     a, b, c = (load(json.dumps({"labels": one, "x": [*one]}).encode(), "x") for one in layers)
     assert (
         merge_trees([merge_trees([a, b]), c]).to_builtins()
@@ -181,24 +177,24 @@ def test_it_makes_no_difference_which_files_are_merged_first(layers: list[Json])
         ("${NONE:-a{b} ${SET}", "a{b s"),
     ],
 )
-def test_pairs_of_braces_belong_to_a_default(text: str, filled: str) -> None:
+def test_pairs_of_braces_belong_to_a_default(text, filled):
     assert substitute(text, {"SET": "s"}, lambda _: None) == filled
 
 
 @given(st.recursive(st.text("ab:-+? ", max_size=4), lambda t: t.map("{{{}}}".format), max_leaves=5))
-def test_a_default_comes_back_whole_however_its_braces_are_nested(default: str) -> None:
+def test_a_default_comes_back_whole_however_its_braces_are_nested(default):
     text = f"<${{NONE:-{default}}}>"
     assert substitute(text, {}, lambda _: None) == f"<{default}>"
     assert substitute(text, {"NONE": "x"}, lambda _: None) == "<x>"
 
 
-def test_the_name_of_the_stack_is_a_variable() -> None:
+def test_the_name_of_the_stack_is_a_variable():
     files = {"a.yml": "services: {a: {image: '$COMPOSE_PROJECT_NAME/a'}}"}
     [spec] = stack_of(files).services
     assert spec["TaskTemplate"]["ContainerSpec"]["Image"] == "shop/a"
 
 
-def test_env_files_of_the_command_line_are_where_it_runs() -> None:
+def test_env_files_of_the_command_line_are_where_it_runs():
     files = {"in/a.yml": "services: {a: {image: 'a:$TAG'}}", "t.env": "TAG=1", "in/t.env": "TAG=2"}
     stack = stack_of(files, "in/a.yml", env_files=["t.env"])
     assert stack.services[0]["TaskTemplate"]["ContainerSpec"]["Image"] == "a:1"
@@ -218,7 +214,7 @@ def env(files: dict[str, str], keys: str = "", **variables: str) -> Json:
     return container(text, files=files, variables=variables)["Env"]
 
 
-def test_an_env_file_may_use_those_before_it_and_the_services_own_variables() -> None:
+def test_an_env_file_may_use_those_before_it_and_the_services_own_variables():
     files = {"1.env": "HOST=db\n", "2.env": "URL=$USER_@${HOST}:$PORT\n"}
     found = env(files, "environment: {PORT: 5}", USER_="me")
     assert found == ["HOST=db", "PORT=5", "URL=me@db:5"]
@@ -231,23 +227,23 @@ def test_an_env_file_may_use_those_before_it_and_the_services_own_variables() ->
         ('A="$HOST$"', "h$"), ('A="p$$1"', "p$1"), ("A=5$", "5$"),
     ],
 )  # fmt: skip
-def test_only_what_makes_no_sense_stays_as_it_is_written(line: str, value: str) -> None:
+def test_only_what_makes_no_sense_stays_as_it_is_written(line, value):
     assert env({"e": f"{line}\n"}, HOST="h") == [f"A={value}"]
 
 
-def test_a_name_alone_that_nobody_set_leaves_the_images_value() -> None:
+def test_a_name_alone_that_nobody_set_leaves_the_images_value():
     assert env({"e": "GONE\nHERE\n"}, HERE="1") == ["HERE=1"]
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_lines_end_as_on_every_system(end: str) -> None:
+def test_lines_end_as_on_every_system(end):
     text = end.join(["# first", "A=1", "B='x y'", ""])
     found = parse_dotenv(SourceFile("e"), text, {}, Diagnostics(), defaults={})
     assert [(one.name, one.value) for one in found] == [("A", "1"), ("B", "x y")]
 
 
 @given(st.text(st.characters(codec="utf-8", exclude_characters="'\\\r\0"), max_size=30))
-def test_whatever_is_between_single_quotes_comes_back(value: str) -> None:
+def test_whatever_is_between_single_quotes_comes_back(value):
     findings = Diagnostics()
     [found] = parse_dotenv(SourceFile("e"), f"A='{value}'\n", {"x": "y"}, findings, defaults={})
     assert (found.value, findings.problems, findings.warnings) == (value, [], [])
@@ -267,7 +263,7 @@ def test_whatever_is_between_single_quotes_comes_back(value: str) -> None:
         ("extra_hosts: {a: [10.1.0.1, 10.1.0.2]}", "Hosts", ["10.1.0.1 a", "10.1.0.2 a"]),
     ],
 )  # fmt: skip
-def test_a_value_is_taken_in_each_form(keys: str, field: str, value: Json) -> None:
+def test_a_value_is_taken_in_each_form(keys, field, value):
     assert container(keys).get(field) == value
 
 
@@ -275,7 +271,7 @@ def test_a_value_is_taken_in_each_form(keys: str, field: str, value: Json) -> No
     ("mode", "bits"),
     [("'400'", 0o400), ("'0400'", 0o400), ("0400", 0o400), ("0o400", 0o400), ("256", 0o400)],
 )
-def test_permissions_of_a_secret(mode: str, bits: int) -> None:
+def test_permissions_of_a_secret(mode, bits):
     [secret] = container(f"secrets: [{{source: s, mode: {mode}}}]")["Secrets"]
     assert secret["File"]["Mode"] == bits
 
@@ -287,7 +283,7 @@ def test_permissions_of_a_secret(mode: str, bits: int) -> None:
         ("'0700'", 0o700), ("448", 0o700), ("755", 0o755),
     ],
 )  # fmt: skip
-def test_permissions_of_a_tmpfs(mode: str, bits: int) -> None:
+def test_permissions_of_a_tmpfs(mode, bits):
     """``docker compose config`` prints them in decimal, and people write them in octal."""
     [mount] = container(f"volumes: [{{type: tmpfs, target: /t, tmpfs: {{mode: {mode}}}}}]")[
         "Mounts"
@@ -303,7 +299,7 @@ def test_permissions_of_a_tmpfs(mode: str, bits: int) -> None:
         ("{target: '80', published: '', protocol: ''}", [(0, 80)]),
     ],
 )  # fmt: skip
-def test_ports_in_each_form(port: str, ports: Json) -> None:
+def test_ports_in_each_form(port, ports):
     found = service(f"ports: [{port}]")["EndpointSpec"]["Ports"]
     assert [(one.get("PublishedPort", 0), one["TargetPort"]) for one in found] == ports
 
@@ -321,27 +317,27 @@ RESERVED = "deploy: {resources: {reservations: {devices: [{%s}]}}}"
         (RESERVED % "capabilities: [gpu], device_ids: ['0', '3']", "2"),
     ],
 )  # fmt: skip
-def test_gpus_are_asked_for_as_in_compose_files(keys: str, number: str) -> None:
+def test_gpus_are_asked_for_as_in_compose_files(keys, number):
     assert container(keys)["Labels"]["swarmlet.gpus"] == number
 
 
 @pytest.mark.parametrize("keys", ["pids_limit: -1", "deploy: {resources: {limits: {pids: -1}}}"])
-def test_no_limit_of_processes(keys: str) -> None:
+def test_no_limit_of_processes(keys):
     assert "Resources" not in service(keys)["TaskTemplate"]
 
 
-def test_only_gpus_can_be_reserved() -> None:
+def test_only_gpus_can_be_reserved():
     with pytest.raises(StackError) as caught:
         service(RESERVED % "capabilities: [tpu]")
     assert "only GPUs can be reserved" in caught.value.problems[0].message
 
 
-def test_a_device_in_its_long_form() -> None:
+def test_a_device_in_its_long_form():
     labels = container("devices: [{source: /dev/a, target: /dev/b, permissions: r}]")["Labels"]
     assert labels["swarmlet.devices"] == "/dev/a:/dev/b:r"
 
 
-def test_relative_paths_of_mounts_start_at_the_stack_file() -> None:
+def test_relative_paths_of_mounts_start_at_the_stack_file():
     more = "volumes: {d: {driver_opts: {type: none, o: bind, device: data}}}"
     mounts = "[{type: bind, source: html, target: /h}, 'd:/d']"
     text = f"services: {{a: {{image: x, volumes: {mounts}}}}}\n{more}"
@@ -351,7 +347,7 @@ def test_relative_paths_of_mounts_start_at_the_stack_file() -> None:
     assert volume["VolumeOptions"]["DriverConfig"]["Options"]["device"].endswith("/in/data")
 
 
-def test_keys_that_begin_with_x_are_the_users_own_everywhere() -> None:
+def test_keys_that_begin_with_x_are_the_users_own_everywhere():
     text = """
 services:
   a:
@@ -397,7 +393,7 @@ secrets: {s: {external: true, x-a: 1}}
                            "a job that others depend on can prepare something")),
     ],
 )  # fmt: skip
-def test_a_common_slip_gets_one_sentence_that_names_the_cure(keys: str, said: str) -> None:
+def test_a_common_slip_gets_one_sentence_that_names_the_cure(keys, said):
     with pytest.raises(StackError) as caught:
         service(keys)
     assert [problem.message for problem in caught.value.problems] == [said]
@@ -417,12 +413,12 @@ def test_a_common_slip_gets_one_sentence_that_names_the_cure(keys: str, said: st
         ("gpus: [{capabilities: [gpu, video]}]", "video has no effect"),
     ],
 )
-def test_a_value_without_effect_is_warned_of(keys: str, warning: str) -> None:
+def test_a_value_without_effect_is_warned_of(keys, warning):
     [problem] = stack_of(f"services: {{a: {{image: x, {keys}}}}}").warnings
     assert warning in problem.message
 
 
-def test_a_profile_that_no_service_has_is_warned_of() -> None:
+def test_a_profile_that_no_service_has_is_warned_of():
     text = "services: {a: {image: x}, b: {image: x, profiles: [debug]}}"
     [problem] = stack_of(text, profiles=["debgu"]).warnings
     assert (
@@ -448,29 +444,29 @@ def test_a_profile_that_no_service_has_is_warned_of() -> None:
         ("gpus: [{driver: nvidia, capabilities: [compute]}]", "gpus: all"),
     ],
 )
-def test_a_rare_form_means_what_the_plain_one_does(form: str, plain: str) -> None:
+def test_a_rare_form_means_what_the_plain_one_does(form, plain):
     assert service(form) == service(plain)
 
 
 @pytest.mark.parametrize(("total", "swap"), [("96m", 32 << 20), ("64m", 0), (-1, -1), (0, None)])
-def test_memswap_limit_counts_memory_and_swap_together(total: object, swap: int | None) -> None:
+def test_memswap_limit_counts_memory_and_swap_together(total, swap):
     spec = service("mem_limit: 64m", f"memswap_limit: {total}, mem_swappiness: 0")
     resources = comparable(spec)["TaskTemplate"]["Resources"]  # as a second deployment sends it
     assert (resources.get("SwapBytes"), resources["MemorySwappiness"]) == (swap, 0)
 
 
-def test_a_bind_mount_may_leave_out_the_mounts_below_it() -> None:
+def test_a_bind_mount_may_leave_out_the_mounts_below_it():
     keys = "volumes: [{type: bind, source: /a, target: /b, bind: {recursive: disabled}}]"
     assert container(keys)["Mounts"][0]["BindOptions"] == {"NonRecursive": True}
 
 
-def test_a_service_at_the_top_is_told_where_it_belongs() -> None:
+def test_a_service_at_the_top_is_told_where_it_belongs():
     with pytest.raises(StackError) as caught:
         stack_of("services: {a: {image: x}}\nports: ['80:80']\n")
     assert "ports: belongs to a service" in caught.value.problems[0].message
 
 
-def test_what_exists_already_keeps_its_settings() -> None:
+def test_what_exists_already_keeps_its_settings():
     text = (
         "services: {a: {image: x, volumes: ['d:/d']}}\nvolumes: {d: {external: true, driver: nfs}}"
     )
@@ -496,7 +492,7 @@ secrets: {s: {external: "true", labels: {a: b}}}
 """
 
 
-def test_other_tools_read_what_config_prints(tmp_path: Any) -> None:
+def test_other_tools_read_what_config_prints(tmp_path):
     """Docker's client wants numbers and texts at their places; others read YAML 1.1."""
     file = tmp_path / "a.yml"
     file.write_text(PRINTED)
@@ -521,7 +517,7 @@ def test_other_tools_read_what_config_prints(tmp_path: Any) -> None:
     }  # fmt: skip
 
 
-def test_a_thousand_services_are_no_large_file() -> None:
+def test_a_thousand_services_are_no_large_file():
     text = "services:\n" + "".join(
         f"  s{i}: {{image: 'shop/s{i}:1.4', environment: {{A: {i}, TEXT: '{'x' * 250}'}}}}\n"
         for i in range(1000)

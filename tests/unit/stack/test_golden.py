@@ -12,9 +12,7 @@ CASES = Path(__file__).parents[2] / "golden" / "stack"
 
 
 @pytest.mark.parametrize("path", sorted(CASES.glob("*.yml")), ids=lambda p: p.stem)
-def test_broken_stacks_get_exactly_these_messages(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_broken_stacks_get_exactly_these_messages(path, monkeypatch):
     monkeypatch.chdir(CASES)
     with pytest.raises(StackError) as caught:
         validate_stack(load_project([path.name], {"TAG": "1.29"}), "shop")

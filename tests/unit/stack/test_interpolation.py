@@ -30,7 +30,7 @@ def filled(text: str) -> str:
         ("${NONE:-${A}}", "a"), ("${NONE:-${NONE:-$A}b}c", "abc"), ("${NONE:-$$A}", "$A"),
     ],
 )  # fmt: skip
-def test_a_variable_becomes_its_value(text: str, expected: str) -> None:
+def test_a_variable_becomes_its_value(text, expected):
     assert filled(text) == expected
 
 
@@ -48,21 +48,21 @@ def test_a_variable_becomes_its_value(text: str, expected: str) -> None:
         ("${X:-" * 20 + "}" * 20, "variables within variables"),
     ],
 )
-def test_what_is_no_variable_is_refused_with_the_way_out(text: str, said: str) -> None:
+def test_what_is_no_variable_is_refused_with_the_way_out(text, said):
     with pytest.raises(ValueError, match=r"[$]|variable|brace") as caught:
         filled(text)
     assert said in str(caught.value)
 
 
 @given(st.text(st.sampled_from(list("${}:-?+A1 _b")), max_size=60))
-def test_no_text_makes_it_fail_otherwise(text: str) -> None:
+def test_no_text_makes_it_fail_otherwise(text):
     try:
         assert isinstance(filled(text), str)
     except ValueError as error:
         assert str(error)  # noqa: PT017 - either way is fine, but not silence
 
 
-def test_a_variable_is_a_number_or_a_switch_where_one_is_wanted() -> None:
+def test_a_variable_is_a_number_or_a_switch_where_one_is_wanted():
     """And a text where a text is wanted, whatever it looks like."""
     text = """
 services:
@@ -81,7 +81,7 @@ services:
     assert spec["UpdateConfig"]["MaxFailureRatio"] == 0.5
 
 
-def test_an_unset_variable_is_empty_and_warned_of_at_its_place() -> None:
+def test_an_unset_variable_is_empty_and_warned_of_at_its_place():
     stack = stack_of("services:\n  web:\n    image: nginx$TAG\n")
     [warning] = stack.warnings
     assert warning.line == (
@@ -90,14 +90,14 @@ def test_an_unset_variable_is_empty_and_warned_of_at_its_place() -> None:
 
 
 @pytest.mark.parametrize("line", ["init: $NONE", "deploy: {replicas: '$NONE'}"])
-def test_a_problem_names_the_unset_variable_that_it_comes_from(line: str) -> None:
+def test_a_problem_names_the_unset_variable_that_it_comes_from(line):
     with pytest.raises(StackError) as caught:
         stack_of(f"services:\n  web:\n    image: a\n    {line}\n")
     [problem] = caught.value.problems
     assert problem.message.endswith("filled in: the variable NONE is not set and counts as empty")
 
 
-def test_one_variable_that_is_missing_is_told_once_however_many_use_it() -> None:
+def test_one_variable_that_is_missing_is_told_once_however_many_use_it():
     text = "x-e: &e {A: '${A:?}'}\nservices:\n"
     text += "".join(f"  s{i}: {{image: x, environment: *e}}\n" for i in range(3))
     with pytest.raises(StackError, match="1 problem"):

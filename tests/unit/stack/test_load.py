@@ -30,7 +30,7 @@ def _value(text: str) -> object:
         (".inf", ".inf"), ("2001-01-01", "2001-01-01"), ("-", None),
     ],
 )  # fmt: skip
-def test_words_and_numbers_are_those_of_yaml_1_2(text: str, value: object) -> None:
+def test_words_and_numbers_are_those_of_yaml_1_2(text, value):
     if text == "-":
         text = ""
     found = _value(text)
@@ -39,22 +39,22 @@ def test_words_and_numbers_are_those_of_yaml_1_2(text: str, value: object) -> No
 
 
 @pytest.mark.parametrize("coding", ["utf-8-sig", "utf-16"])
-def test_what_windows_saves_is_read(coding: str) -> None:
+def test_what_windows_saves_is_read(coding):
     """With a mark at the beginning that tells the coding, and its line ends."""
     root = load("services:\r\n  wéb: {image: a}\r\n".encode(coding), "x.yml")
     assert root.to_builtins() == {"services": {"wéb": {"image": "a"}}}
 
 
-def test_a_number_keeps_its_text() -> None:
+def test_a_number_keeps_its_text():
     """An image tag or a variable of 1.10 must not become 1.1."""
     assert load(b"services: {a: 1.10}", "x").fields["services"].fields["a"].text == "1.10"
 
 
-def test_a_last_line_of_dashes_begins_no_document() -> None:
+def test_a_last_line_of_dashes_begins_no_document():
     assert load(b"services: {a: 1}\n---\n# end\n", "x.yml").to_builtins() == {"services": {"a": 1}}
 
 
-def test_every_key_and_item_knows_its_place() -> None:
+def test_every_key_and_item_knows_its_place():
     root = load(b"services:\n  web:\n    ports:\n      - a\n      - b\n", "x")
     web = root.fields["services"].fields["web"]
     ports = web.fields["ports"]
@@ -62,7 +62,7 @@ def test_every_key_and_item_knows_its_place() -> None:
     assert [(item.mark.line, item.mark.col) for item in ports.items] == [(3, 8), (4, 8)]
 
 
-def test_merge_keys_and_anchors_work_and_own_keys_win() -> None:
+def test_merge_keys_and_anchors_work_and_own_keys_win():
     text = b"x-a: &a {image: a, user: u}\nservices:\n  web: {<<: *a, image: b}\n"
     web = load(text, "x").fields["services"].fields["web"]
     assert web.to_builtins() == {"image": "b", "user": "u"}
@@ -95,7 +95,7 @@ HOSTILE = {
 
 
 @pytest.mark.parametrize("raw", HOSTILE.values(), ids=HOSTILE)
-def test_hostile_files_fail_with_one_error_within_a_second(raw: bytes) -> None:
+def test_hostile_files_fail_with_one_error_within_a_second(raw):
     start = time.process_time()
     with pytest.raises(StackError) as caught:
         validate_stack(_alone(load(raw, "x")), "shop")
@@ -104,7 +104,7 @@ def test_hostile_files_fail_with_one_error_within_a_second(raw: bytes) -> None:
 
 
 @pytest.mark.parametrize("path", ["/nonexistent/x.yml", "/", "\0"])
-def test_a_file_that_cannot_be_read_is_a_stack_error(path: str) -> None:
+def test_a_file_that_cannot_be_read_is_a_stack_error(path):
     with pytest.raises(StackError, match="1 problem"):
         load_file(path)
 
@@ -116,7 +116,7 @@ _YAML = st.text(
 
 @settings(max_examples=300, deadline=None)
 @given(_YAML)
-def test_no_text_makes_the_loader_fail_otherwise(text: str) -> None:
+def test_no_text_makes_the_loader_fail_otherwise(text):
     found: YamlNode | StackError
     try:
         found = load(text.encode(), "x")
@@ -127,7 +127,7 @@ def test_no_text_makes_the_loader_fail_otherwise(text: str) -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(st.binary(max_size=200))
-def test_no_bytes_make_the_loader_fail_otherwise(raw: bytes) -> None:
+def test_no_bytes_make_the_loader_fail_otherwise(raw):
     with contextlib.suppress(StackError):
         load(raw, "x")
 
@@ -154,9 +154,7 @@ _TREE = st.recursive(
 
 @settings(max_examples=200, deadline=None)
 @given(st.dictionaries(_KEYS, _TREE, max_size=4), _TREE, _TREE)
-def test_no_well_formed_file_makes_the_checks_fail_otherwise(
-    service: dict[str, object], volumes: object, networks: object
-) -> None:
+def test_no_well_formed_file_makes_the_checks_fail_otherwise(service, volumes, networks):
     """Whatever stands where: specs, or problems with places."""
     tree = {"services": {"web": service}, "volumes": volumes, "networks": networks}
     root = load(json.dumps(tree, indent=1).encode(), "x.json")
@@ -185,7 +183,7 @@ EXAMPLES = sorted((Path(__file__).parents[3] / "examples").glob("*.yml"))
 
 
 @pytest.mark.parametrize("path", [*EXAMPLES, *FOREIGN], ids=lambda path: path.stem)
-def test_whole_stacks_are_understood(path: Path) -> None:
+def test_whole_stacks_are_understood(path):
     """Ours and other people's. So is what ``stack config`` makes of them, and it says the same."""
     project = load_project([str(path)], _EXPECTED)
     stack = validate_stack(project, "shop")

@@ -25,7 +25,7 @@ def _container(line: str, more: str = "") -> Json:
     return _specs(text)[0]["TaskTemplate"]["ContainerSpec"]
 
 
-def test_the_smallest_stack() -> None:
+def test_the_smallest_stack():
     assert _specs("services: {web: {image: 'nginx:1.29'}}") == [
         {
             "Name": "shop_web",
@@ -97,11 +97,11 @@ def test_the_smallest_stack() -> None:
         ("labels: [a=b]", "Labels", {"a": "b", "com.docker.stack.namespace": "shop"}),
     ],
 )  # fmt: skip
-def test_a_services_fields(line: str, field: str, value: Json) -> None:
+def test_a_services_fields(line, field, value):
     assert _container(line)[field] == value
 
 
-def test_what_has_no_order_is_in_that_of_dockers_client() -> None:
+def test_what_has_no_order_is_in_that_of_dockers_client():
     """Or the tasks of its stacks are replaced when swarmlet's client deploys the same file."""
     [spec] = _specs("""
 services:
@@ -124,7 +124,7 @@ secrets: {tls: {external: true}, db: {external: true}}
     assert container["Hosts"] == ["10.0.0.1 one", "10.0.0.2 two"]
 
 
-def test_named_volumes_get_the_stacks_name_and_driver() -> None:
+def test_named_volumes_get_the_stacks_name_and_driver():
     more = (
         "volumes:\n  data: {driver: nfs, driver_opts: {o: rw}}\n"
         "  old: {external: true}\n  other: {name: mine}\n"
@@ -146,7 +146,7 @@ def test_named_volumes_get_the_stacks_name_and_driver() -> None:
     ]
 
 
-def test_deploy_becomes_the_rest_of_the_spec() -> None:
+def test_deploy_becomes_the_rest_of_the_spec():
     [spec] = _specs(
         """
 services:
@@ -206,7 +206,7 @@ services:
     }
 
 
-def test_an_empty_word_is_as_good_as_none() -> None:
+def test_an_empty_word_is_as_good_as_none():
     """As when a variable is empty: Docker takes it."""
     [spec] = _specs("""
 services:
@@ -222,7 +222,7 @@ services:
     msgspec.convert(spec, ServiceSpec)
 
 
-def test_specs_are_what_the_model_takes() -> None:
+def test_specs_are_what_the_model_takes():
     """Every field that the plan writes exists in the daemon's ServiceSpec."""
     [spec] = _specs(
         """
@@ -243,7 +243,7 @@ services:
     assert again["Mode"] == spec["Mode"]
 
 
-def test_later_files_override_and_add() -> None:
+def test_later_files_override_and_add():
     one = "services: {web: {image: a, command: [x], environment: {A: 1}}}"
     two = "services: {web: {image: b, command: [y], environment: {B: 2}}, db: {image: c}}"
     web, db = stack_of({"1.yml": one, "2.yml": two}).services
@@ -254,14 +254,14 @@ def test_later_files_override_and_add() -> None:
     assert db["Name"] == "shop_db"
 
 
-def test_a_problem_names_the_file_it_is_in() -> None:
+def test_a_problem_names_the_file_it_is_in():
     two = "services:\n  web:\n    foo: 1\n"
     with pytest.raises(StackError) as caught:
         stack_of({"one.yml": "services: {web: {image: a}}", "two.yml": two})
     assert [p.render().split(": ")[0] for p in caught.value.problems] == ["two.yml:3:5"]
 
 
-def test_one_mistake_in_a_shared_piece_is_told_once() -> None:
+def test_one_mistake_in_a_shared_piece_is_told_once():
     text = "x-d: &d {replicas: many}\nservices:\n"
     text += "".join(f"  s{i}: {{image: x, deploy: *d}}\n" for i in range(3))
     with pytest.raises(StackError, match="1 problem"):
@@ -299,7 +299,7 @@ def _attached(line: str) -> Json:
         ("networks: [named, old]", {"own": ["web"], "theirs": ["web"]}),
     ],
 )  # fmt: skip
-def test_a_service_is_in_its_networks_under_its_short_name(line: str, targets: Json) -> None:
+def test_a_service_is_in_its_networks_under_its_short_name(line, targets):
     """As with Docker: only networks that a service is in are made, and one by default."""
     attachments, networks = _attached(line)
     assert {a["Target"]: a["Aliases"] for a in attachments} == targets
@@ -307,18 +307,18 @@ def test_a_service_is_in_its_networks_under_its_short_name(line: str, targets: J
     assert {n.name for n in networks if n.body is None} == {"theirs", "ext"} & targets.keys()
 
 
-def test_a_nodes_own_network_has_no_aliases() -> None:
+def test_a_nodes_own_network_has_no_aliases():
     """Or the task is replaced when swarmlet's client deploys what Docker's did."""
     text = "services: {web: {image: x, networks: [h]}}\nnetworks: {h: {external: true, name: host}}"
     assert _specs(text)[0]["TaskTemplate"]["Networks"] == [{"Target": "host"}]
 
 
-def test_a_network_that_no_service_joins_may_be_of_one_machine() -> None:
+def test_a_network_that_no_service_joins_may_be_of_one_machine():
     [spec] = _specs("services: {web: {image: x}}\nnetworks: {old: {driver: bridge}}")
     assert spec["TaskTemplate"]["Networks"] == [{"Target": "shop_default", "Aliases": ["web"]}]
 
 
-def test_a_network_becomes_dockers_request() -> None:
+def test_a_network_becomes_dockers_request():
     _, networks = _attached("networks: [back, front]")
     label = {"com.docker.stack.namespace": "shop"}
     back, front = (n.body for n in networks)
@@ -348,7 +348,7 @@ def test_a_network_becomes_dockers_request() -> None:
     }
 
 
-def test_ports_and_the_endpoint_mode() -> None:
+def test_ports_and_the_endpoint_mode():
     [spec] = _specs(
         "services: {web: {image: x, deploy: {endpoint_mode: vip}, "
         "ports: ['8080:80', '53:53/udp', {target: 9000-9001, published: '9100-9101'}]}}"
@@ -369,18 +369,18 @@ def test_ports_and_the_endpoint_mode() -> None:
     ("text", "nanos"),
     [("0", 0), ("1.5s", 1_500_000_000), ("1h2m3s", 3_723_000_000_000), ("2d", 172_800 * 10**9)],
 )
-def test_lengths_of_time(text: str, nanos: int) -> None:
+def test_lengths_of_time(text, nanos):
     assert quantities.parse_duration(text) == nanos
 
 
 @pytest.mark.parametrize("text", ["", "10", "s", "1x", "1s ", "-1s", "1e3s", "9" * 30 + "h"])
-def test_what_is_no_length_of_time(text: str) -> None:
+def test_what_is_no_length_of_time(text):
     with pytest.raises(ValueError, match="is wanted"):
         quantities.parse_duration(text)
 
 
 @given(st.integers(0, 10**18))
-def test_a_length_of_time_reads_back(nanos: int) -> None:
+def test_a_length_of_time_reads_back(nanos):
     assert (
         abs(quantities.parse_duration(quantities.format_duration(nanos)) - nanos) <= nanos * 1e-12
     )
@@ -390,18 +390,18 @@ def test_a_length_of_time_reads_back(nanos: int) -> None:
     ("text", "number"),
     [("64", 64), ("64b", 64), ("1K", 1024), ("1.5GiB", 3 << 29), ("2tb", 2 << 40)],
 )
-def test_sizes(text: str, number: int) -> None:
+def test_sizes(text, number):
     assert quantities.parse_size(text) == number
 
 
 @pytest.mark.parametrize("text", ["", "x", "-1", "1Z", "1 2", "9" * 30])
-def test_what_is_no_size(text: str) -> None:
+def test_what_is_no_size(text):
     with pytest.raises(ValueError, match=r"wanted|machine"):
         quantities.parse_size(text)
 
 
 @given(st.text(max_size=30))
-def test_readers_raise_nothing_but_value_errors(text: str) -> None:
+def test_readers_raise_nothing_but_value_errors(text):
     readers = (
         quantities.parse_duration, quantities.parse_size, quantities.parse_cpus,
         quantities.parse_count,
@@ -427,14 +427,14 @@ def test_readers_raise_nothing_but_value_errors(text: str) -> None:
         ("{target: 80, published: 8080, protocol: TCP}", [(8080, 80)]),
     ],
 )
-def test_ports_as_dockers_client_takes_them(line: str, ports: Json) -> None:
+def test_ports_as_dockers_client_takes_them(line, ports):
     [spec] = _specs(f"services: {{web: {{image: x, ports: [{line}]}}}}")
     found = spec["EndpointSpec"]["Ports"]
     assert [(p.get("PublishedPort", 0), p["TargetPort"]) for p in found] == ports
     assert {p["Protocol"] for p in found} == {"tcp"}
 
 
-def test_a_service_for_windows_does_not_keep_the_others_from_running() -> None:
+def test_a_service_for_windows_does_not_keep_the_others_from_running():
     """It waits for a node of Windows, as in Swarm."""
     pipe = r"\\.\pipe\docker_engine"
     mount = f"{{type: npipe, source: '{pipe}', target: '{pipe}'}}"
@@ -443,7 +443,7 @@ def test_a_service_for_windows_does_not_keep_the_others_from_running() -> None:
     ]
 
 
-def test_a_mode_that_no_port_has_is_ingress_with_a_warning() -> None:
+def test_a_mode_that_no_port_has_is_ingress_with_a_warning():
     stack = stack_of("services: {web: {image: x, ports: [{target: 80, mode: overlay}]}}")
     assert stack.services[0]["EndpointSpec"]["Ports"][0]["PublishMode"] == "ingress"
     assert [one.message for one in stack.warnings] == [
@@ -451,7 +451,7 @@ def test_a_mode_that_no_port_has_is_ingress_with_a_warning() -> None:
     ]
 
 
-def test_an_option_that_no_mount_has_is_passed_over_with_a_warning() -> None:
+def test_an_option_that_no_mount_has_is_passed_over_with_a_warning():
     stack = stack_of("services: {web: {image: x, volumes: ['/a:/b:RO']}}")
     assert [one.message for one in stack.warnings] == ["RO has no effect: unknown mount option"]
 
@@ -460,7 +460,7 @@ def test_an_option_that_no_mount_has_is_passed_over_with_a_warning() -> None:
     ("ports", "only"),
     [("['127.0.0.1:8080:80', '443:443']", "127.0.0.1"), ("['[::1]:8080:80']", "::1")],
 )
-def test_addresses_that_a_service_cannot_have_are_warned_of(ports: str, only: str) -> None:
+def test_addresses_that_a_service_cannot_have_are_warned_of(ports, only):
     """Its ports are published everywhere, as in Docker."""
     stack = stack_of(f"services: {{web: {{image: x, ports: {ports}}}}}")
     assert "swarmlet.publish.address" not in stack.services[0]["Labels"]
@@ -471,7 +471,7 @@ def test_addresses_that_a_service_cannot_have_are_warned_of(ports: str, only: st
     )
 
 
-def test_port_ranges() -> None:
+def test_port_ranges():
     ports = values.parse_short_port("8000-8002:80-82/udp")
     assert [(p["PublishedPort"], p["TargetPort"]) for p in ports] == [
         (8000, 80),

@@ -1,6 +1,5 @@
 """What stack files refer to: variables, other files, services that they extend, profiles."""
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -28,7 +27,7 @@ def names(stack: Stack) -> list[str]:
 # --- variables ----------------------------------------------------------------------------------
 
 
-def test_variables_come_from_the_environment_then_from_dotenv() -> None:
+def test_variables_come_from_the_environment_then_from_dotenv():
     files = {
         "x.yml": "services: {web: {image: 'a:$TAG', environment: [TAG, MINE, OTHER]}}",
         ".env": "TAG=file\nMINE=${TAG}/1\n",
@@ -37,7 +36,7 @@ def test_variables_come_from_the_environment_then_from_dotenv() -> None:
     assert environment(stack) == ["MINE=outer/1", "OTHER", "TAG=outer"]
 
 
-def test_env_files_are_taken_instead_of_dotenv_the_last_one_wins() -> None:
+def test_env_files_are_taken_instead_of_dotenv_the_last_one_wins():
     files = {"x.yml": "services: {web: {image: 'a:$A$B'}}", ".env": "A=no"}
     files |= {"1.env": "A=1\nB=1", "2.env": "B=2"}
     stack = stack_of(files, "x.yml", env_files=["1.env", "2.env"])
@@ -59,7 +58,7 @@ EMPTY=
 """
 
 
-def test_an_env_file_is_read_as_compose_reads_it() -> None:
+def test_an_env_file_is_read_as_compose_reads_it():
     text = "services: {web: {image: a, env_file: sub/e.env, environment: {HASH: mine}}}"
     stack = stack_of({"x.yml": text, "sub/e.env": ENV}, "x.yml", variables={"OUTER": "o"})
     assert environment(stack) == [
@@ -74,7 +73,7 @@ def test_an_env_file_is_read_as_compose_reads_it() -> None:
     ]
 
 
-def test_a_raw_env_file_is_taken_as_it_stands() -> None:
+def test_a_raw_env_file_is_taken_as_it_stands():
     text = "services: {web: {image: a, env_file: [{path: e, format: raw}]}}"
     stack = stack_of({"x.yml": text, "e": "A='$x' # y\nB=\"1\"\n"}, "x.yml")
     assert environment(stack) == ["A='$x' # y", 'B="1"']
@@ -90,9 +89,7 @@ def test_a_raw_env_file_is_taken_as_it_stands() -> None:
         ('A="x" -D"y"', "no closing quote ends it"),
     ],
 )
-def test_what_makes_no_sense_in_an_env_file_is_taken_as_docker_takes_it(
-    line: str, said: str
-) -> None:
+def test_what_makes_no_sense_in_an_env_file_is_taken_as_docker_takes_it(line, said):
     text = "services: {web: {image: a, env_file: e}}"
     stack = stack_of({"x.yml": text, "e": f"{line}\nB='b'\n"}, "x.yml")
     assert environment(stack) == [line, "B=b"]
@@ -108,7 +105,7 @@ def test_what_makes_no_sense_in_an_env_file_is_taken_as_docker_takes_it(
         ("A=${B:?}\n", "e:1:1: A: the variable B must be set"),
     ],
 )
-def test_a_bad_env_file_says_where(text: str, said: str) -> None:
+def test_a_bad_env_file_says_where(text, said):
     with pytest.raises(StackError) as caught:
         stack_of({"x.yml": "services: {web: {image: a, env_file: e}}", "e": text}, "x.yml")
     assert said in caught.value.problems[0].line
@@ -139,7 +136,7 @@ def merged(text: str) -> Json:
     return spec
 
 
-def test_files_are_merged_by_the_specifications_rules() -> None:
+def test_files_are_merged_by_the_specifications_rules():
     container = merged("environment: {B: 2, C: 3}")["TaskTemplate"]["ContainerSpec"]
     assert container["Env"] == ["A=1", "B=2", "C=3"]
     assert merged("command: z")["TaskTemplate"]["ContainerSpec"]["Args"] == ["z"]
@@ -160,7 +157,7 @@ def test_files_are_merged_by_the_specifications_rules() -> None:
     assert constraints["Placement"]["Constraints"] == ["node.role==worker", "node.id==x"]
 
 
-def test_a_text_and_a_list_of_texts_are_merged_alike() -> None:
+def test_a_text_and_a_list_of_texts_are_merged_alike():
     base = "services: {web: {image: a, dns: 1.1.1.1, env_file: a}}"
     more = "services: {web: {dns: [8.8.8.8], env_file: b}}"
     files = {"x.yml": base, "y.yml": more, "a": "A=1\nB=1", "b": "B=2"}
@@ -169,7 +166,7 @@ def test_a_text_and_a_list_of_texts_are_merged_alike() -> None:
     assert container["Env"] == ["A=1", "B=2"]
 
 
-def test_options_of_another_log_driver_are_dropped() -> None:
+def test_options_of_another_log_driver_are_dropped():
     assert merged("logging: {driver: syslog, options: {b: c}}")["TaskTemplate"]["LogDriver"] == {
         "Name": "syslog",
         "Options": {"tag": "x", "b": "c"},
@@ -179,14 +176,14 @@ def test_options_of_another_log_driver_are_dropped() -> None:
     }
 
 
-def test_reset_and_override_take_back_what_an_earlier_file_says() -> None:
+def test_reset_and_override_take_back_what_an_earlier_file_says():
     spec = merged("ports: !override ['1:1']\n    environment: !reset\n    deploy: !reset null")
     assert [port["PublishedPort"] for port in spec["EndpointSpec"]["Ports"]] == [1]
     assert "Env" not in spec["TaskTemplate"]["ContainerSpec"]
     assert spec["Mode"] == {"Replicated": {"Replicas": 1}}
 
 
-def test_an_included_file_has_its_own_folder_and_variables() -> None:
+def test_an_included_file_has_its_own_folder_and_variables():
     files = {
         "x.yml": "include: [db/stack.yml]\nservices: {web: {image: a}, db: {user: me}}\n",
         "db/stack.yml": "services: {db: {image: 'pg:$V', env_file: e, volumes: ['./d:/d']}}\n",
@@ -200,14 +197,14 @@ def test_an_included_file_has_its_own_folder_and_variables() -> None:
     assert sorted(names(stack)) == ["db", "web"]
 
 
-def test_a_home_of_nobody_is_an_ordinary_path() -> None:
+def test_a_home_of_nobody_is_an_ordinary_path():
     """As in a shell."""
     stack = stack_of("services: {web: {image: a, volumes: ['~no-such-user/x:/y']}}")
     [mount] = stack.services[0]["TaskTemplate"]["ContainerSpec"]["Mounts"]
     assert mount["Source"].endswith("/~no-such-user/x")
 
 
-def test_a_service_extends_others_through_files() -> None:
+def test_a_service_extends_others_through_files():
     files = {
         "x.yml": "services:\n  web: {extends: {file: lib/c.yml, service: app}, user: me}\n",
         "lib/c.yml": "services:\n  app: {extends: base, command: run}\n"
@@ -245,20 +242,20 @@ def test_a_service_extends_others_through_files() -> None:
         ),
     ],
 )
-def test_circles_and_bad_files_end_with_a_problem(files: dict[str, str], said: str) -> None:
+def test_circles_and_bad_files_end_with_a_problem(files, said):
     with pytest.raises(StackError) as caught:
         stack_of(files, "x.yml")
     assert any(said in problem.message for problem in caught.value.problems)
 
 
-def test_a_file_that_cannot_be_read_hides_nothing_that_was_found_in_others() -> None:
+def test_a_file_that_cannot_be_read_hides_nothing_that_was_found_in_others():
     files = {"x.yml": "services: {a: {image: '${'}}", "y.yml": "a: ["}
     with pytest.raises(StackError) as caught:
         stack_of(files)
     assert [problem.mark.source.name for problem in caught.value.problems] == ["x.yml", "y.yml"]
 
 
-def test_many_large_pieces_are_too_large_together() -> None:
+def test_many_large_pieces_are_too_large_together():
     """Each file is within its limit; what it extends is counted for each service."""
     labels = ",".join(f"l{i}=1" for i in range(5000))
     base = f"services: {{b: {{image: x, labels: [{labels}]}}}}"
@@ -302,9 +299,7 @@ _LONG = "A=" + "x" * 200_000
     ],
     ids=["env_file", ".env", "text", "texts", "many env_file", "many include"],
 )
-def test_small_files_that_grow_end_with_a_problem(
-    files: dict[str, str], said: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_small_files_that_grow_end_with_a_problem(files, said, monkeypatch):
     """Without a limit each of these takes all memory, or minutes."""
     monkeypatch.setattr("swarmlet.stack.variables.MAX_NODES", 10_000)
     monkeypatch.setattr("swarmlet.stack.project.MAX_READ", 40_000)
@@ -313,7 +308,7 @@ def test_small_files_that_grow_end_with_a_problem(
     assert any(said in problem.message for problem in caught.value.problems)
 
 
-def test_services_with_a_profile_are_there_when_it_is_asked_for() -> None:
+def test_services_with_a_profile_are_there_when_it_is_asked_for():
     text = "services:\n  web: {image: a}\n  debug: {image: a, profiles: [dev, test]}\n"
     assert names(stack_of(text)) == ["web"]
     assert names(stack_of(text, profiles=["test"])) == ["web", "debug"]
@@ -321,7 +316,7 @@ def test_services_with_a_profile_are_there_when_it_is_asked_for() -> None:
     assert names(stack_of(text, variables={"COMPOSE_PROFILES": "a,dev"})) == ["web", "debug"]
 
 
-def test_what_config_prints_needs_no_profile_and_no_variable(tmp_path: Path) -> None:
+def test_what_config_prints_needs_no_profile_and_no_variable(tmp_path):
     text = "services:\n  web: {image: a, profiles: [dev], tty: '$YES', init: '$NO'}\n"
     (tmp_path / "x.yml").write_text(text)
     project = load_project([f"{tmp_path}/x.yml"], {"YES": "y", "NO": "off"}, profiles=["dev"])
@@ -332,7 +327,7 @@ def test_what_config_prints_needs_no_profile_and_no_variable(tmp_path: Path) -> 
 # --- order --------------------------------------------------------------------------------------
 
 
-def test_services_wait_for_those_that_they_depend_on() -> None:
+def test_services_wait_for_those_that_they_depend_on():
     stack = stack_of(
         "services:\n  web: {image: a, depends_on: [api]}\n"
         "  api: {image: a, depends_on: {db: {condition: service_healthy, required: false},"
@@ -347,7 +342,7 @@ def test_services_wait_for_those_that_they_depend_on() -> None:
     assert order == [["shop_db"], ["shop_migrate"], ["shop_api"], ["shop_web"]]
 
 
-def test_what_others_wait_for_to_complete_is_a_job() -> None:
+def test_what_others_wait_for_to_complete_is_a_job():
     """Unless its own keys make it one that ends; one that never ends is refused."""
     wait = "{x: {condition: service_completed_successfully}}"
     web = f"services:\n  web: {{image: a, depends_on: {wait}}}\n"
@@ -367,7 +362,7 @@ def test_what_others_wait_for_to_complete_is_a_job() -> None:
         assert "started again each time" in caught.value.problems[0].message
 
 
-def test_services_that_wait_for_each_other_are_refused() -> None:
+def test_services_that_wait_for_each_other_are_refused():
     with pytest.raises(StackError) as caught:
         stack_of("services:\n  a: {image: x, depends_on: [b]}\n  b: {image: x, depends_on: [a]}\n")
     assert "these wait for each other" in caught.value.problems[0].message
@@ -376,7 +371,7 @@ def test_services_that_wait_for_each_other_are_refused() -> None:
 # --- extensions ---------------------------------------------------------------------------------
 
 
-def test_extensions_stand_for_labels_where_they_belong() -> None:
+def test_extensions_stand_for_labels_where_they_belong():
     [spec] = stack_of(
         "services: {web: {image: a, deploy: {x-swarmlet:"
         " {lb: {sticky: client-ip, weight: 50}, devices: [/dev/a, /dev/b], privileged: true}}}}"
@@ -390,7 +385,7 @@ def test_extensions_stand_for_labels_where_they_belong() -> None:
     assert spec["TaskTemplate"]["ContainerSpec"]["Labels"]["swarmlet.lb.weight"] == "50"
 
 
-def test_ports_of_one_address_are_published_there_only() -> None:
+def test_ports_of_one_address_are_published_there_only():
     [spec] = stack_of("services: {web: {image: a, ports: ['192.0.2.1:80:80']}}").services
     assert spec["Labels"]["swarmlet.publish.address"] == "192.0.2.1"
     [spec] = stack_of("services: {web: {image: a, ports: ['0.0.0.0:80:80', '81:81']}}").services
@@ -400,7 +395,7 @@ def test_ports_of_one_address_are_published_there_only() -> None:
 # --- as one file --------------------------------------------------------------------------------
 
 
-def test_a_dumped_tree_reads_back_to_the_letter() -> None:
+def test_a_dumped_tree_reads_back_to_the_letter():
     """Numbers keep their texts, and texts that look like something else their quotes."""
     text = "a: 1.10\nb: '1.10'\nd: {}\n"
     text += "c: ['yes', yes, ~, '~', '', 0x10, '22:22', \"a\\nb\", '$x', '#', ' ']\n"

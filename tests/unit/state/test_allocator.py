@@ -1,7 +1,5 @@
 """What the state machine gives with a command: subnets, addresses, ports, numbers."""
 
-from typing import Literal
-
 import pytest
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import PortConfig
@@ -27,7 +25,7 @@ from tests.fakes.world import START, World, a_network, a_node, a_service
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     world = World()
     world.nodes(a_node("n1"))
     return world
@@ -60,24 +58,24 @@ def published(world: World, service_id: str = "web") -> list[int]:
 # --- networks -------------------------------------------------------------------------------------
 
 
-def test_subnets_come_from_the_pool_one_after_the_other(world: World) -> None:
+def test_subnets_come_from_the_pool_one_after_the_other(world):
     world.networks(a_network("a"), a_network("b"))
     assert (subnet(world, "a"), subnet(world, "b")) == ("10.0.0.0/24", "10.0.1.0/24")
 
 
-def test_subnets_keep_clear_of_what_hosts_route(world: World) -> None:
+def test_subnets_keep_clear_of_what_hosts_route(world):
     world.networks(a_network("a"), avoid=("10.0.0.0/16", "10.1.0.77/32"))
     assert subnet(world, "a") == "10.1.1.0/24"
 
 
-def test_a_removed_network_gives_its_subnet_back(world: World) -> None:
+def test_a_removed_network_gives_its_subnet_back(world):
     world.networks(a_network("a"), a_network("b"))
     world.ok(DeleteNetwork(id="id-a"))
     world.networks(a_network("c"))
     assert subnet(world, "c") == "10.0.0.0/24"
 
 
-def test_networks_may_not_overlap(world: World) -> None:
+def test_networks_may_not_overlap(world):
     world.networks(a_network("a", subnet="10.7.0.0/16"))
     said = refusal(world, PutNetwork(network=a_network("b", subnet="10.7.3.0/24")))
     assert said == "subnet 10.7.3.0/24 overlaps 10.7.0.0/16 of network a"
@@ -85,7 +83,7 @@ def test_networks_may_not_overlap(world: World) -> None:
     assert "the nodes' own overlay addresses" in said
 
 
-def test_a_network_in_use_stays_and_says_who_uses_it(world: World) -> None:
+def test_a_network_in_use_stays_and_says_who_uses_it(world):
     world.networks(a_network("a"))
     world.service(a_service(networks=("a",), replicas=1))
     world.run()
@@ -107,14 +105,14 @@ def test_a_network_in_use_stays_and_says_who_uses_it(world: World) -> None:
         (("192.168.4.0/22",), 24, ["192.168.4.0/23", "192.168.6.9/32"], "192.168.7.0/24"),
     ],
 )
-def test_first_free_subnet(pools: tuple[str, ...], size: int, taken: list[str], found: str) -> None:
+def test_first_free_subnet(pools, size, taken, found):
     assert first_free_subnet(pools, size, taken) == found
 
 
 # --- services -------------------------------------------------------------------------------------
 
 
-def test_a_service_has_a_virtual_address_in_each_network_and_keeps_it(world: World) -> None:
+def test_a_service_has_a_virtual_address_in_each_network_and_keeps_it(world):
     world.networks(a_network("a"), a_network("b"))
     world.service(a_service(networks=("a", "id-b")))
     first = vips(world)
@@ -125,18 +123,18 @@ def test_a_service_has_a_virtual_address_in_each_network_and_keeps_it(world: Wor
     assert vips(world) == first[1:]
 
 
-def test_dnsrr_services_have_no_virtual_address(world: World) -> None:
+def test_dnsrr_services_have_no_virtual_address(world):
     world.networks(a_network("a"))
     world.service(a_service(networks=("a",), endpoint="dnsrr"))
     assert vips(world) == [""]
 
 
-def test_unknown_networks_are_refused(world: World) -> None:
+def test_unknown_networks_are_refused(world):
     put = PutService(service=a_service(networks=("nowhere",)), expect=0)
     assert refusal(world, put) == "network nowhere not found"
 
 
-def test_published_ports_without_a_network_go_by_the_ingress_network(world: World) -> None:
+def test_published_ports_without_a_network_go_by_the_ingress_network(world):
     port = PortConfig(target_port=80, published_port=8080)
     put = PutService(service=a_service(ports=(port,)), expect=0)
     assert "no ingress network" in refusal(world, put)
@@ -147,7 +145,7 @@ def test_published_ports_without_a_network_go_by_the_ingress_network(world: Worl
     assert vips(world) == ["10.0.1.2"]
 
 
-def test_a_published_port_has_one_owner_who_is_named(world: World) -> None:
+def test_a_published_port_has_one_owner_who_is_named(world):
     world.networks(a_network("ingress"))
     port = PortConfig(target_port=80, published_port=8080)
     world.service(a_service(ports=(port,)))
@@ -159,7 +157,7 @@ def test_a_published_port_has_one_owner_who_is_named(world: World) -> None:
     world.service(a_service("api", ports=(port,)))
 
 
-def test_host_ports_and_ingress_ports_exclude_each_other(world: World) -> None:
+def test_host_ports_and_ingress_ports_exclude_each_other(world):
     world.networks(a_network("ingress"))
     host = PortConfig(target_port=80, published_port=8080, publish_mode="host")
     world.service(a_service("one", ports=(host,)))
@@ -169,7 +167,7 @@ def test_host_ports_and_ingress_ports_exclude_each_other(world: World) -> None:
     assert "already in use by service 'name-one' (one) as a host-published port" in said
 
 
-def test_a_host_port_that_is_published_everywhere_is_refused_as_such(world: World) -> None:
+def test_a_host_port_that_is_published_everywhere_is_refused_as_such(world):
     world.networks(a_network("ingress"))
     mesh = PortConfig(target_port=80, published_port=8080)
     world.service(a_service("one", ports=(mesh,)))
@@ -190,9 +188,7 @@ def test_a_host_port_that_is_published_everywhere_is_refused_as_such(world: Worl
         (4789, "tcp", False),
     ],
 )
-def test_what_the_nodes_live_by_cannot_be_published(
-    world: World, port: int, protocol: Literal["tcp", "udp"], taken: bool
-) -> None:
+def test_what_the_nodes_live_by_cannot_be_published(world, port, protocol, taken):
     """It would cut the nodes off from each other, and nobody could take it back."""
     world.networks(a_network("ingress"))
     asked = PortConfig(target_port=80, published_port=port, protocol=protocol)
@@ -202,7 +198,7 @@ def test_what_the_nodes_live_by_cannot_be_published(
         assert "publish another" in outcome.message
 
 
-def test_chosen_ports_stay_through_updates(world: World) -> None:
+def test_chosen_ports_stay_through_updates(world):
     world.networks(a_network("ingress"))
     two = (PortConfig(target_port=80), PortConfig(target_port=81))
     world.service(a_service(ports=two))
@@ -216,7 +212,7 @@ def test_chosen_ports_stay_through_updates(world: World) -> None:
 # --- tasks ----------------------------------------------------------------------------------------
 
 
-def test_a_task_gets_its_address_with_its_node_and_keeps_it_to_its_end(world: World) -> None:
+def test_a_task_gets_its_address_with_its_node_and_keeps_it_to_its_end(world):
     world.networks(a_network("a"))
     world.service(a_service(networks=("a",), replicas=1))
     world.do(*world.orchestrate().commands)
@@ -230,7 +226,7 @@ def test_a_task_gets_its_address_with_its_node_and_keeps_it_to_its_end(world: Wo
     assert world.store.address_owners("id-a") == {"10.0.0.2": "web"}
 
 
-def test_tasks_of_a_full_network_say_so_and_run_when_there_is_room(world: World) -> None:
+def test_tasks_of_a_full_network_say_so_and_run_when_there_is_room(world):
     world.networks(a_network("a", subnet="10.9.0.0/29"))
     world.service(a_service(networks=("a",), replicas=6))
     world.run()
@@ -245,7 +241,7 @@ def test_tasks_of_a_full_network_say_so_and_run_when_there_is_room(world: World)
     assert len(world.running()) == 4
 
 
-def test_a_task_that_finds_no_node_keeps_no_address_from_another(world: World) -> None:
+def test_a_task_that_finds_no_node_keeps_no_address_from_another(world):
     world.networks(a_network("a", subnet="10.9.0.0/29"))
     world.service(a_service("big", networks=("a",), replicas=4, cpus=100))
     world.pass_time(1)
@@ -254,7 +250,7 @@ def test_a_task_that_finds_no_node_keeps_no_address_from_another(world: World) -
     assert len(world.running("web")) == 3
 
 
-def test_addresses_go_round_in_a_ring() -> None:
+def test_addresses_go_round_in_a_ring():
     pool = AddressPool("10.9.0.0/29", "", ("10.9.0.1",))
     first = pool.allocate("t1", START)
     pool.release("t1", first, START)
@@ -265,13 +261,13 @@ def test_addresses_go_round_in_a_ring() -> None:
 # --- nodes ----------------------------------------------------------------------------------------
 
 
-def test_nodes_have_numbers_for_life(world: World) -> None:
+def test_nodes_have_numbers_for_life(world):
     world.nodes(a_node("n2"), a_node("n3"))
     world.nodes(a_node("n1", cpus=2))
     assert {node.id: node.number for node in world.store.nodes()} == {"n1": 1, "n2": 2, "n3": 3}
 
 
-def test_the_addresses_of_a_removed_node_rest_in_one_order_on_all_managers(world: World) -> None:
+def test_the_addresses_of_a_removed_node_rest_in_one_order_on_all_managers(world):
     """Also on one that began from a snapshot, whose indexes have another order."""
     world.networks(a_network("a"))
     world.service(a_service(networks=("a",), replicas=2))

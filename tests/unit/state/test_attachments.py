@@ -19,7 +19,7 @@ from tests.fakes.world import World, a_network, a_node, a_service
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     world = World()
     world.nodes(a_node("n1"), a_node("n2"))
     world.networks(
@@ -52,13 +52,13 @@ def why(outcomes: list[Outcome]) -> str:
     return outcome.message
 
 
-def test_a_container_gets_an_address_in_each_network(world: World) -> None:
+def test_a_container_gets_an_address_in_each_network(world):
     world.ok(a_container(at("open"), at("part")))
     assert addresses(world) == ["10.9.0.2", "10.9.1.128"]
     assert world.store.address_owners("id-open") == {"10.9.0.2": "c1"}
 
 
-def test_to_ask_again_changes_nothing_and_another_network_is_added(world: World) -> None:
+def test_to_ask_again_changes_nothing_and_another_network_is_added(world):
     world.ok(a_container(at("open")))
     before = world.store.container("c1")
     world.ok(a_container(at("open", "10.9.0.2")))
@@ -67,14 +67,14 @@ def test_to_ask_again_changes_nothing_and_another_network_is_added(world: World)
     assert addresses(world) == ["10.9.0.2", "10.9.1.128"]
 
 
-def test_one_may_ask_for_an_address_of_the_subnet_beside_the_pool(world: World) -> None:
+def test_one_may_ask_for_an_address_of_the_subnet_beside_the_pool(world):
     free = world.store.free_addresses("id-part", world.now)
     world.ok(a_container(at("part", "10.9.1.7")))
     assert addresses(world) == ["10.9.1.7"]
     assert world.store.free_addresses("id-part", world.now) == free
 
 
-def test_one_who_asks_for_an_address_gets_it_while_it_rests(world: World) -> None:
+def test_one_who_asks_for_an_address_gets_it_while_it_rests(world):
     world.ok(a_container(at("open", "10.9.0.5")))
     world.ok(DetachContainers(node_id="n1", ids=("c1",)))
     world.ok(a_container(at("open"), ident="c2"))
@@ -96,9 +96,7 @@ def test_one_who_asks_for_an_address_gets_it_while_it_rests(world: World) -> Non
         (at("open", "::1"), "::1 is no address for a container in network open"),
     ],
 )
-def test_what_cannot_be_had_is_refused_with_the_reason(
-    world: World, place: Attachment, text: str
-) -> None:
+def test_what_cannot_be_had_is_refused_with_the_reason(world, place, text):
     world.service(a_service(networks=("open",), replicas=0))
     world.ok(a_container(at("open"), ident="c9", name="old"))
     assert text in why(world.do(a_container(at("part"), place)))
@@ -106,13 +104,13 @@ def test_what_cannot_be_had_is_refused_with_the_reason(
     assert world.store.address_owners("id-part") == {}
 
 
-def test_another_address_of_the_same_network_is_refused(world: World) -> None:
+def test_another_address_of_the_same_network_is_refused(world):
     world.ok(a_container(at("open")))
     text = why(world.do(a_container(at("open", "10.9.0.4"))))
     assert text == "it is in network open already, as 10.9.0.2"
 
 
-def test_a_full_network_names_the_node_that_fills_it(world: World) -> None:
+def test_a_full_network_names_the_node_that_fills_it(world):
     for number in range(4):
         world.ok(a_container(at("open"), ident=f"c{number}", node_id="n1"))
     world.ok(a_container(at("open"), ident="c8", node_id="n2"))
@@ -122,7 +120,7 @@ def test_a_full_network_names_the_node_that_fills_it(world: World) -> None:
     )
 
 
-def test_a_node_can_have_so_many_and_no_more(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_can_have_so_many_and_no_more(world, monkeypatch):
     monkeypatch.setattr(attachments, "MAX_CONTAINERS", 1)
     world.ok(a_container(at("open")), a_container(at("open"), ident="c2", node_id="n2"))
     world.ok(a_container(at("part")))
@@ -130,7 +128,7 @@ def test_a_node_can_have_so_many_and_no_more(world: World, monkeypatch: pytest.M
     assert refused == "node host-n1 has 1 attached containers, and that is the most"
 
 
-def test_a_node_has_no_say_about_the_containers_of_others(world: World) -> None:
+def test_a_node_has_no_say_about_the_containers_of_others(world):
     world.ok(a_container(at("open")))
     assert "is not of node n2" in why(world.do(a_container(at("part"), node_id="n2")))
     assert "is not of node n9" in why(world.do(a_container(at("part"), node_id="n9", ident="c")))
@@ -142,14 +140,14 @@ def test_a_node_has_no_say_about_the_containers_of_others(world: World) -> None:
     assert (found.name, found.running) == ("box", False)
 
 
-def test_nobody_takes_the_identifier_of_something_else(world: World) -> None:
+def test_nobody_takes_the_identifier_of_something_else(world):
     """Addresses belong to identifiers."""
     world.service(a_service())
     refused = why(world.do(a_container(at("open"), ident="web")))
     assert refused == "web is the identifier of something else"
 
 
-def test_a_container_leaves_one_network_or_all(world: World) -> None:
+def test_a_container_leaves_one_network_or_all(world):
     world.ok(a_container(at("open"), at("part")))
     world.ok(DetachContainers(node_id="n1", ids=("c1",), network_id="id-closed"))
     assert len(addresses(world)) == 2
@@ -160,7 +158,7 @@ def test_a_container_leaves_one_network_or_all(world: World) -> None:
     assert world.store.address_owners("id-part") == {}
 
 
-def test_reports_change_what_is_known_and_nothing_else(world: World) -> None:
+def test_reports_change_what_is_known_and_nothing_else(world):
     world.ok(a_container(at("open")))
     report = ContainerReport("c1", "abc", "new", running=True)
     world.ok(ReportContainers(node_id="n1", reports=(report,)))
@@ -172,9 +170,7 @@ def test_reports_change_what_is_known_and_nothing_else(world: World) -> None:
     assert world.store.container("c1") is found
 
 
-def test_a_network_stays_while_containers_are_in_it_and_they_go_with_their_node(
-    world: World,
-) -> None:
+def test_a_network_stays_while_containers_are_in_it_and_they_go_with_their_node(world):
     world.ok(a_container(at("open")), a_container(at("open"), ident="c2", name="two"))
     assert "network open is in use by container box on node host-n1 and 1 more" in why(
         world.do(DeleteNetwork(id="id-open"))

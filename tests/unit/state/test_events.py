@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
-from swarmlet.model.objects import Node, NodeState, NodeStatus, Service, UpdateState, UpdateStatus
+from swarmlet.model.objects import NodeState, NodeStatus, Service, UpdateState, UpdateStatus
 from swarmlet.model.specs import Availability, Role
 from swarmlet.state import events, snapshot
 from swarmlet.state.commands import DeleteService, PutService
@@ -40,7 +40,7 @@ NODE = a_node("n1")
         (updated(WEB, UpdateState.UPDATING), WEB, {}),
     ],
 )
-def test_a_service_that_changed(before: Service, after: Service, told: dict[str, str]) -> None:
+def test_a_service_that_changed(before, after, told):
     event = events.object_event(before, after, AT)
     assert (event.kind, event.action, event.id, event.at) == ("service", "update", "web", AT)
     assert event.attributes == {"name": "name-web", **told}
@@ -67,18 +67,18 @@ def test_a_service_that_changed(before: Service, after: Service, told: dict[str,
         ),
     ],
 )
-def test_a_node_that_changed(before: Node, after: Node, told: dict[str, str]) -> None:
+def test_a_node_that_changed(before, after, told):
     name = before.hostname
     assert events.object_event(before, after, AT).attributes == {"name": name, **told}
 
 
-def test_what_comes_and_goes_has_its_name_only() -> None:
+def test_what_comes_and_goes_has_its_name_only():
     assert events.object_event(None, WEB, AT).action == "create"
     gone = events.object_event(WEB, None, AT)
     assert (gone.action, gone.attributes) == ("remove", {"name": "name-web"})
 
 
-def test_what_a_snapshot_brings_is_told_as_one_step() -> None:
+def test_what_a_snapshot_brings_is_told_as_one_step():
     """Of a replica that was so far behind that it got no single entries any more."""
     world = World()
     world.nodes(a_node("n1"))

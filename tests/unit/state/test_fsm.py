@@ -44,7 +44,7 @@ from tests.fakes.world import START, World, a_network, a_node, a_service
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     """Two nodes, a service, and its task t1, unassigned."""
     world = World()
     world.nodes(a_node("n0"), a_node("n1"))
@@ -92,7 +92,7 @@ def refused(world: World, command: log.AnyCommand) -> str:
 # --- nodes and cluster ----------------------------------------------------------------------------
 
 
-def test_the_cluster_is_replaced_by_who_has_read_it(world: World) -> None:
+def test_the_cluster_is_replaced_by_who_has_read_it(world):
     cluster = Cluster(
         id="c",
         spec=ClusterSpec(),
@@ -105,7 +105,7 @@ def test_the_cluster_is_replaced_by_who_has_read_it(world: World) -> None:
     assert world.store.cluster.version == world.store.index
 
 
-def test_objects_carry_index_and_time(world: World) -> None:
+def test_objects_carry_index_and_time(world):
     first = world.store.node("n0")
     assert first is not None
     world.pass_time(5)
@@ -116,19 +116,19 @@ def test_objects_carry_index_and_time(world: World) -> None:
     assert (first.version, second.version) == (1, world.store.index)
 
 
-def test_a_stale_node_is_refused(world: World) -> None:
+def test_a_stale_node_is_refused(world):
     assert refused(world, PutNode(node=a_node("n0"), expect=0)) == "conflict"
     assert refused(world, PutNode(node=a_node("n9"), expect=3)) == "conflict"
 
 
-def test_what_is_observed_leaves_the_rest_alone(world: World) -> None:
+def test_what_is_observed_leaves_the_rest_alone(world):
     world.ok(ChangeNodes(changes=(NodeChange(id="n0", role=Role.MANAGER), NodeChange(id="gone"))))
     node = world.store.node("n0")
     assert node is not None
     assert (node.role, node.spec.role, node.hostname) == (Role.MANAGER, Role.WORKER, "host-n0")
 
 
-def test_an_observation_that_is_no_news_keeps_the_version(world: World) -> None:
+def test_an_observation_that_is_no_news_keeps_the_version(world):
     """Otherwise an operator's update would be out of sequence for nothing."""
     before = world.store.node("n0")
     assert before is not None
@@ -136,7 +136,7 @@ def test_an_observation_that_is_no_news_keeps_the_version(world: World) -> None:
     assert world.store.node("n0") is before
 
 
-def test_a_removed_node_orphans_what_still_ran(world: World) -> None:
+def test_a_removed_node_orphans_what_still_ran(world):
     assigned(world)
     create(world, NewTask(id="t2", slot=2))
     world.ok(ChangeTasks(changes=(TaskChange(id="t2", node_id="n0"),)))
@@ -154,7 +154,7 @@ def test_a_removed_node_orphans_what_still_ran(world: World) -> None:
 # --- services -------------------------------------------------------------------------------------
 
 
-def test_a_name_belongs_to_one_service(world: World) -> None:
+def test_a_name_belongs_to_one_service(world):
     twin = a_service("other")
     twin = replace(twin, spec=replace(twin.spec, name="name-web"))
     (outcome,) = world.do(PutService(service=twin, expect=0))
@@ -167,7 +167,7 @@ def test_a_name_belongs_to_one_service(world: World) -> None:
     world.ok(PutService(service=twin, expect=0))
 
 
-def test_names_that_once_differed_in_letter_case_stay_usable() -> None:
+def test_names_that_once_differed_in_letter_case_stay_usable():
     """Up to format 5 they were two names."""
 
     def put(name: str, expect: int, level: int = log.FORMAT) -> log.Outcome:
@@ -188,7 +188,7 @@ def test_names_that_once_differed_in_letter_case_stay_usable() -> None:
     assert put("abc", 0) is None
 
 
-def test_a_service_that_is_renamed_frees_its_name(world: World) -> None:
+def test_a_service_that_is_renamed_frees_its_name(world):
     service = world.store.service("web")
     assert service is not None
     renamed = replace(service, spec=replace(service.spec, name="new"))
@@ -203,7 +203,7 @@ def spec_version(world: World) -> int:
     return service.spec_version
 
 
-def test_only_what_tasks_are_made_of_changes_the_spec_version(world: World) -> None:
+def test_only_what_tasks_are_made_of_changes_the_spec_version(world):
     first = spec_version(world)
     world.service(a_service(replicas=9, labels={"a": "b"}))
     assert spec_version(world) == first
@@ -220,14 +220,14 @@ def test_only_what_tasks_are_made_of_changes_the_spec_version(world: World) -> N
     assert first < second < third < spec_version(world)
 
 
-def test_a_proposer_cannot_choose_the_spec_version(world: World) -> None:
+def test_a_proposer_cannot_choose_the_spec_version(world):
     service = world.store.service("web")
     assert service is not None
     world.ok(PutService(service=replace(service, spec_version=77), expect=service.version))
     assert spec_version(world) == service.spec_version
 
 
-def test_an_update_that_begins_again_is_a_new_spec_version(world: World) -> None:
+def test_an_update_that_begins_again_is_a_new_spec_version(world):
     """So that the tasks which it makes are told from those of the one that was paused."""
     world.service(a_service(image="app:2"), updating=True)
     begun = spec_version(world)
@@ -240,7 +240,7 @@ def test_an_update_that_begins_again_is_a_new_spec_version(world: World) -> None
     assert spec_version(world) == world.store.index > begun
 
 
-def test_an_update_status_belongs_to_the_version_it_was_decided_on(world: World) -> None:
+def test_an_update_status_belongs_to_the_version_it_was_decided_on(world):
     service = world.store.service("web")
     assert service is not None
     done = UpdateStatus(state=UpdateState.COMPLETED, started_at=START)
@@ -251,7 +251,7 @@ def test_an_update_status_belongs_to_the_version_it_was_decided_on(world: World)
     assert refused(world, gone) == "conflict"
 
 
-def test_a_removed_service_asks_its_tasks_to_go(world: World) -> None:
+def test_a_removed_service_asks_its_tasks_to_go(world):
     assigned(world)
     world.ok(DeleteService(id="web"))
     assert world.task("t1").desired is TaskState.REMOVE
@@ -262,7 +262,7 @@ def test_a_removed_service_asks_its_tasks_to_go(world: World) -> None:
 # --- tasks ----------------------------------------------------------------------------------------
 
 
-def test_tasks_are_made_from_the_template_they_were_decided_on(world: World) -> None:
+def test_tasks_are_made_from_the_template_they_were_decided_on(world):
     old = spec_version(world)
     world.service(a_service(image="app:2"))
     late = CreateTasks(service_id="web", spec_version=old, tasks=(NewTask(id="t2"),))
@@ -272,7 +272,7 @@ def test_tasks_are_made_from_the_template_they_were_decided_on(world: World) -> 
     assert world.task("t1").status.message == "pending task scheduling"
 
 
-def test_when_a_task_came_up_and_ended_is_in_the_managers_time(world: World) -> None:
+def test_when_a_task_came_up_and_ended_is_in_the_managers_time(world):
     """The first time that they heard so; a node's clock does not matter, nor do repetitions."""
     assigned(world)
     times = []
@@ -284,7 +284,7 @@ def test_when_a_task_came_up_and_ended_is_in_the_managers_time(world: World) -> 
     assert (task.running_at, task.ended_at) == (times[0], times[2])
 
 
-def test_a_task_is_given_up_once_unless_there_is_news_in_time(world: World) -> None:
+def test_a_task_is_given_up_once_unless_there_is_news_in_time(world):
     assigned(world)
     change(world, late_at=START + 5)
     assert change(world, late_at=START + 7).late_at == START + 5
@@ -297,55 +297,55 @@ def test_a_task_is_given_up_once_unless_there_is_news_in_time(world: World) -> N
     assert world.task("t1").late_at == world.now
 
 
-def test_a_task_is_made_once_and_not_on_a_node_that_is_gone(world: World) -> None:
+def test_a_task_is_made_once_and_not_on_a_node_that_is_gone(world):
     before = world.task("t1")
     create(world, NewTask(id="t1", slot=9), NewTask(id="t2", node_id="gone"))
     assert world.task("t1") == before
     assert world.store.task("t2") is None
 
 
-def test_a_task_is_placed_once(world: World) -> None:
+def test_a_task_is_placed_once(world):
     assigned(world)
     late = change(world, node_id="n1", status=status(TaskState.ASSIGNED, message="late"))
     assert (late.node_id, late.status.message) == ("n0", "")
 
 
 @pytest.mark.parametrize("node_id", ["gone", ""])
-def test_a_task_is_not_placed_on_nothing(world: World, node_id: str) -> None:
+def test_a_task_is_not_placed_on_nothing(world, node_id):
     task = change(world, node_id=node_id or None, status=status(TaskState.ASSIGNED))
     assert (task.node_id, task.status.state) == ("", TaskState.PENDING)
 
 
-def test_a_task_that_nobody_wants_is_not_placed(world: World) -> None:
+def test_a_task_that_nobody_wants_is_not_placed(world):
     change(world, desired=TaskState.SHUTDOWN)
     assert assigned(world).node_id == ""
 
 
-def test_a_task_that_no_agent_has_ends_with_the_wish(world: World) -> None:
+def test_a_task_that_no_agent_has_ends_with_the_wish(world):
     task = change(world, desired=TaskState.SHUTDOWN)
     assert task.status.state is TaskState.SHUTDOWN
     assert task.status.message == "shut down before it started"
 
 
-def test_a_task_that_an_agent_has_ends_when_it_says_so(world: World) -> None:
+def test_a_task_that_an_agent_has_ends_when_it_says_so(world):
     assigned(world)
     assert change(world, desired=TaskState.SHUTDOWN).status.state is TaskState.ASSIGNED
 
 
-def test_wishes_only_grow(world: World) -> None:
+def test_wishes_only_grow(world):
     assigned(world)
     change(world, desired=TaskState.SHUTDOWN)
     assert change(world, desired=TaskState.RUNNING).desired is TaskState.SHUTDOWN
 
 
-def test_nobody_wants_a_task_that_has_ended(world: World) -> None:
+def test_nobody_wants_a_task_that_has_ended(world):
     assigned(world)
     report(world, "n0", status(TaskState.FAILED, err="exit 1"))
     assert world.task("t1").desired is TaskState.SHUTDOWN
     assert not world.task("t1").is_active
 
 
-def test_states_only_grow_and_a_container_stays_known(world: World) -> None:
+def test_states_only_grow_and_a_container_stays_known(world):
     assigned(world)
     box = ContainerStatus(container_id="c", pid=7)
     report(world, "n0", status(TaskState.RUNNING, container=box))
@@ -354,19 +354,19 @@ def test_states_only_grow_and_a_container_stays_known(world: World) -> None:
     assert (ended.state, ended.container) == (TaskState.FAILED, box)
 
 
-def test_a_node_speaks_for_its_own_tasks_only(world: World) -> None:
+def test_a_node_speaks_for_its_own_tasks_only(world):
     assigned(world)
     assert report(world, "n1", status(TaskState.RUNNING)).state is TaskState.ASSIGNED
     world.ok(ReportTasks(node_id="n0", reports=(TaskReport("gone", status(TaskState.RUNNING)),)))
 
 
-def test_a_clock_that_runs_ahead_is_set_back(world: World) -> None:
+def test_a_clock_that_runs_ahead_is_set_back(world):
     assigned(world)
     ahead = TaskStatus(state=TaskState.RUNNING, at=Instant(START + 999 * SECOND))
     assert report(world, "n0", ahead).at == world.now
 
 
-def test_the_same_report_twice_writes_once(world: World) -> None:
+def test_the_same_report_twice_writes_once(world):
     assigned(world)
     report(world, "n0", status(TaskState.RUNNING))
     before = world.task("t1")
@@ -374,7 +374,7 @@ def test_the_same_report_twice_writes_once(world: World) -> None:
     assert world.task("t1") is before
 
 
-def test_forgotten_tasks_leave_every_index(world: World) -> None:
+def test_forgotten_tasks_leave_every_index(world):
     assigned(world)
     world.ok(DeleteTasks(ids=("t1", "unknown")))
     assert list(world.store.tasks_of_service("web")) == []
@@ -383,7 +383,7 @@ def test_forgotten_tasks_leave_every_index(world: World) -> None:
     assert list(world.store.active_tasks("web")) == []
 
 
-def test_watchers_learn_what_was_touched(world: World) -> None:
+def test_watchers_learn_what_was_touched(world):
     world.store.take_change()
     assert not world.store.take_change()
     task = assigned(world)
@@ -399,12 +399,12 @@ def test_watchers_learn_what_was_touched(world: World) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", log.encode((), START)[:-1]])
-def test_a_damaged_command_stops_the_member(data: bytes) -> None:
+def test_a_damaged_command_stops_the_member(data):
     with pytest.raises(Damaged, match="cannot be read"):
         log.decode(data)
 
 
-def test_a_newer_format_stops_the_member() -> None:
+def test_a_newer_format_stops_the_member():
     newer = log.encode((), START, log.FORMAT + 1)
     with pytest.raises(Damaged, match=f"format {log.FORMAT + 1}"):
         log.decode(newer)
@@ -416,6 +416,6 @@ def test_a_newer_format_stops_the_member() -> None:
         snapshot.restore_store(b"\x00")
 
 
-def test_outcomes_survive_their_encoding() -> None:
+def test_outcomes_survive_their_encoding():
     outcomes = [None, Refusal("conflict", "text"), None]
     assert log.decode_outcomes(log.encode_outcomes(outcomes)) == tuple(outcomes)

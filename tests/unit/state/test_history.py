@@ -31,7 +31,7 @@ def told(world: World) -> list[tuple[int, ServiceSpec | None, ServiceSpec | None
     return [(step.revision.version, step.before, step.after) for step in steps]
 
 
-def test_a_change_has_its_author_time_version_and_both_specs() -> None:
+def test_a_change_has_its_author_time_version_and_both_specs():
     world = World()
     one, two, three = (labelled(text) for text in ("1", "2", "3"))
     first, second = put(world, one), put(world, two)
@@ -47,7 +47,7 @@ def test_a_change_has_its_author_time_version_and_both_specs() -> None:
     assert [step.created for step in history.spec_changes(world.store, world.found())] == [0, 0, 1]
 
 
-def test_what_changes_no_spec_is_no_change() -> None:
+def test_what_changes_no_spec_is_no_change():
     """A stack that is deployed every hour as it is must not push out who changed it."""
     world = World()
     put(world, labelled("1"))
@@ -55,14 +55,14 @@ def test_what_changes_no_spec_is_no_change() -> None:
     assert len(world.store.history("web")) == 1
 
 
-def test_what_was_refused_is_not_remembered() -> None:
+def test_what_was_refused_is_not_remembered():
     world = World()
     put(world, labelled("1"))
     world.do(PutService(service=labelled("2"), expect=77, author=ANN))
     assert len(world.store.history("web")) == 1
 
 
-def test_a_log_of_before_leaves_no_history() -> None:
+def test_a_log_of_before_leaves_no_history():
     """Managers that begin from snapshots of different age would not hold the same."""
     world = World()
     put(world, labelled("1"), None)
@@ -73,7 +73,7 @@ def test_a_log_of_before_leaves_no_history() -> None:
     ]
 
 
-def test_a_history_goes_with_its_service() -> None:
+def test_a_history_goes_with_its_service():
     world = World()
     put(world, labelled("1"))
     world.ok(DeleteService(id="web"))
@@ -81,13 +81,13 @@ def test_a_history_goes_with_its_service() -> None:
     assert len(world.store.history("web")) == 1
 
 
-def test_the_latest_changes_are_kept() -> None:
+def test_the_latest_changes_are_kept():
     world = World()
     versions = [put(world, labelled(str(number))) for number in range(history.KEPT + 5)]
     assert [version for version, _, _ in told(world)] == versions[: -history.KEPT - 1 : -1]
 
 
-def test_who_changed_a_large_service_stays_longer_than_what() -> None:
+def test_who_changed_a_large_service_stays_longer_than_what():
     world = World()
     size = history.SPEC_BYTES // 2
     versions = [put(world, labelled(str(number) * size)) for number in range(5)]
@@ -105,7 +105,7 @@ def test_who_changed_a_large_service_stays_longer_than_what() -> None:
     ]
 
 
-def test_the_login_for_pulls_is_not_remembered() -> None:
+def test_the_login_for_pulls_is_not_remembered():
     world = World()
     put(world, replace(labelled("1"), registry_auth="hush"))
     put(world, replace(labelled("2"), registry_auth="hush!"))
@@ -113,7 +113,7 @@ def test_the_login_for_pulls_is_not_remembered() -> None:
 
 
 @pytest.mark.parametrize("fields", [11, 12])
-def test_snapshots_of_before_still_load(fields: int) -> None:
+def test_snapshots_of_before_still_load(fields):
     world = World()
     put(world, labelled("1"))
     whole = msgspec.msgpack.decode(snapshot.snapshot_store(world.store)())

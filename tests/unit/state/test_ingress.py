@@ -33,7 +33,7 @@ def publish(world: World, count: int, *, replicas: int = 1, first: int = 0) -> N
         world.service(a_service(f"s{number}", replicas=replicas, ports=PORT))
 
 
-def test_hundreds_of_published_services_run_with_several_replicas() -> None:
+def test_hundreds_of_published_services_run_with_several_replicas():
     world = a_world(nodes=3)
     publish(world, 300, replicas=3)
     world.run()
@@ -46,7 +46,7 @@ def test_hundreds_of_published_services_run_with_several_replicas() -> None:
     assert len({network.subnet for network in world.store.networks()}) == 6
 
 
-def test_a_cluster_of_the_first_release_grows_as_soon_as_its_format_does() -> None:
+def test_a_cluster_of_the_first_release_grows_as_soon_as_its_format_does():
     """At its 127th service it had no address left, and none for the tasks of some."""
     world = a_world()
     apply(world.store, decode(encode((), world.now, FIRST)), world.store.index + 1)
@@ -62,7 +62,7 @@ def test_a_cluster_of_the_first_release_grows_as_soon_as_its_format_does() -> No
     assert len(world.running("s0")) == 3
 
 
-def test_a_service_stays_where_it_is() -> None:
+def test_a_service_stays_where_it_is():
     """Any of these networks is as good as another: nothing is replaced for that."""
     world = a_world()
     publish(world, 200)
@@ -77,7 +77,7 @@ def test_a_service_stays_where_it_is() -> None:
     assert world.found("s199").attachments == (place,)
 
 
-def test_a_subnet_that_somebody_chose_is_kept_and_when_it_is_full_there_is_a_way_out() -> None:
+def test_a_subnet_that_somebody_chose_is_kept_and_when_it_is_full_there_is_a_way_out():
     world = a_world(subnet="10.9.0.0/28")
     publish(world, 13)
     (refused,) = world.do(PutService(service=a_service("web", ports=PORT), expect=0))
@@ -91,7 +91,7 @@ def test_a_subnet_that_somebody_chose_is_kept_and_when_it_is_full_there_is_a_way
     world.ok(PutService(service=a_service("web", ports=PORT), expect=0))
 
 
-def test_with_the_first_network_of_published_ports_all_are_removed() -> None:
+def test_with_the_first_network_of_published_ports_all_are_removed():
     """Then somebody can make one as he wants it."""
     world = a_world()
     publish(world, 254)
@@ -105,7 +105,7 @@ def test_with_the_first_network_of_published_ports_all_are_removed() -> None:
     world.ok(PutNetwork(network=a_network("ingress", subnet="10.9.0.0/20")))
 
 
-def test_a_further_one_keeps_clear_of_what_nodes_route() -> None:
+def test_a_further_one_keeps_clear_of_what_nodes_route():
     """But for a route as wide as the pool, which leaves no other choice."""
     world = a_world()
     (node,) = world.store.nodes()

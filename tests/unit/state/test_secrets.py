@@ -55,7 +55,7 @@ def refusal(world: World, command: AnyCommand) -> tuple[str, str]:
 
 
 @KINDS
-def test_names_are_unique_within_a_kind(kind: str) -> None:
+def test_names_are_unique_within_a_kind(kind):
     world = World()
     world.secrets(a_secret("same"))
     world.configs(a_config("same"))
@@ -67,7 +67,7 @@ def test_names_are_unique_within_a_kind(kind: str) -> None:
 
 
 @KINDS
-def test_of_one_that_is_there_only_labels_change(kind: str) -> None:
+def test_of_one_that_is_there_only_labels_change(kind):
     world = World()
     one = make(kind, "one", b"first")
     world.ok(put(one))
@@ -83,7 +83,7 @@ def test_of_one_that_is_there_only_labels_change(kind: str) -> None:
 
 
 @KINDS
-def test_one_that_is_used_stays(kind: str) -> None:
+def test_one_that_is_used_stays(kind):
     world = World()
     one = make(kind, "one")
     world.ok(put(one))
@@ -99,7 +99,7 @@ def test_one_that_is_used_stays(kind: str) -> None:
 
 
 @KINDS
-def test_a_service_cannot_name_what_is_not_there(kind: str) -> None:
+def test_a_service_cannot_name_what_is_not_there(kind):
     world = World()
     one = PutService(service=using(kind, "one"), expect=0)
     text = "rpc error: code = InvalidArgument desc = "
@@ -109,7 +109,7 @@ def test_a_service_cannot_name_what_is_not_there(kind: str) -> None:
     assert refusal(world, many) == ("invalid", f"{text}{kind}s not found: two, one")
 
 
-def test_a_reference_names_the_secret_as_it_is_called() -> None:
+def test_a_reference_names_the_secret_as_it_is_called():
     world = World()
     world.secrets(a_secret("key"))
     wrong = SecretReference(secret_id="id-key", secret_name="other", file=a_file("key"))
@@ -121,7 +121,7 @@ def test_a_reference_names_the_secret_as_it_is_called() -> None:
     assert refusal(world, command)[1].endswith("secret not found: other")
 
 
-def test_a_rollback_to_a_secret_that_is_gone_is_not_refused() -> None:
+def test_a_rollback_to_a_secret_that_is_gone_is_not_refused():
     """Its tasks say what they miss; a refused rollback would leave the update where it is."""
     world = World()
     world.secrets(a_secret("key"))
@@ -134,7 +134,7 @@ def test_a_rollback_to_a_secret_that_is_gone_is_not_refused() -> None:
     assert status.state is UpdateState.ROLLBACK_STARTED
 
 
-def test_a_snapshot_holds_secrets_and_configs() -> None:
+def test_a_snapshot_holds_secrets_and_configs():
     world = World()
     world.secrets(a_secret("b"), a_secret("a"))
     world.configs(a_config("a", data=b"\0\xff"))
@@ -146,7 +146,7 @@ def test_a_snapshot_holds_secrets_and_configs() -> None:
 
 
 @KINDS
-def test_data_is_in_no_text(kind: str) -> None:
+def test_data_is_in_no_text(kind):
     one = make(kind, "one", b"hidden")
     for shown in (repr(one), str(put(one)), f"{[one]}"):
         assert "hidden" not in shown

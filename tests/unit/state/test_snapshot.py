@@ -12,7 +12,7 @@ from tests.fakes.world import World, a_node, a_service
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     world = World()
     world.nodes(a_node("n0"))
     world.service(a_service(replicas=45, labels={"stack": "shop"}))
@@ -20,7 +20,7 @@ def world() -> World:
     return world
 
 
-def test_pieces_make_the_bytes_of_the_whole(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pieces_make_the_bytes_of_the_whole(world, monkeypatch):
     data = snapshot.snapshot_store(world.store)()
     assert (
         msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=snapshot.Snapshot[Task])) == data
@@ -33,20 +33,18 @@ def test_pieces_make_the_bytes_of_the_whole(world: World, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("size", [0, 65_535, 65_536, 2 * sealed.CHUNK_BYTES + 1])
-def test_a_large_state_is_packed_and_sealed_like_a_small_one(size: int) -> None:
+def test_a_large_state_is_packed_and_sealed_like_a_small_one(size):
     state, key = b"x" * size, bytes(sealed.KEY_BYTES)
     assert pack_with_blob([1, "a"], state) == pack([1, "a", state])
     assert sealed.open_blob(key, sealed.seal_blob(key, state, context=b"c"), context=b"c") == state
 
 
-def test_tasks_from_a_snapshot_share_their_spec(world: World) -> None:
+def test_tasks_from_a_snapshot_share_their_spec(world):
     store = snapshot.restore_store(snapshot.snapshot_store(world.store)())
     assert len({id(task.spec) for task in store.tasks()}) == 1
 
 
-def test_a_new_leader_finishes_the_removal_of_a_large_service(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_new_leader_finishes_the_removal_of_a_large_service(world, monkeypatch):
     monkeypatch.setattr(fsm, "REMOVED_AT_ONCE", 44)
     world.store.take_change()
     world.ok(DeleteService(id="web"))

@@ -1,7 +1,5 @@
 """Which changes are a person's: those alone fail the change that another one asks for."""
 
-from collections.abc import Callable
-
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.objects import Cluster, JoinTokens, NodeState, RootCa
@@ -29,11 +27,11 @@ CLUSTER = Cluster(
         lambda c: replace(c, next_ca=NEXT),
     ],
 )
-def test_what_people_change_of_the_cluster(by_a_person: Callable[[Cluster], Cluster]) -> None:
+def test_what_people_change_of_the_cluster(by_a_person):
     assert tables.is_edit(CLUSTER, by_a_person(CLUSTER))
 
 
-def test_a_rotation_of_the_ca_that_goes_on_is_no_edit() -> None:
+def test_a_rotation_of_the_ca_that_goes_on_is_no_edit():
     """Only who begins it, or calls it off, decides anything."""
     begun = replace(CLUSTER, next_ca=NEXT)
     crossed = replace(CLUSTER, next_ca=replace(NEXT, cross="x"))
@@ -53,7 +51,7 @@ def a_noted_node() -> World:
     return world
 
 
-def test_what_managers_note_of_a_node_is_no_edit() -> None:
+def test_what_managers_note_of_a_node_is_no_edit():
     world = a_noted_node()
     (node,) = world.store.nodes()
     assert world.store.last_edit_index("n0") == node.version - 1
@@ -62,7 +60,7 @@ def test_what_managers_note_of_a_node_is_no_edit() -> None:
     assert world.store.last_edit_index("n0") == world.store.index
 
 
-def test_after_a_snapshot_an_objects_version_counts() -> None:
+def test_after_a_snapshot_an_objects_version_counts():
     """When it was edited is not replicated: no reader of that manager has an older version."""
     again = snapshot.restore_store(snapshot.snapshot_store(a_noted_node().store)())
     (node,) = again.nodes()

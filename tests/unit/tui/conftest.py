@@ -3,7 +3,6 @@
 import threading
 from collections.abc import Iterator
 from itertools import count
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -49,12 +48,12 @@ class Daemon(FakeApi):
 
 
 @pytest.fixture
-def socket(tmp_path: Path) -> Path:
+def socket(tmp_path):
     return tmp_path / "api.sock"
 
 
 @pytest.fixture
-def daemon(socket: Path) -> Iterator[Daemon]:
+def daemon(socket):
     api = Daemon()
     with serve(api, socket):
         yield api

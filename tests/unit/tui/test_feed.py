@@ -10,7 +10,7 @@ from swarmlet.tui import feed
 from tests.fakes import boards
 
 
-def test_lines_come_in_pieces_of_any_size() -> None:
+def test_lines_come_in_pieces_of_any_size():
     board = boards.without_quorum(boards.shop())
     data = (msgspec.json.encode(board) + b"\n") * 3
     pieces = [data[i : i + 100] for i in range(0, len(data), 100)]
@@ -18,12 +18,12 @@ def test_lines_come_in_pieces_of_any_size() -> None:
 
 
 @pytest.mark.parametrize("strange", [b"<html>\n", b"{}\n", b'{"at": "now"}\n'])
-def test_what_is_no_board_is_told_with_the_way_out(strange: bytes) -> None:
+def test_what_is_no_board_is_told_with_the_way_out(strange):
     with pytest.raises(feed.BadBoardStream, match="cannot be read"):
         list(feed.decode_boards([strange]))
 
 
-def test_other_managers_are_asked_where_the_named_one_was() -> None:
+def test_other_managers_are_asked_where_the_named_one_was():
     """Over TCP with the same port and certificates; a socket is one machine's."""
     named = TlsAddress("10.0.0.1", 2376, Path("/certs"))
     found = feed.fallback_addresses(named, ["10.0.0.1", "10.0.0.2"])

@@ -1,7 +1,6 @@
 """Whole screens, as they are seen. ``UPDATE_GOLDEN=1`` rewrites them; look at the difference."""
 
 import os
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -47,20 +46,20 @@ def _as_ever(name: str, seen: str) -> None:
 
 @pytest.mark.parametrize("size", [(120, 40), (80, 24)], ids=lambda size: f"{size[0]}x{size[1]}")
 @pytest.mark.parametrize(("name", "keys"), WAYS.items(), ids=WAYS)
-def test_the_screen_looks_so(name: str, keys: Sequence[str], size: tuple[int, int]) -> None:
+def test_the_screen_looks_so(name, keys, size):
     user = User(boards.shop(), size=size)
     user.press(*keys)
     _as_ever(f"{name}-{size[0]}x{size[1]}", f"{user.text}\n")
 
 
-def test_a_lost_quorum_looks_so() -> None:
+def test_a_lost_quorum_looks_so():
     """The last known state goes on below, and says that it is that."""
     user = User(boards.shop(), size=(80, 24))
     user.hears(boards.without_quorum(boards.shop()))
     _as_ever("no-quorum-80x24", f"{user.text}\n")
 
 
-def test_a_lost_connection_looks_so() -> None:
+def test_a_lost_connection_looks_so():
     user = User(boards.shop(), size=(80, 24))
     user.happens(
         Disconnected("cannot reach the swarmlet daemon on /run/swarmlet/swarmlet.sock", 20.0)
@@ -69,14 +68,14 @@ def test_a_lost_connection_looks_so() -> None:
     _as_ever("no-connection-80x24", f"{user.text}\n")
 
 
-def test_ascii_says_the_same_in_as_many_cells() -> None:
+def test_ascii_says_the_same_in_as_many_cells():
     user = User(boards.shop())
     said = app.to_text(user.screen.lines, Theme(ascii=True))
     assert said.isascii()
     _as_ever("overview-ascii-120x40", said)
 
 
-def test_the_picture_in_the_readme_is_of_this_dashboard() -> None:
+def test_the_picture_in_the_readme_is_of_this_dashboard():
     """``docs/top.svg`` is made here."""
     user = User(boards.shop(), size=(120, 36))
     seen = app.to_svg(user.screen.lines, Theme(), title="swarmlet top")
@@ -87,7 +86,7 @@ def test_the_picture_in_the_readme_is_of_this_dashboard() -> None:
     assert len(seen) < 60_000
 
 
-def test_a_newer_line_changes_only_what_it_tells() -> None:
+def test_a_newer_line_changes_only_what_it_tells():
     board = boards.shop()
     user = User(board)
     before = user.lines
@@ -95,7 +94,7 @@ def test_a_newer_line_changes_only_what_it_tells() -> None:
     assert user.lines == before
 
 
-def test_the_table_of_keys_in_the_docs_is_that_of_the_program() -> None:
+def test_the_table_of_keys_in_the_docs_is_that_of_the_program():
     path = ROOT / "docs" / "dashboard.md"
     before, _, rest = path.read_text().partition("| key |")
     _, _, after = rest.partition("\n\n")

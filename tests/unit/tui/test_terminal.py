@@ -33,7 +33,7 @@ def _is_given_back(user: Seat) -> None:
         assert (on > off) == (mode in (b"25", b"7")), mode
 
 
-def test_every_view_a_new_size_and_the_end(socket: Path, daemon: Daemon) -> None:
+def test_every_view_a_new_size_and_the_end(socket, daemon):
     with dashboard(socket) as user:
         for key, word in zip(
             "234567812",
@@ -53,9 +53,7 @@ def test_every_view_a_new_size_and_the_end(socket: Path, daemon: Daemon) -> None
         _is_given_back(user)
 
 
-def test_the_age_of_the_first_board_is_counted_from_its_reading(
-    socket: Path, daemon: Daemon
-) -> None:
+def test_the_age_of_the_first_board_is_counted_from_its_reading(socket, daemon):
     """The second answer may take long, over ssh say."""
     asked = count()
     daemon.on("GET /swarmlet/board", lambda _: Pieces(islice(daemon.lines(), next(asked), None)))
@@ -65,7 +63,7 @@ def test_the_age_of_the_first_board_is_counted_from_its_reading(
         assert int(age[1]) < PATIENCE
 
 
-def test_another_manager_of_the_context_takes_over(tmp_path: Path) -> None:
+def test_another_manager_of_the_context_takes_over(tmp_path):
     first, second = Daemon(), Daemon()
     second.say(boards.without_quorum(boards.shop()))
     sockets = [tmp_path / name for name in ("first.sock", "second.sock")]
@@ -83,23 +81,21 @@ def test_another_manager_of_the_context_takes_over(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_signal_ends_it_and_gives_the_terminal_back(
-    socket: Path, daemon: Daemon, number: signal.Signals
-) -> None:
+def test_a_signal_ends_it_and_gives_the_terminal_back(socket, daemon, number):
     with dashboard(socket) as user:
         user.process.send_signal(number)
         assert user.end() == 0
         _is_given_back(user)
 
 
-def test_it_ends_when_the_window_is_closed(socket: Path, daemon: Daemon) -> None:
+def test_it_ends_when_the_window_is_closed(socket, daemon):
     """Without a defect being reported, though nothing can be written any more."""
     with dashboard(socket) as user:
         user.hang_up()
         assert user.process.wait(timeout=60) == 0
 
 
-def test_it_can_be_stopped_and_goes_on(socket: Path, daemon: Daemon) -> None:
+def test_it_can_be_stopped_and_goes_on(socket, daemon):
     with dashboard(socket) as user:
         user.process.send_signal(signal.SIGTSTP)
         os.waitpid(user.process.pid, os.WUNTRACED)
@@ -111,7 +107,7 @@ def test_it_can_be_stopped_and_goes_on(socket: Path, daemon: Daemon) -> None:
         user.sees("prod-eu", "quit")
 
 
-def test_it_waits_for_a_daemon_that_went_away(socket: Path) -> None:
+def test_it_waits_for_a_daemon_that_went_away(socket):
     api, next_one = Daemon(), Daemon()
     with serve(api, socket), dashboard(socket) as user:
         socket.unlink()
@@ -123,7 +119,7 @@ def test_it_waits_for_a_daemon_that_went_away(socket: Path) -> None:
             next_one.end()
 
 
-def test_an_action_is_done_and_its_answer_shown(socket: Path, daemon: Daemon) -> None:
+def test_an_action_is_done_and_its_answer_shown(socket, daemon):
     node = swarm.node("wrk-1")
     daemon.on("GET /nodes/wrk-1", node)
     daemon.on(f"POST /nodes/{node['ID']}/update", None)
@@ -138,7 +134,7 @@ def test_an_action_is_done_and_its_answer_shown(socket: Path, daemon: Daemon) ->
         user.sees("no leader")
 
 
-def test_a_command_gets_the_terminal_and_gives_it_back(socket: Path, daemon: Daemon) -> None:
+def test_a_command_gets_the_terminal_and_gives_it_back(socket, daemon):
     daemon.on("GET /services", [swarm.service("web")])
     with dashboard(socket) as user:
         user.press(":service ls\r")
@@ -149,7 +145,7 @@ def test_a_command_gets_the_terminal_and_gives_it_back(socket: Path, daemon: Dae
         assert user.end() == 0
 
 
-def test_on_a_pipe_there_is_one_snapshot(socket: Path, daemon: Daemon) -> None:
+def test_on_a_pipe_there_is_one_snapshot(socket, daemon):
     with seat("-H", f"unix://{socket}", "top", "--once", "--view", "nodes") as user:
         assert user.end() == 0
         assert "wrk-4" in user.text

@@ -2,7 +2,6 @@
 
 import itertools
 from collections.abc import Sequence
-from typing import Any
 
 import pytest
 import trio
@@ -45,7 +44,7 @@ ONE = Container(
     "one",
     [ONE, replace(ONE, health="starting", checked_at=Instant(0)), replace(ONE, state="paused")],
 )
-def test_what_outlived_the_last_engine_is_forgotten(one: Container) -> None:
+def test_what_outlived_the_last_engine_is_forgotten(one):
     assert unchecked_containers([one], ENGINE, OLD) == [one]
 
 
@@ -58,15 +57,15 @@ def test_what_outlived_the_last_engine_is_forgotten(one: Container) -> None:
         replace(ONE, state="exited"),
     ],
 )
-def test_others_are_not(one: Container) -> None:
+def test_others_are_not(one):
     assert unchecked_containers([one], ENGINE, OLD) == []
 
 
-def test_engines_that_remember_are_left_alone() -> None:
+def test_engines_that_remember_are_left_alone():
     assert unchecked_containers([ONE], ENGINE, NEW) == []
 
 
-def test_without_its_start_nothing_is_known() -> None:
+def test_without_its_start_nothing_is_known():
     assert unchecked_containers([ONE], replace(ENGINE, started_at=Instant(0)), OLD) == []
 
 
@@ -80,11 +79,11 @@ def test_without_its_start_nothing_is_known() -> None:
         (ContainerHealth("starting", 1), False, ContainerHealth("unhealthy", 2)),
     ],
 )
-def test_a_check_says(health: ContainerHealth, expected: ContainerHealth, *, passed: bool) -> None:
+def test_a_check_says(health, expected, *, passed):
     assert health_after_check(health, CHECK, passed=passed, age=Nanos(0)) == expected
 
 
-def test_in_the_start_period_failures_do_not_count() -> None:
+def test_in_the_start_period_failures_do_not_count():
     """Until the container was healthy once."""
     check = replace(CHECK, start_period=Nanos(10 * SECOND))
     young, old = Nanos(9 * SECOND), Nanos(10 * SECOND)
@@ -112,7 +111,7 @@ def test_in_the_start_period_failures_do_not_count() -> None:
         ({}, None),
     ],
 )
-def test_the_check_of_a_container(config: dict[str, Any], command: tuple[str, ...] | None) -> None:
+def test_the_check_of_a_container(config, command):
     found = convert.parse_container({"Id": "c1", "Config": config}).check
     assert (found and found.command) == command
     if found:
@@ -156,37 +155,35 @@ async def healths(engine: Engine, one: Container = ONE) -> list[str]:
     return found
 
 
-async def test_a_container_falls_ill_and_recovers(autojump_clock: object) -> None:
+async def test_a_container_falls_ill_and_recovers(autojump_clock):
     engine = Engine(0, 1, 0, 1, 1, 0)
     assert await healths(engine) == ["unhealthy", "healthy"]
     assert engine.commands[0] == ("c1", ("true",))
 
 
-async def test_one_that_was_starting_becomes_healthy(autojump_clock: object) -> None:
+async def test_one_that_was_starting_becomes_healthy(autojump_clock):
     assert await healths(Engine(0), replace(ONE, health="starting")) == ["healthy"]
 
 
-async def test_a_check_that_does_not_end_is_a_failure_and_is_not_begun_again(
-    autojump_clock: object,
-) -> None:
+async def test_a_check_that_does_not_end_is_a_failure_and_is_not_begun_again(autojump_clock):
     engine = Engine(None)
     assert await healths(engine) == ["unhealthy"]
     assert len(engine.commands) == 1
 
 
-async def test_one_that_cannot_be_checked_now_is_checked_later(autojump_clock: object) -> None:
+async def test_one_that_cannot_be_checked_now_is_checked_later(autojump_clock):
     paused = EngineError("it is paused", status=409)
     slow = EngineUnavailable("no answer in time")
     assert await healths(Engine(paused, slow, paused, 1, 1)) == ["unhealthy"]
 
 
-async def test_a_check_that_cannot_begin_has_failed(autojump_clock: object) -> None:
+async def test_a_check_that_cannot_begin_has_failed(autojump_clock):
     """An image without a shell, say: its engine would call the container unhealthy too."""
     missing = EngineError('exec: "curl": executable file not found in $PATH', status=400)
     assert await healths(Engine(missing, missing, 0)) == ["unhealthy", "healthy"]
 
 
-async def test_a_new_process_has_the_engines_word(autojump_clock: object) -> None:
+async def test_a_new_process_has_the_engines_word(autojump_clock):
     prober = HealthChecker(Engine(1, 1), lambda _: None, clock=lambda: AFTER)
     with trio.move_on_after(60):
         await prober.run([ONE])

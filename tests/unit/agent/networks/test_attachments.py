@@ -1,8 +1,7 @@
 """The node's part in attached containers: the cluster hears first, then what the engine shows."""
 
 import random
-from collections.abc import AsyncIterator, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pytest
@@ -171,7 +170,7 @@ def a_container(name: str = "box", address: str = "") -> AttachedContainer:
 
 
 @pytest.fixture
-async def rig(directory: Path) -> AsyncIterator[Rig]:
+async def rig(directory):
     async with (
         FakeEngine(directory / "docker.sock").serve() as fake,
         trio.open_nursery() as nursery,
@@ -185,7 +184,7 @@ async def rig(directory: Path) -> AsyncIterator[Rig]:
         nursery.cancel_scope.cancel()
 
 
-async def test_the_life_of_a_container_is_told(rig: Rig) -> None:
+async def test_the_life_of_a_container_is_told(rig):
     rig.tell()
     container_id = await rig.create()
     await eventually(lambda: rig.known["box"].container_id == container_id)
@@ -201,7 +200,7 @@ async def test_the_life_of_a_container_is_told(rig: Rig) -> None:
     assert rig.networks.nameservers == {IDENT: ("9.9.9.9",)}
 
 
-async def test_what_the_engine_refuses_gives_its_place_back_at_once(rig: Rig) -> None:
+async def test_what_the_engine_refuses_gives_its_place_back_at_once(rig):
     rig.tell()
     with pytest.raises(EngineError):
         async with rig.attachments.attaching(a_container()):
@@ -209,7 +208,7 @@ async def test_what_the_engine_refuses_gives_its_place_back_at_once(rig: Rig) ->
     assert rig.known == {}
 
 
-async def test_when_the_engine_breaks_off_it_is_looked_at(rig: Rig) -> None:
+async def test_when_the_engine_breaks_off_it_is_looked_at(rig):
     """Nobody knows then whether it made the container."""
     rig.tell()
 
@@ -227,7 +226,7 @@ async def test_when_the_engine_breaks_off_it_is_looked_at(rig: Rig) -> None:
     await eventually(lambda: rig.known["box"].container_id)
 
 
-async def test_what_managers_refuse_reaches_the_user(rig: Rig) -> None:
+async def test_what_managers_refuse_reaches_the_user(rig):
     rig.tell()
     with pytest.raises(FailedPrecondition, match="is no address"):
         async with rig.attachments.attaching(a_container(address="10.9.0.1")):
@@ -235,7 +234,7 @@ async def test_what_managers_refuse_reaches_the_user(rig: Rig) -> None:
     assert rig.known == {}
 
 
-async def test_a_node_that_hears_nothing_attaches_nothing(rig: Rig, autojump_clock: object) -> None:
+async def test_a_node_that_hears_nothing_attaches_nothing(rig, autojump_clock):
     """What was committed all the same is found by comparing, later."""
     rig.tell()
     rig.late = True
@@ -247,7 +246,7 @@ async def test_a_node_that_hears_nothing_attaches_nothing(rig: Rig, autojump_clo
     await eventually(lambda: rig.known == {})
 
 
-async def test_a_bridge_that_cannot_be_made_gives_the_place_back(rig: Rig) -> None:
+async def test_a_bridge_that_cannot_be_made_gives_the_place_back(rig):
     rig.tell()
     rig.networks.failure = EngineError("Pool overlaps", status=403)
     with pytest.raises(EngineError, match="Pool overlaps"):
@@ -256,7 +255,7 @@ async def test_a_bridge_that_cannot_be_made_gives_the_place_back(rig: Rig) -> No
     assert rig.known == {}
 
 
-async def test_nobody_is_touched_before_managers_have_spoken(rig: Rig) -> None:
+async def test_nobody_is_touched_before_managers_have_spoken(rig):
     """A node that boots alone leaves its containers where they are."""
     container_id = await rig.put("box", "10.9.0.2", **{ATTACHED_LABEL: IDENT})
     await eventually(lambda: rig.engine.count("GET /events"))
@@ -266,7 +265,7 @@ async def test_nobody_is_touched_before_managers_have_spoken(rig: Rig) -> None:
     await eventually(lambda: rig.places(container_id) == {})
 
 
-async def test_an_old_leaders_word_expels_nobody(rig: Rig) -> None:
+async def test_an_old_leaders_word_expels_nobody(rig):
     """Its news lack a container that a quorum knows."""
     rig.tell()
     container_id = await rig.create()
@@ -280,7 +279,7 @@ async def test_an_old_leaders_word_expels_nobody(rig: Rig) -> None:
     assert list(rig.places(container_id)) == ["front"]
 
 
-async def test_an_engine_that_keeps_an_intruder_does_not_keep_the_rest(rig: Rig) -> None:
+async def test_an_engine_that_keeps_an_intruder_does_not_keep_the_rest(rig):
     """What is to be told is told meanwhile."""
     rig.world.ok(AttachContainer(container=a_container()))
     stray = await rig.put("stray", "10.9.0.7")
@@ -296,7 +295,7 @@ async def test_an_engine_that_keeps_an_intruder_does_not_keep_the_rest(rig: Rig)
     await eventually(lambda: rig.places(stray) == {})
 
 
-async def test_a_task_is_nobodys_business(rig: Rig) -> None:
+async def test_a_task_is_nobodys_business(rig):
     rig.tell()
     task = await rig.put("web.1", "10.9.0.9", **{TASK_LABEL: "t1"})
     stray = await rig.put("stray", "10.9.0.7", **{ATTACHED_LABEL: "d" * 25})
@@ -305,7 +304,7 @@ async def test_a_task_is_nobodys_business(rig: Rig) -> None:
     assert list(rig.places(task)) == ["front"]
 
 
-async def test_managers_that_were_away_hear_of_it_later(rig: Rig) -> None:
+async def test_managers_that_were_away_hear_of_it_later(rig):
     rig.tell()
     container_id = await rig.create()
     await eventually(lambda: rig.known["box"].container_id)
@@ -317,7 +316,7 @@ async def test_managers_that_were_away_hear_of_it_later(rig: Rig) -> None:
     await eventually(lambda: rig.known == {})
 
 
-async def test_a_broken_stream_of_events_is_made_up_for(rig: Rig) -> None:
+async def test_a_broken_stream_of_events_is_made_up_for(rig):
     rig.tell()
     container_id = await rig.create()
     await eventually(lambda: rig.known["box"].container_id)
@@ -328,7 +327,7 @@ async def test_a_broken_stream_of_events_is_made_up_for(rig: Rig) -> None:
     await eventually(lambda: rig.known == {})
 
 
-async def test_one_that_was_just_removed_gives_its_address_to_the_next(rig: Rig) -> None:
+async def test_one_that_was_just_removed_gives_its_address_to_the_next(rig):
     """Before the engine's event of that has been heard."""
     rig.tell()
     rig.world.ok(AttachContainer(container=replace(a_container(address="10.9.0.7"), id="a" * 25)))
@@ -339,7 +338,7 @@ async def test_one_that_was_just_removed_gives_its_address_to_the_next(rig: Rig)
     await eventually(lambda: rig.known["box"].container_id)
 
 
-async def test_name_servers_are_known_again_after_a_restart(rig: Rig) -> None:
+async def test_name_servers_are_known_again_after_a_restart(rig):
     rig.world.ok(AttachContainer(container=a_container()))
     labels = {ATTACHED_LABEL: IDENT, DNS_LABEL: "9.9.9.9,8.8.8.8"}
     await rig.put("box", "10.9.0.2", **labels)
@@ -347,7 +346,7 @@ async def test_name_servers_are_known_again_after_a_restart(rig: Rig) -> None:
     await eventually(lambda: rig.networks.nameservers == {IDENT: ("9.9.9.9", "8.8.8.8")})
 
 
-async def test_who_leaves_takes_its_containers_out(rig: Rig) -> None:
+async def test_who_leaves_takes_its_containers_out(rig):
     rig.tell()
     container_id = await rig.create()
     stray = await rig.put("stray", "10.9.0.7")
@@ -357,7 +356,7 @@ async def test_who_leaves_takes_its_containers_out(rig: Rig) -> None:
     assert rig.known == {}
 
 
-async def test_a_wrong_answer_ends_nothing(rig: Rig) -> None:
+async def test_a_wrong_answer_ends_nothing(rig):
     """It is an error like any, and asked for again."""
     rig.wrong = True
     await rig.put("intruder", "10.9.0.9")
@@ -373,7 +372,7 @@ async def test_a_wrong_answer_ends_nothing(rig: Rig) -> None:
         assert place.address
 
 
-async def test_one_container_is_attached_once_at_a_time(rig: Rig) -> None:
+async def test_one_container_is_attached_once_at_a_time(rig):
     """Two that connect it wait for each other; another container waits for nobody."""
     rig.tell()
     inside: list[str] = []

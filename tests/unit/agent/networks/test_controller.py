@@ -220,7 +220,7 @@ async def a_node(fake: FakeEngine, directory: Path) -> AsyncIterator[Node]:
 
 
 @pytest.fixture
-async def node(fake: FakeEngine, directory: Path) -> AsyncIterator[Node]:
+async def node(fake, directory):
     async with a_node(fake, directory) as node:
         yield node
 
@@ -245,7 +245,7 @@ def as_record(assignment: Assignment) -> TaskRecord:
     )
 
 
-async def test_a_task_gets_a_bridge_for_each_of_its_networks(node: Node) -> None:
+async def test_a_task_gets_a_bridge_for_each_of_its_networks(node):
     node.tell(FRONT, BACK)
     first, second = await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
     assert (first.address, first.gateway) == ("10.9.1.5", "10.9.1.1")
@@ -257,7 +257,7 @@ async def test_a_task_gets_a_bridge_for_each_of_its_networks(node: Node) -> None
     assert node.forwarder.adopted == ["front", "back"]
 
 
-async def test_the_second_task_finds_the_bridge_there(node: Node) -> None:
+async def test_the_second_task_finds_the_bridge_there(node):
     node.tell(FRONT)
     (one,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     (two,) = await node.networking.prepare(attached((FRONT, "10.9.1.6")))
@@ -265,9 +265,7 @@ async def test_the_second_task_finds_the_bridge_there(node: Node) -> None:
     assert node.engine.count("POST /networks/create") == 1
 
 
-async def test_a_network_of_another_mtu_is_made_anew_unless_a_container_needs_it(
-    node: Node,
-) -> None:
+async def test_a_network_of_another_mtu_is_made_anew_unless_a_container_needs_it(node):
     """It is there since a release that did not look at that option."""
     node.tell(FRONT)
     (old,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
@@ -286,7 +284,7 @@ async def test_a_network_of_another_mtu_is_made_anew_unless_a_container_needs_it
     assert kept.network == new.network
 
 
-async def test_a_bridge_that_was_not_set_up_is_set_up_for_the_next(node: Node) -> None:
+async def test_a_bridge_that_was_not_set_up_is_set_up_for_the_next(node):
     node.tell(FRONT)
     node.forwarder.refusals = [ForwardingFailed("bridge sl-net1", "busy")]
     with pytest.raises(ForwardingFailed):
@@ -297,7 +295,7 @@ async def test_a_bridge_that_was_not_set_up_is_set_up_for_the_next(node: Node) -
     assert node.engine.count("POST /networks/create") == 1
 
 
-async def test_networks_that_are_gone_are_forgotten(node: Node) -> None:
+async def test_networks_that_are_gone_are_forgotten(node):
     node.tell(FRONT, BACK)
     await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
     made = node.networking._bridges
@@ -306,7 +304,7 @@ async def test_networks_that_are_gone_are_forgotten(node: Node) -> None:
     await eventually(lambda: set(made._creation_locks) == {BACK.id})
 
 
-async def test_many_tasks_at_once_make_one_bridge(node: Node) -> None:
+async def test_many_tasks_at_once_make_one_bridge(node):
     node.tell(FRONT)
     async with trio.open_nursery() as nursery:
         for number in range(5, 15):
@@ -314,7 +312,7 @@ async def test_many_tasks_at_once_make_one_bridge(node: Node) -> None:
     assert node.engine.count("POST /networks/create") == 1
 
 
-async def test_a_network_of_an_earlier_cluster_is_replaced(node: Node) -> None:
+async def test_a_network_of_an_earlier_cluster_is_replaced(node):
     node.tell(replace(FRONT, subnet="10.8.1.0/24", gateway="10.8.1.1"))
     await node.networking.prepare(attached((FRONT, "10.8.1.5")))
     node.tell(FRONT)
@@ -324,9 +322,7 @@ async def test_a_network_of_an_earlier_cluster_is_replaced(node: Node) -> None:
     assert made["IPAM"]["Config"][0]["Subnet"] == "10.9.1.0/24"
 
 
-async def test_a_network_that_was_made_anew_under_its_name_gets_a_bridge_of_its_own(
-    node: Node,
-) -> None:
+async def test_a_network_that_was_made_anew_under_its_name_gets_a_bridge_of_its_own(node):
     node.tell(FRONT)
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     again = replace(FRONT, id="net9")
@@ -335,7 +331,7 @@ async def test_a_network_that_was_made_anew_under_its_name_gets_a_bridge_of_its_
     assert node.made() == {"front": "net9"}
 
 
-async def test_a_network_may_have_the_addresses_of_one_that_was_removed(node: Node) -> None:
+async def test_a_network_may_have_the_addresses_of_one_that_was_removed(node):
     node.tell(FRONT)
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     other = replace(FRONT, id="net9", name="other")
@@ -344,7 +340,7 @@ async def test_a_network_may_have_the_addresses_of_one_that_was_removed(node: No
     assert node.made() == {"other": "net9"}
 
 
-async def test_a_foreign_network_of_that_name_is_left_alone_and_named(node: Node) -> None:
+async def test_a_foreign_network_of_that_name_is_left_alone_and_named(node):
     node.engine.networks["x"] = {"Id": "x", "Name": "front", "Labels": {}}
     node.tell(FRONT)
     said = r"network front \(10.9.1.0/24\) cannot be made on this node: network with name front"
@@ -357,7 +353,7 @@ async def test_a_foreign_network_of_that_name_is_left_alone_and_named(node: Node
     assert (await node.networking.check()).unmade == ()
 
 
-async def test_an_engine_without_its_rules_is_waited_for_and_named(node: Node) -> None:
+async def test_an_engine_without_its_rules_is_waited_for_and_named(node):
     """It makes no bridge before it is restarted: the fault of no task."""
 
     def refuse() -> None:
@@ -383,7 +379,7 @@ async def test_an_engine_without_its_rules_is_waited_for_and_named(node: Node) -
     assert "firewall rules" in (await node.networking.check()).engine
 
 
-async def test_an_engine_that_makes_no_bridges_gets_them(directory: Path) -> None:
+async def test_an_engine_that_makes_no_bridges_gets_them(directory):
     """Podman is told to plug containers into what is there, and to leave it alone."""
     podman = FakePodman(directory / "podman.sock")
     async with podman.serve(), a_node(podman, directory) as node:
@@ -397,7 +393,7 @@ async def test_an_engine_that_makes_no_bridges_gets_them(directory: Path) -> Non
         await eventually(lambda: not podman.networks and not node.forwarder.built)
 
 
-async def test_podman_gets_a_network_while_the_host_has_no_bridge_of_it(directory: Path) -> None:
+async def test_podman_gets_a_network_while_the_host_has_no_bridge_of_it(directory):
     """Podman 5.4 refuses a subnet of the host. A user's prune leaves the bridge behind."""
     podman = FakePodman(directory / "podman.sock")
     async with podman.serve(), a_node(podman, directory) as node:
@@ -409,7 +405,7 @@ async def test_podman_gets_a_network_while_the_host_has_no_bridge_of_it(director
             del podman.networks[place.network]
 
 
-async def test_a_bridge_that_a_boot_took_is_made_anew(directory: Path) -> None:
+async def test_a_bridge_that_a_boot_took_is_made_anew(directory):
     """For the next task, and for a container that somebody may start."""
     podman = FakePodman(directory / "podman.sock")
     async with podman.serve(), a_node(podman, directory) as node:
@@ -424,14 +420,12 @@ async def test_a_bridge_that_a_boot_took_is_made_anew(directory: Path) -> None:
         await eventually(lambda: node.forwarder.adopted == ["front", "front", "front"])
 
 
-async def test_a_network_that_nobody_told_of_is_waited_for(node: Node) -> None:
+async def test_a_network_that_nobody_told_of_is_waited_for(node):
     with pytest.raises(EngineUnavailable, match="not known on this node yet"):
         await node.networking.prepare(attached((FRONT, "10.9.1.5")))
 
 
-async def test_a_node_that_cannot_encrypt_runs_no_task_of_an_encrypted_network(
-    node: Node,
-) -> None:
+async def test_a_node_that_cannot_encrypt_runs_no_task_of_an_encrypted_network(node):
     """It says why, and what is to be done; other networks are none the worse for it."""
     secret = replace(FRONT, encrypted=True)
     node.tell(secret, BACK)
@@ -445,16 +439,14 @@ async def test_a_node_that_cannot_encrypt_runs_no_task_of_an_encrypted_network(
     assert node.made() == {"back": "net2"}
 
 
-async def test_no_container_begins_before_the_kernel_forwards(
-    node: Node, autojump_clock: object
-) -> None:
+async def test_no_container_begins_before_the_kernel_forwards(node, autojump_clock):
     node.tell(FRONT)
     node.forwarder.stuck = True
     with pytest.raises(EngineUnavailable, match="network is not ready"):
         await node.networking.prepare(attached((FRONT, "10.9.1.5")))
 
 
-async def test_what_lost_its_process_is_told_to_the_kernel(node: Node) -> None:
+async def test_what_lost_its_process_is_told_to_the_kernel(node):
     """Whatever managers say meanwhile; and it is not kept for the next boot."""
     node.tell(FRONT)
     node.networking.set_halted(frozenset({"t1"}))
@@ -466,7 +458,7 @@ async def test_what_lost_its_process_is_told_to_the_kernel(node: Node) -> None:
     assert node.forwarder.tables.halted == frozenset()
 
 
-async def test_a_node_that_does_not_answer_is_avoided_until_it_does(node: Node) -> None:
+async def test_a_node_that_does_not_answer_is_avoided_until_it_does(node):
     """By packets and by names, whatever managers said last; who is lost stays lost."""
     peers = tuple(
         PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}", reach=reach)
@@ -486,7 +478,7 @@ async def test_a_node_that_does_not_answer_is_avoided_until_it_does(node: Node) 
     assert node.networking.tables.peers["n2"].reach is Reachability.READY
 
 
-async def test_names_are_answered_before_a_container_begins(node: Node) -> None:
+async def test_names_are_answered_before_a_container_begins(node):
     """At the gateways of the networks here; the task's own servers are asked for the rest."""
     one = attached((FRONT, "10.9.1.5"), dns=DnsConfig(nameservers=("10.0.0.53",)))
     node.tell(FRONT, BACK, tasks=(as_record(one),))
@@ -496,7 +488,7 @@ async def test_names_are_answered_before_a_container_begins(node: Node) -> None:
     assert one.task_id in node.names.tables.tasks
 
 
-async def test_networks_that_are_gone_leave_the_engine(node: Node) -> None:
+async def test_networks_that_are_gone_leave_the_engine(node):
     node.tell(FRONT, BACK)
     await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
     node.networking.apply_forwarding(ForwardingUpdate(seq=2, me=1, gone=("net1",)))
@@ -504,8 +496,8 @@ async def test_networks_that_are_gone_leave_the_engine(node: Node) -> None:
 
 
 async def test_a_network_that_is_gone_leaves_the_engine_once_its_last_container_did(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+    node, monkeypatch
+):
     """Without another word of managers: they have nothing more to say."""
     monkeypatch.setattr(controller, "SWEEP_EVERY", 0.01)
     node.tell(FRONT, BACK)
@@ -521,7 +513,7 @@ async def test_a_network_that_is_gone_leaves_the_engine_once_its_last_container_
         await eventually(lambda: node.made() == {"back": "net2"}, what="front is gone")
 
 
-async def test_an_engine_that_is_away_for_long_is_logged_once(node: Node) -> None:
+async def test_an_engine_that_is_away_for_long_is_logged_once(node):
     asked = []
 
     def refuse() -> None:
@@ -534,9 +526,7 @@ async def test_an_engine_that_is_away_for_long_is_logged_once(node: Node) -> Non
     assert [entry["event"] for entry in logs] == ["networks-not-kept"]
 
 
-async def test_a_node_without_managers_forwards_by_what_it_knew(
-    fake: FakeEngine, directory: Path
-) -> None:
+async def test_a_node_without_managers_forwards_by_what_it_knew(fake, directory):
     async with a_node(fake, directory) as node:
         kept = directory / "forwarding"
         node.tell(FRONT)
@@ -546,15 +536,13 @@ async def test_a_node_without_managers_forwards_by_what_it_knew(
         assert again.forwarder.tables.me == 1
 
 
-async def test_a_damaged_file_costs_no_more_than_asking_again(
-    fake: FakeEngine, directory: Path
-) -> None:
+async def test_a_damaged_file_costs_no_more_than_asking_again(fake, directory):
     (directory / "forwarding").write_bytes(b"\x01\xc1rubbish")
     async with a_node(fake, directory) as node:
         assert node.networking.tables == ForwardingTables()
 
 
-async def test_leaving_takes_everything_away(node: Node) -> None:
+async def test_leaving_takes_everything_away(node):
     node.tell(FRONT)
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     await node.networking.leave()
@@ -565,9 +553,7 @@ async def test_leaving_takes_everything_away(node: Node) -> None:
 
 
 @pytest.mark.parametrize("engine", ["away", "hung"])
-async def test_leaving_does_not_depend_on_the_engine(
-    node: Node, autojump_clock: trio.testing.MockClock, engine: str
-) -> None:
+async def test_leaving_does_not_depend_on_the_engine(node, autojump_clock, engine):
     """Its networks are its own; the kernel's state and the resolver are ours."""
     node.tell(FRONT)
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
@@ -582,7 +568,7 @@ async def test_leaving_does_not_depend_on_the_engine(
     assert not (node.directory / "forwarding").exists()
 
 
-async def test_what_managers_say_to_a_node_that_leaves_changes_nothing(node: Node) -> None:
+async def test_what_managers_say_to_a_node_that_leaves_changes_nothing(node):
     node.tell(FRONT)
     await node.networking.leave()
     node.names.tables = ForwardingTables()
@@ -592,7 +578,7 @@ async def test_what_managers_say_to_a_node_that_leaves_changes_nothing(node: Nod
     assert not (node.directory / "forwarding").exists()
 
 
-def test_a_change_in_pieces_counts_when_it_is_whole() -> None:
+def test_a_change_in_pieces_counts_when_it_is_whole():
     records = ForwardingReceiver()
     assert not records.apply(
         ForwardingUpdate(seq=1, full=True, last=False, me=1, networks=(FRONT,))
@@ -606,16 +592,14 @@ def test_a_change_in_pieces_counts_when_it_is_whole() -> None:
     assert records.tables == ForwardingTables(me=1)
 
 
-async def test_a_check_that_repairs_renews_a_resolver_that_is_no_good(node: Node) -> None:
+async def test_a_check_that_repairs_renews_a_resolver_that_is_no_good(node):
     node.tell(FRONT)
     node.names.stopped = True
     assert (await node.networking.check()).resolver == "it does not run"
     assert (await node.networking.check(fix=True)).resolver == ""
 
 
-async def test_a_check_names_what_is_wrong_and_repairs_nothing(
-    fake: FakeEngine, directory: Path, autojump_clock: object
-) -> None:
+async def test_a_check_names_what_is_wrong_and_repairs_nothing(fake, directory, autojump_clock):
     """Unless it is asked to; then it says what is right again, and what is not."""
     async with a_node(fake, directory) as node:
         assert "no manager has sent" in (await node.networking.check()).failure
@@ -632,9 +616,7 @@ async def test_a_check_names_what_is_wrong_and_repairs_nothing(
         assert (len(many.differences), many.more) == (50, 10)
 
 
-async def test_a_check_names_nothing_that_is_only_on_its_way(
-    fake: FakeEngine, directory: Path, autojump_clock: object
-) -> None:
+async def test_a_check_names_nothing_that_is_only_on_its_way(fake, directory, autojump_clock):
     """The kernel is always a little behind tasks that come and go, each moment in another thing."""
     async with a_node(fake, directory) as node:
         node.tell(FRONT)
@@ -646,9 +628,7 @@ async def test_a_check_names_nothing_that_is_only_on_its_way(
         assert (await node.networking.check()).differences == ("route gone",)
 
 
-async def test_a_check_says_why_kernel_and_names_lag_behind(
-    fake: FakeEngine, directory: Path
-) -> None:
+async def test_a_check_says_why_kernel_and_names_lag_behind(fake, directory):
     async with a_node(fake, directory) as node:
         node.tell(FRONT)
         node.forwarder.failure, node.names.stopped = "nft: out of memory", True
@@ -658,7 +638,7 @@ async def test_a_check_says_why_kernel_and_names_lag_behind(
         assert node.networking.desired_plan()[1] == "nft: out of memory"
 
 
-async def test_a_network_that_is_made_during_a_sweep_stays(node: Node) -> None:
+async def test_a_network_that_is_made_during_a_sweep_stays(node):
     """The sweep began before anybody knew of it, and finds it without a container in it."""
     reached, release = trio.Event(), trio.Event()
 
@@ -699,18 +679,14 @@ OTHER = TaskRecord(
 )
 
 
-async def test_a_task_is_not_stopped_while_clients_use_their_connections(
-    node: Node, autojump_clock: object
-) -> None:
+async def test_a_task_is_not_stopped_while_clients_use_their_connections(node, autojump_clock):
     ours = stopping(node, OTHER)
     node.forwarder.busy = [2, 1, 1]
     await node.networking.drain_connections(ours)
     assert node.forwarder.looks == 4
 
 
-async def test_clients_that_never_leave_are_not_waited_for_for_ever(
-    node: Node, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_clients_that_never_leave_are_not_waited_for_for_ever(node, autojump_clock):
     """But for some seconds, or as long as the service says."""
     for drain, seconds in (("", 15.0), ("3", 3.0), ("0", 0.0)):
         node.forwarder.busy = [1] * 1000
@@ -729,23 +705,21 @@ async def test_clients_that_never_leave_are_not_waited_for_for_ever(
         (replace(OTHER, node=9),),  # of which this node knows nothing
     ],
 )
-async def test_nobody_waits_for_clients_that_have_no_other_task_to_go_to(
-    node: Node, others: tuple[TaskRecord, ...]
-) -> None:
+async def test_nobody_waits_for_clients_that_have_no_other_task_to_go_to(node, others):
     ours = stopping(node, *others)
     node.forwarder.busy = [1] * 1000
     await node.networking.drain_connections(ours)
     assert node.forwarder.looks == 0
 
 
-async def test_a_removed_service_is_not_waited_for(node: Node) -> None:
+async def test_a_removed_service_is_not_waited_for(node):
     ours = stopping(node, OTHER)
     node.tell(FRONT, tasks=(as_record(ours), OTHER))
     await node.networking.drain_connections(ours)
     assert node.forwarder.looks == 0
 
 
-async def test_connections_are_counted_by_task(node: Node) -> None:
+async def test_connections_are_counted_by_task(node):
     """In all of its networks; what is not here has none to tell of."""
     both = (Attachment("net1", "10.9.1.5"), Attachment("net2", "10.9.2.5"))
     near = replace(OTHER, id="near", attachments=both)

@@ -3,7 +3,6 @@
 import errno
 import random
 
-import pytest
 import trio
 import trio.testing
 from swarmlet.agent.networks.peer_health import (
@@ -16,7 +15,7 @@ from swarmlet.clock import Seconds
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord
 
 
-def test_who_falls_silent_is_suspected_after_the_second_round() -> None:
+def test_who_falls_silent_is_suspected_after_the_second_round():
     """And no more once it answers; one that was never heard is not judged."""
     answers = PeerProbeHistory()
     assert answers.record_round({2: True, 3: False, 4: True}) == frozenset()
@@ -27,9 +26,7 @@ def test_who_falls_silent_is_suspected_after_the_second_round() -> None:
     assert answers.record_round({2: False, 4: False}) == {2}
 
 
-async def test_a_node_without_a_descriptor_to_ask_with_judges_nobody(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_node_without_a_descriptor_to_ask_with_judges_nobody(monkeypatch):
     """And its daemon does not end."""
 
     def none_left(*_: object) -> None:
@@ -63,9 +60,7 @@ class Node:
         self.silent = numbers
 
 
-async def test_only_a_node_without_managers_judges(
-    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_only_a_node_without_managers_judges(nursery, autojump_clock):
     """And it takes that back when a manager is there again."""
     node = Node()
     nursery.start_soon(node.lookout.run)
@@ -92,9 +87,7 @@ async def test_only_a_node_without_managers_judges(
     assert node.silent == frozenset()
 
 
-async def test_who_answers_is_known_soon_after_the_start(
-    nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_who_answers_is_known_soon_after_the_start(nursery, autojump_clock):
     """The first round may have come before anybody was known; managers may be lost any time."""
     node = Node()
     nursery.start_soon(node.lookout.run)
@@ -102,7 +95,7 @@ async def test_who_answers_is_known_soon_after_the_start(
     assert node.asked >= 3
 
 
-async def test_idle_questions_do_not_grow_with_the_cluster(autojump_clock: object) -> None:
+async def test_idle_questions_do_not_grow_with_the_cluster(autojump_clock):
     async def questions(peers: int) -> int:
         rounds = []
 

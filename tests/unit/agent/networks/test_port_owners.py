@@ -2,7 +2,7 @@
 
 import os
 import random
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pytest
@@ -62,7 +62,7 @@ class Rig:
 
 
 @pytest.fixture
-async def rig(fake: FakeEngine, nursery: trio.Nursery) -> AsyncIterator[Rig]:
+async def rig(fake, nursery):
     fake.networks["n1"] = {"Id": "n1", "Name": "front", "Labels": {NETWORK_LABEL: "net1"}}
     fake.networks["n2"] = {"Id": "n2", "Name": "bridge", "Labels": {}}
     kernel = FakeKernel()
@@ -78,7 +78,7 @@ def here() -> int:
     return os.stat("/proc/self/ns/net").st_ino  # noqa: PTH116  # followed, it is no path
 
 
-async def test_a_container_is_named_when_it_starts(rig: Rig) -> None:
+async def test_a_container_is_named_when_it_starts(rig):
     """Before anybody looked at ports: with its namespace, and what it was given at our bridges."""
     made = rig.container("web", MacAddress=MAC.upper())
     made["NetworkSettings"]["Networks"]["other"] = {
@@ -88,9 +88,7 @@ async def test_a_container_is_named_when_it_starts(rig: Rig) -> None:
     await eventually(lambda: rig.kernel.met == [(here(), {"sl-net1": OWNER})])
 
 
-async def test_a_port_that_nobody_named_has_the_engine_asked_until_it_is_known(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_port_that_nobody_named_has_the_engine_asked_until_it_is_known(rig, monkeypatch):
     """For those of whom it is not known; in the beginning a process may not be there yet."""
     monkeypatch.setattr(port_owners, "SEARCH_INTERVAL", 0)
     rig.container("known")
@@ -106,7 +104,7 @@ async def test_a_port_that_nobody_named_has_the_engine_asked_until_it_is_known(
     assert rig.fake.count("GET /containers/known/json") == 0
 
 
-async def test_a_process_that_may_be_anothers_is_not_believed(rig: Rig) -> None:
+async def test_a_process_that_may_be_anothers_is_not_believed(rig):
     """It ended, and its number was given to another one, while it was looked at."""
     made = rig.container("web")
     asked = 0
@@ -126,14 +124,14 @@ async def test_a_process_that_may_be_anothers_is_not_believed(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("place", [{"IPAddress": ""}, {"MacAddress": "} drop"}])
-async def test_what_is_no_address_is_left_out(rig: Rig, place: dict[str, str]) -> None:
+async def test_what_is_no_address_is_left_out(rig, place):
     rig.fake._emit("start", rig.container("odd", **place))
     rig.fake._emit("start", rig.container("even"))
     await eventually(lambda: bool(rig.kernel.met))
     assert rig.kernel.met == [(here(), {"sl-net1": OWNER})]
 
 
-async def test_an_engine_that_fails_is_asked_again(rig: Rig) -> None:
+async def test_an_engine_that_fails_is_asked_again(rig):
     rig.container("web")
     failures = [Refusal(500, "busy"), Refusal(500, "busy")]
 
@@ -146,9 +144,7 @@ async def test_an_engine_that_fails_is_asked_again(rig: Rig) -> None:
         await eventually(lambda: bool(rig.kernel.met))
 
 
-async def test_a_start_does_not_repeat_the_search(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_start_does_not_repeat_the_search(rig, monkeypatch):
     monkeypatch.setattr(port_owners, "SEARCH_INTERVAL", 1000)
     rig.container("first")
     rig.kernel.plug(BridgePort("sl-net1", 8, 2))

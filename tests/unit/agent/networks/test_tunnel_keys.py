@@ -56,12 +56,12 @@ def taken(ring: TunnelKeyring, step: RotationStep, key: str, now: Instant) -> Tu
             return without_old_key(ring)
 
 
-def test_a_key_serves_for_its_period() -> None:
+def test_a_key_serves_for_its_period():
     assert next_rotation_step(RING, ({}, {}), after(12 * 3600 - 1), PACE) is RotationStep.WAIT
     assert next_rotation_step(RING, ({}, {}), after(12 * 3600), PACE) is RotationStep.MAKE
 
 
-def test_a_new_key_is_used_when_all_who_exchange_packets_have_it() -> None:
+def test_a_new_key_is_used_when_all_who_exchange_packets_have_it():
     """Who is silent for longer than a session lasts loses nothing."""
     talking, silent = {2: at(20), 3: at(35)}, {4: at(20 - 181)}
     for known, step in (
@@ -74,21 +74,21 @@ def test_a_new_key_is_used_when_all_who_exchange_packets_have_it() -> None:
     assert next_rotation_step(coming(), ({}, {}), after(30), PACE) is RotationStep.SWITCH
 
 
-def test_a_handshake_by_an_earlier_key_of_the_lane_does_not_count() -> None:
+def test_a_handshake_by_an_earlier_key_of_the_lane_does_not_count():
     assert (
         next_rotation_step(coming(), ({2: at(35)}, {2: at(-5)}), after(40), PACE)
         is RotationStep.WAIT
     )
 
 
-def test_one_that_hears_of_nothing_does_not_keep_the_others_from_new_keys() -> None:
+def test_one_that_hears_of_nothing_does_not_keep_the_others_from_new_keys():
     assert next_rotation_step(coming(), ({2: at(1799)}, {}), after(1799), PACE) is RotationStep.WAIT
     assert (
         next_rotation_step(coming(), ({2: at(1799)}, {}), after(1800), PACE) is RotationStep.SWITCH
     )
 
 
-def test_an_old_key_is_kept_while_it_is_used() -> None:
+def test_an_old_key_is_kept_while_it_is_used():
     ring = with_lane_switched(coming(), START)
     assert ring.lanes[ring.lane] == NEW
     assert next_rotation_step(ring, ({}, {}), after(599), PACE) is RotationStep.WAIT
@@ -102,7 +102,7 @@ def test_an_old_key_is_kept_while_it_is_used() -> None:
 
 
 @pytest.mark.parametrize("ring", [RING, coming(), with_lane_switched(coming(), START)])
-def test_a_clock_that_was_set_back_keeps_no_key_for_ever(ring: TunnelKeyring) -> None:
+def test_a_clock_that_was_set_back_keeps_no_key_for_ever(ring):
     assert (
         next_rotation_step(ring, ({2: at(0)}, {2: at(0)}), after(-1), PACE) is not RotationStep.WAIT
     )
@@ -113,9 +113,7 @@ def test_a_clock_that_was_set_back_keeps_no_key_for_ever(ring: TunnelKeyring) ->
         st.tuples(st.integers(0, 20_000), st.sets(st.integers(0, 5)), st.sets(st.integers(0, 5)))
     )
 )
-def test_no_lane_that_is_in_use_is_changed_before_its_time(
-    moments: list[tuple[int, set[int], set[int]]],
-) -> None:
+def test_no_lane_that_is_in_use_is_changed_before_its_time(moments):
     """Whatever happens: the key by which the node sends stays, and an idle one that is used."""
     ring, now = RING, START
     for number, (pause, first, second) in enumerate(moments):
@@ -177,11 +175,11 @@ class Rig:
 
 
 @pytest.fixture
-def rig(tmp_path: Path) -> Rig:
+def rig(tmp_path):
     return Rig(tmp_path / "forwarding")
 
 
-async def test_only_public_keys_are_told(rig: Rig, nursery: trio.Nursery) -> None:
+async def test_only_public_keys_are_told(rig, nursery):
     """The private one is for the tunnels, and for a file that only its owner may read."""
     keeper = rig.keeper()
     await nursery.start(keeper.run)
@@ -196,7 +194,7 @@ async def test_only_public_keys_are_told(rig: Rig, nursery: trio.Nursery) -> Non
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-async def test_a_restart_keeps_the_keys(rig: Rig, nursery: trio.Nursery) -> None:
+async def test_a_restart_keeps_the_keys(rig, nursery):
     """And a damaged file costs new ones, no more."""
     await nursery.start(rig.keeper().run)
     again = rig.keeper()
@@ -209,9 +207,7 @@ async def test_a_restart_keeps_the_keys(rig: Rig, nursery: trio.Nursery) -> None
     assert anew.public != again.public
 
 
-async def test_a_key_is_replaced_step_by_step(
-    rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_key_is_replaced_step_by_step(rig, nursery, autojump_clock):
     """Announced, used, and the old one forgotten; each is kept and told before it counts."""
     keeper = rig.keeper()
     await nursery.start(keeper.run)
@@ -230,9 +226,7 @@ async def test_a_key_is_replaced_step_by_step(
     assert [keys.lane for keys in rig.heard if keys] == [0, 0, 1, 1]
 
 
-async def test_a_node_that_cannot_encrypt_has_no_key_until_it_can(
-    rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_node_that_cannot_encrypt_has_no_key_until_it_can(rig, nursery, autojump_clock):
     """Somebody may install what is missing."""
     rig.tunnels.unable = "wg is not installed"
     keeper = rig.keeper()
@@ -246,9 +240,7 @@ async def test_a_node_that_cannot_encrypt_has_no_key_until_it_can(
     assert keeper.public is not None
 
 
-async def test_who_leaves_forgets_its_keys(
-    rig: Rig, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_who_leaves_forgets_its_keys(rig, nursery, autojump_clock):
     """And makes no others, however long that takes."""
     keeper = rig.keeper()
     await nursery.start(keeper.run)
@@ -258,7 +250,7 @@ async def test_who_leaves_forgets_its_keys(
     assert not (rig.directory / FILE).exists()
 
 
-async def test_keys_that_are_forgotten_during_a_look_stay_forgotten(rig: Rig) -> None:
+async def test_keys_that_are_forgotten_during_a_look_stay_forgotten(rig):
     keeper = rig.keeper()
     await keeper._try_to_begin()
     rig.now = Instant(rig.now + PACE.period)
@@ -272,7 +264,7 @@ async def test_keys_that_are_forgotten_during_a_look_stay_forgotten(rig: Rig) ->
     assert not (rig.directory / FILE).exists()
 
 
-def test_a_ring_keeps_its_other_fields() -> None:
+def test_a_ring_keeps_its_other_fields():
     """Made, switched, forgot: what is not named stays."""
     ring = replace(coming(), since=after(-5))
     assert ring.since == after(-5)

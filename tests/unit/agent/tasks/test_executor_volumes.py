@@ -22,16 +22,14 @@ SHOP = {STACK_LABEL: "shop"}
         (None, "local", NFS, []),
     ],
 )
-def test_what_differs_is_named_without_its_value(
-    wanted: Driver | None, driver: str, options: dict[str, str] | None, different: list[str]
-) -> None:
+def test_what_differs_is_named_without_its_value(wanted, driver, options, different):
     mount = Mount(type="volume", source="data", volume_options=VolumeOptions(driver_config=wanted))
     volume = {"Driver": driver, "Options": options, "Labels": {"made": "by hand"}}
     assert mismatched_options(mount, volume) == different
 
 
 @pytest.mark.parametrize(("stack", "different"), [("shop", ["device", "o", "type"]), ("other", [])])
-def test_options_that_a_stack_file_has_no_more_are_named(stack: str, different: list[str]) -> None:
+def test_options_that_a_stack_file_has_no_more_are_named(stack, different):
     """A volume that somebody else made for it is another matter."""
     mount = Mount(type="volume", source="data", volume_options=VolumeOptions(labels=SHOP))
     volume = {"Driver": "local", "Options": NFS, "Labels": {STACK_LABEL: stack}}

@@ -3,7 +3,6 @@
 import os
 import stat
 import tempfile
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -17,7 +16,7 @@ from swarmlet.model.template_expansion import TemplateContext
 from swarmlet.rpc.core.messages import Assignment, Payloads
 
 from tests.fakes.fake_engine import FakeEngine
-from tests.rig import Rig, running, task, wanting
+from tests.rig import running, task, wanting
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="owners of files are root's to give")
@@ -36,14 +35,14 @@ def config(ident: str, name: str) -> ConfigReference:
 
 
 @pytest.fixture
-def place() -> Iterator[Path]:
+def place():
     """A directory that is in memory on every Linux."""
     with tempfile.TemporaryDirectory(prefix="swlt-", dir="/dev/shm") as path:
         yield Path(path) / "files"
 
 
 @pytest.fixture
-def files(place: Path) -> PayloadStore:
+def files(place):
     files = PayloadStore(place)
     files.update(Payloads(data=DATA))
     return files
@@ -73,7 +72,7 @@ def found(place: Path) -> list[str]:
     return sorted(str(p.relative_to(place)) for p in place.rglob("*") if p.is_file())
 
 
-async def test_files_have_owner_mode_and_place(files: PayloadStore, place: Path) -> None:
+async def test_files_have_owner_mode_and_place(files, place):
     one = task(
         secrets=(
             secret("s1", "plain"),
@@ -98,7 +97,7 @@ async def test_files_have_owner_mode_and_place(files: PayloadStore, place: Path)
     assert await prepare(files, one) == [*await prepare(files, one)]  # again: as it was
 
 
-async def test_a_hundred_tasks_share_one_file(files: PayloadStore, place: Path) -> None:
+async def test_a_hundred_tasks_share_one_file(files, place):
     tasks = [task(secrets=(secret("s1", f"as-{n}"),)) for n in range(100)]
     inodes = {inode_of(mounted.source) for one in tasks for mounted in await prepare(files, one)}
     assert len(inodes) == 1
@@ -109,7 +108,7 @@ async def test_a_hundred_tasks_share_one_file(files: PayloadStore, place: Path) 
     assert found(place) == []
 
 
-async def test_what_managers_take_back_is_not_there_any_more(files: PayloadStore) -> None:
+async def test_what_managers_take_back_is_not_there_any_more(files):
     files.update(Payloads(gone=("s1",)))
     with pytest.raises(PreparationFailed, match=r"not found: secret name-s1$"):
         await prepare(files, task(secrets=(secret("s1", "a"), secret("s2", "b"))))
@@ -119,9 +118,7 @@ async def test_what_managers_take_back_is_not_there_any_more(files: PayloadStore
     await prepare(files, task(configs=(config("c1", "a"),)))
 
 
-async def test_a_task_goes_on_with_its_files_without_the_data(
-    files: PayloadStore, place: Path
-) -> None:
+async def test_a_task_goes_on_with_its_files_without_the_data(files, place):
     """A daemon that restarts has no data before a manager answers; a container may start again."""
     one, other = task(secrets=(secret("s1", "a"),)), task(secrets=(secret("s1", "a"),))
     await prepare(files, one)
@@ -134,7 +131,7 @@ async def test_a_task_goes_on_with_its_files_without_the_data(
     assert not again.awaits_payloads(other)  # nothing more will come
 
 
-async def test_a_sweep_removes_what_a_cut_off_step_left(files: PayloadStore, place: Path) -> None:
+async def test_a_sweep_removes_what_a_cut_off_step_left(files, place):
     one, other = task(secrets=(secret("s1", "a"),)), task(secrets=(secret("s2", "a"),))
     await prepare(files, one)
     await prepare(files, other)
@@ -147,7 +144,7 @@ async def test_a_sweep_removes_what_a_cut_off_step_left(files: PayloadStore, pla
     assert found(place) == []
 
 
-async def test_a_node_that_leaves_keeps_nothing(files: PayloadStore, place: Path) -> None:
+async def test_a_node_that_leaves_keeps_nothing(files, place):
     one = task(secrets=(secret("s1", "a"),))
     await prepare(files, one)
     await files.clear()
@@ -157,9 +154,7 @@ async def test_a_node_that_leaves_keeps_nothing(files: PayloadStore, place: Path
     await files.clear()
 
 
-async def test_a_full_file_system_is_said(
-    files: PayloadStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_full_file_system_is_said(files, monkeypatch):
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
@@ -168,7 +163,7 @@ async def test_a_full_file_system_is_said(
         await prepare(files, task(secrets=(secret("s1", "a"),)))
 
 
-async def test_a_directory_on_a_disk_gets_a_memory_of_its_own(tmp_path: Path) -> None:
+async def test_a_directory_on_a_disk_gets_a_memory_of_its_own(tmp_path):
     place = tmp_path / "files"
     await secrets.ensure_tmpfs(place)
     (place / "a").write_bytes(b"x")
@@ -179,7 +174,7 @@ async def test_a_directory_on_a_disk_gets_a_memory_of_its_own(tmp_path: Path) ->
     assert not is_there(place)
 
 
-async def test_what_cannot_be_in_memory_is_refused(tmp_path: Path) -> None:
+async def test_what_cannot_be_in_memory_is_refused(tmp_path):
     (tmp_path / "file").write_bytes(b"")
     with pytest.raises(PreparationFailed, match="cannot be made: "):
         await secrets.ensure_tmpfs(tmp_path / "file" / "files")
@@ -209,7 +204,7 @@ async def facts(task: Assignment) -> TemplateContext:
     )
 
 
-async def test_a_template_is_filled_in_for_each_task(place: Path) -> None:
+async def test_a_template_is_filled_in_for_each_task(place):
     files = PayloadStore(place)
     files.update(Payloads(data={"t": TEMPLATE, **DATA, "c1": b"\xff{{"}, templates=("t",)))
     for slot in (1, 2):
@@ -231,7 +226,7 @@ async def test_a_template_is_filled_in_for_each_task(place: Path) -> None:
     assert found(place) == []
 
 
-async def test_what_a_template_misses_is_said(place: Path) -> None:
+async def test_what_a_template_misses_is_said(place):
     files = PayloadStore(place)
     files.update(Payloads(data={"t": b'a\n {{ secret "x" }}', **DATA}, templates=("t",)))
     one = task(secrets=(secret("s1", "key"),), configs=(config("t", "app"),))
@@ -247,7 +242,7 @@ async def test_what_a_template_misses_is_said(place: Path) -> None:
 
 
 @pytest.fixture
-async def rig(fake: FakeEngine, directory: Path, files: PayloadStore) -> AsyncIterator[Rig]:
+async def rig(fake, directory, files):
     async with running(fake.socket_path, directory / "state", files=files, full=False) as rig:
         yield rig
 
@@ -257,9 +252,7 @@ def binds(fake: FakeEngine, one: Assignment) -> list[tuple[str, str, bool]]:
     return [(m["Source"], m["Target"], m["ReadOnly"]) for m in body["HostConfig"]["Mounts"]]
 
 
-async def test_a_container_gets_its_files_and_loses_them_with_the_task(
-    rig: Rig, fake: FakeEngine, place: Path
-) -> None:
+async def test_a_container_gets_its_files_and_loses_them_with_the_task(rig, fake, place):
     rig.assign(full=True, payloads=tuple(DATA))
     one = task(secrets=(secret("s1", "a"),), configs=(config("c1", "b"),))
     rig.assign(one)
@@ -274,7 +267,7 @@ async def test_a_container_gets_its_files_and_loses_them_with_the_task(
     assert found(place) == []
 
 
-async def test_a_task_that_fails_leaves_no_file(rig: Rig, fake: FakeEngine, place: Path) -> None:
+async def test_a_task_that_fails_leaves_no_file(rig, fake, place):
     rig.assign(full=True, payloads=tuple(DATA))
     one = task(secrets=(secret("s1", "a"),))
     rig.assign(one)
@@ -285,7 +278,7 @@ async def test_a_task_that_fails_leaves_no_file(rig: Rig, fake: FakeEngine, plac
     assert found(place) == []
 
 
-async def test_a_missing_secret_is_why_a_task_is_rejected(rig: Rig) -> None:
+async def test_a_missing_secret_is_why_a_task_is_rejected(rig):
     rig.assign(full=True, payloads=("s1",))
     one = task(secrets=(secret("s2", "a"),))
     rig.assign(one)
@@ -293,9 +286,7 @@ async def test_a_missing_secret_is_why_a_task_is_rejected(rig: Rig) -> None:
     assert status.err == "not found: secret name-s2"
 
 
-async def test_without_managers_a_task_waits_for_its_secret(
-    fake: FakeEngine, directory: Path, place: Path
-) -> None:
+async def test_without_managers_a_task_waits_for_its_secret(fake, directory, place):
     """A node that booted alone: its tasks without secrets start, the others when one answers."""
     plain, keyed = task(), task(secrets=(secret("s1", "a"),))
     empty = PayloadStore(place)
@@ -317,9 +308,7 @@ async def test_without_managers_a_task_waits_for_its_secret(
         await rig.until(keyed, TaskState.RUNNING)
 
 
-async def test_a_worker_that_starts_sweeps(
-    fake: FakeEngine, directory: Path, files: PayloadStore, place: Path
-) -> None:
+async def test_a_worker_that_starts_sweeps(fake, directory, files, place):
     stray = task(secrets=(secret("s1", "a"),))
     await prepare(files, stray)
     async with running(

@@ -1,7 +1,6 @@
 """Assignments on disk."""
 
 import os
-from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -25,17 +24,17 @@ def kept() -> list[StoredTask]:
     ]
 
 
-def test_what_is_saved_is_loaded(tmp_path: Path) -> None:
+def test_what_is_saved_is_loaded(tmp_path):
     saved = kept()
     TaskStorage(tmp_path / "deep" / "er").save(saved)
     assert TaskStorage(tmp_path / "deep" / "er").load() == saved
 
 
-def test_no_file_is_no_tasks(tmp_path: Path) -> None:
+def test_no_file_is_no_tasks(tmp_path):
     assert TaskStorage(tmp_path).load() == []
 
 
-def test_no_disk_has_logins_for_registries(tmp_path: Path) -> None:
+def test_no_disk_has_logins_for_registries(tmp_path):
     login = "eyJ1c2VybmFtZSI6ICJtZSJ9"
     TaskStorage(tmp_path).save([StoredTask(task=replace(task(), registry_auth=login))])
     (loaded,) = TaskStorage(tmp_path).load()
@@ -43,7 +42,7 @@ def test_no_disk_has_logins_for_registries(tmp_path: Path) -> None:
     assert login.encode() not in TaskStorage(tmp_path).path.read_bytes()
 
 
-def test_only_root_reads_it(tmp_path: Path) -> None:
+def test_only_root_reads_it(tmp_path):
     """Environments may hold secrets."""
     storage = TaskStorage(tmp_path)
     storage.save(kept())
@@ -52,7 +51,7 @@ def test_only_root_reads_it(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [b"", b"\xff", b"\x01", b"\x01garbage", b"\x63\x90"])
-def test_a_damaged_file_is_set_aside(tmp_path: Path, damage: bytes) -> None:
+def test_a_damaged_file_is_set_aside(tmp_path, damage):
     storage = TaskStorage(tmp_path)
     storage.path.write_bytes(damage)
     assert storage.load() == []
@@ -60,16 +59,14 @@ def test_a_damaged_file_is_set_aside(tmp_path: Path, damage: bytes) -> None:
     assert storage.load() == []
 
 
-def test_a_disk_that_cannot_be_read_keeps_no_node_from_its_start(
-    tmp_path: Path, unreadable: Path
-) -> None:
+def test_a_disk_that_cannot_be_read_keeps_no_node_from_its_start(tmp_path, unreadable):
     """The file is a cache: managers say it again."""
     storage = TaskStorage(tmp_path)
     storage.path.symlink_to(unreadable)
     assert storage.load() == []
 
 
-def test_a_file_cut_anywhere_is_never_half_believed(tmp_path: Path) -> None:
+def test_a_file_cut_anywhere_is_never_half_believed(tmp_path):
     storage = TaskStorage(tmp_path)
     storage.save(kept())
     raw = storage.path.read_bytes()
@@ -78,7 +75,7 @@ def test_a_file_cut_anywhere_is_never_half_believed(tmp_path: Path) -> None:
         assert storage.load() == []
 
 
-def test_a_disk_that_fails_is_named(tmp_path: Path) -> None:
+def test_a_disk_that_fails_is_named(tmp_path):
     (tmp_path / "assignments.msgpack.tmp").mkdir()
     with pytest.raises(DiskFailed, match=os.fspath(tmp_path)):
         TaskStorage(tmp_path).save(kept())

@@ -31,9 +31,7 @@ class FullStorage(TaskStorage):
         trio.from_thread.run_sync(self.kept.set)
 
 
-async def test_what_a_full_disk_refused_is_kept_once_it_has_room(
-    tmp_path: Path, nursery: trio.Nursery, autojump_clock: object
-) -> None:
+async def test_what_a_full_disk_refused_is_kept_once_it_has_room(tmp_path, nursery, autojump_clock):
     """Nothing else may change for weeks, and then comes a power cut."""
     storage = FullStorage(tmp_path)
     keeper = TaskPersister(storage, lambda: [StoredTask(task=task())])
@@ -45,7 +43,7 @@ async def test_what_a_full_disk_refused_is_kept_once_it_has_room(
     assert len(storage.load()) == 1
 
 
-async def test_what_changes_during_a_write_is_no_failure_of_the_disk(tmp_path: Path) -> None:
+async def test_what_changes_during_a_write_is_no_failure_of_the_disk(tmp_path):
     """It is written soon, not when a disk that failed is tried again."""
 
     class Busy(TaskStorage):
@@ -91,8 +89,8 @@ class FullResolver:
 
 
 async def test_names_that_a_full_disk_refused_are_published_once_it_has_room(
-    nursery: trio.Nursery, autojump_clock: object
-) -> None:
+    nursery, autojump_clock
+):
     names = FullResolver()
     naming = DnsPublisher(names, ForwardingTables)
     nursery.start_soon(naming.run)

@@ -2,9 +2,8 @@
 
 import copy
 import threading
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -17,7 +16,7 @@ from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import Driver, HealthConfig, Mount, VolumeOptions
 from swarmlet.rpc.core.messages import Assignment, Assignments
 
-from tests.fakes.fake_engine import Dropped, FakeEngine, Refusal
+from tests.fakes.fake_engine import Dropped, Refusal
 from tests.fakes.fake_podman import FakePodman
 from tests.fakes.world import named
 from tests.rig import NoPlaces, Rig, running, task, wanting
@@ -25,7 +24,7 @@ from tests.waiting import PATIENCE, eventually
 
 
 @pytest.fixture
-async def rig(fake: FakeEngine, directory: Path) -> AsyncIterator[Rig]:
+async def rig(fake, directory):
     async with running(fake.socket_path, directory / "state") as rig:
         yield rig
 
@@ -45,7 +44,7 @@ def drop() -> None:
     raise Dropped
 
 
-async def test_a_task_costs_three_calls(rig: Rig, fake: FakeEngine) -> None:
+async def test_a_task_costs_three_calls(rig, fake):
     """Create, start, inspect: more would slow the start of many."""
     one = task()
     rig.assign(one)
@@ -58,7 +57,7 @@ async def test_a_task_costs_three_calls(rig: Rig, fake: FakeEngine) -> None:
     ]
 
 
-async def test_no_more_calls_at_once_than_allowed(rig: Rig, fake: FakeEngine) -> None:
+async def test_no_more_calls_at_once_than_allowed(rig, fake):
     tasks = [task() for _ in range(40)]
     with fake.fault("POST /containers", slow):
         rig.assign(*tasks)
@@ -68,7 +67,7 @@ async def test_no_more_calls_at_once_than_allowed(rig: Rig, fake: FakeEngine) ->
     assert 2 <= fake.most_at_once <= rig.worker.parallel + creates
 
 
-async def test_connections_dropped_in_a_create_do_not_make_two(rig: Rig, fake: FakeEngine) -> None:
+async def test_connections_dropped_in_a_create_do_not_make_two(rig, fake):
     """The engine made the container, but its answer was lost."""
     one = task()
     real = fake._create
@@ -88,7 +87,7 @@ async def test_connections_dropped_in_a_create_do_not_make_two(rig: Rig, fake: F
     assert len(fake.containers) == 1
 
 
-async def test_an_engine_that_drops_calls_is_asked_again(rig: Rig, fake: FakeEngine) -> None:
+async def test_an_engine_that_drops_calls_is_asked_again(rig, fake):
     one = task()
     with fake.fault("POST .*/start", drop):
         rig.assign(one)
@@ -97,7 +96,7 @@ async def test_an_engine_that_drops_calls_is_asked_again(rig: Rig, fake: FakeEng
     await rig.until(one, TaskState.RUNNING)
 
 
-async def test_an_error_at_create_rejects(rig: Rig, fake: FakeEngine) -> None:
+async def test_an_error_at_create_rejects(rig, fake):
     one = task()
     with fake.fault("POST /containers/create", refuse(500, "no space left on device")):
         rig.assign(one)
@@ -113,8 +112,8 @@ async def test_an_error_at_create_rejects(rig: Rig, fake: FakeEngine) -> None:
     ],
 )
 async def test_no_whole_volume_is_mounted_where_a_folder_of_it_is_asked_for(
-    fake: FakeEngine, directory: Path, api: str, state: TaskState, err: str
-) -> None:
+    fake, directory, api, state, err
+):
     """An older engine ignores what it does not know."""
     fake.api_version = api
     folder = VolumeOptions(subpath="mine")
@@ -124,7 +123,7 @@ async def test_no_whole_volume_is_mounted_where_a_folder_of_it_is_asked_for(
         assert (await rig.until(one, state)).err == err
 
 
-async def test_a_volume_that_keeps_its_former_options_is_named(rig: Rig, fake: FakeEngine) -> None:
+async def test_a_volume_that_keeps_its_former_options_is_named(rig, fake):
     """The task runs, with what the engine has; who asked for another place is told."""
     fake.volumes["data"] = {"Driver": "local", "Options": {"device": ":/old"}}
     made = VolumeOptions(driver_config=Driver(options={"device": ":/new"}))
@@ -142,9 +141,7 @@ async def test_a_volume_that_keeps_its_former_options_is_named(rig: Rig, fake: F
         "iptables v1.8.9 (legacy): Couldn't load target `DOCKER-ISOLATION-STAGE-1':No such file",
     ],
 )
-async def test_an_engine_that_lost_its_rules_rejects_no_task(
-    rig: Rig, fake: FakeEngine, said: str
-) -> None:
+async def test_an_engine_that_lost_its_rules_rejects_no_task(rig, fake, said):
     """Somebody flushed them (firewalld, when it starts): it publishes no port until a restart."""
     words = f"driver failed programming external connectivity: {said}"
     one = task()
@@ -154,7 +151,7 @@ async def test_an_engine_that_lost_its_rules_rejects_no_task(
     await rig.until(one, TaskState.RUNNING)
 
 
-async def test_a_cut_stream_misses_nothing(rig: Rig, fake: FakeEngine) -> None:
+async def test_a_cut_stream_misses_nothing(rig, fake):
     """A container ends while no stream of events is open."""
     one, two = task(), task()
     rig.assign(one, two)
@@ -169,9 +166,7 @@ async def test_a_cut_stream_misses_nothing(rig: Rig, fake: FakeEngine) -> None:
     await rig.until(two, TaskState.COMPLETE)
 
 
-async def test_another_engine_is_asked_in_its_own_version_and_told_of(
-    rig: Rig, fake: FakeEngine
-) -> None:
+async def test_another_engine_is_asked_in_its_own_version_and_told_of(rig, fake):
     """Engine 20.10 is upgraded to 29, which has forgotten its version, and back."""
     await eventually(lambda: rig.engine_lives == ["1.41"])
     for fake.oldest_api, fake.api_version in (("1.44", "1.52"), ("1.12", "1.41")):
@@ -183,7 +178,7 @@ async def test_another_engine_is_asked_in_its_own_version_and_told_of(
     await rig.until(one, TaskState.RUNNING)
 
 
-async def test_what_died_with_its_engine_serves_no_more(rig: Rig, fake: FakeEngine) -> None:
+async def test_what_died_with_its_engine_serves_no_more(rig, fake):
     """An engine that stops says who died, and takes no question more."""
     one, two = task(), task()
     rig.assign(one, two)
@@ -198,7 +193,7 @@ async def test_what_died_with_its_engine_serves_no_more(rig: Rig, fake: FakeEngi
     assert not (await rig.until(two, TaskState.RUNNING)).halted
 
 
-async def test_an_answer_from_before_the_end_revives_nothing(rig: Rig, fake: FakeEngine) -> None:
+async def test_an_answer_from_before_the_end_revives_nothing(rig, fake):
     """The engine was asked for another reason, and the container ended before it answered."""
     one = task(healthcheck=HealthConfig(test=("CMD", "true")))
     rig.assign(one)
@@ -226,15 +221,13 @@ async def test_an_answer_from_before_the_end_revives_nothing(rig: Rig, fake: Fak
 
 
 @pytest.fixture
-def quick_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+def quick_probes(monkeypatch):
     monkeypatch.setattr(monitor, "PROBE_EVERY", 0.02)
     monkeypatch.setattr(monitor, "PROBE_AGAIN", 0.02)
     monkeypatch.setattr(monitor, "PROBE_TIMEOUT", 2.0)
 
 
-async def test_an_engine_that_hangs_is_away_until_it_answers(
-    quick_probes: None, rig: Rig, fake: FakeEngine
-) -> None:
+async def test_an_engine_that_hangs_is_away_until_it_answers(quick_probes, rig, fake):
     """It takes connections, keeps the stream of events open, and says nothing."""
     one, two = task(), task()
     rig.assign(one)
@@ -251,9 +244,7 @@ async def test_an_engine_that_hangs_is_away_until_it_answers(
     await eventually(lambda: not rig.worker.engine_downtime())
 
 
-async def test_an_engine_that_answers_slowly_keeps_its_stream(
-    quick_probes: None, rig: Rig, fake: FakeEngine
-) -> None:
+async def test_an_engine_that_answers_slowly_keeps_its_stream(quick_probes, rig, fake):
     """A machine that is short of processors is no reason to look at everything again."""
     one = task()
     rig.assign(one)
@@ -265,7 +256,7 @@ async def test_an_engine_that_answers_slowly_keeps_its_stream(
     assert not rig.worker.engine_downtime()
 
 
-async def test_a_slow_inspect_of_one_task_delays_no_other(rig: Rig, fake: FakeEngine) -> None:
+async def test_a_slow_inspect_of_one_task_delays_no_other(rig, fake):
     one, two = task(), task()
     rig.assign(one, two)
     await rig.until(one, TaskState.RUNNING)
@@ -277,7 +268,7 @@ async def test_a_slow_inspect_of_one_task_delays_no_other(rig: Rig, fake: FakeEn
         assert rig.states(one.task_id)[-1] is TaskState.RUNNING
 
 
-async def test_one_pull_serves_all_tasks_of_an_image(rig: Rig, fake: FakeEngine) -> None:
+async def test_one_pull_serves_all_tasks_of_an_image(rig, fake):
     fake.registry["web:2"] = ""
     tasks = [task(image="web:2") for _ in range(5)]
     with fake.fault("POST /images/create", slow):
@@ -287,7 +278,7 @@ async def test_one_pull_serves_all_tasks_of_an_image(rig: Rig, fake: FakeEngine)
     assert fake.count("POST /images/create") == 1
 
 
-async def test_a_pull_that_fails_in_the_middle_rejects(rig: Rig, fake: FakeEngine) -> None:
+async def test_a_pull_that_fails_in_the_middle_rejects(rig, fake):
     fake.registry["web:2"] = "unexpected EOF"
     one = task(image="web:2")
     rig.assign(one)
@@ -295,9 +286,7 @@ async def test_a_pull_that_fails_in_the_middle_rejects(rig: Rig, fake: FakeEngin
     assert status.err == "No such image: web:2: unexpected EOF"
 
 
-async def test_an_image_that_is_pulled_and_still_missing_rejects(
-    rig: Rig, fake: FakeEngine
-) -> None:
+async def test_an_image_that_is_pulled_and_still_missing_rejects(rig, fake):
     """It is there for another platform: asking again and again would not help."""
     one = task()
     with fake.fault("POST /containers/create", refuse(404, "No such image: busybox:lab")):
@@ -306,7 +295,7 @@ async def test_an_image_that_is_pulled_and_still_missing_rejects(
     assert fake.count("POST /containers/create") == 2
 
 
-async def test_a_pull_nobody_wants_any_more_is_given_up(rig: Rig, fake: FakeEngine) -> None:
+async def test_a_pull_nobody_wants_any_more_is_given_up(rig, fake):
     fake.registry["web:2"] = ""
     one = task(image="web:2")
     with fake.fault("POST /images/create", trio.sleep_forever):
@@ -316,7 +305,7 @@ async def test_a_pull_nobody_wants_any_more_is_given_up(rig: Rig, fake: FakeEngi
         await rig.until(one, TaskState.SHUTDOWN)
 
 
-async def test_health_decides_when_a_task_runs(rig: Rig, fake: FakeEngine) -> None:
+async def test_health_decides_when_a_task_runs(rig, fake):
     one = task(healthcheck=HealthConfig(test=("CMD", "true")))
     rig.assign(one)
     await rig.until(one, TaskState.STARTING)
@@ -331,7 +320,7 @@ async def test_health_decides_when_a_task_runs(rig: Rig, fake: FakeEngine) -> No
     assert fake.count("POST .*/stop") == 1
 
 
-async def test_an_engine_without_a_timer_is_told_when_to_check_health(directory: Path) -> None:
+async def test_an_engine_without_a_timer_is_told_when_to_check_health(directory):
     """Podman without systemd: the agent asks it to, and what it finds counts."""
     podman = FakePodman(directory / "podman.sock")
     async with podman.serve(), running(podman.socket_path, directory / "state") as rig:
@@ -342,9 +331,7 @@ async def test_an_engine_without_a_timer_is_told_when_to_check_health(directory:
         assert (await rig.until(one, TaskState.FAILED)).err == "unhealthy container"
 
 
-async def test_a_stop_that_the_engine_refuses_is_tried_again_and_logged_once(
-    rig: Rig, fake: FakeEngine
-) -> None:
+async def test_a_stop_that_the_engine_refuses_is_tried_again_and_logged_once(rig, fake):
     """A process that hangs in the kernel cannot be killed yet. That is no defect of the agent."""
     one = task()
     rig.assign(one)
@@ -359,7 +346,7 @@ async def test_a_stop_that_the_engine_refuses_is_tried_again_and_logged_once(
     assert loud == ["engine-refused"]
 
 
-async def test_a_program_that_ends_is_not_called_unhealthy(rig: Rig, fake: FakeEngine) -> None:
+async def test_a_program_that_ends_is_not_called_unhealthy(rig, fake):
     """Engines do so once a container with a health check has ended, however it did."""
     one = task(healthcheck=HealthConfig(test=("CMD", "true")))
     rig.assign(one)
@@ -370,7 +357,7 @@ async def test_a_program_that_ends_is_not_called_unhealthy(rig: Rig, fake: FakeE
     assert status.err == "task: non-zero exit (3)"
 
 
-async def test_a_container_removed_by_hand_fails_its_task(rig: Rig, fake: FakeEngine) -> None:
+async def test_a_container_removed_by_hand_fails_its_task(rig, fake):
     one = task()
     rig.assign(one)
     await rig.until(one, TaskState.RUNNING)
@@ -379,9 +366,7 @@ async def test_a_container_removed_by_hand_fails_its_task(rig: Rig, fake: FakeEn
     assert status.err
 
 
-async def test_nothing_starts_from_disk_before_a_manager_spoke(
-    fake: FakeEngine, directory: Path
-) -> None:
+async def test_nothing_starts_from_disk_before_a_manager_spoke(fake, directory):
     one, two = task(), task(desired=TaskState.READY)
     async with running(fake.socket_path, directory / "state") as rig:
         rig.assign(one, two)
@@ -397,7 +382,7 @@ async def test_nothing_starts_from_disk_before_a_manager_spoke(
         await rig.until(two, TaskState.RUNNING)
 
 
-async def test_a_node_alone_runs_its_tasks_from_disk(fake: FakeEngine, directory: Path) -> None:
+async def test_a_node_alone_runs_its_tasks_from_disk(fake, directory):
     one = task()
     with fake.fault("POST /containers/create", trio.sleep_forever):
         async with running(fake.socket_path, directory / "state") as rig:
@@ -408,8 +393,8 @@ async def test_a_node_alone_runs_its_tasks_from_disk(fake: FakeEngine, directory
 
 
 async def test_nothing_runs_from_disk_before_a_leader_that_is_there_has_taken_the_node(
-    fake: FakeEngine, directory: Path
-) -> None:
+    fake, directory
+):
     """This machine may be a copy of one that runs the same tasks."""
     one = task()
     with fake.fault("POST /containers/create", trio.sleep_forever):
@@ -455,13 +440,11 @@ class Disk:
 
 
 @pytest.fixture
-def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
+def disk(monkeypatch):
     return Disk(monkeypatch)
 
 
-async def test_a_task_is_on_disk_before_its_container_starts(
-    rig: Rig, fake: FakeEngine, directory: Path, disk: Disk
-) -> None:
+async def test_a_task_is_on_disk_before_its_container_starts(rig, fake, directory, disk):
     """Power may fail in the next moment, and no manager be there when the node boots.
 
     As it shall run then, and under which engine, or its end would seem its own fault. One write
@@ -489,9 +472,7 @@ async def test_a_task_is_on_disk_before_its_container_starts(
     assert disk.writes - before < len(tasks)
 
 
-async def test_a_disk_that_hangs_keeps_no_task_from_running(
-    rig: Rig, disk: Disk, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_disk_that_hangs_keeps_no_task_from_running(rig, disk, monkeypatch):
     monkeypatch.setattr(store, "PERSIST_TIMEOUT", 0.02)
     one = task()
     with disk.closed():
@@ -499,9 +480,7 @@ async def test_a_disk_that_hangs_keeps_no_task_from_running(
         await rig.until(one, TaskState.RUNNING)
 
 
-async def test_a_manager_may_speak_before_the_disk_was_read(
-    fake: FakeEngine, directory: Path
-) -> None:
+async def test_a_manager_may_speak_before_the_disk_was_read(fake, directory):
     kept, dropped = task(), task()
     async with running(fake.socket_path, directory / "state") as rig:
         rig.assign(kept, dropped)
@@ -518,7 +497,7 @@ async def test_a_manager_may_speak_before_the_disk_was_read(
         nursery.cancel_scope.cancel()
 
 
-async def test_strangers_leave_only_on_a_full_word(fake: FakeEngine, directory: Path) -> None:
+async def test_strangers_leave_only_on_a_full_word(fake, directory):
     stranger, known = task(slot=5), task(slot=5)
     async with running(fake.socket_path, directory / "one") as rig:
         rig.assign(stranger)
@@ -532,7 +511,7 @@ async def test_strangers_leave_only_on_a_full_word(fake: FakeEngine, directory: 
         assert fake.of(known.task_id)["State"]["Running"]
 
 
-async def test_registry_credentials_reach_the_engine(rig: Rig, fake: FakeEngine) -> None:
+async def test_registry_credentials_reach_the_engine(rig, fake):
     fake.registry["web:2"] = ""
     one = msgspec.structs.replace(task(image="web:2"), registry_auth="c2VjcmV0")
     rig.assign(one)
@@ -543,7 +522,7 @@ async def test_registry_credentials_reach_the_engine(rig: Rig, fake: FakeEngine)
 PINNED = f"reg.example:5000/web:2@sha256:{'a' * 64}"
 
 
-async def test_a_pinned_image_is_pulled_and_run_by_its_digest(rig: Rig, fake: FakeEngine) -> None:
+async def test_a_pinned_image_is_pulled_and_run_by_its_digest(rig, fake):
     """Name, tag and digest go to the engine as they are: the tag may have moved since."""
     fake.registry[PINNED] = ""
     one = task(image=PINNED)
@@ -552,7 +531,7 @@ async def test_a_pinned_image_is_pulled_and_run_by_its_digest(rig: Rig, fake: Fa
     assert PINNED in fake.images  # the fake creates containers of images it has by that very name
 
 
-async def test_a_pinned_image_that_is_there_is_never_pulled(rig: Rig, fake: FakeEngine) -> None:
+async def test_a_pinned_image_that_is_there_is_never_pulled(rig, fake):
     fake.images.add(PINNED)
     one = task(image=PINNED)
     rig.assign(one)
@@ -560,7 +539,7 @@ async def test_a_pinned_image_that_is_there_is_never_pulled(rig: Rig, fake: Fake
     assert fake.count("POST /images/create") == 0
 
 
-async def test_statuses_are_kept_for_a_new_session(rig: Rig) -> None:
+async def test_statuses_are_kept_for_a_new_session(rig):
     one = task()
     rig.assign(one)
     status = await rig.until(one, TaskState.RUNNING)
@@ -580,9 +559,7 @@ class BusyPlaces(NoPlaces):
         await self.left.wait()
 
 
-async def test_a_task_is_told_to_stop_when_its_clients_have_left(
-    fake: FakeEngine, directory: Path
-) -> None:
+async def test_a_task_is_told_to_stop_when_its_clients_have_left(fake, directory):
     places, one = BusyPlaces(), task()
     async with running(fake.socket_path, directory / "state", places=places) as rig:
         rig.assign(one)
@@ -594,9 +571,7 @@ async def test_a_task_is_told_to_stop_when_its_clients_have_left(
         await rig.until(one, TaskState.SHUTDOWN)
 
 
-async def test_who_was_given_a_resource_waits_until_its_last_holder_has_stopped(
-    fake: FakeEngine, directory: Path
-) -> None:
+async def test_who_was_given_a_resource_waits_until_its_last_holder_has_stopped(fake, directory):
     """Managers that gave a node up take the resources of its tasks for free."""
     gpu = {name: named("gpu", name) for name in "ab"}
     old, new, other = (
@@ -616,9 +591,7 @@ async def test_who_was_given_a_resource_waits_until_its_last_holder_has_stopped(
 
 
 @pytest.mark.parametrize("stopping", [True, False])
-async def test_a_node_that_leaves_waits_for_no_clients(
-    fake: FakeEngine, directory: Path, *, stopping: bool
-) -> None:
+async def test_a_node_that_leaves_waits_for_no_clients(fake, directory, *, stopping):
     """Nobody tells it of others to go to any more; nor does it go on with a wait."""
     places, one = BusyPlaces(), task()
     async with running(fake.socket_path, directory / "state", places=places) as rig:
@@ -633,9 +606,7 @@ async def test_a_node_that_leaves_waits_for_no_clients(
     assert places.asked.is_set() == stopping
 
 
-async def test_a_task_that_failed_has_no_clients_to_wait_for(
-    fake: FakeEngine, directory: Path
-) -> None:
+async def test_a_task_that_failed_has_no_clients_to_wait_for(fake, directory):
     places, one = BusyPlaces(), task(healthcheck=HealthConfig(test=("CMD", "true")))
     async with running(fake.socket_path, directory / "state", places=places) as rig:
         rig.assign(one)

@@ -28,7 +28,7 @@ def cut(data: bytes, at: list[int]) -> list[bytes]:
     ),
     at=st.lists(st.integers(0, 1000), max_size=8),
 )
-def test_frames_are_found_however_they_arrive(lines: list[LogLine], at: list[int]) -> None:
+def test_frames_are_found_however_they_arrive(lines, at):
     cutter = MultiplexedLogDecoder()
     data = b"".join(map(log_lines.frame_line, lines))
     assert [line for piece in cut(data, at) for line in cutter.feed(piece)] == lines
@@ -39,7 +39,7 @@ def test_frames_are_found_however_they_arrive(lines: list[LogLine], at: list[int
     texts=st.lists(st.binary(max_size=50).map(lambda b: b.replace(b"\n", b"")), min_size=1),
     at=st.lists(st.integers(0, 1000), max_size=8),
 )
-def test_a_terminals_lines_are_found_however_they_arrive(texts: list[bytes], at: list[int]) -> None:
+def test_a_terminals_lines_are_found_however_they_arrive(texts, at):
     cutter = TtyLogDecoder()
     found = [line for piece in cut(b"\n".join(texts), at) for line in cutter.feed(piece)]
     found += cutter.flush()
@@ -47,7 +47,7 @@ def test_a_terminals_lines_are_found_however_they_arrive(texts: list[bytes], at:
     assert all(b"\n" not in line.text[:-1] for line in found)
 
 
-def test_a_line_without_an_end_is_not_kept_for_ever() -> None:
+def test_a_line_without_an_end_is_not_kept_for_ever():
     with pytest.raises(EngineUnavailable):
         MultiplexedLogDecoder().feed(struct.pack(">BxxxI", 1, LINE_LIMIT + 1))
     with pytest.raises(EngineUnavailable):
@@ -66,7 +66,7 @@ def test_a_line_without_an_end_is_not_kept_for_ever() -> None:
         ),
     ],
 )
-def test_a_line_is_worded_as_asked_for(*, details: bool, timestamps: bool, text: bytes) -> None:
+def test_a_line_is_worded_as_asked_for(*, details, timestamps, text):
     """Sorted by name, with what the engine knows of the line (moby, daemon/logger)."""
     own = b" z=%2C,a=b" if details else b""
     line = LogLine(2, TIME + own + b" out of two\n")
@@ -74,7 +74,7 @@ def test_a_line_is_worded_as_asked_for(*, details: bool, timestamps: bool, text:
     assert worded == LogLine(2, text)
 
 
-def test_a_line_of_which_the_engine_knows_nothing_has_our_details() -> None:
+def test_a_line_of_which_the_engine_knows_nothing_has_our_details():
     line = LogLine(1, TIME + b"  out\n")  # two spaces: no details of its own
     worded = log_lines.format_line(line, OF, details=True, timestamps=True)
     assert worded.text == TIME + b" " + b",".join(sorted(OF)) + b" out\n"
@@ -88,10 +88,10 @@ def test_a_line_of_which_the_engine_knows_nothing_has_our_details() -> None:
         (b"2026-11-22T13:10:33Z", "1795353033.000000000"),
     ],
 )
-def test_a_time_as_since_takes_it(time: bytes, seconds: str) -> None:
+def test_a_time_as_since_takes_it(time, seconds):
     assert log_lines.to_unix_timestamp(time) == seconds
 
 
 @pytest.mark.parametrize("time", [b"", b"yesterday", b"\xff", b"2026-11-22T13:10:33"])
-def test_what_is_no_time(time: bytes) -> None:
+def test_what_is_no_time(time):
     assert log_lines.to_unix_timestamp(time) == ""

@@ -5,7 +5,7 @@ from swarmlet.api.core import shapes
 from tests.fakes.world import World, a_node, a_service, counted, named
 
 
-def test_generic_resources_are_shown_of_nodes_and_tasks() -> None:
+def test_generic_resources_are_shown_of_nodes_and_tasks():
     world = World()
     world.nodes(a_node("n0", generic=(*named("gpu", "a", "b"), *counted("ssd", 3))))
     world.service(a_service(replicas=1, generic=(*counted("gpu", 1), *counted("ssd", 2))))

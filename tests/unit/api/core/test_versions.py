@@ -80,8 +80,8 @@ ARM = quote('{"os":"linux","architecture":"arm64"}')
     ],
 )
 async def test_what_an_engine_would_ignore_is_refused_by_name(
-    engine: FakeEngine, backend: FakeBackend, since: str, request_: str, what: str
-) -> None:
+    engine, backend, since, request_, what
+):
     """But not to a client of the engine's time, for which it means nothing either."""
     old = Spoken(engine, backend, before(since))
     refused = await old.ask(request_)
@@ -117,9 +117,7 @@ def mounted(**mount: Json) -> Json:
         ("1.55", "/containers/c/update", {"BlkioDeviceReadBps": [{}]}, "a limit for a block dev"),
     ],
 )
-async def test_so_is_what_stands_in_a_body(
-    engine: FakeEngine, backend: FakeBackend, since: str, path: str, body: Json, what: str
-) -> None:
+async def test_so_is_what_stands_in_a_body(engine, backend, since, path, body, what):
     old = Spoken(engine, backend, before(since))
     refused = await old.ask(f"POST {path}", body)
     assert refused.status == 400
@@ -141,8 +139,8 @@ async def test_so_is_what_stands_in_a_body(
     ],
 )
 async def test_a_container_is_made_without_lesser_things_and_its_user_is_told(
-    engine: FakeEngine, backend: FakeBackend, since: str, body: Json, what: str
-) -> None:
+    engine, backend, since, body, what
+):
     old = Spoken(engine, backend, before(since))
     old.answer = {"Id": "c", "Warnings": ["the engine's"]}
     made = await old.ask("POST /containers/create", body)
@@ -156,9 +154,7 @@ async def test_a_container_is_made_without_lesser_things_and_its_user_is_told(
         assert made.json["Warnings"] == ["the engine's"]
 
 
-async def test_an_older_engine_keeps_what_a_prune_of_its_build_cache_shall_leave(
-    engine: FakeEngine, backend: FakeBackend
-) -> None:
+async def test_an_older_engine_keeps_what_a_prune_of_its_build_cache_shall_leave(engine, backend):
     """It would remove everything: it knows the amount by another name."""
     for version, word in (("1.47", "keep-storage"), ("1.48", "reserved-space")):
         spoken = Spoken(engine, backend, version)
@@ -200,9 +196,7 @@ SUMS = {
 }
 
 
-async def test_new_clients_get_the_sums_of_what_an_older_engine_has(
-    engine: FakeEngine, backend: FakeBackend
-) -> None:
+async def test_new_clients_get_the_sums_of_what_an_older_engine_has(engine, backend):
     old = Spoken(engine, backend, "1.51")
     old.answer = DISK
     assert (await old.ask("GET /system/df")).json == DISK | SUMS
@@ -222,7 +216,7 @@ async def test_new_clients_get_the_sums_of_what_an_older_engine_has(
 # --- networks (1.47, 1.52) ---
 
 
-async def test_a_network_shows_what_the_version_of_its_reader_has(api: Api) -> None:
+async def test_a_network_shows_what_the_version_of_its_reader_has(api):
     addresses = {"Driver": "default", "Config": [{"Subnet": "10.9.0.0/29", "Gateway": "10.9.0.1"}]}
     body = {"Name": "n", "Driver": "overlay", "IPAM": addresses}
     assert (await ask(api, "POST", "/networks/create", body)).status == 201
@@ -254,8 +248,8 @@ async def test_a_network_shows_what_the_version_of_its_reader_has(api: Api) -> N
     ],
 )
 async def test_events_come_in_the_form_that_a_client_accepts(
-    engine: FakeEngine, backend: FakeBackend, version: str, accept: str, form: str
-) -> None:
+    engine, backend, version, accept, form
+):
     spoken = Spoken(engine, backend, "1.55")
     spoken.answer = {"Type": "container"}
     named = {"Accept": accept} if accept else {}
@@ -280,7 +274,7 @@ async def resources(api: Api) -> Json:
     return shown["Version"]["Index"], shown["Spec"]["TaskTemplate"].get("Resources")
 
 
-async def test_a_service_keeps_its_swap(api: Api) -> None:
+async def test_a_service_keeps_its_swap(api):
     assert (await ask(api, "POST", "/services/create", service(**LIMITS, **SWAP))).status == 201
     assert (await resources(api))[1] == LIMITS | SWAP
 
@@ -293,9 +287,7 @@ async def test_a_service_keeps_its_swap(api: Api) -> None:
         (LIMITS | {"SwapBytes": 5}, LIMITS | SWAP | {"SwapBytes": 5}),
     ],
 )
-async def test_a_client_without_words_for_swap_does_not_take_it_away(
-    api: Api, sent: Json, kept: Json
-) -> None:
+async def test_a_client_without_words_for_swap_does_not_take_it_away(api, sent, kept):
     await ask(api, "POST", "/services/create", service(**LIMITS, **SWAP))
     version, _ = await resources(api)
     path = f"/v1.41/services/web/update?version={version}"
@@ -303,9 +295,7 @@ async def test_a_client_without_words_for_swap_does_not_take_it_away(
     assert (await resources(api))[1] == kept
 
 
-async def test_swap_is_refused_while_a_manager_cannot_store_it(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_swap_is_refused_while_a_manager_cannot_store_it(api, backend):
     backend.store.format = 5
     refused = await ask(api, "POST", "/services/create", service(**LIMITS, **SWAP))
     assert refused.message.startswith(
@@ -314,9 +304,7 @@ async def test_swap_is_refused_while_a_manager_cannot_store_it(
     assert (await ask(api, "POST", "/services/create", service(**LIMITS))).status == 201
 
 
-async def test_a_connect_with_a_mac_address_reaches_every_engine(
-    engine: FakeEngine, backend: FakeBackend
-) -> None:
+async def test_a_connect_with_a_mac_address_reaches_every_engine(engine, backend):
     body = {"EndpointConfig": {"MacAddress": "02:00:00:00:00:01"}}
     reply = await Spoken(engine, backend, "1.41").ask("POST /networks/n/connect", body)
     assert reply.status == 200

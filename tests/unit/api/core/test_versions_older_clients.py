@@ -6,7 +6,6 @@ from typing import Any
 import pytest
 from swarmlet.api.server import Api
 
-from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import create, get, service, spec, template
 
@@ -70,9 +69,7 @@ async def send(api: Api, version: str, body: Json) -> None:
 
 
 @pytest.mark.parametrize(("part", "since"), NEWER)
-async def test_what_an_old_client_does_not_know_stays_when_it_scales(
-    api: Api, backend: FakeBackend, part: Json, since: str
-) -> None:
+async def test_what_an_old_client_does_not_know_stays_when_it_scales(api, backend, part, since):
     await create(api, spec(TaskTemplate=template(**part)))
     before = service(backend)
     shown = read_by_an_old_client((await get(api, "/services/web"))["Spec"])
@@ -85,7 +82,7 @@ async def test_what_an_old_client_does_not_know_stays_when_it_scales(
     assert service(backend).spec.template != before.spec.template
 
 
-async def test_what_an_old_client_says_all_the_same_counts(api: Api, backend: FakeBackend) -> None:
+async def test_what_an_old_client_says_all_the_same_counts(api, backend):
     """Some ask in an old version for ever, and pass on all that they read."""
     await create(api, spec(TaskTemplate=template(Privileges={"NoNewPrivileges": True})))
     shown = copy.deepcopy((await get(api, "/services/web"))["Spec"])
@@ -96,7 +93,7 @@ async def test_what_an_old_client_says_all_the_same_counts(api: Api, backend: Fa
     assert not privileges.no_new_privileges
 
 
-async def test_a_mount_of_something_else_takes_nothing_over(api: Api, backend: FakeBackend) -> None:
+async def test_a_mount_of_something_else_takes_nothing_over(api, backend):
     mount = {"Type": "volume", "Source": "db", "Target": "/a", "VolumeOptions": {"Subpath": "a"}}
     await create(api, spec(TaskTemplate=template(Mounts=[mount])))
     other = {**mount, "Source": "new", "VolumeOptions": {}}

@@ -201,9 +201,7 @@ def first_status(received: bytes) -> int:
     ENDS,
 )
 @settings(suppress_health_check=[HealthCheck.too_slow])
-def test_any_bytes_on_a_connection_are_answered_or_refused(
-    requests: list[bytes], cuts: list[int], end: str
-) -> None:
+def test_any_bytes_on_a_connection_are_answered_or_refused(requests, cuts, end):
     whole = b"".join(requests)
     places = sorted({0, *cuts, len(whole)})
     pieces = [whole[a:b] for a, b in pairwise(places)]
@@ -236,9 +234,7 @@ ANSWER_HEADERS = st.tuples(
     st.lists(ANSWER_HEADERS, max_size=4),
     st.integers(0, 10**9),
 )
-def test_the_head_of_a_last_answer_is_the_one_that_h11_writes(
-    status: int, headers: list[tuple[bytes, bytes]], length: int
-) -> None:
+def test_the_head_of_a_last_answer_is_the_one_that_h11_writes(status, headers, length):
     http = h11.Connection(h11.SERVER)
     http.receive_data(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     assert isinstance(http.next_event(), h11.Request)
@@ -249,7 +245,7 @@ def test_the_head_of_a_last_answer_is_the_one_that_h11_writes(
         assert head == http.send(response_head(status, sized))
 
 
-def test_h11_is_not_asked_for_the_head_of_a_usual_last_answer() -> None:
+def test_h11_is_not_asked_for_the_head_of_a_usual_last_answer():
     headers = [(b"Content-Type", b"application/json"), (b"Server", b"swarmlet/1 (linux)")]
     assert final_response_head(200, headers, 2).endswith(
         b"\r\ncontent-length: 2\r\nConnection: close\r\n\r\n"

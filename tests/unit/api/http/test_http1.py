@@ -64,14 +64,14 @@ def replies(data: bytes, methods: list[bytes]) -> list[tuple[int, bytes]]:
 POST = b"POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello"
 
 
-async def test_a_request_may_come_byte_by_byte() -> None:
+async def test_a_request_may_come_byte_by_byte():
     pieces = [POST[i : i + 1] for i in range(len(POST))]
     assert replies(await exchange_bytes(HttpServer(echo), *pieces), [b"POST"]) == [
         (200, b"POST /a hello")
     ]
 
 
-async def test_pipelined_requests_are_answered_in_order() -> None:
+async def test_pipelined_requests_are_answered_in_order():
     data = POST + b"GET /b HTTP/1.1\r\nHost: x\r\n\r\n" + POST
     assert replies(await exchange_bytes(HttpServer(echo), data), [b"POST", b"GET", b"POST"]) == [
         (200, b"POST /a hello"),
@@ -80,7 +80,7 @@ async def test_pipelined_requests_are_answered_in_order() -> None:
     ]
 
 
-async def test_a_connection_is_kept_between_requests() -> None:
+async def test_a_connection_is_kept_between_requests():
     server = HttpServer(echo)
     async with connected(server) as client:
         for number in range(3):
@@ -89,7 +89,7 @@ async def test_a_connection_is_kept_between_requests() -> None:
     assert server.statistics().accepted == 1
 
 
-async def test_a_chunked_body_is_decoded() -> None:
+async def test_a_chunked_body_is_decoded():
     head = b"POST /c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n"
     data = head + b"3\r\nabc\r\n2\r\nde\r\n0\r\n\r\n"
     assert replies(await exchange_bytes(HttpServer(echo), data), [b"POST"]) == [
@@ -97,7 +97,7 @@ async def test_a_chunked_body_is_decoded() -> None:
     ]
 
 
-async def test_head_gets_the_length_and_no_body() -> None:
+async def test_head_gets_the_length_and_no_body():
     async with connected(HttpServer(echo)) as client:
         reply = await client.ask("HEAD", "/x")
         assert reply.headers["content-length"] == str(len("HEAD /x "))
@@ -105,20 +105,20 @@ async def test_head_gets_the_length_and_no_body() -> None:
         assert (await client.ask("GET", "/y")).body == b"GET /y "
 
 
-async def test_http_1_0_closes_after_the_answer() -> None:
+async def test_http_1_0_closes_after_the_answer():
     data = await exchange_bytes(HttpServer(echo), b"GET /old HTTP/1.0\r\n\r\n")
     assert data.endswith(b"GET /old ")
     assert b"connection: close" in data.lower()
 
 
 @pytest.mark.parametrize("version", [b"1.0", b"1.1"])
-async def test_the_status_line_has_its_words(version: bytes) -> None:
+async def test_the_status_line_has_its_words(version):
     """Scripts look for "200 OK" in what ``curl -i`` or ``nc`` show them."""
     data = await exchange_bytes(HttpServer(echo), b"GET / HTTP/%s\r\nHost: x\r\n\r\n" % version)
     assert data.startswith(b"HTTP/1.1 200 OK\r\n")
 
 
-async def test_100_continue_is_sent_only_when_the_body_is_read() -> None:
+async def test_100_continue_is_sent_only_when_the_body_is_read():
     head = b"POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n"
 
     async def refuse(exchange: Exchange) -> None:
@@ -131,7 +131,7 @@ async def test_100_continue_is_sent_only_when_the_body_is_read() -> None:
     assert unread.startswith(b"HTTP/1.1 401")
 
 
-async def test_a_streamed_answer_is_chunked() -> None:
+async def test_a_streamed_answer_is_chunked():
     async def stream(exchange: Exchange) -> None:
         await exchange.start(200, [])
         for piece in (b"one", b"two"):
@@ -145,7 +145,7 @@ async def test_a_streamed_answer_is_chunked() -> None:
         assert (await client.ask("GET", "/")).body == b"onetwo"
 
 
-async def test_an_upgrade_hands_over_the_connection_with_the_bytes_after_the_head() -> None:
+async def test_an_upgrade_hands_over_the_connection_with_the_bytes_after_the_head():
     async def upgrade(exchange: Exchange) -> None:
         stream = await exchange.hijack(101, [(b"Connection", b"Upgrade"), (b"Upgrade", b"tcp")])
         while data := await stream.receive_some(10):
@@ -158,7 +158,7 @@ async def test_an_upgrade_hands_over_the_connection_with_the_bytes_after_the_hea
     assert data.endswith(b"EARLYLATEEND")
 
 
-async def test_a_raw_stream_follows_a_200_without_upgrade() -> None:
+async def test_a_raw_stream_follows_a_200_without_upgrade():
     async def raw(exchange: Exchange) -> None:
         stream = await exchange.hijack(200, [(b"Content-Type", b"x/raw")])
         await stream.send_all(bytes(await stream.receive_some(10)))
@@ -189,14 +189,14 @@ CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n"
         (b"GET / HTTP/1.1\r\nHost: x\r\nX: " + b"a" * 2000 + b"\r\n\r\n", 431),
     ],
 )
-async def test_what_is_not_http_is_refused(data: bytes, status: int) -> None:
+async def test_what_is_not_http_is_refused(data, status):
     server = HttpServer(echo, limits=HttpLimits(header_bytes=1000))
     answered = await exchange_bytes(server, data[:1500], data[1500:])
     assert replies(answered, [b"POST"])[0][0] == status
     assert server.statistics().bad_requests == 1
 
 
-async def test_headers_are_counted_before_they_are_read() -> None:
+async def test_headers_are_counted_before_they_are_read():
     """Reading 50,000 short ones would keep everybody else waiting for half a second."""
     many = b"GET / HTTP/1.1\r\nHost: x\r\n" + b"a:b\r\n" * 2000 + b"\r\n"
     server = HttpServer(echo)
@@ -205,7 +205,7 @@ async def test_headers_are_counted_before_they_are_read() -> None:
     assert len(replies(await exchange_bytes(server, pipelined), [b"GET"] * 1000)) == 1000
 
 
-async def test_a_body_in_tiny_pieces_keeps_nobody_waiting() -> None:
+async def test_a_body_in_tiny_pieces_keeps_nobody_waiting():
     turns = 0
 
     async def others() -> None:
@@ -223,25 +223,21 @@ async def test_a_body_in_tiny_pieces_keeps_nobody_waiting() -> None:
     assert turns > 900
 
 
-async def test_headers_that_do_not_come_are_timed_out(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_headers_that_do_not_come_are_timed_out(autojump_clock):
     async with connected(HttpServer(echo)) as client:
         await client.stream.send_all(b"GET / HT")
         client.http.send(h11.Request(method="GET", target="/", headers=[("Host", "x")]))
         assert (await client.reply()).status == 408
 
 
-async def test_an_idle_connection_is_closed(autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_idle_connection_is_closed(autojump_clock):
     async with connected(HttpServer(echo)) as client:
         await client.ask("GET", "/")
         assert isinstance(await client.event(), h11.ConnectionClosed)
     assert trio.current_time() >= HttpLimits().idle_seconds
 
 
-async def test_a_client_that_does_not_read_its_answer_is_dropped(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_a_client_that_does_not_read_its_answer_is_dropped(autojump_clock):
     async def large(exchange: Exchange) -> None:
         await exchange.respond(200, [], b"x" * 1_000_000)
 
@@ -254,7 +250,7 @@ async def test_a_client_that_does_not_read_its_answer_is_dropped(
     assert server.statistics().connections == 0
 
 
-async def test_a_slow_or_long_body_is_refused(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_slow_or_long_body_is_refused(autojump_clock):
     seen: list[type] = []
 
     async def reader(exchange: Exchange) -> None:
@@ -272,7 +268,7 @@ async def test_a_slow_or_long_body_is_refused(autojump_clock: trio.testing.MockC
     assert seen == [RequestTooLarge, RequestTooSlow]
 
 
-async def test_a_broken_body_of_a_head_request_is_refused_without_a_body() -> None:
+async def test_a_broken_body_of_a_head_request_is_refused_without_a_body():
     server = HttpServer(echo)
     head = b"HEAD / HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n"
     for end in (b"\r\n", CHUNKED):
@@ -282,7 +278,7 @@ async def test_a_broken_body_of_a_head_request_is_refused_without_a_body() -> No
     assert server.statistics().broken_connections == 0
 
 
-async def test_too_many_connections_are_told_so() -> None:
+async def test_too_many_connections_are_told_so():
     server = HttpServer(echo, limits=HttpLimits(connections=1))
     async with connected(server) as first:
         await first.ask("GET", "/")
@@ -293,7 +289,7 @@ async def test_too_many_connections_are_told_so() -> None:
     assert server.statistics().refused == 1
 
 
-async def test_a_want_of_descriptors_passes(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_want_of_descriptors_passes(autojump_clock):
     class Exhausted(MemoryListener):
         refused = 0
 
@@ -313,9 +309,7 @@ async def test_a_want_of_descriptors_passes(autojump_clock: trio.testing.MockClo
     assert [entry["event"] for entry in logs] == ["accept-failed"], "once, however long it lasts"
 
 
-async def test_many_refusals_are_few_lines_of_the_log(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_many_refusals_are_few_lines_of_the_log(autojump_clock):
     """Whoever floods the socket must not flood the log as well; the count tells how many."""
     server = HttpServer(echo, limits=HttpLimits(connections=0))
     with structlog.testing.capture_logs() as logs:
@@ -329,14 +323,12 @@ async def test_many_refusals_are_few_lines_of_the_log(
 @pytest.mark.parametrize(
     ("descriptors", "connections"), [(64, 64), (1024, 256), (20_000, 4096), (1 << 30, 4096)]
 )
-def test_connections_are_as_many_as_the_process_can_hold(
-    descriptors: int, connections: int
-) -> None:
+def test_connections_are_as_many_as_the_process_can_hold(descriptors, connections):
     """A proxied one takes two descriptors; half of them are for Raft, agents and the engine."""
     assert HttpLimits.for_descriptor_limit(descriptors).connections == connections
 
 
-async def test_a_client_that_closes_after_the_answer_may_still_send_its_body() -> None:
+async def test_a_client_that_closes_after_the_answer_may_still_send_its_body():
     """Refused before its body has left it, it must find the refusal, not a broken connection."""
 
     async def refuse(exchange: Exchange) -> None:
@@ -351,7 +343,7 @@ async def test_a_client_that_closes_after_the_answer_may_still_send_its_body() -
         assert (await client.reply()).status == 401
 
 
-async def test_a_long_unread_body_ends_the_connection_a_short_one_does_not() -> None:
+async def test_a_long_unread_body_ends_the_connection_a_short_one_does_not():
     async def ignore(exchange: Exchange) -> None:
         await exchange.respond(200, [])
 
@@ -365,7 +357,7 @@ async def test_a_long_unread_body_ends_the_connection_a_short_one_does_not() -> 
 # --- isolation, drain ---
 
 
-async def test_a_broken_handler_is_a_500_with_a_number_that_the_log_has() -> None:
+async def test_a_broken_handler_is_a_500_with_a_number_that_the_log_has():
     async def broken(exchange: Exchange) -> None:
         raise ZeroDivisionError(exchange.request.target)
 
@@ -381,7 +373,7 @@ async def test_a_broken_handler_is_a_500_with_a_number_that_the_log_has() -> Non
     assert server.statistics().broken_handlers == 2
 
 
-async def test_a_handler_that_breaks_in_the_middle_cuts_its_answer() -> None:
+async def test_a_handler_that_breaks_in_the_middle_cuts_its_answer():
     async def broken(exchange: Exchange) -> None:
         await exchange.start(200, [])
         await exchange.send(b"half")
@@ -394,7 +386,7 @@ async def test_a_handler_that_breaks_in_the_middle_cuts_its_answer() -> None:
                 await client.reply()
 
 
-async def test_a_connection_that_cannot_be_answered_ends_alone() -> None:
+async def test_a_connection_that_cannot_be_answered_ends_alone():
     """Its handler broke h11's state, so that not even the 500 can be sent."""
 
     async def broken(exchange: Exchange) -> None:
@@ -419,9 +411,7 @@ async def test_a_connection_that_cannot_be_answered_ends_alone() -> None:
     assert server.statistics().connections == 0
 
 
-async def test_drain_lets_a_request_finish_and_closes_idle_connections(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
+async def test_drain_lets_a_request_finish_and_closes_idle_connections(autojump_clock):
     proceed = trio.Event()
     arrived = trio.Event()
 
@@ -448,7 +438,7 @@ async def test_drain_lets_a_request_finish_and_closes_idle_connections(
     assert trio.current_time() < HttpLimits().drain_seconds
 
 
-async def test_drain_cuts_what_does_not_end(autojump_clock: trio.testing.MockClock) -> None:
+async def test_drain_cuts_what_does_not_end(autojump_clock):
     async def endless(exchange: Exchange) -> None:
         await exchange.start(200, [])
         await exchange.send(b"x")

@@ -1,7 +1,5 @@
 """The proxy, between a client in memory and an engine on a real unix socket."""
 
-from pathlib import Path
-
 import h11
 import pytest
 import trio
@@ -19,9 +17,7 @@ def last(engine: FakeEngine) -> Visit:
     return engine.visits[-1]
 
 
-async def test_the_version_is_the_lower_of_the_asked_and_the_engines(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_the_version_is_the_lower_of_the_asked_and_the_engines(api, engine):
     for target in ("/v1.44/images/json?all=1&filters=%7B%7D", "/images/json?all=1"):
         reply = await ask(api, "GET", target)
         query = target.partition("?")[2]
@@ -29,9 +25,7 @@ async def test_the_version_is_the_lower_of_the_asked_and_the_engines(
         assert reply.headers["api-version"] == "1.55"
 
 
-async def test_an_unknown_path_status_and_header_are_passed_on(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_an_unknown_path_status_and_header_are_passed_on(api, engine):
     async def odd(visit: Visit) -> None:
         await visit.answer(418, b"teapot", headers=[("X-Odd", "yes"), ("Content-Type", "x/y")])
 
@@ -43,7 +37,7 @@ async def test_an_unknown_path_status_and_header_are_passed_on(
     assert b"connection" not in last(engine).headers
 
 
-async def test_a_head_keeps_its_headers(api: Api, engine: FakeEngine) -> None:
+async def test_a_head_keeps_its_headers(api, engine):
     async def stat(visit: Visit) -> None:
         await visit.answer(200, b"12345", headers=[("X-Docker-Container-Path-Stat", "e30=")])
 
@@ -53,7 +47,7 @@ async def test_a_head_keeps_its_headers(api: Api, engine: FakeEngine) -> None:
     assert reply.headers["content-length"] == "5"
 
 
-async def test_an_upload_is_streamed(api: Api, engine: FakeEngine) -> None:
+async def test_an_upload_is_streamed(api, engine):
     """The engine has a piece before the next one is sent, and its answer begins before the end."""
 
     async def build(visit: Visit) -> None:
@@ -78,9 +72,7 @@ async def test_an_upload_is_streamed(api: Api, engine: FakeEngine) -> None:
         assert list(end.headers) == [(b"x-trailer", b"t")]
 
 
-async def test_an_engine_that_refuses_an_upload_early_is_heard(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_an_engine_that_refuses_an_upload_early_is_heard(api, engine):
     async def refuse(visit: Visit) -> None:
         await visit.answer(400, b"no")
 
@@ -93,7 +85,7 @@ async def test_an_engine_that_refuses_an_upload_early_is_heard(
     assert (reply.status, reply.body) == (400, b"no")
 
 
-async def test_a_slow_reader_holds_the_engine_back(api: Api, engine: FakeEngine) -> None:
+async def test_a_slow_reader_holds_the_engine_back(api, engine):
     sent = 0
 
     async def flood(visit: Visit) -> None:
@@ -118,9 +110,7 @@ async def test_a_slow_reader_holds_the_engine_back(api: Api, engine: FakeEngine)
         nursery.cancel_scope.cancel()
 
 
-async def test_a_body_that_stops_coming_is_given_up(
-    api: Api, engine: FakeEngine, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_body_that_stops_coming_is_given_up(api, engine, autojump_clock):
     """It would hold a connection of ours and one of the engine for ever."""
 
     async def load(visit: Visit) -> None:
@@ -179,9 +169,7 @@ def _fields(lines: list[str]) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("upgrade", [True, False])
-async def test_a_hijack_joins_both_connections_and_passes_each_end_on(
-    api: Api, engine: FakeEngine, upgrade: bool
-) -> None:
+async def test_a_hijack_joins_both_connections_and_passes_each_end_on(api, engine, upgrade):
     engine.scripts["/v1.41/exec/e/start"] = attach
     async with connected(api.http) as client:
         reply, rest = await hijacked(client, upgrade=upgrade, early=b"early")
@@ -192,7 +180,7 @@ async def test_a_hijack_joins_both_connections_and_passes_each_end_on(
     assert last(engine).body == b'{"Tty":true}'
 
 
-async def test_h2c_is_an_upgrade_like_any_other(api: Api, engine: FakeEngine) -> None:
+async def test_h2c_is_an_upgrade_like_any_other(api, engine):
     async def session(visit: Visit) -> None:
         assert visit.headers[b"upgrade"] == b"h2c"
         stream = await visit.hijack(
@@ -209,7 +197,7 @@ async def test_h2c_is_an_upgrade_like_any_other(api: Api, engine: FakeEngine) ->
         assert first == b"PRI"
 
 
-async def test_a_refused_upgrade_is_an_ordinary_answer(api: Api, engine: FakeEngine) -> None:
+async def test_a_refused_upgrade_is_an_ordinary_answer(api, engine):
     async def conflict(visit: Visit) -> None:
         await visit.read_body()
         await visit.answer(409, b'{"message":"container is paused"}')
@@ -223,7 +211,7 @@ async def test_a_refused_upgrade_is_an_ordinary_answer(api: Api, engine: FakeEng
         assert (await client.ask("GET", "/_ping")).status == 200  # the connection goes on
 
 
-async def test_a_client_that_leaves_ends_the_engines_stream(api: Api, engine: FakeEngine) -> None:
+async def test_a_client_that_leaves_ends_the_engines_stream(api, engine):
     ended = trio.Event()
 
     async def silent(visit: Visit) -> None:
@@ -241,9 +229,7 @@ async def test_a_client_that_leaves_ends_the_engines_stream(api: Api, engine: Fa
     assert api.http.statistics().clients_gone == 1
 
 
-async def test_the_engine_learns_that_the_client_of_a_post_has_ended(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_the_engine_learns_that_the_client_of_a_post_has_ended(api, engine):
     """``docker wait`` that was killed must not hold connections until its container ends."""
 
     async def wait(visit: Visit) -> None:
@@ -260,9 +246,7 @@ async def test_the_engine_learns_that_the_client_of_a_post_has_ended(
         assert (await client.reply()).body == b"gone"
 
 
-async def test_an_answer_that_the_engine_cuts_is_cut_for_the_client(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_an_answer_that_the_engine_cuts_is_cut_for_the_client(api, engine):
     async def die(visit: Visit) -> None:
         await visit.stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf")
 
@@ -273,7 +257,7 @@ async def test_an_answer_that_the_engine_cuts_is_cut_for_the_client(
     assert api.http.statistics().broken_handlers == 0
 
 
-async def test_no_engine_is_a_503_that_says_so_and_ends_when_it_is_back(tmp_path: Path) -> None:
+async def test_no_engine_is_a_503_that_says_so_and_ends_when_it_is_back(tmp_path):
     path = tmp_path / "engine.sock"
     api = Api(FakeBackend(), EngineHttpClient(unix_connector(path)))
     reply = await ask(api, "GET", "/images/json")
@@ -289,9 +273,7 @@ async def test_no_engine_is_a_503_that_says_so_and_ends_when_it_is_back(tmp_path
         assert last(engine).target == "/v1.41/images/json"
 
 
-async def test_a_network_of_the_engine_is_created_there_with_its_body(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_a_network_of_the_engine_is_created_there_with_its_body(api, engine):
     async def created(visit: Visit) -> None:
         await visit.read_body()
         await visit.answer(201, visit.body)

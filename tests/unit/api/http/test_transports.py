@@ -3,7 +3,6 @@
 import contextlib
 import socket
 import stat
-from pathlib import Path
 
 import pytest
 import trio
@@ -16,7 +15,7 @@ from swarmlet.errors import FailedPrecondition
 from tests.fakes.backend import FakeBackend
 
 
-async def test_the_socket_is_for_owner_and_group_only(tmp_path: Path) -> None:
+async def test_the_socket_is_for_owner_and_group_only(tmp_path):
     path = tmp_path / "new" / "api.sock"
     listener = open_unix_listener(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o660
@@ -24,7 +23,7 @@ async def test_the_socket_is_for_owner_and_group_only(tmp_path: Path) -> None:
     await listener.aclose()
 
 
-async def test_a_dead_socket_is_replaced_a_live_one_is_not(tmp_path: Path) -> None:
+async def test_a_dead_socket_is_replaced_a_live_one_is_not(tmp_path):
     path = tmp_path / "api.sock"
     with socket.socket(socket.AF_UNIX) as dead:
         dead.bind(str(path))
@@ -34,7 +33,7 @@ async def test_a_dead_socket_is_replaced_a_live_one_is_not(tmp_path: Path) -> No
     await listener.aclose()
 
 
-async def test_a_file_is_not_overwritten(tmp_path: Path) -> None:
+async def test_a_file_is_not_overwritten(tmp_path):
     path = tmp_path / "api.sock"
     path.write_text("precious")
     with pytest.raises(FailedPrecondition, match="not a socket"):
@@ -42,9 +41,7 @@ async def test_a_file_is_not_overwritten(tmp_path: Path) -> None:
     assert path.read_text() == "precious"
 
 
-async def test_an_empty_directory_of_the_engine_gives_way_a_full_one_does_not(
-    tmp_path: Path,
-) -> None:
+async def test_an_empty_directory_of_the_engine_gives_way_a_full_one_does_not(tmp_path):
     path = tmp_path / "api.sock"
     path.mkdir()
     listener = open_unix_listener(path)
@@ -54,7 +51,7 @@ async def test_an_empty_directory_of_the_engine_gives_way_a_full_one_does_not(
         open_unix_listener(tmp_path)
 
 
-async def test_who_connects_before_it_is_served_is_answered_then(tmp_path: Path) -> None:
+async def test_who_connects_before_it_is_served_is_answered_then(tmp_path):
     path = tmp_path / "api.sock"
     api = Api(FakeBackend(), EngineHttpClient(unix_connector(tmp_path / "engine.sock")))
     with listening(path) as listener:
@@ -67,7 +64,7 @@ async def test_who_connects_before_it_is_served_is_answered_then(tmp_path: Path)
     assert not path.exists()
 
 
-async def test_hundreds_may_connect_at_once(tmp_path: Path) -> None:
+async def test_hundreds_may_connect_at_once(tmp_path):
     """A client that does not block is not told "try again" before anybody could accept it."""
     path = tmp_path / "api.sock"
     listener = open_unix_listener(path)

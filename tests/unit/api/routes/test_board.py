@@ -1,7 +1,7 @@
 """``/swarmlet/board``: first everything, then what changes."""
 
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Any
 
 import h11
@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from swarmlet.api.core import board as api_board
 from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.api.routes import board
-from swarmlet.api.server import Api
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import Board, BoardEvent, BoardRows, ResourceUsage, UsageSample
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
@@ -89,7 +88,7 @@ class Dashboard:
 
 
 @pytest.fixture
-async def dashboard(api: Api) -> AsyncIterator[Dashboard]:
+async def dashboard(api):
     async with connected(api.http) as client:
         head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
         await client.send(head, h11.EndOfMessage())
@@ -99,7 +98,7 @@ async def dashboard(api: Api) -> AsyncIterator[Dashboard]:
         yield Dashboard(client)
 
 
-async def test_the_first_line_has_everything(backend: FakeBackend, api: Api) -> None:
+async def test_the_first_line_has_everything(backend, api):
     limits = ResourceRequirements(limits=Resources(nano_cpus=5, memory_bytes=7))
     template = TaskSpec(container_spec=ContainerSpec(image="web:1" + DIGEST), resources=limits)
     ports = (
@@ -150,12 +149,8 @@ async def test_the_first_line_has_everything(backend: FakeBackend, api: Api) -> 
     ],
 )
 async def test_a_service_wants_as_many_tasks_as_shall_run(
-    backend: FakeBackend,
-    dashboard: Dashboard,
-    mode: ServiceMode,
-    expected: tuple[str, int],
-    autojump_clock: object,
-) -> None:
+    backend, dashboard, mode, expected, autojump_clock
+):
     backend.add_node("n2")
     service(backend, mode=mode)
     seen = await dashboard.until(lambda line: line.rows.services)
@@ -163,9 +158,7 @@ async def test_a_service_wants_as_many_tasks_as_shall_run(
     assert (row.mode, row.wanted) == expected
 
 
-async def test_only_what_changed_is_told_again(
-    backend: FakeBackend, dashboard: Dashboard, autojump_clock: object
-) -> None:
+async def test_only_what_changed_is_told_again(backend, dashboard, autojump_clock):
     web = service(backend, mode=ServiceMode(replicated=Replicated(replicas=3)))
     await dashboard.until(lambda line: line.rows.tasks)
     first = tasks(backend, web)[0]
@@ -182,9 +175,7 @@ async def test_only_what_changed_is_told_again(
     assert gone.rows.tasks == ()
 
 
-async def test_tasks_of_a_former_version_are_not_current(
-    backend: FakeBackend, dashboard: Dashboard, autojump_clock: object
-) -> None:
+async def test_tasks_of_a_former_version_are_not_current(backend, dashboard, autojump_clock):
     """Nothing was written of them: their service wants something else."""
     web = service(backend)
     await dashboard.until(lambda line: line.rows.tasks)
@@ -199,9 +190,7 @@ async def test_tasks_of_a_former_version_are_not_current(
     assert [event.text for event in line.events] == ["image web:1 → web:2"]
 
 
-async def test_a_task_that_waits_says_so_once(
-    backend: FakeBackend, dashboard: Dashboard, autojump_clock: object
-) -> None:
+async def test_a_task_that_waits_says_so_once(backend, dashboard, autojump_clock):
     """The reason changes with each node that comes or goes."""
     web = service(backend)
     [task] = tasks(backend, web)
@@ -214,9 +203,7 @@ async def test_a_task_that_waits_says_so_once(
     assert line.events == ()
 
 
-async def test_a_quiet_cluster_is_heard_all_the_same(
-    backend: FakeBackend, api: Api, autojump_clock: object
-) -> None:
+async def test_a_quiet_cluster_is_heard_all_the_same(backend, api, autojump_clock):
     """Samples come every two seconds, and a doubt as long as it lasts."""
     async with connected(api.http) as client:
         head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
@@ -237,9 +224,7 @@ async def test_a_quiet_cluster_is_heard_all_the_same(
         assert (await dashboard.line()).doubt == ""
 
 
-async def test_samples_come_while_much_happens(
-    backend: FakeBackend, dashboard: Dashboard, nursery: trio.Nursery, autojump_clock: object
-) -> None:
+async def test_samples_come_while_much_happens(backend, dashboard, nursery, autojump_clock):
     async def change() -> None:
         while True:
             backend.add_node("n2")
@@ -252,7 +237,7 @@ async def test_samples_come_while_much_happens(
     assert trio.current_time() - began <= board.TICK + 2 * board.PACE
 
 
-async def test_nodes_are_asked_only_while_somebody_watches(backend: FakeBackend, api: Api) -> None:
+async def test_nodes_are_asked_only_while_somebody_watches(backend, api):
     async with connected(api.http) as client:
         head = h11.Request(method="GET", target="/swarmlet/board", headers=[("Host", "x")])
         await client.send(head, h11.EndOfMessage())
@@ -262,9 +247,7 @@ async def test_nodes_are_asked_only_while_somebody_watches(backend: FakeBackend,
     assert backend.used.watchers == 0
 
 
-async def test_a_client_that_does_not_read_is_cut_off(
-    backend: FakeBackend, api: Api, autojump_clock: object
-) -> None:
+async def test_a_client_that_does_not_read_is_cut_off(backend, api, autojump_clock):
     """What changes meanwhile must not be kept for it for ever."""
     near, far = trio.testing.lockstep_stream_pair()
     async with trio.open_nursery() as nursery:
@@ -278,16 +261,14 @@ async def test_a_client_that_does_not_read_is_cut_off(
         nursery.cancel_scope.cancel()
 
 
-async def test_it_ends_with_the_managers_part(
-    backend: FakeBackend, dashboard: Dashboard, autojump_clock: object
-) -> None:
+async def test_it_ends_with_the_managers_part(backend, dashboard, autojump_clock):
     await dashboard.line()
     backend.become(replace(backend.local_state(), role=Role.WORKER))
     with pytest.raises((AssertionError, h11.RemoteProtocolError)):
         await dashboard.until(lambda line: False)
 
 
-async def test_workers_have_none(backend: FakeBackend, api: Api) -> None:
+async def test_workers_have_none(backend, api):
     backend.become(replace(backend.local_state(), role=Role.WORKER))
     assert (await ask(api, "GET", "/swarmlet/board")).status == 503
 
@@ -307,18 +288,14 @@ async def test_workers_have_none(backend: FakeBackend, api: Api) -> None:
         ("network", {}, "changed", False),
     ],
 )
-def test_events_are_told_in_words(
-    kind: str, attributes: dict[str, str], text: str, bad: bool
-) -> None:
+def test_events_are_told_in_words(kind, attributes, text, bad):
     known = {"name": "x", **attributes}
     event = ClusterEvent(kind=kind, action="update", id="1", attributes=known, at=Instant(5))
     told = BoardEvent(at=Instant(5), kind=kind, name="x", text=text, bad=bad)
     assert api_board.describe_event(event, Store()) == told
 
 
-def test_a_node_that_had_no_name_when_it_joined_is_told_by_the_one_that_it_has(
-    backend: FakeBackend,
-) -> None:
+def test_a_node_that_had_no_name_when_it_joined_is_told_by_the_one_that_it_has(backend):
     node = backend.add_node("w1")
     joined = ClusterEvent(
         kind="node", action="create", id=node.id, attributes={"name": ""}, at=Instant(5)

@@ -55,7 +55,7 @@ def has_box(engine: FakeEngine, *networks: str, **labels: str) -> None:
 
 
 @pytest.fixture
-def front(backend: FakeBackend, engine: FakeEngine) -> str:
+def front(backend, engine):
     """An attachable network; the engine has one of its own, and creates containers."""
     has(engine, engine_network("mine"))
     answers(engine, "/v1.41/containers/create", 201, {"Id": BOX, "Warnings": []})
@@ -91,9 +91,7 @@ async def create(api: Api, mode: str = "front", **endpoints: Json) -> Reply:
         ("{}", "", ["a", "b", "c"]),
     ],
 )
-async def test_containers_of_tasks_are_told_from_others(
-    api: Api, engine: FakeEngine, filters: str, more: str, shown: list[str]
-) -> None:
+async def test_containers_of_tasks_are_told_from_others(api, engine, filters, more, shown):
     """``docker ps --filter is-task=true``: to the engine none is one."""
     has(engine)
     found = [{"Id": "a", "Labels": {TASK_LABEL: "t"}}, {"Id": "b", "Labels": None}, {"Id": "c"}]
@@ -105,9 +103,7 @@ async def test_containers_of_tasks_are_told_from_others(
     assert asked == {"filters": ["{}"], **({"all": ["1"]} if more else {})}
 
 
-async def test_containers_are_in_the_networks_that_the_cluster_lists(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_containers_are_in_the_networks_that_the_cluster_lists(api, backend, engine):
     """Compose makes a container anew whose networks are not the listed ones; Prometheus joins them.
 
     The engine has a copy of each, with an identifier of its own.
@@ -135,9 +131,7 @@ async def test_containers_are_in_the_networks_that_the_cluster_lists(
     }
 
 
-async def test_a_container_has_its_place_before_the_engine_hears_of_it(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+async def test_a_container_has_its_place_before_the_engine_hears_of_it(api, backend, engine, front):
     reply = await create(api, front={"Aliases": ["db"]})
     assert (reply.status, reply.json) == (201, {"Id": BOX, "Warnings": []})
     (one,) = attached(backend)
@@ -155,18 +149,14 @@ async def test_a_container_has_its_place_before_the_engine_hears_of_it(
     assert parse_qs(asked.query, keep_blank_values=True) == {"name": ["box"], "platform": [""]}
 
 
-async def test_a_network_is_named_by_its_identifier_as_well(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+async def test_a_network_is_named_by_its_identifier_as_well(api, backend, engine, front):
     for spelled in (front, front[:9]):
         assert (await create(api, spelled)).status == 201
         assert sent(engine, "/containers/create")["HostConfig"]["NetworkMode"] == "front"
     assert len(attached(backend)) == 2
 
 
-async def test_further_networks_are_connected_one_by_one(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+async def test_further_networks_are_connected_one_by_one(api, backend, engine, front):
     """Engines before API 1.44 take one with the create; also one of the engine's own."""
     backend.add_network("back", attachable=True)
     for name in ("back", "mine"):
@@ -184,8 +174,8 @@ async def test_further_networks_are_connected_one_by_one(
 
 
 async def test_an_old_engine_is_asked_for_its_own_networks_one_by_one_too(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+    api, backend, engine, front
+):
     """Compose and ``docker run`` name all of them at once where the API is 1.44 or newer."""
     has(engine, engine_network("mine"), engine_network("other"))
     answers(engine, "/v1.41/networks/other/connect", 200)
@@ -201,9 +191,7 @@ async def test_an_old_engine_is_asked_for_its_own_networks_one_by_one_too(
     assert attached(backend) == []
 
 
-async def test_an_old_engine_is_told_the_mac_address_where_it_looks_for_it(
-    api: Api, engine: FakeEngine, front: str
-) -> None:
+async def test_an_old_engine_is_told_the_mac_address_where_it_looks_for_it(api, engine, front):
     """``docker run --mac-address``; since API 1.44 it is a setting of the network."""
     has(engine, engine_network("bridge"))
     reply = await create(api, "default", default={"MacAddress": "02:42:ac:11:00:08"})
@@ -223,17 +211,15 @@ async def test_an_old_engine_is_told_the_mac_address_where_it_looks_for_it(
     ],
 )
 async def test_an_old_engine_does_not_show_more_of_a_mount_than_was_asked_for(
-    api: Api, engine: FakeEngine, front: str, options: Json, refused: str
-) -> None:
+    api, engine, front, options, refused
+):
     """It would ignore what it does not know, and the client thinks that it knows."""
     mount = {"Type": "volume", "Source": "v", "Target": "/v", **options}
     reply = await ask(api, "POST", "/containers/create", {"HostConfig": {"Mounts": [mount]}})
     assert (reply.status, reply.message if refused else "") == (400 if refused else 201, refused)
 
 
-async def test_who_cannot_be_connected_everywhere_is_not_there_at_all(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+async def test_who_cannot_be_connected_everywhere_is_not_there_at_all(api, backend, engine, front):
     answers(engine, "/v1.41/networks/mine/connect", 403, {"message": "no, thank you"})
     answers(engine, f"/v1.41/containers/{BOX}", 204)
     refused = await create(api, front={}, mine={})
@@ -242,9 +228,7 @@ async def test_who_cannot_be_connected_everywhere_is_not_there_at_all(
     assert attached(backend) == []
 
 
-async def test_what_the_engine_refuses_gives_its_place_back(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+async def test_what_the_engine_refuses_gives_its_place_back(api, backend, engine, front):
     answers(engine, "/v1.41/containers/create", 409, {"message": "Conflict."})
     refused = await create(api)
     assert (refused.status, refused.message) == (409, "Conflict.")
@@ -252,9 +236,7 @@ async def test_what_the_engine_refuses_gives_its_place_back(
     assert backend.store.address_owners(front) == {}
 
 
-async def test_an_address_that_is_taken_is_refused_with_its_owner(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+async def test_an_address_that_is_taken_is_refused_with_its_owner(api, backend, engine, front):
     asked = {"IPAMConfig": {"IPv4Address": "10.0.1.9"}}
     assert (await create(api, front=asked)).status == 201
     seen = len(engine.visits)
@@ -266,8 +248,8 @@ async def test_an_address_that_is_taken_is_refused_with_its_owner(
 
 @pytest.mark.parametrize("name", ["closed", "ingress"])
 async def test_what_is_not_attachable_is_refused_in_dockers_words(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str, name: str
-) -> None:
+    api, backend, engine, front, name
+):
     backend.add_network("closed")
     has_box(engine)
     text = messages.NOT_ATTACHABLE.format(name=name)
@@ -277,9 +259,7 @@ async def test_what_is_not_attachable_is_refused_in_dockers_words(
     assert (refused.status, refused.message) == (403, text)
 
 
-async def test_a_mode_without_networks_excludes_them(
-    api: Api, backend: FakeBackend, front: str
-) -> None:
+async def test_a_mode_without_networks_excludes_them(api, backend, front):
     for mode in ("host", "none", "container:x"):
         refused = await create(api, mode, front={})
         assert refused.status == 400
@@ -288,9 +268,7 @@ async def test_a_mode_without_networks_excludes_them(
 
 
 @pytest.mark.parametrize("mode", ["", "default", "host", "container:x", "mine"])
-async def test_other_containers_are_the_engines(
-    api: Api, engine: FakeEngine, front: str, mode: str
-) -> None:
+async def test_other_containers_are_the_engines(api, engine, front, mode):
     body = {"Image": "i", "HostConfig": {"NetworkMode": mode}}
     await ask(api, "POST", "/containers/create?name=x", body)
     assert engine.visits[-1].target == "/v1.41/containers/create?name=x"
@@ -298,16 +276,12 @@ async def test_other_containers_are_the_engines(
 
 
 @pytest.mark.parametrize("body", [b"{", b"[]", b'"x"', b'{"HostConfig":7}'])
-async def test_what_is_no_container_the_engine_refuses(
-    api: Api, engine: FakeEngine, body: bytes
-) -> None:
+async def test_what_is_no_container_the_engine_refuses(api, engine, body):
     await ask(api, "POST", "/containers/create?name=x", body)
     assert engine.visits[-1].body == body
 
 
-async def test_a_worker_attaches_as_well(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+async def test_a_worker_attaches_as_well(api, backend, engine, front):
     """It knows the networks that it was told of, a copy or not."""
     node = backend.add_node("w1")
     backend.become(LocalState(state="active", node_id=node.id, role=Role.WORKER))
@@ -320,9 +294,7 @@ async def test_a_worker_attaches_as_well(
     assert sent(engine, "/containers/create")["HostConfig"]["NetworkMode"] == "mine"
 
 
-async def test_a_container_is_connected_and_disconnected(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+async def test_a_container_is_connected_and_disconnected(api, backend, engine, front):
     has_box(engine)
     answers(engine, "/v1.41/networks/copy-of-front/connect", 200)
     answers(engine, "/v1.41/networks/front/disconnect", 200)
@@ -342,9 +314,7 @@ async def test_a_container_is_connected_and_disconnected(
     assert attached(backend) == []
 
 
-async def test_the_nodes_own_place_in_a_network_can_be_disconnected_by_force(
-    api: Api, engine: FakeEngine, front: str
-) -> None:
+async def test_the_nodes_own_place_in_a_network_can_be_disconnected_by_force(api, engine, front):
     """Ansible does so with all that it finds in a network, before it removes that."""
     leave = {"Container": "front-endpoint", "Force": True}
     assert (await ask(api, "POST", "/networks/front/disconnect", leave)).status == 200
@@ -353,8 +323,8 @@ async def test_the_nodes_own_place_in_a_network_can_be_disconnected_by_force(
 
 
 async def test_a_connection_that_the_engine_refuses_gives_its_place_back(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+    api, backend, engine, front
+):
     has_box(engine)
     answers(engine, "/v1.41/networks/copy-of-front/connect", 403, {"message": "host mode"})
     refused = await ask(api, "POST", "/networks/front/connect", {"Container": "box"})
@@ -362,9 +332,7 @@ async def test_a_connection_that_the_engine_refuses_gives_its_place_back(
     assert attached(backend) == []
 
 
-async def test_who_is_in_a_network_is_not_connected_again(
-    api: Api, engine: FakeEngine, front: str
-) -> None:
+async def test_who_is_in_a_network_is_not_connected_again(api, engine, front):
     has_box(engine, "front")
     refused = await ask(api, "POST", "/networks/front/connect", {"Container": "box"})
     assert refused.status == 403
@@ -372,8 +340,8 @@ async def test_who_is_in_a_network_is_not_connected_again(
 
 
 async def test_a_task_of_a_removed_service_is_leaving_its_networks_already(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+    api, backend, engine, front
+):
     """Who forces it out wants to remove the network next, and that waits for the task."""
     service = await create_service(api)
     leave = {"Container": "box", "Force": True}
@@ -385,9 +353,7 @@ async def test_a_task_of_a_removed_service_is_leaving_its_networks_already(
     assert (await ask(api, "POST", "/networks/front/disconnect", leave)).status == 403
 
 
-async def test_the_networks_of_a_task_are_its_services(
-    api: Api, backend: FakeBackend, engine: FakeEngine, front: str
-) -> None:
+async def test_the_networks_of_a_task_are_its_services(api, backend, engine, front):
     has_box(engine, **{TASK_LABEL: "t1"})
     for verb, flag in (("connect", "--network-add"), ("disconnect", "--network-rm")):
         refused = await ask(api, "POST", f"/networks/front/{verb}", {"Container": "box"})
@@ -397,9 +363,7 @@ async def test_the_networks_of_a_task_are_its_services(
     assert attached(backend) == []
 
 
-async def test_a_container_must_be_named_and_be_there(
-    api: Api, engine: FakeEngine, front: str
-) -> None:
+async def test_a_container_must_be_named_and_be_there(api, engine, front):
     answers(engine, "/v1.41/containers/none/json", 404, {"message": "No such container: none"})
     for verb in ("connect", "disconnect"):
         refused = await ask(api, "POST", f"/networks/front/{verb}", {})
@@ -408,9 +372,7 @@ async def test_a_container_must_be_named_and_be_there(
         assert (refused.status, refused.message) == (404, "No such container: none")
 
 
-async def test_networks_of_the_engine_are_its_business(
-    api: Api, engine: FakeEngine, front: str
-) -> None:
+async def test_networks_of_the_engine_are_its_business(api, engine, front):
     body = {"Container": "c"}
     for verb in ("connect", "disconnect"):
         await ask(api, "POST", f"/networks/mine/{verb}", body)
@@ -419,8 +381,8 @@ async def test_networks_of_the_engine_are_its_business(
 
 
 async def test_a_network_shows_its_containers_and_is_not_removed_under_them(
-    api: Api, backend: FakeBackend, front: str, autojump_clock: object
-) -> None:
+    api, backend, front, autojump_clock
+):
     await create(api)
     shown = await get(api, "/networks/front?verbose=true")
     assert shown["Services"][""]["VIP"] == ""  # "<nil>" is no address to Go clients of today
@@ -458,9 +420,7 @@ def has_publishing_box(engine: FakeEngine, port: str, **config: Json) -> None:
 
 
 @pytest.mark.parametrize("verb", ["start", "restart"])
-async def test_a_container_does_not_start_on_a_services_port(
-    api: Api, backend: FakeBackend, engine: FakeEngine, verb: str
-) -> None:
+async def test_a_container_does_not_start_on_a_services_port(api, backend, engine, verb):
     publishes(backend, 8080)
     has_publishing_box(engine, "8080")
     refused = await ask(api, "POST", f"/containers/box/{verb}")
@@ -470,9 +430,7 @@ async def test_a_container_does_not_start_on_a_services_port(
     assert [v.method for v in engine.visits if "/containers/" in v.target] == ["GET"]
 
 
-async def test_one_that_removes_itself_is_gone_when_it_does_not_start(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_one_that_removes_itself_is_gone_when_it_does_not_start(api, backend, engine):
     publishes(backend, 8080)
     has_publishing_box(engine, "8080", AutoRemove=True)
     answers(engine, f"/v1.41/containers/{BOX}", 204)
@@ -480,9 +438,7 @@ async def test_one_that_removes_itself_is_gone_when_it_does_not_start(
     assert (engine.visits[-1].method, BOX in engine.visits[-1].target) == ("DELETE", True)
 
 
-async def test_containers_on_other_ports_start(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_containers_on_other_ports_start(api, backend, engine):
     publishes(backend, 8080)
     has_publishing_box(engine, "8081")
     answers(engine, "/v1.41/containers/box/start", 204)

@@ -1,7 +1,6 @@
 """``/swarmlet/network/…``: what every node says of itself, and managers of all."""
 
 from swarmlet.api.backend import LocalState
-from swarmlet.api.server import Api
 from swarmlet.clock import Nanos
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck
 from swarmlet.model.specs import Role
@@ -16,7 +15,7 @@ def become_worker(backend: FakeBackend) -> None:
     backend.become(LocalState(state="active", node_id="w1", role=Role.WORKER))
 
 
-async def test_every_node_shows_its_plan_without_a_quorum(api: Api, backend: FakeBackend) -> None:
+async def test_every_node_shows_its_plan_without_a_quorum(api, backend):
     backend.quorum = False
     become_worker(backend)
     reply = await ask(api, "GET", "/v1.47/swarmlet/network/plan")
@@ -27,13 +26,13 @@ async def test_every_node_shows_its_plan_without_a_quorum(api: Api, backend: Fak
     assert backend.barriers == 0
 
 
-async def test_a_node_in_no_swarm_has_no_plan(api: Api, backend: FakeBackend) -> None:
+async def test_a_node_in_no_swarm_has_no_plan(api, backend):
     backend.become(LocalState(state="inactive"))
     reply = await ask(api, "GET", "/swarmlet/network/plan")
     assert (reply.status, reply.message) == (503, "This node is not part of a swarm")
 
 
-async def test_a_check_is_shown_in_full(api: Api, backend: FakeBackend) -> None:
+async def test_a_check_is_shown_in_full(api, backend):
     peer = PeerCheck(id="w1", hostname="h", addr="10.0.0.2:2377", overlay=Connectivity.SMALL)
     backend.check = NodeCheck(
         offset=Nanos(1_500_000_000),
@@ -75,9 +74,7 @@ async def test_a_check_is_shown_in_full(api: Api, backend: FakeBackend) -> None:
     }
 
 
-async def test_a_manager_asks_others_by_name_and_repairs_when_posted_to(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_manager_asks_others_by_name_and_repairs_when_posted_to(api, backend):
     own, other = backend.local_state().node_id, backend.add_node("w1").id
     await ask(api, "GET", f"{CHECK}?node=w1")
     await ask(api, "POST", f"{CHECK}?node={own}")
@@ -85,7 +82,7 @@ async def test_a_manager_asks_others_by_name_and_repairs_when_posted_to(
     assert (await ask(api, "GET", f"{CHECK}?node=nobody")).status == 404
 
 
-async def test_a_worker_asks_only_itself(api: Api, backend: FakeBackend) -> None:
+async def test_a_worker_asks_only_itself(api, backend):
     become_worker(backend)
     assert (await ask(api, "GET", f"{CHECK}?node=w1")).status == 200
     reply = await ask(api, "GET", f"{CHECK}?node=w2")
@@ -94,5 +91,5 @@ async def test_a_worker_asks_only_itself(api: Api, backend: FakeBackend) -> None
     assert backend.checked == [("", False)]
 
 
-async def test_what_is_not_there_is_not_the_engines(api: Api) -> None:
+async def test_what_is_not_there_is_not_the_engines(api):
     assert (await ask(api, "GET", "/swarmlet/nothing")).status == 404

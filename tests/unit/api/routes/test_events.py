@@ -1,7 +1,7 @@
 """``/events``: the cluster's and the engine's, in one stream."""
 
 import math
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Any
 from urllib.parse import parse_qsl, quote
 
@@ -15,8 +15,8 @@ from swarmlet.clock import SECOND
 from swarmlet.manager.replica import EVENTS_KEPT
 from swarmlet.model.specs import Role
 
-from tests.fakes.backend import START, FakeBackend
-from tests.fakes.engine import FakeEngine, Visit
+from tests.fakes.backend import START
+from tests.fakes.engine import Visit
 from tests.unit.api.http_client import Client, ask, connected
 
 Json = Any
@@ -56,14 +56,14 @@ class Events:
 
 
 @pytest.fixture
-def told(engine: FakeEngine) -> Events:
+def told(engine):
     events = Events()
     engine.scripts["/v1.41/events"] = events.answer
     return events
 
 
 @pytest.fixture
-async def client(api: Api, told: Events) -> AsyncIterator[Client]:
+async def client(api, told):
     """A client that listens from now on."""
     async with connected(api.http) as client:
         await client.send(
@@ -101,9 +101,7 @@ async def past(api: Api, filters: Json = None, since: str = "1", until: str = ""
     return [msgspec.json.decode(line) for line in reply.body.splitlines()]
 
 
-async def test_the_past_of_both_is_in_the_order_of_time(
-    api: Api, backend: FakeBackend, told: Events
-) -> None:
+async def test_the_past_of_both_is_in_the_order_of_time(api, backend, told):
     """A stream whose end has passed ends."""
     network = backend.add_network("net")
     first = network.updated_at
@@ -122,7 +120,7 @@ async def test_the_past_of_both_is_in_the_order_of_time(
     }
 
 
-async def test_the_engine_is_asked_for_what_the_client_wants(api: Api, told: Events) -> None:
+async def test_the_engine_is_asked_for_what_the_client_wants(api, told):
     await past(api, {"container": ["box"]}, since="5.25", until="7")
     assert told.asked == [
         {"since": "5.250000000", "until": "7.000000000", "filters": '{"container":["box"]}'}
@@ -145,35 +143,27 @@ async def test_the_engine_is_asked_for_what_the_client_wants(api: Api, told: Eve
         ({"of-a-later-version": ["x"], "type": ["node"]}, ["n1"]),
     ],
 )
-async def test_filters_choose_among_the_clusters(
-    api: Api, backend: FakeBackend, told: Events, filters: Json, expected: list[str]
-) -> None:
+async def test_filters_choose_among_the_clusters(api, backend, told, filters, expected):
     network = backend.add_network("net")
     assert (await ask(api, "DELETE", f"/networks/{network.id}")).status == 204
     found = await past(api, filters)
     assert [event["Actor"]["Attributes"]["name"] for event in found] == expected
 
 
-async def test_it_ends_when_its_time_is_up(
-    api: Api, backend: FakeBackend, told: Events, autojump_clock: object
-) -> None:
+async def test_it_ends_when_its_time_is_up(api, backend, told, autojump_clock):
     backend.add_network("net")
     found = await past(api, {"type": ["network"]}, until=str(START // SECOND + 3600))
     assert [event["Actor"]["Attributes"]["name"] for event in found] == ["ingress", "net"]
 
 
-async def test_what_happens_is_told_at_once(
-    client: Client, backend: FakeBackend, told: Events
-) -> None:
+async def test_what_happens_is_told_at_once(client, backend, told):
     backend.add_network("net")
     assert (await next_event(client))["Actor"]["Attributes"] == {"name": "net"}
     (await told.live()).send_nowait(said("die", START))
     assert (await next_event(client))["Action"] == "die"
 
 
-async def test_an_engine_that_restarts_does_not_end_it(
-    client: Client, backend: FakeBackend, told: Events
-) -> None:
+async def test_an_engine_that_restarts_does_not_end_it(client, backend, told):
     """What the new engine remembers of the time since is told too."""
     engine = await told.live()
     engine.send_nowait(said("die", START))
@@ -188,46 +178,38 @@ async def test_an_engine_that_restarts_does_not_end_it(
     assert (await next_event(client))["Action"] == "start"
 
 
-async def test_without_an_engine_managers_tell_what_they_know(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_without_an_engine_managers_tell_what_they_know(api, backend, engine):
     engine.path.unlink()
     assert [event["Type"] for event in await past(api)] == ["node", "network"]
     backend.become(replace(backend.local_state(), role=Role.WORKER))
     assert (await ask(api, "GET", "/events?since=1&until=2")).status == 503
 
 
-async def test_a_worker_tells_its_engines_only(
-    api: Api, backend: FakeBackend, told: Events
-) -> None:
+async def test_a_worker_tells_its_engines_only(api, backend, told):
     backend.become(replace(backend.local_state(), role=Role.WORKER))
     told.past = said("create", START)
     assert [event["Action"] for event in await past(api)] == ["create"]
 
 
 @pytest.fixture
-def worker(backend: FakeBackend) -> None:
+def worker(backend):
     backend.become(replace(backend.local_state(), role=Role.WORKER))
 
 
 @pytest.mark.usefixtures("worker")
-async def test_on_a_worker_it_ends_with_its_engine(client: Client, told: Events) -> None:
+async def test_on_a_worker_it_ends_with_its_engine(client, told):
     (await told.live()).close()
     assert await is_cut(client)
 
 
-async def test_a_client_that_loses_its_place_is_cut_off(
-    client: Client, backend: FakeBackend
-) -> None:
+async def test_a_client_that_loses_its_place_is_cut_off(client, backend):
     """Others and memory do not pay for it: it asks again, and looks what there is."""
     for _ in range(EVENTS_KEPT + 1):
         backend.told.publish(backend.told.page().events[-1])
     assert await is_cut(client)
 
 
-async def test_a_manager_that_is_none_any_more_ends_it(
-    client: Client, backend: FakeBackend
-) -> None:
+async def test_a_manager_that_is_none_any_more_ends_it(client, backend):
     backend.become(replace(backend.local_state(), role=Role.WORKER))
     backend.told.wake()
     assert await is_cut(client)
@@ -236,6 +218,6 @@ async def test_a_manager_that_is_none_any_more_ends_it(
 @pytest.mark.parametrize(
     "query", ["since=yesterday", "until=-1", "since=7&until=5", "filters=x", "since=1.0000000001"]
 )
-async def test_a_bad_query_is_refused(api: Api, told: Events, query: str) -> None:
+async def test_a_bad_query_is_refused(api, told, query):
     assert (await ask(api, "GET", f"/events?{query}")).status == 400
     assert told.asked == []

@@ -376,7 +376,7 @@ async def visit(rig: Rig, asked: Asked) -> None:
 
 
 @given(st.lists(CALLS, min_size=1, max_size=8))
-def test_routes_take_or_refuse_anything(inline_threads, calls: list[Asked]) -> None:
+def test_routes_take_or_refuse_anything(inline_threads, calls):
     """What they take can be stored and shown."""
 
     async def main() -> None:

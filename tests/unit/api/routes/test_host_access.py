@@ -4,7 +4,6 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.api.server import Api
 from swarmlet.model import host_access
 from swarmlet.state.commands import PutCluster
 
@@ -37,9 +36,7 @@ def labelled(labels: dict[str, str], *, on_container: bool) -> Json:
 
 @pytest.mark.parametrize("on_container", [True, False])
 @pytest.mark.parametrize("label", POWERS)
-async def test_power_over_hosts_needs_the_clusters_leave(
-    api: Api, backend: FakeBackend, label: str, on_container: bool
-) -> None:
+async def test_power_over_hosts_needs_the_clusters_leave(api, backend, label, on_container):
     body = labelled({label: POWERS[label]}, on_container=on_container)
     refused = await ask(api, "POST", "/services/create", body)
     assert refused.status == 403
@@ -57,13 +54,11 @@ async def test_power_over_hosts_needs_the_clusters_leave(
         ("swarmlet.privileged", "false"),
     ],
 )
-async def test_what_gives_no_power_needs_none(api: Api, label: str, text: str) -> None:
+async def test_what_gives_no_power_needs_none(api, label, text):
     await create(api, labelled({label: text}, on_container=False))
 
 
-async def test_a_service_loses_its_next_change_with_the_leave(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_service_loses_its_next_change_with_the_leave(api, backend):
     """What runs goes on; going back to what is not allowed any more is refused as well."""
     allow(backend)
     plain, powerful = spec(), labelled(POWERS, on_container=True)
@@ -89,9 +84,7 @@ async def test_a_service_loses_its_next_change_with_the_leave(
         ("swarmlet.gpus", "some", "all or a number"),
     ],
 )
-async def test_a_label_that_cannot_be_read_is_refused_with_its_form(
-    api: Api, label: str, text: str, words: str
-) -> None:
+async def test_a_label_that_cannot_be_read_is_refused_with_its_form(api, label, text, words):
     refused = await ask(
         api, "POST", "/services/create", labelled({label: text}, on_container=False)
     )
@@ -100,9 +93,7 @@ async def test_a_label_that_cannot_be_read_is_refused_with_its_form(
     assert words in refused.message
 
 
-async def test_only_these_labels_of_a_service_replace_its_tasks(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_only_these_labels_of_a_service_replace_its_tasks(api, backend):
     await create(api)
     before = service(backend).spec_version
     await update(api, "web", spec(Labels={"l": "2"}))

@@ -31,9 +31,7 @@ async def complete(backend: FakeBackend) -> None:
             await backend.propose(ReportTasks(node_id=task.node_id, reports=(report,)))
 
 
-async def test_a_job_shows_its_execution_and_its_slots_from_0(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_job_shows_its_execution_and_its_slots_from_0(api, backend):
     await create(api, spec(Mode=JOB))
     shown = await get(api, "/services/web")
     assert shown["JobStatus"]["JobIteration"] == {}
@@ -49,7 +47,7 @@ async def test_a_job_shows_its_execution_and_its_slots_from_0(
     assert states == {("complete", "complete")}
 
 
-async def test_a_global_job_wants_what_is_not_completed(api: Api, backend: FakeBackend) -> None:
+async def test_a_global_job_wants_what_is_not_completed(api, backend):
     backend.add_node("n2")
     await create(api, spec(Mode={"GlobalJob": {}}))
     assert await listed(api) == {"RunningTasks": 2, "DesiredTasks": 2, "CompletedTasks": 0}
@@ -61,16 +59,14 @@ async def test_a_global_job_wants_what_is_not_completed(api: Api, backend: FakeB
     ("given", "full"),
     [({}, (1, 1)), ({"MaxConcurrent": 4}, (4, 4)), ({"TotalCompletions": 5}, (1, 5))],
 )
-async def test_what_a_job_leaves_open_is_filled_as_docker_fills_it(
-    api: Api, given: Json, full: tuple[int, int]
-) -> None:
+async def test_what_a_job_leaves_open_is_filled_as_docker_fills_it(api, given, full):
     await create(api, spec(Mode={"ReplicatedJob": given}))
     job = (await get(api, "/services/web"))["Spec"]["Mode"]["ReplicatedJob"]
     assert (job["MaxConcurrent"], job["TotalCompletions"]) == full
 
 
 @pytest.mark.parametrize("rerun", ["always", "on-change"])
-async def test_the_same_spec_is_a_new_execution_if_no_label_says_else(api: Api, rerun: str) -> None:
+async def test_the_same_spec_is_a_new_execution_if_no_label_says_else(api, rerun):
     """Sent back as the stock client reads it, and with what ``insertDefaults`` adds."""
     await create(api, spec(Mode=JOB, Labels={"swarmlet.job.rerun": rerun}))
     full = (await ask(api, "GET", "/services/web?insertDefaults=true")).json
@@ -89,7 +85,7 @@ async def test_the_same_spec_is_a_new_execution_if_no_label_says_else(api: Api, 
     assert [task["JobIteration"] for task in current] == [{"Index": 1}] * 2
 
 
-async def test_the_label_for_repetitions_is_checked(api: Api) -> None:
+async def test_the_label_for_repetitions_is_checked(api):
     wrong = spec(Mode=JOB, Labels={"swarmlet.job.rerun": "never"})
     refused = await ask(api, "POST", "/services/create", wrong)
     assert refused.message == 'Labels.swarmlet.job.rerun: "never": always or on-change is needed'
@@ -104,7 +100,7 @@ async def test_the_label_for_repetitions_is_checked(api: Api) -> None:
     assert none.json["Warnings"] == [warning]
 
 
-async def test_what_a_job_may_not_have(api: Api) -> None:
+async def test_what_a_job_may_not_have(api):
     for section, words in (("UpdateConfig", "an update"), ("RollbackConfig", "a rollback")):
         body = spec(Mode=JOB, **{section: {"Parallelism": 1}})
         refused = await ask(api, "POST", "/services/create", body)
@@ -116,7 +112,7 @@ async def test_what_a_job_may_not_have(api: Api) -> None:
         assert refused.message == "service mode change is not allowed"
 
 
-async def test_services_are_found_by_the_words_for_jobs(api: Api) -> None:
+async def test_services_are_found_by_the_words_for_jobs(api):
     await create(api, spec(Mode=JOB))
     await create(api, spec(Name="each", Mode={"GlobalJob": {}}))
     for mode, name in (("replicated-job", "web"), ("global-job", "each")):

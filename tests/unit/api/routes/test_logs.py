@@ -10,7 +10,7 @@ from swarmlet.api.server import Api
 from swarmlet.model.objects import Service, Task, TaskState
 
 from tests.fakes.backend import FakeBackend
-from tests.fakes.engine import FakeEngine, Script, Visit
+from tests.fakes.engine import Script, Visit
 from tests.unit.api.http_client import Client, ask, connected
 
 CONTAINER = "c" * 64
@@ -41,7 +41,7 @@ def script(*answers: bytes | int) -> Script:
 
 
 @pytest.fixture
-async def service(api: Api, engine: FakeEngine, backend: FakeBackend) -> Service:
+async def service(api, engine, backend):
     backend.engine_socket = engine.path
     body = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}}}
     await ask(api, "POST", "/services/create", body)
@@ -63,18 +63,14 @@ async def lines(api: Api, query: str, path: str = "/v1.43/services/web/logs") ->
 @pytest.mark.parametrize(
     ("version", "kind"), [("v1.41", "raw"), ("v1.42", "multiplexed"), ("v1.47", "multiplexed")]
 )
-async def test_each_line_is_a_frame(
-    api: Api, engine: FakeEngine, service: Service, version: str, kind: str
-) -> None:
+async def test_each_line_is_a_frame(api, engine, service, version, kind):
     engine.scripts[PATH] = script(said(1, b"out") + said(2, b"err", 2))
     reply = await ask(api, "GET", f"/{version}/services/web/logs?stdout=1&stderr=1")
     assert MultiplexedLogDecoder().feed(reply.body) == [LogLine(1, b"out\n"), LogLine(2, b"err\n")]
     assert reply.headers["content-type"] == f"application/vnd.docker.{kind}-stream"
 
 
-async def test_details_say_whose_a_line_is(
-    api: Api, engine: FakeEngine, backend: FakeBackend, service: Service
-) -> None:
+async def test_details_say_whose_a_line_is(api, engine, backend, service):
     task = task_of(backend, service)
     line = LogLine(1, at(1) + b" env=prod out\n")
     engine.scripts[PATH] = script(log_lines.frame_line(line))
@@ -85,9 +81,7 @@ async def test_details_say_whose_a_line_is(
     )
 
 
-async def test_no_word_is_taken_for_details_that_an_engine_does_not_send(
-    api: Api, engine: FakeEngine, service: Service
-) -> None:
+async def test_no_word_is_taken_for_details_that_an_engine_does_not_send(api, engine, service):
     """Podman's lines begin with the text, whatever is asked for."""
 
     async def podman(visit: Visit) -> None:
@@ -98,9 +92,7 @@ async def test_no_word_is_taken_for_details_that_an_engine_does_not_send(
     assert found.text.endswith(b" two words\n")
 
 
-async def test_the_engine_is_asked_for_what_the_client_wants(
-    api: Api, engine: FakeEngine, service: Service
-) -> None:
+async def test_the_engine_is_asked_for_what_the_client_wants(api, engine, service):
     engine.scripts[PATH] = script(said(1, b"out"))
     found = await lines(api, "stderr=1&tail=5&since=1795353033.5&timestamps=1")
     assert found == [LogLine(1, at(1) + b" out\n")]
@@ -118,19 +110,17 @@ async def test_the_engine_is_asked_for_what_the_client_wants(
         ("stdout=1&since=yesterday", "could not parse since timestamp"),
     ],
 )
-async def test_a_bad_query_is_refused(api: Api, service: Service, query: str, said_in: str) -> None:
+async def test_a_bad_query_is_refused(api, service, query, said_in):
     reply = await ask(api, "GET", f"/services/web/logs?{query}")
     assert (reply.status, said_in in reply.message) == (400, True)
 
 
-async def test_unknown_services_and_tasks(api: Api) -> None:
+async def test_unknown_services_and_tasks(api):
     for path in ("/services/nope/logs", "/tasks/nope/logs"):
         assert (await ask(api, "GET", f"{path}?stdout=1")).status == 404
 
 
-async def test_a_node_that_does_not_answer_is_named_at_the_end(
-    api: Api, engine: FakeEngine, backend: FakeBackend, service: Service
-) -> None:
+async def test_a_node_that_does_not_answer_is_named_at_the_end(api, engine, backend, service):
     """What there is comes first; the client prints the rest as an error."""
     engine.scripts[PATH] = script(said(1, b"out"))
     silent = backend.add_node("n2")
@@ -142,24 +132,20 @@ async def test_a_node_that_does_not_answer_is_named_at_the_end(
     assert f"node {silent.id} is down" in last.text.decode()
 
 
-async def test_a_container_that_is_gone_has_no_log(
-    api: Api, engine: FakeEngine, service: Service
-) -> None:
+async def test_a_container_that_is_gone_has_no_log(api, engine, service):
     engine.scripts[PATH] = script(404)
     assert await lines(api, "stdout=1") == []
 
 
-async def test_a_driver_that_cannot_read_is_told(
-    api: Api, engine: FakeEngine, service: Service
-) -> None:
+async def test_a_driver_that_cannot_read_is_told(api, engine, service):
     engine.scripts[PATH] = script(501)
     (line,) = await lines(api, "stdout=1")
     assert b"no such thing" in line.text
 
 
 async def test_a_log_that_is_followed_goes_on_where_it_broke_off(
-    api: Api, engine: FakeEngine, backend: FakeBackend, service: Service, autojump_clock: object
-) -> None:
+    api, engine, backend, service, autojump_clock
+):
     """Until the task has ended: then what is left is read once more, and the answer ends."""
     task = task_of(backend, service)
     before, after = said(1, b"one"), said(2, b"two") + said(3, b"three")
@@ -178,9 +164,7 @@ async def test_a_log_that_is_followed_goes_on_where_it_broke_off(
     assert "since=1795353001.000000000&tail=all" in asked[1]
 
 
-async def test_tasks_that_come_later_are_followed_too(
-    api: Api, engine: FakeEngine, backend: FakeBackend, service: Service
-) -> None:
+async def test_tasks_that_come_later_are_followed_too(api, engine, backend, service):
     engine.scripts[PATH] = script(said(1, b"out"))
     async with connected(api.http) as client:
         await begin(client, "/v1.43/services/web/logs?stdout=1&follow=1")
@@ -189,9 +173,7 @@ async def test_tasks_that_come_later_are_followed_too(
         assert await next_lines(client) == [LogLine(1, b"out\n")]
 
 
-async def test_a_client_that_leaves_ends_the_reading(
-    api: Api, engine: FakeEngine, service: Service
-) -> None:
+async def test_a_client_that_leaves_ends_the_reading(api, engine, service):
     ended = []
 
     async def endless(visit: Visit) -> None:
@@ -206,9 +188,7 @@ async def test_a_client_that_leaves_ends_the_reading(
     assert ended == [b""]
 
 
-async def test_a_client_that_leaves_in_the_middle_is_no_failure(
-    api: Api, engine: FakeEngine, service: Service
-) -> None:
+async def test_a_client_that_leaves_in_the_middle_is_no_failure(api, engine, service):
     """``docker service logs web | head``."""
 
     async def endless(visit: Visit) -> None:

@@ -24,7 +24,6 @@ from swarmlet.state.commands import (
     TaskChange,
 )
 
-from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import create as create_service
@@ -117,7 +116,7 @@ def with_subnet(subnet: str, **more: Json) -> Json:
 # --- create ---
 
 
-async def test_a_network_is_created_as_the_stock_client_asks(api: Api) -> None:
+async def test_a_network_is_created_as_the_stock_client_asks(api):
     body = {
         "Name": "app_front",
         "Driver": "overlay",
@@ -144,13 +143,13 @@ async def test_a_network_is_created_as_the_stock_client_asks(api: Api) -> None:
 
 
 @pytest.mark.parametrize("value", ["", "true", "false"])
-async def test_a_network_is_encrypted_when_that_is_named(api: Api, value: str) -> None:
+async def test_a_network_is_encrypted_when_that_is_named(api, value):
     """Whatever the value is, as Docker has it."""
     await create(api, Options={"encrypted": value})
     assert (await get(api, "/networks/ov"))["Options"]["encrypted"] == value
 
 
-async def test_what_a_user_says_of_addresses_counts(api: Api) -> None:
+async def test_what_a_user_says_of_addresses_counts(api):
     config = {
         "IPRange": "10.80.0.128/25",
         "Gateway": "10.80.0.2",
@@ -211,9 +210,7 @@ async def test_what_a_user_says_of_addresses_counts(api: Api) -> None:
         (with_subnet("100.64.3.0/24"), "overlaps 100.64.0.0/16 of the nodes' own overlay"),
     ],
 )
-async def test_wrong_networks_are_refused(
-    api: Api, engine: FakeEngine, fields: Json, text: str
-) -> None:
+async def test_wrong_networks_are_refused(api, engine, fields, text):
     has(engine)
     body = {"Name": "ov", "Driver": "overlay", **fields}
     reply = await ask(api, "POST", "/networks/create", body)
@@ -222,14 +219,14 @@ async def test_wrong_networks_are_refused(
     assert await names(api, driver=["overlay"]) == ["ingress"]
 
 
-async def test_all_problems_of_a_network_come_in_one_message(api: Api) -> None:
+async def test_all_problems_of_a_network_come_in_one_message(api):
     body = {"Name": "-", "Driver": "overlay", "EnableIPv6": True, **with_subnet("x")}
     reply = await ask(api, "POST", "/networks/create", body)
     for text in ("DNS name", "IPv6", "Invalid subnet x"):
         assert text in reply.message
 
 
-async def test_a_name_is_taken_once(api: Api, engine: FakeEngine) -> None:
+async def test_a_name_is_taken_once(api, engine):
     """By a network of the cluster, and by one of this node's engine."""
     await create(api)
     has(engine, engine_network("mine"))
@@ -246,7 +243,7 @@ async def test_a_name_is_taken_once(api: Api, engine: FakeEngine) -> None:
     )
 
 
-async def test_there_is_one_ingress_network(api: Api) -> None:
+async def test_there_is_one_ingress_network(api):
     body = {"Name": "second", "Driver": "overlay", "Ingress": True}
     reply = await ask(api, "POST", "/networks/create", body)
     assert reply.status == 409
@@ -255,7 +252,7 @@ async def test_there_is_one_ingress_network(api: Api) -> None:
     assert (await ask(api, "POST", "/networks/create", body)).status == 201
 
 
-async def test_what_has_no_effect_is_said(api: Api) -> None:
+async def test_what_has_no_effect_is_said(api):
     body = {
         "Name": "ov",
         "Driver": "overlay",
@@ -270,7 +267,7 @@ async def test_what_has_no_effect_is_said(api: Api) -> None:
     assert (await get(api, "/networks/ov"))["Options"] == body["Options"]
 
 
-async def test_subnets_keep_clear_of_those_of_the_nodes(api: Api, backend: FakeBackend) -> None:
+async def test_subnets_keep_clear_of_those_of_the_nodes(api, backend):
     """Those that the cluster chooses, and those that a user does."""
     node = backend.add_node("h2")
     assert node.description is not None
@@ -285,7 +282,7 @@ async def test_subnets_keep_clear_of_those_of_the_nodes(api: Api, backend: FakeB
     assert "192.168.0.0/16 overlaps 192.168.7.0/24, which node h2 has" in reply.message
 
 
-async def test_one_nodes_wide_route_stops_no_network(api: Api, backend: FakeBackend) -> None:
+async def test_one_nodes_wide_route_stops_no_network(api, backend):
     """It is warned of where a user chose the subnet."""
     node = backend.add_node("h2")
     assert node.description is not None
@@ -299,9 +296,7 @@ async def test_one_nodes_wide_route_stops_no_network(api: Api, backend: FakeBack
     assert reply.json["Warning"].startswith("node h2 has a route to 10.0.0.0/8")
 
 
-async def test_a_worker_creates_the_engines_networks_only(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_a_worker_creates_the_engines_networks_only(api, backend, engine):
     async def created(visit: Visit) -> None:
         await visit.read_body()
         await visit.answer(201, b'{"Id":"x","Warning":""}')
@@ -321,17 +316,13 @@ async def test_a_worker_creates_the_engines_networks_only(
 # --- list and inspect ---
 
 
-async def test_the_clusters_networks_come_with_the_engines_each_once(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_the_clusters_networks_come_with_the_engines_each_once(api, backend, engine):
     network = backend.add_network("ov")
     has(engine, engine_network("bridge"), copy_of(network))
     assert await names(api) == ["ingress", "ov", "bridge"]
 
 
-async def test_a_worker_shows_a_copy_as_the_network_that_it_stands_for(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_a_worker_shows_a_copy_as_the_network_that_it_stands_for(api, backend, engine):
     network = backend.add_network("ov")
     has(engine, engine_network("bridge"), copy_of(network))
     backend.become(WORKER)
@@ -347,7 +338,7 @@ async def test_a_worker_shows_a_copy_as_the_network_that_it_stands_for(
     assert (refused.status, refused.message) == (503, messages.WORKER_ONLY)
 
 
-async def test_networks_are_filtered(api: Api, backend: FakeBackend, engine: FakeEngine) -> None:
+async def test_networks_are_filtered(api, backend, engine):
     has(engine)
     network = backend.add_network("app_front", labels={"ns": "app"})
     await create_service(
@@ -377,9 +368,7 @@ async def test_networks_are_filtered(api: Api, backend: FakeBackend, engine: Fak
         assert (await ask(api, "GET", f"/networks?filters={wrong}")).status == 400
 
 
-async def test_without_an_engine_the_clusters_networks_are_still_there(
-    backend: FakeBackend, tmp_path: Any
-) -> None:
+async def test_without_an_engine_the_clusters_networks_are_still_there(backend, tmp_path):
     api = Api(backend, EngineHttpClient(unix_connector(tmp_path / "nobody.sock")))
     reply = await ask(api, "GET", "/networks")
     assert isinstance(reply.json, list)
@@ -390,9 +379,7 @@ async def test_without_an_engine_the_clusters_networks_are_still_there(
     assert (await ask(api, "GET", "/networks")).status == 503
 
 
-async def test_a_network_is_found_by_name_identifier_and_unique_prefix(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_a_network_is_found_by_name_identifier_and_unique_prefix(api, backend, engine):
     network = backend.add_network("ov")
     has(engine, engine_network("mine"), copy_of(network))
     copy_id = copy_of(network)["Id"]
@@ -404,17 +391,13 @@ async def test_a_network_is_found_by_name_identifier_and_unique_prefix(
     assert (refused.status, refused.message) == (404, "network mine not found")
 
 
-async def test_the_node_has_no_place_of_its_own_where_no_container_is(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_the_node_has_no_place_of_its_own_where_no_container_is(api, backend, engine):
     """Who removes a network looks first whether anything is left in it."""
     has(engine, {**copy_of(backend.add_network("ov")), "Containers": {}})
     assert (await get(api, "/networks/ov"))["Containers"] == {}
 
 
-async def test_inspect_shows_containers_here_peers_and_on_demand_services(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_inspect_shows_containers_here_peers_and_on_demand_services(api, backend, engine):
     network = backend.add_network("ov")
     has(engine, copy_of(network))
     ports = {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}
@@ -434,9 +417,7 @@ async def test_inspect_shows_containers_here_peers_and_on_demand_services(
     assert web["Tasks"][0]["Name"].startswith("web.1.")
 
 
-async def test_every_node_that_is_up_takes_part_in_published_ports(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_every_node_that_is_up_takes_part_in_published_ports(api, backend, engine):
     has(engine)
     backend.add_node("up")
     down = backend.add_node("down")
@@ -449,9 +430,7 @@ async def test_every_node_that_is_up_takes_part_in_published_ports(
 # --- remove, prune, connect ---
 
 
-async def test_a_network_in_use_is_not_removed_and_its_user_is_named(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_network_in_use_is_not_removed_and_its_user_is_named(api, backend):
     backend.add_network("ov")
     await create_service(api, spec(TaskTemplate={**template(), "Networks": [{"Target": "ov"}]}))
     refused = await ask(api, "DELETE", "/networks/ov")
@@ -468,13 +447,8 @@ async def test_a_network_in_use_is_not_removed_and_its_user_is_named(
     ("call", "status"), [(("DELETE", "/networks/ov"), 204), (("POST", "/networks/prune"), 200)]
 )
 async def test_removal_waits_for_tasks_that_are_stopping(
-    api: Api,
-    backend: FakeBackend,
-    engine: FakeEngine,
-    autojump_clock: trio.testing.MockClock,
-    call: tuple[str, str],
-    status: int,
-) -> None:
+    api, backend, engine, autojump_clock, call, status
+):
     """Stock clients remove a stack's services and networks in one go."""
     has(engine)
     backend.works = False
@@ -499,9 +473,7 @@ async def test_removal_waits_for_tasks_that_are_stopping(
     backend.apply(DeleteTasks(ids=(task.id,)))
 
 
-async def test_a_network_with_a_task_that_goes_on_is_not_removed(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_network_with_a_task_that_goes_on_is_not_removed(api, backend):
     """The service has left it, its old task is not told to stop yet: no need to wait for that."""
     backend.works = False
     backend.add_network("ov")
@@ -517,9 +489,7 @@ async def test_a_network_with_a_task_that_goes_on_is_not_removed(
     assert (await ask(api, "DELETE", "/networks/ov")).status == 204
 
 
-async def test_prune_removes_what_nobody_uses_and_no_copy(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_prune_removes_what_nobody_uses_and_no_copy(api, backend, engine):
     backend.add_network("used")
     backend.add_network("free")
     backend.add_network("kept", labels={"keep": "yes"})
@@ -539,9 +509,7 @@ async def test_prune_removes_what_nobody_uses_and_no_copy(
     assert (await ask(api, "POST", '/networks/prune?filters={"until":["x"]}')).status == 400
 
 
-async def test_outside_a_cluster_networks_are_the_engines(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_outside_a_cluster_networks_are_the_engines(api, backend, engine):
     has(engine, engine_network("bridge"))
     backend.become(LocalState(state="inactive"))
     assert await names(api) == ["bridge"]
@@ -553,7 +521,7 @@ async def test_outside_a_cluster_networks_are_the_engines(
 # --- services ---
 
 
-async def test_services_name_networks_and_keep_identifiers(api: Api, backend: FakeBackend) -> None:
+async def test_services_name_networks_and_keep_identifiers(api, backend):
     """Sent again by another spelling, nothing changes and no task is replaced."""
     network = backend.add_network("ov")
     attachment = {"Target": "ov", "Aliases": ["w"]}
@@ -567,9 +535,7 @@ async def test_services_name_networks_and_keep_identifiers(api: Api, backend: Fa
     assert service(backend).spec_version == before
 
 
-async def test_networks_beside_the_template_are_shown_there_and_within_it(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_networks_beside_the_template_are_shown_there_and_within_it(api, backend):
     """docker-py names them beside the template, then within it: no task is replaced for that."""
     network = backend.add_network("ov")
     await create_service(api, spec(Networks=[{"Target": "ov"}]))
@@ -586,9 +552,7 @@ async def test_networks_beside_the_template_are_shown_there_and_within_it(
     assert service(backend).spec_version == before
 
 
-async def test_a_client_that_knows_only_the_template_keeps_networks_beside_it(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_client_that_knows_only_the_template_keeps_networks_beside_it(api, backend):
     """The newest clients drop what is beside it from all that they send back."""
     network = backend.add_network("ov")
     await create_service(api, spec(Networks=[{"Target": "ov"}]))
@@ -614,8 +578,8 @@ async def test_a_client_that_knows_only_the_template_keeps_networks_beside_it(
 )
 @pytest.mark.parametrize("changed", ["beside", "within"])
 async def test_of_networks_in_two_places_those_count_that_a_client_changed(
-    api: Api, backend: FakeBackend, first: str, changed: str, wanted: list[str]
-) -> None:
+    api, backend, first, changed, wanted
+):
     ids = {backend.add_network(name).id: name for name in ("one", "two")}
 
     def joined() -> list[str]:
@@ -634,8 +598,8 @@ async def test_of_networks_in_two_places_those_count_that_a_client_changed(
 
 
 async def test_of_networks_that_differ_in_two_places_the_templates_count_with_a_warning(
-    api: Api, backend: FakeBackend
-) -> None:
+    api, backend
+):
     one, two = (backend.add_network(name).id for name in ("one", "two"))
     body = spec(
         TaskTemplate={**template(), "Networks": [{"Target": "two"}]}, Networks=[{"Target": "one"}]
@@ -650,9 +614,7 @@ async def test_of_networks_that_differ_in_two_places_the_templates_count_with_a_
     assert one != two
 
 
-async def test_a_service_shows_its_addresses_and_published_ports(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_service_shows_its_addresses_and_published_ports(api, backend):
     network = backend.add_network("ov")
     ports = {"Ports": [{"TargetPort": 80}, {"TargetPort": 81, "PublishedPort": 8081}]}
     joined = {**template(), "Networks": [{"Target": "ov"}]}
@@ -668,9 +630,7 @@ async def test_a_service_shows_its_addresses_and_published_ports(
     assert first[0]["Addresses"][0] in {"10.0.1.3/24", "10.0.1.4/24"}
 
 
-async def test_addresses_in_a_network_that_is_gone_still_have_a_length(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_addresses_in_a_network_that_is_gone_still_have_a_length(api, backend):
     """The newest clients show no task at all if one address is none of a subnet."""
     backend.add_network("ov")
     await create_service(api, spec(TaskTemplate={**template(), "Networks": [{"Target": "ov"}]}))
@@ -681,7 +641,7 @@ async def test_addresses_in_a_network_that_is_gone_still_have_a_length(
     assert {a["Addresses"][0] for a in past} == {"10.0.1.3/24", "10.0.1.4/24"}
 
 
-async def test_a_task_shows_the_range_of_its_network_in_swarms_word(api: Api) -> None:
+async def test_a_task_shows_the_range_of_its_network_in_swarms_word(api):
     ranges = {"Subnet": "10.80.0.0/24", "IPRange": "10.80.0.128/25"}
     wanted = {"Name": "ov", "Driver": "overlay", "IPAM": {"Config": [ranges]}}
     assert (await ask(api, "POST", "/networks/create", wanted)).status == 201
@@ -692,16 +652,14 @@ async def test_a_task_shows_the_range_of_its_network_in_swarms_word(api: Api) ->
     ]
 
 
-async def test_a_list_shows_what_the_clients_version_has(api: Api, engine: FakeEngine) -> None:
+async def test_a_list_shows_what_the_clients_version_has(api, engine):
     has(engine)
     for version, has_it in (("1.46", False), ("1.47", True)):
         listed = await get(api, f"/v{version}/networks")
         assert ["EnableIPv4" in one for one in listed] == [has_it]
 
 
-async def test_connections_of_a_service_are_asked_of_its_nodes(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_connections_of_a_service_are_asked_of_its_nodes(api, backend):
     """One that is silent is named, and does not keep the others' answers back."""
     backend.add_network("ov")
     joined = {**template(), "Networks": [{"Target": "ov"}]}
@@ -715,14 +673,14 @@ async def test_connections_of_a_service_are_asked_of_its_nodes(
     assert (await ask(api, "GET", "/swarmlet/services/nope/connections")).status == 404
 
 
-async def test_a_published_port_without_a_network_of_its_own_uses_ingress(api: Api) -> None:
+async def test_a_published_port_without_a_network_of_its_own_uses_ingress(api):
     await create_service(api, spec(EndpointSpec={"Ports": [{"TargetPort": 80}]}))
     shown = await get(api, "/services/web")
     ingress = await get(api, "/networks/ingress")
     assert [v["NetworkID"] for v in shown["Endpoint"]["VirtualIPs"]] == [ingress["Id"]]
 
 
-async def test_a_cluster_without_ingress_says_how_to_get_it(api: Api) -> None:
+async def test_a_cluster_without_ingress_says_how_to_get_it(api):
     """As one that is older than it, or whose user removed it."""
     assert (await ask(api, "DELETE", "/networks/ingress")).status == 204
     body = spec(EndpointSpec={"Ports": [{"TargetPort": 80}]})
@@ -731,7 +689,7 @@ async def test_a_cluster_without_ingress_says_how_to_get_it(api: Api) -> None:
     assert "swarmlet network create --ingress ingress" in refused.message
 
 
-async def test_a_taken_port_names_its_owner(api: Api) -> None:
+async def test_a_taken_port_names_its_owner(api):
     ports = {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}
     owner = await create_service(api, spec(EndpointSpec=ports))
     refused = await ask(api, "POST", "/services/create", spec(Name="two", EndpointSpec=ports))
@@ -747,9 +705,7 @@ async def test_a_taken_port_names_its_owner(api: Api) -> None:
         ("ingress", 400, "Service cannot be explicitly attached to the ingress network"),
     ],
 )
-async def test_networks_that_no_service_can_join(
-    api: Api, engine: FakeEngine, target: str, status: int, text: str
-) -> None:
+async def test_networks_that_no_service_can_join(api, engine, target, status, text):
     has(engine, engine_network("mine"))
     body = spec(TaskTemplate={**template(), "Networks": [{"Target": target}]})
     refused = await ask(api, "POST", "/services/create", body)
@@ -757,9 +713,7 @@ async def test_networks_that_no_service_can_join(
     assert text in refused.message
 
 
-async def test_a_service_may_be_in_its_nodes_own_network(
-    api: Api, backend: FakeBackend, engine: FakeEngine
-) -> None:
+async def test_a_service_may_be_in_its_nodes_own_network(api, backend, engine):
     """Clients look it up in the swarm's scope, or send what the engine calls it."""
     theirs = engine_network("host")
     has(engine, theirs)
@@ -787,9 +741,7 @@ async def test_a_service_may_be_in_its_nodes_own_network(
         (["bridge"], [{"TargetPort": 80}], "can publish ports only with mode=host"),
     ],
 )
-async def test_who_is_in_a_nodes_own_network_is_in_no_other(
-    api: Api, networks: list[str], ports: list[Json], text: str
-) -> None:
+async def test_who_is_in_a_nodes_own_network_is_in_no_other(api, networks, ports, text):
     targets = [{"Target": name} for name in networks]
     body = spec(TaskTemplate={**template(), "Networks": targets}, EndpointSpec={"Ports": ports})
     refused = await ask(api, "POST", "/services/create", body)

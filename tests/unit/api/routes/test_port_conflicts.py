@@ -6,7 +6,6 @@ import pytest
 from swarmlet.api.server import Api
 from swarmlet.model.listeners import OVERRIDE_LABEL, Listener
 
-from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import get
 
@@ -16,7 +15,7 @@ SSH, WEB = Listener("tcp", 22, "sshd"), Listener("tcp", 80, "nginx")
 
 
 @pytest.fixture
-def listening(backend: FakeBackend) -> FakeBackend:
+def listening(backend):
     """A cluster with a second node, where some programs listen."""
     chosen = Listener("tcp", 30_000, "java")
     backend.listening = {backend.add_node("h2").id: (SSH, WEB, chosen)}
@@ -57,9 +56,7 @@ async def published(api: Api) -> list[int]:
     return [one["PublishedPort"] for one in found["Endpoint"]["Ports"]]
 
 
-async def test_the_port_of_ssh_is_refused_unless_it_is_meant(
-    api: Api, listening: FakeBackend
-) -> None:
+async def test_the_port_of_ssh_is_refused_unless_it_is_meant(api, listening):
     reply = await ask(api, "POST", "/services/create", spec(port(22)))
     assert reply.status == 400
     assert "22/tcp is the ssh port of node h2 (sshd listens there)" in reply.message
@@ -69,7 +66,7 @@ async def test_the_port_of_ssh_is_refused_unless_it_is_meant(
     assert await published(api) == [22]
 
 
-async def test_other_programs_are_named(api: Api, listening: FakeBackend) -> None:
+async def test_other_programs_are_named(api, listening):
     """Once: who changes the service later has heard of it; and as long as it is so, on request."""
     (said,) = await create(api, spec(port(80)))
     assert said.startswith("port 80/tcp is in use by nginx on node h2")
@@ -80,9 +77,7 @@ async def test_other_programs_are_named(api: Api, listening: FakeBackend) -> Non
     assert (found["Service"], found["Conflict"]) == ("git", said)
 
 
-async def test_a_service_that_has_the_port_of_ssh_can_be_changed(
-    api: Api, listening: FakeBackend
-) -> None:
+async def test_a_service_that_has_the_port_of_ssh_can_be_changed(api, listening):
     """It is from before that was refused, or the program came later."""
     listening.listening, there = {}, listening.listening
     assert await create(api, spec(port(22))) == []
@@ -91,9 +86,7 @@ async def test_a_service_that_has_the_port_of_ssh_can_be_changed(
     assert "sshd" in (await get(api, "/swarmlet/port-conflicts"))[0]["Conflict"]
 
 
-async def test_the_cluster_chooses_no_port_that_a_program_has(
-    api: Api, listening: FakeBackend
-) -> None:
+async def test_the_cluster_chooses_no_port_that_a_program_has(api, listening):
     """And stays with its choice; the spec says as much as it was asked to, where that will do."""
     assert await create(api, spec(port(), port(target=80))) == []
     assert await published(api) == [30_001, 30_002]

@@ -4,12 +4,11 @@ from typing import Any
 
 import msgspec
 import pytest
-from swarmlet.api.server import Api
 from swarmlet.clock import SECOND
 from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.model.objects import TaskState
 
-from tests.fakes.backend import START, FakeBackend
+from tests.fakes.backend import START
 from tests.fakes.engine import FakeEngine, Script, Visit
 from tests.unit.api.http_client import ask
 
@@ -42,9 +41,7 @@ def has_containers(engine: FakeEngine, **labels: dict[str, str]) -> None:
         engine.scripts[f"/v1.41/containers/{name}"] = gone
 
 
-async def test_containers_that_tasks_will_be_started_in_are_spared(
-    api: Api, engine: FakeEngine, backend: FakeBackend
-) -> None:
+async def test_containers_that_tasks_will_be_started_in_are_spared(api, engine, backend):
     """Of tasks that have ended they go, as with Docker."""
     body = {"Name": "web", "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}}}
     body["Mode"] = {"Replicated": {"Replicas": 2}}
@@ -69,9 +66,7 @@ async def test_containers_that_tasks_will_be_started_in_are_spared(
     }
 
 
-async def test_images_keep_the_names_by_which_containers_know_them(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_images_keep_the_names_by_which_containers_know_them(api, engine):
     """The engine leaves them one name only; a task that is started again asks for its own."""
     images = [
         {"Id": "sha256:a", "RepoTags": ["app:1", "app:latest", "old/app:1"]},
@@ -94,9 +89,7 @@ async def test_images_keep_the_names_by_which_containers_know_them(
     }
 
 
-async def test_images_that_services_have_stay_where_nobody_uses_them(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_images_that_services_have_stay_where_nobody_uses_them(api, engine):
     """Our own command line names them: a node does not know what others run."""
 
     def image(name: str, *tags: str, users: int = 0, digest: str = "") -> Json:
@@ -133,9 +126,7 @@ def volume(name: str, users: int = 0, **labels: str) -> Json:
         ('{"all":["false"]}', ["a" * 64]),
     ],
 )
-async def test_an_old_engine_does_not_prune_volumes_with_names(
-    api: Api, engine: FakeEngine, filters: str, expected: list[str]
-) -> None:
+async def test_an_old_engine_does_not_prune_volumes_with_names(api, engine, filters, expected):
     """It would: only clients of its own time mean that."""
     volumes = [volume("a" * 64), volume("b" * 64, 1), volume("data"), volume("kept", keep="yes")]
     engine.scripts["/v1.41/system/df"] = answering({"Volumes": volumes})
@@ -146,17 +137,13 @@ async def test_an_old_engine_does_not_prune_volumes_with_names(
     assert removed(engine) == expected
 
 
-async def test_a_client_of_the_engines_time_gets_the_engines_prune(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_a_client_of_the_engines_time_gets_the_engines_prune(api, engine):
     engine.scripts["/v1.41/volumes/prune"] = answering({"VolumesDeleted": ["data"]})
     reply = await ask(api, "POST", "/v1.41/volumes/prune")
     assert reply.json == {"VolumesDeleted": ["data"]}
 
 
-async def test_cluster_volumes_are_refused_and_others_are_the_engines(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_cluster_volumes_are_refused_and_others_are_the_engines(api, engine):
     """An old engine would make an ordinary one of them."""
     engine.scripts["/v1.41/volumes/create"] = answering({"Name": "data"}, 201)
     body: Json = {"Name": "data", "Driver": "csi", "ClusterVolumeSpec": {"Group": ""}}

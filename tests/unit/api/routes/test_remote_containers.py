@@ -4,13 +4,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 from swarmlet.api.backend import LocalState
-from swarmlet.api.server import Api
 from swarmlet.model.forwarding import Attachment
-from swarmlet.model.objects import Task
 from swarmlet.model.specs import Role
 
-from tests.fakes.backend import FakeBackend
-from tests.fakes.engine import FakeEngine, Visit
+from tests.fakes.engine import Visit
 from tests.unit.api.http_client import ask
 
 CONTAINER = "c" * 64
@@ -18,7 +15,7 @@ COMMAND = "e" * 64
 
 
 @pytest.fixture
-async def task(api: Api, engine: FakeEngine, backend: FakeBackend) -> Task:
+async def task(api, engine, backend):
     """A task on another node, whose engine is the fake one, too."""
     backend.engine_socket = engine.path
     away = backend.add_node("w1")
@@ -40,7 +37,7 @@ async def created(visit: Visit) -> None:
     await visit.answer(201, msgspec.json.encode({"Id": COMMAND}))
 
 
-async def test_a_task_has_its_containers_names(api: Api, engine: FakeEngine, task: Task) -> None:
+async def test_a_task_has_its_containers_names(api, engine, task):
     """In the client's version: the node's own door knows which one its engine speaks."""
     engine.scripts[f"/v1.44/containers/{CONTAINER}/json"] = shown
     for ref in (task.name, CONTAINER, CONTAINER[:12]):
@@ -49,9 +46,7 @@ async def test_a_task_has_its_containers_names(api: Api, engine: FakeEngine, tas
         assert engine.visits[-1].target == f"/v1.44/containers/{CONTAINER}/json?size=1"
 
 
-async def test_a_bare_identifier_is_the_tasks_and_its_containers(
-    api: Api, engine: FakeEngine, backend: FakeBackend, task: Task
-) -> None:
+async def test_a_bare_identifier_is_the_tasks_and_its_containers(api, engine, backend, task):
     """`docker inspect TASK` shows what it does in Swarm, `docker exec TASK` a container."""
     engine.scripts[f"/v1.44/containers/{CONTAINER}/json"] = shown
     both = (await ask(api, "GET", f"/v1.44/containers/{task.id}/json")).json
@@ -69,8 +64,8 @@ async def test_a_bare_identifier_is_the_tasks_and_its_containers(
 
 
 async def test_a_container_elsewhere_is_in_the_networks_that_the_cluster_lists(
-    api: Api, engine: FakeEngine, backend: FakeBackend, task: Task
-) -> None:
+    api, engine, backend, task
+):
     """Its engine has a copy of each, with an identifier of its own."""
     network = backend.add_network("front")
     joined = replace(task, attachments=(Attachment(network.id, "10.0.1.9"),))
@@ -86,7 +81,7 @@ async def test_a_container_elsewhere_is_in_the_networks_that_the_cluster_lists(
     assert reply.json == {"NetworkSettings": {"Networks": places}}
 
 
-async def test_a_command_is_found_again(api: Api, engine: FakeEngine, task: Task) -> None:
+async def test_a_command_is_found_again(api, engine, task):
     engine.scripts[f"/v1.44/containers/{CONTAINER}/exec"] = created
     engine.scripts[f"/v1.44/exec/{COMMAND}/json"] = shown
     wish = {"Cmd": ["true"]}
@@ -96,9 +91,7 @@ async def test_a_command_is_found_again(api: Api, engine: FakeEngine, task: Task
     assert (await ask(api, "GET", f"/v1.44/exec/{COMMAND}/json")).json == {"Id": "shown"}
 
 
-async def test_a_refused_command_has_the_engines_words(
-    api: Api, engine: FakeEngine, task: Task
-) -> None:
+async def test_a_refused_command_has_the_engines_words(api, engine, task):
     async def paused(visit: Visit) -> None:
         await visit.read_body()
         await visit.answer(409, b'{"message": "Container is paused"}')
@@ -109,9 +102,7 @@ async def test_a_refused_command_has_the_engines_words(
 
 
 @pytest.mark.parametrize("ref", ["nobody", "c" * 11, "e" * 64])
-async def test_others_are_the_local_engines(
-    api: Api, engine: FakeEngine, task: Task, ref: str
-) -> None:
+async def test_others_are_the_local_engines(api, engine, task, ref):
     await ask(api, "GET", f"/v1.44/containers/{ref}/json")
     assert engine.visits[-1].target == f"/v1.41/containers/{ref}/json"
 
@@ -119,16 +110,12 @@ async def test_others_are_the_local_engines(
 @pytest.mark.parametrize(
     ("method", "what"), [("POST", "stop"), ("POST", "kill"), ("POST", "rename")]
 )
-async def test_what_ends_or_changes_it_is_not_passed_on(
-    api: Api, engine: FakeEngine, task: Task, method: str, what: str
-) -> None:
+async def test_what_ends_or_changes_it_is_not_passed_on(api, engine, task, method, what):
     await ask(api, method, f"/v1.44/containers/{task.id}/{what}")
     assert engine.visits[-1].target == f"/v1.41/containers/{task.id}/{what}"
 
 
-async def test_a_task_of_this_node_is_asked_for_here(
-    api: Api, engine: FakeEngine, backend: FakeBackend, task: Task
-) -> None:
+async def test_a_task_of_this_node_is_asked_for_here(api, engine, backend, task):
     backend.become(
         LocalState(state="active", node_id=task.node_id, node_addr="10.0.0.9", role=Role.MANAGER)
     )
@@ -139,23 +126,19 @@ async def test_a_task_of_this_node_is_asked_for_here(
         assert reply.json["Id"] == "shown"
 
 
-async def test_a_worker_asks_its_own_engine(
-    api: Api, engine: FakeEngine, backend: FakeBackend, task: Task
-) -> None:
+async def test_a_worker_asks_its_own_engine(api, engine, backend, task):
     backend.become(LocalState(state="active", node_id="w9", node_addr="10.0.0.9", role=Role.WORKER))
     await ask(api, "GET", f"/v1.44/containers/{task.id}/json")
     assert engine.visits[-1].target == f"/v1.41/containers/{task.id}/json"
 
 
-async def test_a_node_that_is_down_is_named(api: Api, backend: FakeBackend, task: Task) -> None:
+async def test_a_node_that_is_down_is_named(api, backend, task):
     backend.silent.add(task.node_id)
     reply = await ask(api, "GET", f"/v1.44/containers/{task.name}/json")
     assert (reply.status, reply.message) == (503, f"node {task.node_id} is down")
 
 
-async def test_a_node_is_asked_about_itself(
-    api: Api, engine: FakeEngine, backend: FakeBackend, task: Task
-) -> None:
+async def test_a_node_is_asked_about_itself(api, engine, backend, task):
     """By its name, or its identifier; what is asked of this one is answered here."""
     engine.scripts["/v1.44/system/df"] = engine.scripts["/v1.41/system/df"] = shown
     query = "verbose=1"
@@ -174,7 +157,7 @@ async def test_a_node_is_asked_about_itself(
     assert engine.visits[-1].target == "/v1.41/system/df"  # what this engine speaks
 
 
-async def test_nothing_else_is_asked_of_a_node(api: Api, task: Task) -> None:
+async def test_nothing_else_is_asked_of_a_node(api, task):
     for method, path in (("GET", "info"), ("POST", "system/df"), ("POST", "swarm/leave")):
         reply = await ask(api, method, f"/swarmlet/nodes/{task.node_id}/{path}")
         assert (reply.status, reply.message) == (404, "page not found")

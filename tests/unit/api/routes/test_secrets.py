@@ -10,7 +10,6 @@ from swarmlet.api.server import Api
 from swarmlet.model.specs import Role
 from swarmlet.state.commands import PutConfig, PutSecret, PutService
 
-from tests.fakes.backend import FakeBackend
 from tests.fakes.world import a_config, a_secret, a_service
 from tests.unit.api.http_client import Reply, ask
 from tests.unit.api.routes.test_swarm import create, get, spec, template
@@ -40,7 +39,7 @@ async def make(api: Api, kind: str, *args: Any, **fields: Json) -> str:
 
 
 @KINDS
-async def test_what_was_created_is_shown(api: Api, kind: str) -> None:
+async def test_what_was_created_is_shown(api, kind):
     ident = await make(api, kind, "one", b"\0\xff", Labels={"a": "b"})
     (listed,) = await get(api, f"/{kind}s")
     assert listed == await get(api, f"/{kind}s/{ident}")
@@ -54,9 +53,7 @@ async def test_what_was_created_is_shown(api: Api, kind: str) -> None:
 
 @KINDS
 @pytest.mark.parametrize("text", ["-_-_", "+/+/", "+/-_", "+/\r\n+/"])
-async def test_data_comes_in_either_base64(
-    api: Api, backend: FakeBackend, kind: str, text: str
-) -> None:
+async def test_data_comes_in_either_base64(api, backend, kind, text):
     assert (await post(api, kind, body(Data=text))).status == 201
     table = backend.store.secrets if kind == "secret" else backend.store.configs
     assert [one.data for one in table.all()] == [b"\xfb\xff\xbf"]
@@ -66,9 +63,7 @@ async def test_data_comes_in_either_base64(
 @pytest.mark.parametrize(
     ("text", "at"), [("cGFzc3dvcmQ==x", 12), ("Ä", 0), ("cGF zc3dvcmQ", 3), ("cGFzc", 5)]
 )
-async def test_a_refusal_says_where_and_does_not_quote_data(
-    api: Api, kind: str, text: str, at: int
-) -> None:
+async def test_a_refusal_says_where_and_does_not_quote_data(api, kind, text, at):
     """Other people's tests look for Docker's words."""
     reply = await post(api, kind, body(Data=text))
     assert (reply.status, reply.message) == (
@@ -81,7 +76,7 @@ async def test_a_refusal_says_where_and_does_not_quote_data(
 @pytest.mark.parametrize(
     "name", ["-a", "a-", ".a", "a b", "a/b", "ä", "a" * 65, "a\n", "a$", "_a", "a_"]
 )
-async def test_names_are_those_of_docker(api: Api, kind: str, name: str) -> None:
+async def test_names_are_those_of_docker(api, kind, name):
     reply = await post(api, kind, body(name))
     text = "only 64 [a-zA-Z0-9-_.] characters allowed, and the start and end character must be"
     assert (reply.status, reply.message) == (400, f"{PREFIX}invalid name, {text} [a-zA-Z0-9]")
@@ -89,12 +84,12 @@ async def test_names_are_those_of_docker(api: Api, kind: str, name: str) -> None
 
 @KINDS
 @pytest.mark.parametrize("name", ["a", "A1", "a.b-c_d", "a" * 64, "site.conf"])
-async def test_names_with_dots_and_dashes_are_fine(api: Api, kind: str, name: str) -> None:
+async def test_names_with_dots_and_dashes_are_fine(api, kind, name):
     assert (await post(api, kind, body(name))).status == 201
 
 
 @pytest.mark.parametrize(("kind", "limit"), [("secret", 500 * 1024), ("config", 1000 * 1024)])
-async def test_data_has_a_size(api: Api, kind: str, limit: int) -> None:
+async def test_data_has_a_size(api, kind, limit):
     text = f"{PREFIX}{kind} data must be larger than 0 and less than {limit} bytes"
     for data in (b"", bytes(limit)):
         reply = await post(api, kind, body(data=data))
@@ -103,7 +98,7 @@ async def test_data_has_a_size(api: Api, kind: str, limit: int) -> None:
 
 
 @KINDS
-async def test_a_name_is_taken_once(api: Api, kind: str) -> None:
+async def test_a_name_is_taken_once(api, kind):
     other = "config" if kind == "secret" else "secret"
     await make(api, other)
     await make(api, kind)
@@ -115,7 +110,7 @@ async def test_a_name_is_taken_once(api: Api, kind: str) -> None:
 
 
 @KINDS
-async def test_what_cannot_be_honoured_is_refused(api: Api, kind: str) -> None:
+async def test_what_cannot_be_honoured_is_refused(api, kind):
     if kind == "secret":
         reply = await post(api, kind, body(Driver={"Name": "vault"}))
         assert (reply.status, reply.message) == (
@@ -127,7 +122,7 @@ async def test_what_cannot_be_honoured_is_refused(api: Api, kind: str) -> None:
 
 
 @KINDS
-async def test_templates_are_read_when_they_come(api: Api, kind: str) -> None:
+async def test_templates_are_read_when_they_come(api, kind):
     driver = {"Name": "golang"}
     ident = await make(api, kind, "one", b'{{ env "A" }}', Templating=driver)
     assert (await get(api, f"/{kind}s/{ident}"))["Spec"]["Templating"] == driver
@@ -146,7 +141,7 @@ async def test_templates_are_read_when_they_come(api: Api, kind: str) -> None:
 
 
 @KINDS
-async def test_filters_name_any_and_label_all(api: Api, kind: str) -> None:
+async def test_filters_name_any_and_label_all(api, kind):
     idents = {name: await make(api, kind, name) for name in ("app", "app2", "db")}
     await make(api, kind, "box", Labels={"a": "1", "b": ""})
 
@@ -166,14 +161,14 @@ async def test_filters_name_any_and_label_all(api: Api, kind: str) -> None:
 
 
 @KINDS
-async def test_an_unknown_filter_is_refused(api: Api, kind: str) -> None:
+async def test_an_unknown_filter_is_refused(api, kind):
     reply = await ask(api, "GET", f"/{kind}s?filters=%7B%22x%22%3A%5B%22y%22%5D%7D")
     assert (reply.status, reply.message) == (400, "Invalid filter 'x'")
 
 
 @KINDS
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
-async def test_what_is_not_there_is_not_found(api: Api, kind: str, method: str) -> None:
+async def test_what_is_not_there_is_not_found(api, kind, method):
     reply = await ask(api, method, f"/{kind}s/none")
     assert (reply.status, reply.message) == (404, f"{kind} none not found")
 
@@ -183,9 +178,7 @@ async def test_what_is_not_there_is_not_found(api: Api, kind: str, method: str) 
     ("method", "path"),
     [("GET", "s"), ("GET", "s/x"), ("POST", "s/create"), ("POST", "s/x/update"), ("DELETE", "s/x")],
 )
-async def test_only_managers_know(
-    api: Api, backend: FakeBackend, kind: str, method: str, path: str
-) -> None:
+async def test_only_managers_know(api, backend, kind, method, path):
     backend.become(LocalState(state="active", node_id="w", role=Role.WORKER))
     reply = await ask(api, method, f"/{kind}{path}", body() if method == "POST" else None)
     assert (reply.status, reply.message) == (503, messages.WORKER_ONLY)
@@ -201,7 +194,7 @@ async def update(api: Api, kind: str, sent: Json, version: int | None = None) ->
 
 
 @KINDS
-async def test_labels_change_and_nothing_else(api: Api, kind: str) -> None:
+async def test_labels_change_and_nothing_else(api, kind):
     await make(api, kind)
     assert (await update(api, kind, body(Labels={"a": "b"}))).status == 200
     without_data = {"Name": "one", "Labels": {"a": "c"}}
@@ -221,7 +214,7 @@ async def test_labels_change_and_nothing_else(api: Api, kind: str) -> None:
 
 
 @KINDS
-async def test_an_update_names_the_version_that_it_changes(api: Api, kind: str) -> None:
+async def test_an_update_names_the_version_that_it_changes(api, kind):
     await make(api, kind)
     old = (await get(api, f"/{kind}s/one"))["Version"]["Index"]
     await update(api, kind, body(Labels={"a": "b"}))
@@ -231,7 +224,7 @@ async def test_an_update_names_the_version_that_it_changes(api: Api, kind: str) 
 
 
 @KINDS
-async def test_what_is_removed_is_gone_and_its_name_free(api: Api, kind: str) -> None:
+async def test_what_is_removed_is_gone_and_its_name_free(api, kind):
     await make(api, kind)
     reply = await ask(api, "DELETE", f"/{kind}s/one")
     assert (reply.status, reply.body) == (204, b"")
@@ -240,7 +233,7 @@ async def test_what_is_removed_is_gone_and_its_name_free(api: Api, kind: str) ->
 
 
 @KINDS
-async def test_what_services_use_stays(api: Api, backend: FakeBackend, kind: str) -> None:
+async def test_what_services_use_stays(api, backend, kind):
     backend.apply(
         PutSecret(secret=a_secret("one"), expect=0), PutConfig(config=a_config("one"), expect=0)
     )
@@ -264,7 +257,7 @@ def reference(kind: str, ident: str, name: str, **file: Json) -> Json:
 
 
 @KINDS
-async def test_references_come_back_as_they_were_given(api: Api, kind: str) -> None:
+async def test_references_come_back_as_they_were_given(api, kind):
     ident = await make(api, kind)
     given = [
         reference(kind, ident, "one"),
@@ -281,7 +274,7 @@ async def test_references_come_back_as_they_were_given(api: Api, kind: str) -> N
 
 
 @KINDS
-async def test_a_service_names_what_is_there(api: Api, kind: str) -> None:
+async def test_a_service_names_what_is_there(api, kind):
     ident = await make(api, kind)
     for wrong in (reference(kind, "none", "two"), reference(kind, ident, "two")):
         sent = spec(TaskTemplate=template(**{f"{kind.title()}s": [wrong]}))

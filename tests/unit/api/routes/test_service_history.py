@@ -1,10 +1,8 @@
 """Who changed a service: as the API learns and tells it."""
 
 import getpass
-from pathlib import Path
 from typing import Any
 
-import pytest
 import trio
 from swarmlet import __version__
 from swarmlet.api.http.transports import listening
@@ -13,7 +11,6 @@ from swarmlet.api.server import Api
 from swarmlet.client import Client
 from swarmlet.model.objects import UpdateState
 
-from tests.fakes.backend import FakeBackend
 from tests.unit.api.routes.test_swarm import SPEC, create, get, service, spec, template, update
 
 Json = Any
@@ -23,7 +20,7 @@ async def history(api: Api) -> Json:
     return await get(api, "/swarmlet/services/web/history")
 
 
-async def test_each_change_is_told_with_its_fields(api: Api) -> None:
+async def test_each_change_is_told_with_its_fields(api):
     await create(api, User_Agent="Docker-Client/28.3.0 (linux)")
     env = template(Env=["A=1", "B=2"])
     await update(api, "web", spec(TaskTemplate=env))
@@ -42,15 +39,13 @@ async def test_each_change_is_told_with_its_fields(api: Api) -> None:
     assert image in first["Differences"]
 
 
-async def test_the_spec_that_a_client_read_and_sends_back_is_no_change(api: Api) -> None:
+async def test_the_spec_that_a_client_read_and_sends_back_is_no_change(api):
     await create(api)
     await update(api, "web", (await get(api, "/services/web"))["Spec"])
     assert len(await history(api)) == 1
 
 
-async def test_a_way_back_says_so_and_may_lead_to_any_version(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_way_back_says_so_and_may_lead_to_any_version(api, backend):
     await create(api)
     first = service(backend).written
     for image in ("two", "three"):
@@ -72,7 +67,7 @@ async def test_a_way_back_says_so_and_may_lead_to_any_version(
     ]
 
 
-async def test_there_is_no_way_to_a_version_that_is_not_known(api: Api) -> None:
+async def test_there_is_no_way_to_a_version_that_is_not_known(api):
     await create(api)
     refused = await update(api, "web", SPEC, "&rollback=7777")
     assert (refused.status, refused.message) == (404, "version 7777 of service web is not known")
@@ -80,9 +75,7 @@ async def test_there_is_no_way_to_a_version_that_is_not_known(api: Api) -> None:
     assert (refused.status, refused.message) == (400, "unrecognized rollback option -1")
 
 
-async def test_who_calls_at_the_socket_is_known_by_name(
-    backend: FakeBackend, api: Api, tmp_path: Path
-) -> None:
+async def test_who_calls_at_the_socket_is_known_by_name(backend, api, tmp_path):
     path = tmp_path / "api.sock"
     with listening(path) as listener:
         async with trio.open_nursery() as nursery:
@@ -95,13 +88,13 @@ async def test_who_calls_at_the_socket_is_known_by_name(
     assert change.author.node_id == backend.local_state().node_id
 
 
-async def test_a_client_may_call_itself_only_so_much(api: Api) -> None:
+async def test_a_client_may_call_itself_only_so_much(api):
     await create(api, User_Agent="x" * 100_000)
     [change] = await history(api)
     assert len(change["Author"]["Program"]) == 120
 
 
-async def test_who_became_root_by_sudo_is_named(api: Api, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_who_became_root_by_sudo_is_named(api, monkeypatch):
     monkeypatch.setattr(
         service_history, "_process", lambda _: service_history._Process(0, 4_000_000)
     )

@@ -14,7 +14,7 @@ from swarmlet.api.backend import InitRequest, LocalState
 from swarmlet.api.core import bodies, messages
 from swarmlet.api.handler import READ_BARRIER_TIMEOUT
 from swarmlet.api.server import Api
-from swarmlet.errors import LeaderTimeout, OutOfSequence, ReplicaBehind, SwarmletError
+from swarmlet.errors import LeaderTimeout, OutOfSequence, ReplicaBehind
 from swarmlet.model.objects import (
     ApiClient,
     NodeState,
@@ -86,7 +86,7 @@ def service(backend: FakeBackend, name: str = "web") -> Service:
 # --- swarm ---
 
 
-async def test_init_join_and_leave_reach_the_daemon(api: Api, backend: FakeBackend) -> None:
+async def test_init_join_and_leave_reach_the_daemon(api, backend):
     assert (await ask(api, "POST", "/swarm/init", {})).message == messages.ALREADY_IN_SWARM
     refused = await ask(api, "POST", "/swarm/leave", {})
     assert refused.status == 503
@@ -111,7 +111,7 @@ async def test_init_join_and_leave_reach_the_daemon(api: Api, backend: FakeBacke
     assert backend.joined.availability is Availability.DRAIN
 
 
-async def test_init_takes_what_the_stock_client_sends(api: Api, backend: FakeBackend) -> None:
+async def test_init_takes_what_the_stock_client_sends(api, backend):
     backend.become(LocalState(state="inactive"))
     backend.store = FakeBackend(active=False).store
     body = {
@@ -129,9 +129,7 @@ async def test_init_takes_what_the_stock_client_sends(api: Api, backend: FakeBac
     assert (await ask(api, "POST", "/swarm/init", body)).json == backend.local_state().node_id
 
 
-async def test_init_takes_where_networks_get_their_addresses(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_init_takes_where_networks_get_their_addresses(api, backend):
     backend.become(LocalState(state="inactive"))
     backend.store = FakeBackend(active=False).store
     body = {"DefaultAddrPool": ["10.20.0.0/16"], "SubnetSize": 26, "DataPathPort": 7789}
@@ -144,8 +142,8 @@ async def test_init_takes_where_networks_get_their_addresses(
 
 @pytest.mark.parametrize(("sent", "shown"), [({}, ["10.0.0.0/8"]), ({"DefaultAddrPool": []}, None)])
 async def test_the_default_pool_is_shown_unless_a_client_sends_an_empty_one(
-    api: Api, backend: FakeBackend, sent: Json, shown: Json
-) -> None:
+    api, backend, sent, shown
+):
     """As in Swarm: docker-py sends null and looks at the pool, the stock client sends []."""
     backend.become(LocalState(state="inactive"))
     backend.store = FakeBackend(active=False).store
@@ -153,9 +151,7 @@ async def test_the_default_pool_is_shown_unless_a_client_sends_an_empty_one(
     assert (await get(api, "/swarm"))["DefaultAddrPool"] == shown
 
 
-async def test_a_cluster_that_goes_on_alone_is_asked_for_no_other_pools(
-    api: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_cluster_that_goes_on_alone_is_asked_for_no_other_pools(api, backend, monkeypatch):
     """Ansible's ``force`` comes with null, which is no wish for the default."""
     asked = []
 
@@ -169,9 +165,7 @@ async def test_a_cluster_that_goes_on_alone_is_asked_for_no_other_pools(
     assert asked == [()]
 
 
-async def test_the_progress_of_an_update_is_no_reason_to_refuse_the_next(
-    api: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_the_progress_of_an_update_is_no_reason_to_refuse_the_next(api, backend, monkeypatch):
     """Neither before the next one is read, nor between that and its writing."""
     await create(api)
     version = (await get(api, "/services/web"))["Version"]["Index"]
@@ -213,17 +207,13 @@ async def test_the_progress_of_an_update_is_no_reason_to_refuse_the_next(
         ("update?version=99", {}, 500, "update out of sequence"),
     ],
 )
-async def test_wrong_swarm_requests_are_refused(
-    api: Api, path: str, body: Json, status: int, text: str
-) -> None:
+async def test_wrong_swarm_requests_are_refused(api, path, body, status, text):
     reply = await ask(api, "POST", f"/swarm/{path}", body)
     assert reply.status == status
     assert text in reply.message
 
 
-async def test_swarm_update_changes_settings_and_rotates_tokens(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_swarm_update_changes_settings_and_rotates_tokens(api, backend):
     before = await get(api, "/swarm")
     changed = {**before["Spec"], "Orchestration": {"TaskHistoryRetentionLimit": 2}}
     version = before["Version"]["Index"]
@@ -236,7 +226,7 @@ async def test_swarm_update_changes_settings_and_rotates_tokens(
     assert backend.rotated == [(True, False)]
 
 
-async def test_the_longest_heartbeat_is_shown_as_it_was_given(api: Api) -> None:
+async def test_the_longest_heartbeat_is_shown_as_it_was_given(api):
     """One more, and no typed client could read the swarm."""
     shown = await get(api, "/swarm")
     longest = {"HeartbeatPeriod": 2**63 - 1}
@@ -245,7 +235,7 @@ async def test_the_longest_heartbeat_is_shown_as_it_was_given(api: Api) -> None:
     assert (await get(api, "/swarm"))["Spec"]["Dispatcher"] == longest
 
 
-async def test_tokens_are_rotated_beside_other_changes(api: Api, backend: FakeBackend) -> None:
+async def test_tokens_are_rotated_beside_other_changes(api, backend):
     """A client, or a step of the CA's replacement, that comes first does not undo the request."""
     before, backend.rivals = await get(api, "/swarm"), 4
     path = f"/swarm/update?version={before['Version']['Index']}&rotateWorkerToken=true"
@@ -266,9 +256,7 @@ def step(backend: FakeBackend) -> None:
         backend.apply(PutCluster(cluster=changed, expect=cluster.version))
 
 
-async def test_the_stock_client_can_follow_a_rotation_of_the_ca(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_the_stock_client_can_follow_a_rotation_of_the_ca(api, backend):
     """It compares what each node has with what the swarm wants, and looks for the end."""
     cluster = backend.store.cluster
     assert cluster is not None
@@ -299,7 +287,7 @@ async def test_the_stock_client_can_follow_a_rotation_of_the_ca(
     assert not (await get(api, "/swarm"))["RootRotationInProgress"], "the same wish is no new one"
 
 
-async def test_autolock_is_turned_on_its_key_replaced_and_turned_off(api: Api) -> None:
+async def test_autolock_is_turned_on_its_key_replaced_and_turned_off(api):
     """One write each: the settings, and what the managers follow."""
 
     async def change(*, on: bool, rotate: bool = False) -> str:
@@ -323,7 +311,7 @@ async def test_autolock_is_turned_on_its_key_replaced_and_turned_off(api: Api) -
     "body",
     [{"AutoLockManagers": True}, {"Spec": {"EncryptionConfig": {"AutoLockManagers": True}}}],
 )
-async def test_a_swarm_can_begin_locked(api: Api, backend: FakeBackend, body: Json) -> None:
+async def test_a_swarm_can_begin_locked(api, backend, body):
     backend.become(LocalState(state="inactive"))
     backend.store = FakeBackend(active=False).store
     assert (await ask(api, "POST", "/swarm/init", body)).status == 200
@@ -331,7 +319,7 @@ async def test_a_swarm_can_begin_locked(api: Api, backend: FakeBackend, body: Js
     assert (await get(api, "/swarm/unlockkey"))["UnlockKey"].startswith("SWMKEY-1-")
 
 
-async def test_a_locked_manager_says_how_to_go_on(api: Api, backend: FakeBackend) -> None:
+async def test_a_locked_manager_says_how_to_go_on(api, backend):
     """In Docker's words, whatever is asked of the swarm; the engine's own things still work."""
     backend.become(LocalState(state="locked", error=messages.LOCKED))
     for path in ("/swarm", "/swarm/unlockkey", "/nodes", "/services", "/tasks", "/secrets"):
@@ -356,7 +344,7 @@ async def test_a_locked_manager_says_how_to_go_on(api: Api, backend: FakeBackend
 # --- nodes ---
 
 
-async def test_a_node_is_found_by_id_name_and_prefix(api: Api, backend: FakeBackend) -> None:
+async def test_a_node_is_found_by_id_name_and_prefix(api, backend):
     node = backend.add_node("worker1")
     for wanted in (node.id, "worker1", node.id[:6]):
         assert (await get(api, f"/nodes/{wanted}"))["ID"] == node.id
@@ -364,14 +352,14 @@ async def test_a_node_is_found_by_id_name_and_prefix(api: Api, backend: FakeBack
     assert (missing.status, missing.message) == (404, "node nope not found")
 
 
-async def test_two_nodes_of_one_name_are_ambiguous(api: Api, backend: FakeBackend) -> None:
+async def test_two_nodes_of_one_name_are_ambiguous(api, backend):
     for _ in range(2):
         backend.add_node("twin")
     reply = await ask(api, "GET", "/nodes/twin")
     assert (reply.status, reply.message) == (400, "node twin is ambiguous (2 matches found)")
 
 
-async def test_node_update_replaces_labels_and_availability(api: Api, backend: FakeBackend) -> None:
+async def test_node_update_replaces_labels_and_availability(api, backend):
     node = backend.add_node("worker1")
     body = {"Labels": {"a": "b"}, "Role": "worker", "Availability": "drain"}
     path = f"/nodes/{node.id}/update?version="
@@ -396,9 +384,7 @@ def follow(backend: FakeBackend, monkeypatch: pytest.MonkeyPatch, note: Callable
     monkeypatch.setattr(backend, "propose", late)
 
 
-async def test_what_managers_note_of_a_node_fails_no_change_of_it(
-    api: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_what_managers_note_of_a_node_fails_no_change_of_it(api, backend, monkeypatch):
     """Neither before the change arrives, nor between its check and its writing."""
     node = backend.add_node("worker1")
     states = itertools.cycle([NodeState.DOWN, NodeState.READY])
@@ -419,9 +405,7 @@ async def test_what_managers_note_of_a_node_fails_no_change_of_it(
     assert (await ask(api, "DELETE", "/nodes/worker1?force=1")).status == 200
 
 
-async def test_what_managers_note_of_the_cluster_fails_no_change_of_it(
-    api: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_what_managers_note_of_the_cluster_fails_no_change_of_it(api, backend, monkeypatch):
     """A rotation of the CA goes on, and a client of the API comes, while settings are changed."""
     before = await get(api, "/swarm")
     client = ApiClient(name="ci", serial="f", created_at=START, expires_at=START)
@@ -442,7 +426,7 @@ async def test_what_managers_note_of_the_cluster_fails_no_change_of_it(
     assert (again.status, again.message) == (500, OutOfSequence().message)
 
 
-async def test_a_changed_role_goes_to_the_daemon(api: Api, backend: FakeBackend) -> None:
+async def test_a_changed_role_goes_to_the_daemon(api, backend):
     node = backend.add_node("worker1")
     body = {"Labels": {"x": "y"}, "Role": "manager", "Availability": "active"}
     before = backend.store.index
@@ -454,9 +438,7 @@ async def test_a_changed_role_goes_to_the_daemon(api: Api, backend: FakeBackend)
     assert after["ManagerStatus"]["Reachability"] == "reachable"
 
 
-async def test_another_manager_is_asked_to_lead_and_a_worker_is_not(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_another_manager_is_asked_to_lead_and_a_worker_is_not(api, backend):
     backend.add_node("worker1")
     refused = await ask(api, "POST", "/swarmlet/nodes/worker1/lead")
     assert (refused.status, backend.led_by) == (400, "")
@@ -466,7 +448,7 @@ async def test_another_manager_is_asked_to_lead_and_a_worker_is_not(
     assert backend.led_by == own
 
 
-async def test_refusals_of_the_daemon_come_through(api: Api, backend: FakeBackend) -> None:
+async def test_refusals_of_the_daemon_come_through(api, backend):
     own = backend.local_state().node_id
     version = (await get(api, f"/nodes/{own}"))["Version"]["Index"]
     body = {"Role": "worker", "Availability": "active"}
@@ -490,13 +472,13 @@ async def test_refusals_of_the_daemon_come_through(api: Api, backend: FakeBacken
 
 
 @pytest.mark.parametrize("body", [{"Role": "boss"}, {"Role": "worker", "Availability": ""}])
-async def test_a_node_needs_a_role_and_an_availability(api: Api, body: Json) -> None:
+async def test_a_node_needs_a_role_and_an_availability(api, body):
     reply = await ask(api, "POST", "/nodes/n1/update?version=1", body)
     assert reply.status == 400
     assert reply.message.startswith("invalid ")
 
 
-async def test_node_filters(api: Api, backend: FakeBackend) -> None:
+async def test_node_filters(api, backend):
     node = backend.add_node("worker1")
     body = {"Labels": {"zone": "a"}, "Role": "worker", "Availability": "active"}
     await ask(api, "POST", f"/nodes/worker1/update?version={node.version}", body)
@@ -519,7 +501,7 @@ async def test_node_filters(api: Api, backend: FakeBackend) -> None:
 # --- services ---
 
 
-async def test_a_service_is_created_as_asked(api: Api, backend: FakeBackend) -> None:
+async def test_a_service_is_created_as_asked(api, backend):
     service_id = await create(api, X_Registry_Auth="e30=")
     assert service(backend).registry_auth == "e30="
     for wanted in (service_id, "web", service_id[:7]):
@@ -532,9 +514,7 @@ async def test_a_service_is_created_as_asked(api: Api, backend: FakeBackend) -> 
     assert "PreviousSpec" not in shown
 
 
-async def test_a_service_without_a_name_gets_one(
-    api: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_service_without_a_name_gets_one(api, backend, monkeypatch):
     """The stock client leaves that to the daemon; a name that is taken is not given again."""
     monkeypatch.setattr("swarmlet.api.routes.services.generate_name", lambda _: "calm_otter")
     ids = [await create(api, spec(Name="")) for _ in range(2)]
@@ -542,9 +522,7 @@ async def test_a_service_without_a_name_gets_one(
     assert [names[ident] for ident in ids] == ["calm_otter", f"calm_otter_{ids[1][:5]}"]
 
 
-async def test_field_names_match_without_case_and_null_is_absent(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_field_names_match_without_case_and_null_is_absent(api, backend):
     body = {
         "name": "web",
         "LABELS": None,
@@ -560,13 +538,13 @@ async def test_field_names_match_without_case_and_null_is_absent(
     assert container.healthcheck.test == ("CMD", "true")
 
 
-async def test_null_in_a_list_of_texts_is_an_empty_one(api: Api, backend: FakeBackend) -> None:
+async def test_null_in_a_list_of_texts_is_an_empty_one(api, backend):
     """As Go reads it."""
     await create(api, spec(TaskTemplate=template(Args=["echo", None])))
     assert service(backend).spec.task_template.container.args == ("echo", "")
 
 
-async def test_words_of_ports_are_taken_as_swarm_takes_them(api: Api, backend: FakeBackend) -> None:
+async def test_words_of_ports_are_taken_as_swarm_takes_them(api, backend):
     """Docker's client passes on what stack files say: ``protocol: UDP``, ``mode: overlay``."""
     port = {"TargetPort": 80, "Protocol": "UDP", "PublishMode": "overlay"}
     await create(api, spec(EndpointSpec={"Mode": "VIP", "Ports": [port]}))
@@ -576,7 +554,7 @@ async def test_words_of_ports_are_taken_as_swarm_takes_them(api: Api, backend: F
     assert [(one.protocol, one.publish_mode) for one in endpoint.ports] == [("udp", "ingress")]
 
 
-async def test_a_preference_that_no_node_knows_is_taken_with_a_warning(api: Api) -> None:
+async def test_a_preference_that_no_node_knows_is_taken_with_a_warning(api):
     """As Docker takes it; docker-py's tests ask for one."""
     over = [{"Spread": {"SpreadDescriptor": key}} for key in ("org.example", "node.labels.zone")]
     body = spec(TaskTemplate={**template(), "Placement": {"Preferences": over}})
@@ -597,16 +575,14 @@ async def test_a_preference_that_no_node_knows_is_taken_with_a_warning(api: Api)
         ("/networks/create", {"Driver": "overlay"}),
     ],
 )
-async def test_names_that_differ_only_in_letter_case_are_the_same(
-    api: Api, path: str, body: Json
-) -> None:
+async def test_names_that_differ_only_in_letter_case_are_the_same(api, path, body):
     assert (await ask(api, "POST", path, {**body, "Name": "Abc"})).status == 201
     refused = await ask(api, "POST", path, {**body, "Name": "abC"})
     assert refused.status == 409
     assert "Abc already exists" in refused.message
 
 
-async def test_processes_cannot_be_reserved(api: Api) -> None:
+async def test_processes_cannot_be_reserved(api):
     reserved = {**template(), "Resources": {"Reservations": {"Pids": 5}}}
     created = await ask(api, "POST", "/services/create", spec(TaskTemplate=reserved))
     assert isinstance(created.json, dict)
@@ -616,7 +592,7 @@ async def test_processes_cannot_be_reserved(api: Api) -> None:
     )
 
 
-async def test_a_taken_name_is_a_conflict(api: Api) -> None:
+async def test_a_taken_name_is_a_conflict(api):
     await create(api)
     reply = await ask(api, "POST", "/services/create", SPEC)
     assert reply.status == 409
@@ -625,7 +601,7 @@ async def test_a_taken_name_is_a_conflict(api: Api) -> None:
     assert reply.json["code"] == "exists"
 
 
-async def test_all_problems_come_in_one_message(api: Api) -> None:
+async def test_all_problems_come_in_one_message(api):
     body = spec(Name="-", TaskTemplate=template(Image=""), EndpointSpec={"Ports": [{}]})
     body["TaskTemplate"]["Placement"] = {"Constraints": ["node.role=manager"]}
     reply = await ask(api, "POST", "/services/create", body)
@@ -665,18 +641,18 @@ async def test_all_problems_come_in_one_message(api: Api) -> None:
         ),
     ],
 )
-async def test_wrong_json_is_refused_with_the_place(api: Api, body: bytes, text: str) -> None:
+async def test_wrong_json_is_refused_with_the_place(api, body, text):
     reply = await ask(api, "POST", "/services/create", body)
     assert reply.status == 400, reply.body
     assert text in reply.message
 
 
-async def test_a_body_beyond_bounds_is_refused(api: Api) -> None:
+async def test_a_body_beyond_bounds_is_refused(api):
     reply = await ask(api, "POST", "/services/create", b'{"Name": "' + b"x" * 5_000_000)
     assert reply.status == 413
 
 
-async def test_how_to_update_is_kept_as_it_was_said(api: Api) -> None:
+async def test_how_to_update_is_kept_as_it_was_said(api):
     config = {
         "Parallelism": 4,
         "Delay": 1,
@@ -695,7 +671,7 @@ async def test_how_to_update_is_kept_as_it_was_said(api: Api) -> None:
 
 
 @pytest.mark.parametrize("ratio", [0, 1])
-async def test_numbers_are_written_as_go_does(api: Api, ratio: float) -> None:
+async def test_numbers_are_written_as_go_does(api, ratio):
     """``docker inspect`` prints the answer as it comes."""
     body = spec(UpdateConfig={"Parallelism": 1, "MaxFailureRatio": ratio})
     assert (await ask(api, "POST", "/services/create", body)).status == 201
@@ -704,13 +680,13 @@ async def test_numbers_are_written_as_go_does(api: Api, ratio: float) -> None:
         assert f'"MaxFailureRatio":{ratio},'.encode() in reply.body
 
 
-async def test_what_nothing_was_given_for_is_not_shown(api: Api) -> None:
+async def test_what_nothing_was_given_for_is_not_shown(api):
     """The stock client sends an empty EndpointSpec."""
     assert (await ask(api, "POST", "/services/create", spec(EndpointSpec={}))).status == 201
     assert (await get(api, "/services/web"))["Endpoint"] == {"Spec": {}}
 
 
-async def test_any_update_goes_on_with_a_paused_one(api: Api, backend: FakeBackend) -> None:
+async def test_any_update_goes_on_with_a_paused_one(api, backend):
     await create(api)
     backend.works = False
     await update(api, "web", spec(TaskTemplate=template(Env=["A=b"])))
@@ -726,9 +702,7 @@ async def test_any_update_goes_on_with_a_paused_one(api: Api, backend: FakeBacke
     assert (status["State"], status["Message"]) == ("updating", "update in progress")
 
 
-async def test_a_task_is_up_to_date_when_it_is_what_would_be_made_now(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_task_is_up_to_date_when_it_is_what_would_be_made_now(api, backend):
     """After a change and back, though its version is another."""
     await create(api)
     backend.works = False
@@ -739,9 +713,7 @@ async def test_a_task_is_up_to_date_when_it_is_what_would_be_made_now(
     assert len(await get(api, "/tasks", **current)) == 2
 
 
-async def test_a_restart_policy_shows_its_attempts_and_keeps_tasks_when_sent_back(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_restart_policy_shows_its_attempts_and_keeps_tasks_when_sent_back(api, backend):
     """``docker stack deploy`` names them only if the file does; a Swarm always shows them."""
     await create(api, spec(TaskTemplate=template() | {"RestartPolicy": {"Condition": "any"}}))
     tasks = {t.id for t in backend.store.tasks()}
@@ -751,7 +723,7 @@ async def test_a_restart_policy_shows_its_attempts_and_keeps_tasks_when_sent_bac
     assert {t.id for t in backend.store.tasks()} == tasks
 
 
-async def test_insert_defaults_shows_what_is_left_open(api: Api) -> None:
+async def test_insert_defaults_shows_what_is_left_open(api):
     await create(api)
     plain = (await get(api, "/services/web"))["Spec"]
     assert "UpdateConfig" not in plain
@@ -766,9 +738,7 @@ async def test_insert_defaults_shows_what_is_left_open(api: Api) -> None:
     assert full["Spec"]["EndpointSpec"] == {"Mode": "vip"}
 
 
-async def test_what_the_stock_client_reads_and_sends_back_restarts_nothing(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_what_the_stock_client_reads_and_sends_back_restarts_nothing(api, backend):
     await create(api)
     tasks = {t.id for t in backend.store.tasks()}
     shown = (await get(api, "/services/web"))["Spec"]
@@ -792,9 +762,7 @@ async def test_what_the_stock_client_reads_and_sends_back_restarts_nothing(
         ),
     ],
 )
-async def test_what_no_typed_client_can_read_is_refused_and_not_shown(
-    api: Api, backend: FakeBackend, part: Json, text: str
-) -> None:
+async def test_what_no_typed_client_can_read_is_refused_and_not_shown(api, backend, part, text):
     """One that an older release accepted must not cost a client its whole list."""
     refused = await ask(api, "POST", "/services/create", spec(TaskTemplate=template(**part)))
     assert refused.status == 400
@@ -815,7 +783,7 @@ async def test_what_no_typed_client_can_read_is_refused_and_not_shown(
         assert str(2**32) not in str(seen)
 
 
-async def test_scaling_replaces_no_task(api: Api, backend: FakeBackend) -> None:
+async def test_scaling_replaces_no_task(api, backend):
     await create(api)
     await update(api, "web", spec(Mode={"Replicated": {"Replicas": 3}}))
     status = (await ask(api, "GET", "/services?status=true")).json
@@ -828,7 +796,7 @@ async def test_scaling_replaces_no_task(api: Api, backend: FakeBackend) -> None:
     assert service(backend).update_status is None
 
 
-async def test_how_a_service_stands_is_told_to_who_asks(api: Api) -> None:
+async def test_how_a_service_stands_is_told_to_who_asks(api):
     """Docker's clients do not, and see what they know."""
     await create(api, spec(Mode={"Replicated": {"Replicas": 2}}))
     assert "Health" not in await get(api, "/services/web")
@@ -839,7 +807,7 @@ async def test_how_a_service_stands_is_told_to_who_asks(api: Api) -> None:
     assert told["Reasons"] == []
 
 
-async def test_an_update_is_underway_before_it_is_answered(api: Api, backend: FakeBackend) -> None:
+async def test_an_update_is_underway_before_it_is_answered(api, backend):
     await create(api)
     backend.works = False
     await update(api, "web", spec(TaskTemplate=template(Env=["A=b"])))
@@ -858,7 +826,7 @@ async def test_an_update_is_underway_before_it_is_answered(api: Api, backend: Fa
     assert (await get(api, "/services/web"))["UpdateStatus"]["State"] == "completed"
 
 
-async def test_rollback_exchanges_the_specs(api: Api, backend: FakeBackend) -> None:
+async def test_rollback_exchanges_the_specs(api, backend):
     await create(api)
     refused = await update(api, "web", SPEC, "&rollback=previous")
     assert (refused.status, refused.message) == (400, "service web does not have a previous spec")
@@ -877,9 +845,7 @@ async def test_rollback_exchanges_the_specs(api: Api, backend: FakeBackend) -> N
     )
 
 
-async def test_registry_auth_comes_from_the_header_or_a_spec(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_registry_auth_comes_from_the_header_or_a_spec(api, backend):
     await create(api, X_Registry_Auth="one")
     early = await update(api, "web", SPEC, "&registryAuthFrom=previous-spec")
     assert (early.status, early.message) == (400, "service web does not have a previous spec")
@@ -894,7 +860,7 @@ async def test_registry_auth_comes_from_the_header_or_a_spec(
     assert (await update(api, "web", SPEC, "&registryAuthFrom=moon")).status == 400
 
 
-async def test_what_an_update_may_not_do(api: Api) -> None:
+async def test_what_an_update_may_not_do(api):
     await create(api)
     rename = await update(api, "web", spec(Name="other"))
     assert (rename.status, rename.message) == (400, "renaming services is not supported")
@@ -905,7 +871,7 @@ async def test_what_an_update_may_not_do(api: Api) -> None:
     assert stale.message == "rpc error: code = Unknown desc = update out of sequence"
 
 
-async def test_a_removed_service_takes_its_tasks(api: Api, backend: FakeBackend) -> None:
+async def test_a_removed_service_takes_its_tasks(api, backend):
     await create(api)
     assert (await ask(api, "DELETE", "/services/web")).status == 200
     assert await get(api, "/services") == []
@@ -914,9 +880,7 @@ async def test_a_removed_service_takes_its_tasks(api: Api, backend: FakeBackend)
     assert (gone.status, gone.message) == (404, "service web not found")
 
 
-async def test_tasks_of_a_removed_service_are_found_by_its_labels_until_they_stopped(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_tasks_of_a_removed_service_are_found_by_its_labels_until_they_stopped(api, backend):
     """So ``docker stack rm --detach=false`` waits for them."""
     await create(api)
     backend.works = False
@@ -928,7 +892,7 @@ async def test_tasks_of_a_removed_service_are_found_by_its_labels_until_they_sto
     assert await get(api, "/tasks", label=["l=1"]) == []
 
 
-async def test_a_list_shows_each_service_as_it_is(api: Api) -> None:
+async def test_a_list_shows_each_service_as_it_is(api):
     """Also when the same services, and what they show, were listed before a change."""
     await create(api)
     await create(api, spec(Name="api"))
@@ -952,7 +916,7 @@ async def test_a_list_shows_each_service_as_it_is(api: Api) -> None:
         ("/swarm/update?version={version}", "rotateWorkerToken"),
     ],
 )
-async def test_a_flag_that_is_neither_yes_nor_no_is_refused(api: Api, path: str, name: str) -> None:
+async def test_a_flag_that_is_neither_yes_nor_no_is_refused(api, path, name):
     await create(api)
     version = (await get(api, "/swarm"))["Version"]["Index"]
     path = path.format(version=version)
@@ -964,7 +928,7 @@ async def test_a_flag_that_is_neither_yes_nor_no_is_refused(api: Api, path: str,
     assert (await get(api, "/swarm"))["Version"]["Index"] == version
 
 
-async def test_service_filters(api: Api) -> None:
+async def test_service_filters(api):
     await create(api)
     await create(api, spec(Name="api", Labels={}, Mode={"Global": {}}))
 
@@ -990,7 +954,7 @@ async def test_service_filters(api: Api) -> None:
         ("/tasks", "3"),
     ],
 )
-async def test_wrong_filters_are_refused(api: Api, path: str, filters: str) -> None:
+async def test_wrong_filters_are_refused(api, path, filters):
     reply = await ask(api, "GET", f"{path}?filters={quote(filters)}")
     assert reply.status == 400
     assert "filter" in reply.message
@@ -999,7 +963,7 @@ async def test_wrong_filters_are_refused(api: Api, path: str, filters: str) -> N
 # --- tasks ---
 
 
-async def test_a_task_is_restarted_once(api: Api, backend: FakeBackend) -> None:
+async def test_a_task_is_restarted_once(api, backend):
     service_id = await create(api)
     task = next(iter(backend.store.tasks_of_service(service_id)))
     path = f"/swarmlet/tasks/{task.id}/restart"
@@ -1014,7 +978,7 @@ async def test_a_task_is_restarted_once(api: Api, backend: FakeBackend) -> None:
     )
 
 
-async def test_tasks_are_listed_by_every_filter(api: Api, backend: FakeBackend) -> None:
+async def test_tasks_are_listed_by_every_filter(api, backend):
     service_id = await create(api)
     await create(api, spec(Name="other", Labels={}, Mode={"Replicated": {"Replicas": 1}}))
     first = next(iter(backend.store.tasks_of_service(service_id)))
@@ -1043,7 +1007,7 @@ async def test_tasks_are_listed_by_every_filter(api: Api, backend: FakeBackend) 
 # --- staleness and quorum ---
 
 
-async def test_a_stale_read_is_answered_at_once_and_says_so(api: Api, backend: FakeBackend) -> None:
+async def test_a_stale_read_is_answered_at_once_and_says_so(api, backend):
     await create(api)
     backend.quorum, backend.behind, backend.barriers = False, 'no "leader"\n(1 of 2)', 0
     history = "/swarmlet/services/web/history"
@@ -1055,9 +1019,7 @@ async def test_a_stale_read_is_answered_at_once_and_says_so(api: Api, backend: F
     assert backend.barriers == 0
 
 
-async def test_a_manager_with_an_error_says_it_with_its_answers(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_manager_with_an_error_says_it_with_its_answers(api, backend):
     """A list looks the same whether or not there is a second cluster."""
     assert "swarmlet-error" not in (await ask(api, "GET", "/nodes")).headers
     backend.become(replace(backend.local_state(), error="two\nclusters"))
@@ -1068,9 +1030,7 @@ async def test_a_manager_with_an_error_says_it_with_its_answers(
 @pytest.mark.parametrize(
     "path", ["/services/web", "/services", "/tasks", "/nodes", "/nodes/n1", "/swarm"]
 )
-async def test_a_read_waits_for_writes_made_elsewhere(
-    api: Api, backend: FakeBackend, path: str
-) -> None:
+async def test_a_read_waits_for_writes_made_elsewhere(api, backend, path):
     await create(api)
     backend.barriers = 0
     reply = await ask(api, "GET", path)
@@ -1081,12 +1041,8 @@ async def test_a_read_waits_for_writes_made_elsewhere(
 @pytest.mark.parametrize("path", ["/services", "/services/web", "/tasks", "/nodes", "/swarm"])
 @pytest.mark.parametrize("why", [LeaderTimeout(), ReplicaBehind(applied=3, committed=5)])
 async def test_a_read_does_not_wait_long_for_a_leader_or_a_replica(
-    api: Api,
-    backend: FakeBackend,
-    path: str,
-    why: SwarmletError,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+    api, backend, path, why, monkeypatch
+):
     """What is known is told, and marked with the reason; a write begins with no such look."""
     await create(api)
     waits: list[float] = []
@@ -1104,9 +1060,7 @@ async def test_a_read_does_not_wait_long_for_a_leader_or_a_replica(
     assert waits == [READ_BARRIER_TIMEOUT, 2.0]
 
 
-async def test_a_quorum_that_goes_during_a_read_leaves_a_marked_answer(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_quorum_that_goes_during_a_read_leaves_a_marked_answer(api, backend):
     await create(api)
     backend.quorum = False  # and nobody has noticed yet
     reply = await ask(api, "GET", "/services/web")
@@ -1115,9 +1069,7 @@ async def test_a_quorum_that_goes_during_a_read_leaves_a_marked_answer(
     assert (await ask(api, "DELETE", "/services/web")).status == 503
 
 
-async def test_a_label_change_leaves_a_running_update_to_its_end(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_a_label_change_leaves_a_running_update_to_its_end(api, backend):
     await create(api)
     backend.works = False
     changed = spec(TaskTemplate=template(Env=["A=b"]))
@@ -1129,7 +1081,7 @@ async def test_a_label_change_leaves_a_running_update_to_its_end(
     assert "UpdateStatus" not in await get(api, "/services/web")
 
 
-async def test_a_write_without_quorum_says_what_is_missing(api: Api, backend: FakeBackend) -> None:
+async def test_a_write_without_quorum_says_what_is_missing(api, backend):
     backend.quorum = False
     reply = await ask(api, "POST", "/services/create", SPEC)
     assert reply.status == 503
@@ -1141,14 +1093,14 @@ async def test_a_write_without_quorum_says_what_is_missing(api: Api, backend: Fa
     }
 
 
-async def test_a_worker_refuses_in_dockers_words(api: Api, backend: FakeBackend) -> None:
+async def test_a_worker_refuses_in_dockers_words(api, backend):
     backend.become(LocalState(state="active", role=Role.WORKER))
     for method, path in (("GET", "/nodes"), ("GET", "/services/x"), ("GET", "/secrets")):
         reply = await ask(api, method, path)
         assert (reply.status, reply.message) == (503, messages.WORKER_ONLY)
 
 
-async def test_a_node_that_is_down_is_shown_so(api: Api, backend: FakeBackend) -> None:
+async def test_a_node_that_is_down_is_shown_so(api, backend):
     node = backend.add_node("w")
     down = NodeStatus(state=NodeState.DOWN, message="heartbeat failure", addr="10.0.0.1")
     backend.apply(ChangeNodes(changes=(NodeChange(id=node.id, status=down),)))
@@ -1159,7 +1111,7 @@ async def test_a_node_that_is_down_is_shown_so(api: Api, backend: FakeBackend) -
     }
 
 
-async def test_values_that_the_decoder_passes_over_are_warned_of(api: Api) -> None:
+async def test_values_that_the_decoder_passes_over_are_warned_of(api):
     container = {"image": "x", "Labels": {"own": "key"}, "Privileged": True, "Devices": []}
     ports = [{"TargetPort": 80, "PublishMode": "Host"}, {"TargetPort": 81, "PublishMode": "hots"}]
     body = {"TaskTemplate": {"ContainerSpec": container}, "EndpointSpec": {"Ports": ports}}

@@ -9,7 +9,7 @@ from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask
 
 
-async def test_what_comes_out_goes_in(api: Api, backend: FakeBackend) -> None:
+async def test_what_comes_out_goes_in(api, backend):
     taken = await ask(api, "GET", "/swarmlet/backup")
     assert isinstance(taken.json, dict)
     assert base64.b64decode(taken.json["State"]) == snapshot.snapshot_store(backend.store)()
@@ -27,7 +27,7 @@ async def test_what_comes_out_goes_in(api: Api, backend: FakeBackend) -> None:
     assert fresh.restored.advertise_addr == "10.0.0.7"
 
 
-async def test_without_a_quorum_it_is_marked(api: Api, backend: FakeBackend) -> None:
+async def test_without_a_quorum_it_is_marked(api, backend):
     """A backup that may lack something is better than none."""
     backend.behind = "no leader"
     taken = await ask(api, "GET", "/swarmlet/backup")
@@ -35,6 +35,6 @@ async def test_without_a_quorum_it_is_marked(api: Api, backend: FakeBackend) -> 
     assert taken.headers["swarmlet-stale"] == "no leader"
 
 
-async def test_only_managers_have_it(api: Api, backend: FakeBackend) -> None:
+async def test_only_managers_have_it(api, backend):
     backend.become(FakeBackend(active=False).local_state())
     assert (await ask(api, "GET", "/swarmlet/backup")).status == 503

@@ -1,7 +1,5 @@
 """Ping, version, info and version negotiation."""
 
-from pathlib import Path
-
 import pytest
 import trio
 import trio.testing
@@ -14,14 +12,12 @@ from swarmlet.errors import Unavailable
 from swarmlet.model.specs import Role
 
 from tests.fakes.backend import FakeBackend
-from tests.fakes.engine import FakeEngine, Visit
+from tests.fakes.engine import Visit
 from tests.unit.api.http_client import ask
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD"])
-async def test_ping_carries_what_clients_negotiate_with(
-    api: Api, backend: FakeBackend, method: str
-) -> None:
+async def test_ping_carries_what_clients_negotiate_with(api, backend, method):
     reply = await ask(api, method, "/_ping")
     assert reply.status == 200
     assert reply.body == (b"OK" if method == "GET" else b"")
@@ -40,9 +36,7 @@ async def test_ping_carries_what_clients_negotiate_with(
     }
 
 
-async def test_ping_says_whether_the_engine_has_experimental_features(
-    api: Api, engine: FakeEngine
-) -> None:
+async def test_ping_says_whether_the_engine_has_experimental_features(api, engine):
     """Clients offer ``docker checkpoint`` only then."""
 
     async def pong(visit: Visit) -> None:
@@ -60,9 +54,7 @@ async def test_ping_says_whether_the_engine_has_experimental_features(
         (LocalState(state="locked"), "locked"),
     ],
 )
-async def test_ping_says_what_part_the_node_has(
-    api: Api, backend: FakeBackend, local: LocalState, word: str
-) -> None:
+async def test_ping_says_what_part_the_node_has(api, backend, local, word):
     backend.become(local)
     assert (await ask(api, "GET", "/_ping")).headers["swarm"] == word
 
@@ -81,13 +73,13 @@ async def test_ping_says_what_part_the_node_has(
         ),
     ],
 )
-async def test_versions_out_of_range_are_refused(api: Api, version: str, text: str) -> None:
+async def test_versions_out_of_range_are_refused(api, version, text):
     for path in ("/nodes", "/images/json", "/_ping"):
         reply = await ask(api, "GET", f"/v{version}{path}")
         assert (reply.status, reply.message) == (400, text)
 
 
-async def test_tools_that_ask_in_an_old_version_are_answered(api: Api, engine: FakeEngine) -> None:
+async def test_tools_that_ask_in_an_old_version_are_answered(api, engine):
     """Traefik's Swarm provider, up to 3.5, in 1.24; the engine is asked in what it speaks."""
     for path in ("/services", "/version", "/tasks?filters={}"):
         assert (await ask(api, "GET", f"/v1.24{path}")).status == 200
@@ -95,7 +87,7 @@ async def test_tools_that_ask_in_an_old_version_are_answered(api: Api, engine: F
     assert engine.visits[-1].target == "/v1.24/images/json"
 
 
-async def test_version_is_the_engines_with_our_range_and_component(api: Api) -> None:
+async def test_version_is_the_engines_with_our_range_and_component(api):
     body = (await ask(api, "GET", "/v1.45/version")).json
     assert isinstance(body, dict)
     assert (body["ApiVersion"], body["MinAPIVersion"]) == ("1.55", "1.24")
@@ -104,7 +96,7 @@ async def test_version_is_the_engines_with_our_range_and_component(api: Api) -> 
     assert body["Components"][0]["Details"]["ApiVersion"] == "1.55"
 
 
-async def test_info_is_the_engines_with_our_swarm(api: Api, backend: FakeBackend) -> None:
+async def test_info_is_the_engines_with_our_swarm(api, backend):
     body = (await ask(api, "GET", "/info")).json
     assert isinstance(body, dict)
     assert (body["ID"], body["Containers"]) == ("ENGINE", 3)
@@ -115,7 +107,7 @@ async def test_info_is_the_engines_with_our_swarm(api: Api, backend: FakeBackend
     assert "JoinTokens" not in swarm["Cluster"]
 
 
-async def test_info_of_a_node_in_no_swarm(api: Api, backend: FakeBackend) -> None:
+async def test_info_of_a_node_in_no_swarm(api, backend):
     backend.become(LocalState(state="inactive"))
     body = (await ask(api, "GET", "/info")).json
     assert isinstance(body, dict)
@@ -129,7 +121,7 @@ async def test_info_of_a_node_in_no_swarm(api: Api, backend: FakeBackend) -> Non
     }
 
 
-async def test_our_part_answers_without_an_engine(tmp_path: Path) -> None:
+async def test_our_part_answers_without_an_engine(tmp_path):
     api = Api(FakeBackend(), EngineHttpClient(unix_connector(tmp_path / "none.sock")))
     assert (await ask(api, "GET", "/_ping")).status == 200
     assert (await ask(api, "GET", "/nodes")).status == 200
@@ -141,9 +133,7 @@ async def test_our_part_answers_without_an_engine(tmp_path: Path) -> None:
     assert "Docker Engine" in info.json["Warnings"][0]
 
 
-async def test_every_answer_of_ours_says_which_node_gives_it(
-    api: Api, backend: FakeBackend
-) -> None:
+async def test_every_answer_of_ours_says_which_node_gives_it(api, backend):
     """Without asking the engine, and not at all outside of a cluster."""
     for path in ("/nodes", "/nodes/nope", "/_ping"):
         headers = (await ask(api, "GET", path)).headers
@@ -153,9 +143,7 @@ async def test_every_answer_of_ours_says_which_node_gives_it(
 
 
 @pytest.mark.parametrize("path", ["/_ping", "/version", "/info"])
-async def test_an_engine_that_hangs_is_given_up_soon(
-    api: Api, engine: FakeEngine, path: str, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_an_engine_that_hangs_is_given_up_soon(api, engine, path, autojump_clock):
     """It takes connections and says nothing, not even to a ping; a slow one answers pings."""
 
     async def hang(_: Visit) -> None:
@@ -167,9 +155,7 @@ async def test_an_engine_that_hangs_is_given_up_soon(
     assert trio.current_time() - began < 3
 
 
-async def test_an_engine_with_much_to_tell_is_waited_for(
-    api: Api, engine: FakeEngine, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_an_engine_with_much_to_tell_is_waited_for(api, engine, autojump_clock):
     async def slow(visit: Visit) -> None:
         await trio.sleep(8)
         await visit.answer(200, b'{"Containers": 5000}')
@@ -180,7 +166,7 @@ async def test_an_engine_with_much_to_tell_is_waited_for(
     assert body["Containers"] == 5000
 
 
-async def test_an_engine_that_fails_is_quoted_with_its_status(api: Api, engine: FakeEngine) -> None:
+async def test_an_engine_that_fails_is_quoted_with_its_status(api, engine):
     async def fail(visit: Visit) -> None:
         await visit.answer(500, b'{"message":"disk on fire"}')
 
@@ -193,16 +179,12 @@ async def test_an_engine_that_fails_is_quoted_with_its_status(api: Api, engine: 
     ("method", "path"),
     [("PUT", "/nodes"), ("GET", "/swarm/x"), ("POST", "/services"), ("DELETE", "/tasks/x")],
 )
-async def test_what_the_engine_api_does_not_have_is_not_found(
-    api: Api, method: str, path: str
-) -> None:
+async def test_what_the_engine_api_does_not_have_is_not_found(api, method, path):
     reply = await ask(api, method, path)
     assert (reply.status, reply.message) == (404, "page not found")
 
 
-async def test_an_error_that_a_nursery_wrapped_is_told_like_any_other(
-    api: Api, backend: FakeBackend, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_error_that_a_nursery_wrapped_is_told_like_any_other(api, backend, monkeypatch):
     async def barrier(**_: float) -> None:
         async with trio.open_nursery():
             raise Unavailable("not now")
@@ -212,7 +194,7 @@ async def test_an_error_that_a_nursery_wrapped_is_told_like_any_other(
     assert (reply.status, reply.message) == (503, "not now")
 
 
-async def test_an_answer_that_is_cancelled_has_nobody_left_to_fail_for() -> None:
+async def test_an_answer_that_is_cancelled_has_nobody_left_to_fail_for():
     """A server that drains must not end with the reason why a client was cut off."""
     with trio.CancelScope() as scope, unwrap_errors():
         async with trio.open_nursery() as nursery:
@@ -222,7 +204,7 @@ async def test_an_answer_that_is_cancelled_has_nobody_left_to_fail_for() -> None
     assert scope.cancelled_caught
 
 
-async def test_info_names_settings_of_raft_that_have_no_effect(api: Api) -> None:
+async def test_info_names_settings_of_raft_that_have_no_effect(api):
     assert not (await ask(api, "GET", "/info")).json.get("Warnings")
     swarm = (await ask(api, "GET", "/swarm")).json
     swarm["Spec"]["Raft"]["SnapshotInterval"] = 5

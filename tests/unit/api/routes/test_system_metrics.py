@@ -11,12 +11,10 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 from swarmlet.api.http.http1 import HttpServer
 from swarmlet.api.routes.system import METRICS_TTL
-from swarmlet.api.server import Api
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import Metric, MetricSample
 
-from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask, connected
 
 EXAMPLES: Final = Path(__file__).parents[4] / "examples" / "monitoring"
@@ -34,7 +32,7 @@ def samples(text: bytes) -> dict[tuple[str, ...], float]:
     }
 
 
-async def test_a_daemon_shows_what_its_parts_count(api: Api, backend: FakeBackend) -> None:
+async def test_a_daemon_shows_what_its_parts_count(api, backend):
     backend.measured = [
         MetricSample(metrics.TASK_CPU, 1.5, ("web", "web.1")),
         MetricSample(metrics.TASK_CPU, 2.5, ("web", "web.2")),
@@ -52,9 +50,7 @@ async def test_a_daemon_shows_what_its_parts_count(api: Api, backend: FakeBacken
     assert found["process_resident_memory_bytes",] > 0
 
 
-async def test_asking_often_costs_no_more(
-    api: Api, backend: FakeBackend, autojump_clock: object
-) -> None:
+async def test_asking_often_costs_no_more(api, backend, autojump_clock):
     """Anybody may ask on the port for metrics."""
     backend.measured = [MetricSample(metrics.RAFT_TERM, 1)]
     first = await api.metrics.render()
@@ -64,12 +60,12 @@ async def test_asking_often_costs_no_more(
     assert samples(await api.metrics.render())["swarmlet_raft_term",] == 2
 
 
-async def test_workers_show_theirs(api: Api, backend: FakeBackend) -> None:
+async def test_workers_show_theirs(api, backend):
     backend.become(msgspec.structs.replace(backend.local_state(), role=Role.WORKER))
     assert (await ask(api, "GET", "/swarmlet/metrics")).status == 200
 
 
-async def test_the_port_for_metrics_has_nothing_else(api: Api) -> None:
+async def test_the_port_for_metrics_has_nothing_else(api):
     """Anybody may ask there."""
     async with connected(HttpServer(api.metrics)) as client:
         assert b"swarmlet_api_connections 0.0" in (await client.ask("GET", "/metrics")).body
@@ -77,7 +73,7 @@ async def test_the_port_for_metrics_has_nothing_else(api: Api) -> None:
             assert (await client.ask(method, path)).status == 404
 
 
-def test_names_are_as_prometheus_wants_them() -> None:
+def test_names_are_as_prometheus_wants_them():
     """Base units, and a total only where a value never falls."""
     for name, metric in KNOWN.items():
         assert re.fullmatch(r"swarmlet_[a-z_]+", name)
@@ -85,7 +81,7 @@ def test_names_are_as_prometheus_wants_them() -> None:
 
 
 @pytest.mark.parametrize("file", ["dashboard.json", "alerts.yml"])
-def test_examples_name_metrics_that_exist(file: str) -> None:
+def test_examples_name_metrics_that_exist(file):
     text = (EXAMPLES / file).read_text()
     yaml.safe_load(text)  # of which JSON is a part
     named = set(re.findall(r"\bswarmlet_[a-z_]+", text))
@@ -94,7 +90,7 @@ def test_examples_name_metrics_that_exist(file: str) -> None:
     assert named - known == set()
 
 
-def test_a_metric_with_many_readings_has_one_header() -> None:
+def test_a_metric_with_many_readings_has_one_header():
     readings = [metrics.MetricSample(metrics.SERVICE_WANTED, n, (f"s{n}",)) for n in range(450)]
     text = b"".join(metrics.MetricsRegistry().render(readings)).decode()
     lines = [line for line in text.splitlines() if metrics.SERVICE_WANTED.name in line]

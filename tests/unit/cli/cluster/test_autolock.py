@@ -6,14 +6,13 @@ import pytest
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 Json = Any
 KEY = "SWMKEY-1-" + "k" * 43
 
 
 @pytest.fixture(autouse=True)
-def locking(api: FakeApi) -> None:
+def locking(api):
     """A cluster with autolock on."""
     spec = {"Name": "default", "EncryptionConfig": {"AutoLockManagers": True}}
     api.on(
@@ -30,7 +29,7 @@ def be_locked(api: FakeApi) -> None:
     api.on("GET /info", here | {"Swarm": {"LocalNodeState": "locked"}})
 
 
-def test_the_key_alone_goes_to_stdout(cli: Cli, api: FakeApi) -> None:
+def test_the_key_alone_goes_to_stdout(cli, api):
     result = cli("unlock-key")
     assert result.out == f"{KEY}\n"
     assert "password manager" in result.err
@@ -38,14 +37,14 @@ def test_the_key_alone_goes_to_stdout(cli: Cli, api: FakeApi) -> None:
     assert not api.sent("POST /swarm/update")
 
 
-def test_a_rotation_says_who_needs_the_old_key(cli: Cli, api: FakeApi) -> None:
+def test_a_rotation_says_who_needs_the_old_key(cli, api):
     result = cli("unlock-key", "--rotate")
     assert "needs the old key" in result.err
     [sent] = api.sent("POST /swarm/update")
     assert sent.query == {"version": "9", "rotateManagerUnlockKey": "true"}
 
 
-def test_without_autolock_there_is_no_key(cli: Cli, api: FakeApi) -> None:
+def test_without_autolock_there_is_no_key(cli, api):
     api.on("GET /swarm", {"Version": {"Index": 9}, "Spec": {}})
     result = cli("unlock-key", "--rotate")
     assert result.status == 1
@@ -65,7 +64,7 @@ def test_without_autolock_there_is_no_key(cli: Cli, api: FakeApi) -> None:
         (["--no-autolock"], False),
     ],
 )
-def test_update_turns_it_on_and_off(cli: Cli, api: FakeApi, given: list[str], on: bool) -> None:
+def test_update_turns_it_on_and_off(cli, api, given, on):
     """A switch as at ``init``, and with Docker's value."""
     result = cli("update", *given)
     assert (result.status, result.out) == (0, f"{KEY}\n" if on else "")
@@ -73,13 +72,13 @@ def test_update_turns_it_on_and_off(cli: Cli, api: FakeApi, given: list[str], on
     assert sent.body["EncryptionConfig"]["AutoLockManagers"] is on
 
 
-def test_a_setting_beside_it_leaves_it_alone(cli: Cli, api: FakeApi) -> None:
+def test_a_setting_beside_it_leaves_it_alone(cli, api):
     assert cli("update", "--task-history-limit", "2").status == 0
     [sent] = api.sent("POST /swarm/update")
     assert sent.body["EncryptionConfig"] == {"AutoLockManagers": True}
 
 
-def test_init_with_autolock_shows_the_key_beside_the_join_command(cli: Cli, api: FakeApi) -> None:
+def test_init_with_autolock_shows_the_key_beside_the_join_command(cli, api):
     node = swarm.node("mgr-1", leader=True)
     api.on("POST /swarm/init", node["ID"])
     api.on(f"GET /nodes/{node['ID']}", node)
@@ -89,13 +88,13 @@ def test_init_with_autolock_shows_the_key_beside_the_join_command(cli: Cli, api:
     assert KEY in result.err
 
 
-def test_unlock_reads_the_key_from_a_pipe(cli: Cli, api: FakeApi) -> None:
+def test_unlock_reads_the_key_from_a_pipe(cli, api):
     be_locked(api)
     assert cli("unlock", stdin=f"{KEY}\n").status == 0
     assert api.sent("POST /swarm/unlock")[0].body == {"UnlockKey": KEY}
 
 
-def test_a_manager_that_is_not_locked_needs_no_key(cli: Cli, api: FakeApi) -> None:
+def test_a_manager_that_is_not_locked_needs_no_key(cli, api):
     """Nobody types a secret for nothing."""
     api.refuse("POST /swarm/unlock", 409, "swarm is not locked", code="not-locked")
     result = cli("unlock", stdin=KEY)

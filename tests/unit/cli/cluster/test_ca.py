@@ -1,13 +1,10 @@
 """``swarmlet ca``: what is shown, what is sent, and what is said while nodes follow."""
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 Json = Any
 
@@ -34,19 +31,17 @@ def node(name: str, info: Json, state: str = "ready") -> Json:
 
 
 @pytest.fixture(autouse=True)
-def swarm_api(api: FakeApi) -> None:
+def swarm_api(api):
     api.on("GET /swarm", cluster(OLD))
     api.on("POST /swarm/update", None)
 
 
-def test_the_root_is_shown_alone(cli: Cli, api: FakeApi) -> None:
+def test_the_root_is_shown_alone(cli, api):
     api.on("GET /nodes", [node("m1", OLD)])
     assert cli("ca") == (0, "old root\n", "")
 
 
-def test_who_looks_at_the_ca_while_it_is_replaced_is_told_for_whom_it_waits(
-    cli: Cli, api: FakeApi
-) -> None:
+def test_who_looks_at_the_ca_while_it_is_replaced_is_told_for_whom_it_waits(cli, api):
     """Beside the root, which scripts read."""
     api.on("GET /swarm", cluster(ALMOST, rotates=True))
     api.on("GET /nodes", [node("m1", ALMOST), node("w1", OLD, "down")])
@@ -56,9 +51,7 @@ def test_who_looks_at_the_ca_while_it_is_replaced_is_told_for_whom_it_waits(
     assert "swarmlet ca --wait" in shown.err
 
 
-def test_who_stops_waiting_is_told_how_to_follow(
-    cli: Cli, api: FakeApi, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_who_stops_waiting_is_told_how_to_follow(cli, api, monkeypatch):
     """Whoever only repeats the command replaces the CA once more."""
 
     def interrupt(_: float) -> None:
@@ -72,7 +65,7 @@ def test_who_stops_waiting_is_told_how_to_follow(
     assert "the replacement continues; follow it with: swarmlet ca --wait" in result.err
 
 
-def test_a_replacement_is_followed_without_another_one(cli: Cli, api: FakeApi) -> None:
+def test_a_replacement_is_followed_without_another_one(cli, api):
     stages = iter([cluster(ALMOST, rotates=True), cluster(NEW)])
     api.on("GET /swarm", lambda _request: next(stages))
     api.on("GET /nodes", [node("m1", NEW)])
@@ -83,16 +76,14 @@ def test_a_replacement_is_followed_without_another_one(cli: Cli, api: FakeApi) -
     assert not api.sent("POST /swarm/update")
 
 
-def test_there_may_be_nothing_to_follow(cli: Cli, api: FakeApi) -> None:
+def test_there_may_be_nothing_to_follow(cli, api):
     """Or it is over already: all is well in both cases."""
     api.on("GET /nodes", [node("m1", OLD)])
     result = cli("ca", "--wait")
     assert (result.status, result.err) == (0, "The CA is not being replaced.\n")
 
 
-def test_a_rotation_is_followed_until_every_node_trusts_the_new_root(
-    cli: Cli, api: FakeApi
-) -> None:
+def test_a_rotation_is_followed_until_every_node_trusts_the_new_root(cli, api):
     """One line a change, with the nodes that are waited for; a lost leader is no failure."""
     stages = iter(
         [
@@ -126,7 +117,7 @@ def test_a_rotation_is_followed_until_every_node_trusts_the_new_root(
     assert sent.body["Labels"] == {"a": "b"}
 
 
-def test_a_ca_of_ones_own_is_sent_with_its_key(cli: Cli, api: FakeApi, tmp_path: Path) -> None:
+def test_a_ca_of_ones_own_is_sent_with_its_key(cli, api, tmp_path):
     """And ``-d`` waits for nobody."""
     for name in ("cert", "key"):
         (tmp_path / name).write_text(name)
@@ -140,7 +131,7 @@ def test_a_ca_of_ones_own_is_sent_with_its_key(cli: Cli, api: FakeApi, tmp_path:
     }
 
 
-def test_who_waits_too_long_is_told_for_whom(cli: Cli, api: FakeApi) -> None:
+def test_who_waits_too_long_is_told_for_whom(cli, api):
     api.on("GET /swarm", cluster(ALMOST, rotates=True))
     api.on("GET /nodes", [node("w1", OLD, "down")])
     result = cli("ca", "--rotate", "--timeout", "5s")

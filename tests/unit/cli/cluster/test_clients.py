@@ -1,13 +1,9 @@
 """client create, ls, rm: certificates for those who use the API from elsewhere."""
 
-from pathlib import Path
 from typing import Any
 
 import pytest
 from cryptography import x509
-
-from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 Json = Any
 
@@ -18,7 +14,7 @@ MADE: Json = {
 }
 
 
-def test_create_keeps_the_key_here(api: FakeApi, cli: Cli, tmp_path: Path) -> None:
+def test_create_keeps_the_key_here(api, cli, tmp_path):
     api.on("POST /swarmlet/clients/create", (201, {**MADE, "Certificate": "CERT", "CA": "CA"}))
     certs = tmp_path / "deep" / "certs"
     result = cli("client", "create", "ci", "--out", str(certs), "--expiry", "30d")
@@ -37,14 +33,14 @@ def test_create_keeps_the_key_here(api: FakeApi, cli: Cli, tmp_path: Path) -> No
     assert (certs / "cert.pem").read_text() == "CERT"
 
 
-def test_what_is_refused_leaves_nothing(api: FakeApi, cli: Cli, tmp_path: Path) -> None:
+def test_what_is_refused_leaves_nothing(api, cli, tmp_path):
     api.refuse("POST /swarmlet/clients/create", 409, "client ci already exists", code="exists")
     assert cli("client", "create", "ci", "--out", str(tmp_path / "certs")).status == 4
     assert not (tmp_path / "certs").exists()
 
 
 @pytest.mark.parametrize("there", ["key.pem", "cert.pem", "ca.pem"])
-def test_no_file_is_written_over(api: FakeApi, cli: Cli, tmp_path: Path, there: str) -> None:
+def test_no_file_is_written_over(api, cli, tmp_path, there):
     (tmp_path / there).write_text("old")
     result = cli("client", "create", "ci", "--out", str(tmp_path))
     assert result.status == 2
@@ -53,7 +49,7 @@ def test_no_file_is_written_over(api: FakeApi, cli: Cli, tmp_path: Path, there: 
     assert not api.sent("POST /swarmlet/clients/create")
 
 
-def test_ls_tells_which_are_over(api: FakeApi, cli: Cli) -> None:
+def test_ls_tells_which_are_over(api, cli):
     """Void are those of a CA that was replaced."""
     states = ((True, False), (True, True), (False, True), (False, False))
     shown = [{**MADE, "Expired": expired, "Void": void} for expired, void in states]
@@ -69,6 +65,6 @@ def test_ls_tells_which_are_over(api: FakeApi, cli: Cli) -> None:
     assert cli("client", "ls", "-q").out == "ci\n" * 4
 
 
-def test_rm_names_each(api: FakeApi, cli: Cli) -> None:
+def test_rm_names_each(api, cli):
     api.on("DELETE /swarmlet/clients/ci", (204, None))
     assert cli("client", "rm", "ci").out == "ci\n"

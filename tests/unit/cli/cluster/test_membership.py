@@ -8,14 +8,13 @@ from swarmlet.cli import app
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 TOKENS = {"Worker": "SWMTKN-1-aaa-worker", "Manager": "SWMTKN-1-aaa-manager"}
 SWARM = {"JoinTokens": TOKENS, "Version": {"Index": 9}, "Spec": {"Labels": {"a": "b"}}}
 
 
 @pytest.fixture(autouse=True)
-def swarm_api(api: FakeApi) -> None:
+def swarm_api(api):
     node = swarm.node("mgr-1", leader=True)
     api.on("POST /swarm/init", node["ID"])
     api.on(f"GET /nodes/{node['ID']}", node)
@@ -24,7 +23,7 @@ def swarm_api(api: FakeApi) -> None:
         api.on(f"POST /swarm/{route}", None)
 
 
-def test_init_prints_the_join_command_alone_on_a_pipe(cli: Cli, api: FakeApi) -> None:
+def test_init_prints_the_join_command_alone_on_a_pipe(cli, api):
     result = cli("init", "--advertise-addr", "10.0.0.11")
     assert result.status == 0
     assert result.out == "swarmlet join --token SWMTKN-1-aaa-worker 10.0.0.11:2377\n"
@@ -35,7 +34,7 @@ def test_init_prints_the_join_command_alone_on_a_pipe(cli: Cli, api: FakeApi) ->
     assert sent.body["ForceNewCluster"] is False
 
 
-def test_init_takes_settings_of_the_cluster(cli: Cli, api: FakeApi) -> None:
+def test_init_takes_settings_of_the_cluster(cli, api):
     settings = ("--task-history-limit", "3", "--cert-expiry", "48h", "--dispatcher-heartbeat", "2s")
     assert cli("init", *settings).status == 0
     [sent] = api.sent("POST /swarm/init")
@@ -46,13 +45,13 @@ def test_init_takes_settings_of_the_cluster(cli: Cli, api: FakeApi) -> None:
     }
 
 
-def test_init_speaks_json(cli: Cli) -> None:
+def test_init_speaks_json(cli):
     formed = json.loads(cli("swarm", "init", "--format", "json").out)
     assert formed["JoinTokens"] == TOKENS
     assert formed["Address"] == "10.0.0.11:2377"
 
 
-def test_force_new_cluster_wants_a_yes(cli: Cli, api: FakeApi) -> None:
+def test_force_new_cluster_wants_a_yes(cli, api):
     result = cli("init", "--force-new-cluster")
     assert result.status == 7
     assert "add --yes" in result.err
@@ -72,7 +71,7 @@ def test_force_new_cluster_wants_a_yes(cli: Cli, api: FakeApi) -> None:
         ("mgr.example", "mgr.example:2377"),
     ],
 )
-def test_join_adds_the_port(cli: Cli, api: FakeApi, given: str, sent: str) -> None:
+def test_join_adds_the_port(cli, api, given, sent):
     api.on("GET /info", swarm.info("wrk-1", manager=False))
     result = cli("join", "--token", "SWMTKN-1-aaa-worker", given)
     assert result.status == 0
@@ -80,7 +79,7 @@ def test_join_adds_the_port(cli: Cli, api: FakeApi, given: str, sent: str) -> No
     assert api.sent("POST /swarm/join")[0].body["RemoteAddrs"] == [sent]
 
 
-def test_join_warns_of_a_machine_that_routes_what_networks_get(cli: Cli, api: FakeApi) -> None:
+def test_join_warns_of_a_machine_that_routes_what_networks_get(cli, api):
     """In the doctor's words: it has joined all the same."""
     api.on("GET /swarmlet/host", {"Subnets": ["10.0.0.0/8"], "Member": {"State": "active"}})
     result = cli("join", "--token", "SWMTKN-1-aaa-worker", "10.0.0.11")
@@ -88,9 +87,7 @@ def test_join_warns_of_a_machine_that_routes_what_networks_get(cli: Cli, api: Fa
     assert "this machine has a route to 10.0.0.0/8" in result.err
 
 
-def test_what_a_manager_that_leaves_does_to_its_cluster_is_for_the_daemon_to_say(
-    cli: Cli, api: FakeApi
-) -> None:
+def test_what_a_manager_that_leaves_does_to_its_cluster_is_for_the_daemon_to_say(cli, api):
     """It knows whether this is the last one, which nobody can demote."""
     api.refuse(
         "POST /swarm/leave",
@@ -106,7 +103,7 @@ def test_what_a_manager_that_leaves_does_to_its_cluster_is_for_the_daemon_to_say
     assert api.sent("POST /swarm/leave")[0].query == {"force": "0"}
 
 
-def test_a_manager_leaves_by_force_after_a_yes(cli: Cli, api: FakeApi) -> None:
+def test_a_manager_leaves_by_force_after_a_yes(cli, api):
     assert cli("leave", "--force").status == 7
     assert not api.sent("POST /swarm/leave")
     result = cli("leave", "--force", "--yes")
@@ -114,25 +111,25 @@ def test_a_manager_leaves_by_force_after_a_yes(cli: Cli, api: FakeApi) -> None:
     assert api.sent("POST /swarm/leave")[0].query == {"force": "1"}
 
 
-def test_a_worker_just_leaves(cli: Cli, api: FakeApi) -> None:
+def test_a_worker_just_leaves(cli, api):
     api.on("GET /info", swarm.info("wrk-1", manager=False))
     assert cli("leave").status == 0
 
 
-def test_join_token_prints_a_line_to_paste(cli: Cli) -> None:
+def test_join_token_prints_a_line_to_paste(cli):
     result = cli("join-token", "manager")
     assert result.out == "swarmlet join --token SWMTKN-1-aaa-manager 10.0.0.11:2377\n"
     assert cli("join-token", "-q", "worker").out == "SWMTKN-1-aaa-worker\n"
 
 
-def test_rotation_names_the_version_that_was_read(cli: Cli, api: FakeApi) -> None:
+def test_rotation_names_the_version_that_was_read(cli, api):
     assert cli("join-token", "--rotate", "worker").status == 0
     [sent] = api.sent("POST /swarm/update")
     assert sent.query == {"version": "9", "rotateWorkerToken": "true"}
     assert sent.body == SWARM["Spec"]
 
 
-def test_update_keeps_what_it_does_not_change(cli: Cli, api: FakeApi) -> None:
+def test_update_keeps_what_it_does_not_change(cli, api):
     times = ("--suspect-after", "3s", "--down-after", "1500ms")
     result = cli("update", *times, "--task-history-limit", "2")
     assert "warning: --down-after is shorter than --suspect-after" in result.err
@@ -148,14 +145,14 @@ def test_update_keeps_what_it_does_not_change(cli: Cli, api: FakeApi) -> None:
     assert "warning" not in cli("update", "--suspect-after", "3s", "--down-after", "5s").err
 
 
-def test_update_sets_periods_in_nanoseconds(cli: Cli, api: FakeApi) -> None:
+def test_update_sets_periods_in_nanoseconds(cli, api):
     cli("update", "--dispatcher-heartbeat", "2s", "--cert-expiry", "24h")
     body = api.sent("POST /swarm/update")[0].body
     assert body["Dispatcher"] == {"HeartbeatPeriod": 2_000_000_000}
     assert body["CAConfig"] == {"NodeCertExpiry": 86_400_000_000_000}
 
 
-def test_info_and_version(cli: Cli, api: FakeApi) -> None:
+def test_info_and_version(cli, api):
     assert "Manager:   yes" in cli("info").out
     parts = [{"Name": "Engine", "Version": "29.0.1"}, {"Name": "swarmlet", "Version": "0.2"}]
     api.on("GET /version", {"Version": "29.0.1", "ApiVersion": "1.47", "Components": parts})
@@ -166,7 +163,7 @@ def test_info_and_version(cli: Cli, api: FakeApi) -> None:
     assert json.loads(cli("version", "--format", "json").out)["Server"]["ApiVersion"] == "1.47"
 
 
-def test_version_works_without_a_daemon(cli: Cli) -> None:
+def test_version_works_without_a_daemon(cli):
     result = cli("-H", "unix:///nonexistent/x.sock", "version")
     assert result.status == 0
     assert "does not answer" in result.out
@@ -190,9 +187,7 @@ def _node_routes(api: FakeApi, name: str) -> str:
         (["update", "--label-add", "zone=a", "wrk-1"], "Labels", {"zone": "a"}),
     ],
 )
-def test_node_changes_write_the_whole_spec_back(
-    cli: Cli, api: FakeApi, args: list[str], field: str, value: object
-) -> None:
+def test_node_changes_write_the_whole_spec_back(cli, api, args, field, value):
     route = _node_routes(api, "wrk-1")
     assert cli("node", *args).status == 0
     [sent] = api.sent(route)
@@ -201,7 +196,7 @@ def test_node_changes_write_the_whole_spec_back(
     assert {"Role", "Availability", "Labels"} <= set(sent.body)
 
 
-def test_a_change_that_meets_another_is_repeated(cli: Cli, api: FakeApi) -> None:
+def test_a_change_that_meets_another_is_repeated(cli, api):
     """Heartbeats change a node's version at any moment; the user should not see that."""
     route = _node_routes(api, "wrk-1")
     answers = iter([(500, {"message": "rpc error: update out of sequence"}), None])
@@ -210,13 +205,13 @@ def test_a_change_that_meets_another_is_repeated(cli: Cli, api: FakeApi) -> None
     assert len(api.sent(route)) == 2
 
 
-def test_what_is_so_already_is_not_written(cli: Cli, api: FakeApi) -> None:
+def test_what_is_so_already_is_not_written(cli, api):
     route = _node_routes(api, "wrk-1")
     assert "already a worker" in cli("node", "demote", "wrk-1").out
     assert not api.sent(route)
 
 
-def test_one_failure_of_several_does_not_stop_the_others(cli: Cli, api: FakeApi) -> None:
+def test_one_failure_of_several_does_not_stop_the_others(cli, api):
     _node_routes(api, "wrk-1")
     result = cli("node", "rm", "nope", "wrk-1")
     assert result.status == 1
@@ -224,7 +219,7 @@ def test_one_failure_of_several_does_not_stop_the_others(cli: Cli, api: FakeApi)
     assert "1 of 2 failed" in result.err
 
 
-def test_drain_can_wait_until_the_node_is_empty(cli: Cli, api: FakeApi) -> None:
+def test_drain_can_wait_until_the_node_is_empty(cli, api):
     _node_routes(api, "wrk-1")
     web = swarm.service("web")
     answers = iter([[swarm.task(web, 1), swarm.task(web, 2)], [swarm.task(web, 1)], []])
@@ -240,27 +235,23 @@ def test_drain_can_wait_until_the_node_is_empty(cli: Cli, api: FakeApi) -> None:
 @pytest.mark.parametrize(
     "args", [["node", "ls"], ["node", "ps"], ["node", "inspect", "self"], ["join-token", "worker"]]
 )
-def test_which_node_answers_is_not_asked_of_its_engine(
-    cli: Cli, api: FakeApi, args: list[str]
-) -> None:
+def test_which_node_answers_is_not_asked_of_its_engine(cli, api, args):
     """``/info`` waits for the engine, which may hang: just then people want to see the nodes."""
     assert cli(*args).status == 0
     assert not api.sent("GET /info")
 
 
-def test_node_ps_asks_for_this_node(cli: Cli, api: FakeApi) -> None:
+def test_node_ps_asks_for_this_node(cli, api):
     assert cli("node", "ps").status == 0
     assert api.sent("GET /tasks")[0].filters == {"node": [swarm.node("mgr-1")["ID"]]}
 
 
-def test_node_inspect_pretty(cli: Cli, api: FakeApi) -> None:
+def test_node_inspect_pretty(cli, api):
     _node_routes(api, "wrk-1")
     assert "Role:          worker" in cli("node", "inspect", "--pretty", "wrk-1").out
 
 
-def test_who_waits_is_told_for_what(
-    cli: Cli, api: FakeApi, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_who_waits_is_told_for_what(cli, api, monkeypatch):
     told = threading.Event()
 
     def note(_: app.App, text: str) -> None:
@@ -275,7 +266,7 @@ def test_who_waits_is_told_for_what(
     assert told.is_set()
 
 
-def test_an_address_that_nobody_will_reach_is_warned_of(cli: Cli, api: FakeApi) -> None:
+def test_an_address_that_nobody_will_reach_is_warned_of(cli, api):
     """It may be right, behind NAT; mostly it is a slip, and nobody can join."""
     assert "no interface with the address 10.0.0.11" in cli("init").err
     here = swarm.node("mgr-1", leader=True)

@@ -16,12 +16,11 @@ from swarmlet.cli.main import LazyGroup
 from swarmlet.cli.main import cli as root
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
 from tests.unit.cli.test_help import paths
 
 
 @pytest.fixture(autouse=True)
-def _shop(api: FakeApi, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _shop(api, tmp_path, monkeypatch):
     """A daemon with a shop that has something of everything."""
     monkeypatch.setenv("SWARMLET_HOST", f"unix://{tmp_path}/api.sock")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
@@ -76,18 +75,11 @@ def offered(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFi
         ("-H nonsense service ps ", ""),
     ],
 )  # fmt: skip
-def test_what_a_word_may_become(
-    line: str,
-    expected: str,
-    monkeypatch: pytest.MonkeyPatch,
-    capsys: pytest.CaptureFixture[str],
-) -> None:
+def test_what_a_word_may_become(line, expected, monkeypatch, capsys):
     assert offered(line, monkeypatch, capsys) == expected
 
 
-def test_a_daemon_that_does_not_answer_costs_no_patience(
-    api: FakeApi, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_daemon_that_does_not_answer_costs_no_patience(api, monkeypatch, capsys):
     over = threading.Event()
     api.on("GET /services", lambda _: over.wait(60))
     monkeypatch.setattr("swarmlet.cli.common.completion.PATIENCE", 0.05)
@@ -114,7 +106,7 @@ FREE = {
 }  # fmt: skip
 
 
-def test_every_argument_can_be_completed_or_is_new() -> None:
+def test_every_argument_can_be_completed_or_is_new():
     """Whoever adds a command says what its arguments stand for."""
     silent = {
         f"{path} {param.name}"
@@ -147,9 +139,7 @@ def _shell(name: str, script: str, tmp_path: Path) -> list[str]:
         ("swarmlet service scale sh", "swarmlet service scale sh", ["shop_web="]),
     ],
 )
-def test_bash_asks_and_understands(
-    tmp_path: Path, line: str, words: str, expected: list[str]
-) -> None:
+def test_bash_asks_and_understands(tmp_path, line, words, expected):
     script = f"""
         eval "$(swarmlet completion bash)"
         COMP_LINE='{line}' COMP_POINT={len(line)} COMP_WORDS=({words})
@@ -160,12 +150,12 @@ def test_bash_asks_and_understands(
     assert _shell("bash", script, tmp_path) == expected
 
 
-def test_fish_asks_and_understands(tmp_path: Path) -> None:
+def test_fish_asks_and_understands(tmp_path):
     script = "swarmlet completion fish | source; complete -C 'swarmlet service ps sh'"
     assert _shell("fish", script, tmp_path) == ["shop_web\t2/3 nginx:1.29"]
 
 
-def test_zsh_can_read_its_script(tmp_path: Path) -> None:
+def test_zsh_can_read_its_script(tmp_path):
     script = """
         autoload -U compinit && compinit -u
         eval "$(swarmlet completion zsh)"

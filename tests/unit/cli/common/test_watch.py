@@ -33,7 +33,7 @@ def _web(running: int) -> Json:
     return swarm.service("web", replicas=3, running=running)
 
 
-def test_a_pipe_gets_a_line_for_each_change(api: FakeApi, cli: Cli) -> None:
+def test_a_pipe_gets_a_line_for_each_change(api, cli):
     api.on("GET /services", [_web(1)])
     both = [_web(3), swarm.service("db")]
     _goes_on(api, cli, [_web(1)], both, both[1:])
@@ -55,15 +55,13 @@ def test_a_pipe_gets_a_line_for_each_change(api: FakeApi, cli: Cli) -> None:
         (["--format", "{{.Replicas}} {{.Change}}"], "1/3 added\n3/3 changed\n"),
     ],
 )
-def test_changes_have_the_form_of_the_list(
-    api: FakeApi, cli: Cli, args: list[str], expected: str
-) -> None:
+def test_changes_have_the_form_of_the_list(api, cli, args, expected):
     api.on("GET /services", [_web(1)])
     _goes_on(api, cli, [_web(3)])
     assert cli("service", "ls", "--watch", *args).out == expected
 
 
-def test_a_daemon_that_is_away_for_a_moment_ends_nothing(api: FakeApi, cli: Cli) -> None:
+def test_a_daemon_that_is_away_for_a_moment_ends_nothing(api, cli):
     api.on("GET /services", [_web(1)])
     _goes_on(api, cli, (503, {"message": "the swarm has no leader"}), [_web(2)])
     found = cli("service", "ls", "-w", "--format", "{{.Replicas}}")
@@ -71,18 +69,18 @@ def test_a_daemon_that_is_away_for_a_moment_ends_nothing(api: FakeApi, cli: Cli)
     assert "still trying" in found.err
 
 
-def test_an_unknown_name_is_told_at_once(api: FakeApi, cli: Cli) -> None:
+def test_an_unknown_name_is_told_at_once(api, cli):
     assert cli("service", "ps", "-w", "nope").status == 3
 
 
-def test_time_that_passes_is_no_change() -> None:
+def test_time_that_passes_is_no_change():
     before = {"a": {"ID": "a", "State": "Running about a minute ago"}}
     assert diff_rows(before, {"a": {"ID": "a", "State": "Running 2 minutes ago"}}) == []
     [row] = diff_rows(before, {"a": {"ID": "a", "State": "Failed 1 second ago"}})
     assert row["Change"] == "changed"
 
 
-def test_a_frame_replaces_the_one_before_and_leaves_the_rest() -> None:
+def test_a_frame_replaces_the_one_before_and_leaves_the_rest():
     screen = pyte.Screen(20, 6)
     stream = pyte.Stream(screen)
     stream.feed("$ swarmlet ls -w\r\n")
@@ -95,7 +93,7 @@ def test_a_frame_replaces_the_one_before_and_leaves_the_rest() -> None:
     assert [line.rstrip() for line in screen.display] == ["0", "1", "2", "3", "… and 5 more", ""]
 
 
-def test_a_terminal_is_drawn_again_in_place(api: FakeApi, cli: Cli) -> None:
+def test_a_terminal_is_drawn_again_in_place(api, cli):
     api.on("GET /services", [_web(1)])
     with seat("-H", f"unix://{cli.socket}", "service", "ls", "-w", size=(80, 10)) as user:
         user.sees("1/3")

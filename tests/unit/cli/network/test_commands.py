@@ -5,8 +5,6 @@ from typing import Any
 import pytest
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 Json = Any
 
@@ -15,13 +13,13 @@ BRIDGE = {"Id": "b" * 64, "Name": "bridge", "Driver": "bridge", "Scope": "local"
 
 
 @pytest.fixture(autouse=True)
-def networks(api: FakeApi) -> None:
+def networks(api):
     api.on("GET /networks", [OV, BRIDGE])
     api.on("GET /networks/ov", OV)
     api.on("POST /networks/create", (201, {"Id": OV["Id"], "Warning": ""}))
 
 
-def test_create_sends_an_overlay_unless_told_otherwise(api: FakeApi, cli: Cli) -> None:
+def test_create_sends_an_overlay_unless_told_otherwise(api, cli):
     result = cli("network", "create", "ov")
     assert (result.status, result.out, result.err) == (0, f"{OV['Id']}\n", "")
     [sent] = api.sent("POST /networks/create")
@@ -38,7 +36,7 @@ def test_create_sends_an_overlay_unless_told_otherwise(api: FakeApi, cli: Cli) -
     }
 
 
-def test_create_sends_all_that_was_said(api: FakeApi, cli: Cli) -> None:
+def test_create_sends_all_that_was_said(api, cli):
     api.on("POST /networks/create", (201, {"Id": "x", "Warning": "Options.a has no effect"}))
     result = cli(
         *("network", "create", "--subnet", "10.9.0.0/24", "--ip-range", "10.9.0.0/25"),
@@ -60,7 +58,7 @@ def test_create_sends_all_that_was_said(api: FakeApi, cli: Cli) -> None:
     assert cli("network", "create", "--label", "=x", "ov").status == 2
 
 
-def test_ls_prints_dockers_columns(api: FakeApi, cli: Cli) -> None:
+def test_ls_prints_dockers_columns(api, cli):
     assert cli("network", "ls").out.splitlines() == [
         "NETWORK ID     NAME     DRIVER    SCOPE",
         "bbbbbbbbbbbb   bridge   bridge    local",
@@ -72,7 +70,7 @@ def test_ls_prints_dockers_columns(api: FakeApi, cli: Cli) -> None:
     assert api.requests[-1].filters == {"name": ["ov"]}
 
 
-def test_inspect_and_rm(api: FakeApi, cli: Cli) -> None:
+def test_inspect_and_rm(api, cli):
     assert '"Name": "ov"' in cli("network", "inspect", "-v", "ov").out
     assert api.requests[-1].query == {"verbose": "true"}
     api.on("DELETE /networks/ov", (204, None))
@@ -83,14 +81,14 @@ def test_inspect_and_rm(api: FakeApi, cli: Cli) -> None:
     assert "in use by service web" in refused.err
 
 
-def test_prune_asks_and_prints_what_went(api: FakeApi, cli: Cli) -> None:
+def test_prune_asks_and_prints_what_went(api, cli):
     api.on("POST /networks/prune", {"NetworksDeleted": ["ov"]})
     assert cli("network", "prune").status == 7
     assert cli("network", "prune", "--force", "--filter", "until=24h").out == "ov\n"
     assert api.requests[-1].filters == {"until": ["24h"]}
 
 
-def test_a_network_is_added_to_those_that_another_client_gave(api: FakeApi, cli: Cli) -> None:
+def test_a_network_is_added_to_those_that_another_client_gave(api, cli):
     """docker-py names them beside the template: alone in it, the new one would replace them."""
     web = swarm.service("web")
     web["Spec"]["Networks"] = [{"Target": "kept"}]
@@ -103,7 +101,7 @@ def test_a_network_is_added_to_those_that_another_client_gave(api: FakeApi, cli:
     assert "Networks" not in sent.body
 
 
-def test_update_names_networks_by_identifier(api: FakeApi, cli: Cli) -> None:
+def test_update_names_networks_by_identifier(api, cli):
     """The spec holds identifiers: a name would not be found in it."""
     other = {**OV, "Id": "o" * 25, "Name": "other"}
     api.on("GET /networks/other", other)
@@ -127,7 +125,7 @@ def test_update_names_networks_by_identifier(api: FakeApi, cli: Cli) -> None:
     assert cli("service", "update", "--network-add", "alias=x", "web").status == 2
 
 
-def test_init_says_where_networks_get_their_addresses(api: FakeApi, cli: Cli) -> None:
+def test_init_says_where_networks_get_their_addresses(api, cli):
     api.on("POST /swarm/init", swarm.node("mgr-1")["ID"])
     cli(
         *("init", "--default-addr-pool", "172.30.0.0/16", "--default-addr-pool", "10.9.0.0/16"),
@@ -140,7 +138,7 @@ def test_init_says_where_networks_get_their_addresses(api: FakeApi, cli: Cli) ->
     assert sent.body["DataPathAddr"] == "eth1"
 
 
-def test_endpoints_says_whose_node_is_down(api: FakeApi, cli: Cli) -> None:
+def test_endpoints_says_whose_node_is_down(api, cli):
     """Its tasks may be there still: nobody can tell, and nobody is sent to them."""
     web, lost = swarm.service("web"), swarm.node("wrk-1", state="down")
     task = swarm.task(web, 1, desired="shutdown")
@@ -155,7 +153,7 @@ def test_endpoints_says_whose_node_is_down(api: FakeApi, cli: Cli) -> None:
     assert row.split() == ["ov", "10.0.1.3", "web.1", "wrk-1", "node", "down", "1", "?"]
 
 
-def test_endpoints_shows_who_answers_where(api: FakeApi, cli: Cli) -> None:
+def test_endpoints_shows_who_answers_where(api, cli):
     web = swarm.service("web", replicas=2)
     web["Endpoint"] = {
         "VirtualIPs": [{"NetworkID": OV["Id"], "Addr": "10.0.1.2/24"}],

@@ -5,8 +5,7 @@ from typing import Any
 import pytest
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi, Request
-from tests.unit.cli.conftest import Cli
+from tests.fakes.api_server import Request
 from tests.unit.host.core.test_network_checks import report
 
 Json = Any
@@ -28,7 +27,7 @@ def peer(node_id: str, overlay: str = "well") -> Json:
 
 
 @pytest.fixture(autouse=True)
-def nodes(api: FakeApi) -> None:
+def nodes(api):
     def check(request: Request) -> Json:
         asked = request.query.get("node", MANAGER)
         return report(peer(WORKER if asked == MANAGER else MANAGER))
@@ -37,7 +36,7 @@ def nodes(api: FakeApi) -> None:
     api.on(f"POST {CHECK}", check)
 
 
-def test_plan_prints_the_text_or_all_of_it(api: FakeApi, cli: Cli) -> None:
+def test_plan_prints_the_text_or_all_of_it(api, cli):
     api.on(
         "GET /swarmlet/network/plan",
         {"NodeID": "n", "Failure": "", "Text": "node 1\n\nlinks\n", "Plan": {"links": {}}},
@@ -47,7 +46,7 @@ def test_plan_prints_the_text_or_all_of_it(api: FakeApi, cli: Cli) -> None:
     assert cli("network", "plan", "--format", "{{.NodeID}}").out == "n\n"
 
 
-def test_a_plan_that_is_not_in_the_kernel_says_so(api: FakeApi, cli: Cli) -> None:
+def test_a_plan_that_is_not_in_the_kernel_says_so(api, cli):
     api.on(
         "GET /swarmlet/network/plan",
         {"NodeID": "n", "Failure": "nft: no", "Text": "node 1\n", "Plan": {}},
@@ -55,7 +54,7 @@ def test_a_plan_that_is_not_in_the_kernel_says_so(api: FakeApi, cli: Cli) -> Non
     assert "the kernel does not match this plan yet: nft: no" in cli("network", "plan").err
 
 
-def test_a_healthy_cluster(cli: Cli) -> None:
+def test_a_healthy_cluster(cli):
     result = cli("network", "doctor")
     assert result.status == 0
     assert result.out.splitlines() == [
@@ -76,7 +75,7 @@ def test_a_healthy_cluster(cli: Cli) -> None:
     assert cli("-q", "network", "doctor").err == ""
 
 
-def test_problems_are_named_and_end_with_status_1(api: FakeApi, cli: Cli) -> None:
+def test_problems_are_named_and_end_with_status_1(api, cli):
     api.on(f"GET {CHECK}", lambda r: report(Differences=["route x is missing"]))
     result = cli("network", "doctor", "--format", "json")
     assert result.status == 1
@@ -87,7 +86,7 @@ def test_problems_are_named_and_end_with_status_1(api: FakeApi, cli: Cli) -> Non
     assert "error: 2 problems" in result.err
 
 
-def test_fix_asks_every_node_to_repair(api: FakeApi, cli: Cli) -> None:
+def test_fix_asks_every_node_to_repair(api, cli):
     api.on(f"POST {CHECK}", lambda r: report(Repaired=["route x is missing"]))
     result = cli("network", "doctor", "--fix")
     assert result.status == 0
@@ -96,7 +95,7 @@ def test_fix_asks_every_node_to_repair(api: FakeApi, cli: Cli) -> None:
     assert not api.sent(f"GET {CHECK}")
 
 
-def test_a_node_that_cannot_be_asked_is_a_problem_and_not_the_end(api: FakeApi, cli: Cli) -> None:
+def test_a_node_that_cannot_be_asked_is_a_problem_and_not_the_end(api, cli):
     def check(request: Request) -> Json:
         if request.query["node"] == WORKER:
             return 503, {"message": "it timed out", "code": "unavailable", "advice": "look at it"}
@@ -108,7 +107,7 @@ def test_a_node_that_cannot_be_asked_is_a_problem_and_not_the_end(api: FakeApi, 
     assert "wrk-1   control port   problem   it timed out               look at it" in result.out
 
 
-def test_a_node_that_is_down_is_not_asked(api: FakeApi, cli: Cli) -> None:
+def test_a_node_that_is_down_is_not_asked(api, cli):
     api.on("GET /nodes", [swarm.node("mgr-1", leader=True), swarm.node("wrk-1", state="down")])
     result = cli("network", "doctor")
     assert result.status == 1
@@ -116,7 +115,7 @@ def test_a_node_that_is_down_is_not_asked(api: FakeApi, cli: Cli) -> None:
     assert [r.query["node"] for r in api.sent(f"GET {CHECK}")] == [MANAGER]
 
 
-def test_a_worker_checks_itself(api: FakeApi, cli: Cli) -> None:
+def test_a_worker_checks_itself(api, cli):
     api.on("GET /info", swarm.info("wrk-1", manager=False))
     api.on(f"GET {CHECK}", report(peer(MANAGER, "none") | {"Hostname": "mgr-1"}))
     result = cli("network", "doctor")
@@ -131,7 +130,7 @@ def test_a_worker_checks_itself(api: FakeApi, cli: Cli) -> None:
     assert not api.sent("GET /nodes")
 
 
-def test_of_many_checks_only_the_bad_ones_are_shown(api: FakeApi, cli: Cli) -> None:
+def test_of_many_checks_only_the_bad_ones_are_shown(api, cli):
     names = [f"wrk-{n}" for n in range(60)]
     api.on("GET /nodes", [swarm.node(name) for name in names])
     bad = swarm.node("wrk-7")["ID"]

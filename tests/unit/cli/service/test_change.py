@@ -3,7 +3,6 @@
 import base64
 import json
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -31,7 +30,7 @@ def _spec(api: FakeApi) -> Json:
     return api.sent("POST /services/create")[0].body
 
 
-def test_create_prints_the_id_and_waits(api: FakeApi, cli: Cli) -> None:
+def test_create_prints_the_id_and_waits(api, cli):
     web = _created(api, replicas=2)
     api.on("GET /distribution/nginx:1.29/json", {"Descriptor": {"digest": f"sha256:{'a' * 64}"}})
     result = cli("service", "create", "--name", "web", "--replicas", "2", "nginx:1.29")
@@ -45,13 +44,13 @@ def test_create_prints_the_id_and_waits(api: FakeApi, cli: Cli) -> None:
     assert 5 <= cli.now < 6
 
 
-def test_create_asks_for_tasks_that_are_up_to_date(api: FakeApi, cli: Cli) -> None:
+def test_create_asks_for_tasks_that_are_up_to_date(api, cli):
     web = _created(api)
     cli("service", "create", "nginx")
     assert api.sent("GET /tasks")[0].filters == {"service": [web["ID"]], "_up-to-date": ["true"]}
 
 
-def test_detached_means_at_once(api: FakeApi, cli: Cli) -> None:
+def test_detached_means_at_once(api, cli):
     _created(api)
     assert cli("service", "create", "-d", "--no-resolve-image", "nginx").err == ""
     assert not api.sent("GET /tasks")
@@ -138,7 +137,7 @@ _OUTSIDE = ("LogDriver", "Resources", "Placement", "RestartPolicy", "Networks")
 
 
 @pytest.mark.parametrize("case", FLAGS, ids=lambda case: " ".join(case[0]))
-def test_flags_become_dockers_fields(api: FakeApi, cli: Cli, case: Json) -> None:
+def test_flags_become_dockers_fields(api, cli, case):
     _created(api)
     result = cli("service", "create", "-d", *case[0], "nginx", "sleep", "-v")
     assert result.status == 0, result.err
@@ -152,7 +151,7 @@ def test_flags_become_dockers_fields(api: FakeApi, cli: Cli, case: Json) -> None
         assert spec["TaskTemplate"]["ContainerSpec"][case[1]] == case[2]
 
 
-def test_an_env_file_comes_before_single_values(api: FakeApi, cli: Cli, tmp_path: Path) -> None:
+def test_an_env_file_comes_before_single_values(api, cli, tmp_path):
     _created(api)
     file = tmp_path / "env"
     file.write_text("# comment\nA=1\n\nB=2\n")
@@ -160,9 +159,7 @@ def test_an_env_file_comes_before_single_values(api: FakeApi, cli: Cli, tmp_path
     assert _spec(api)["TaskTemplate"]["ContainerSpec"]["Env"] == ["A=1", "B=3"]
 
 
-def test_the_login_goes_along_when_asked(
-    api: FakeApi, cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_login_goes_along_when_asked(api, cli, tmp_path, monkeypatch):
     _created(api)
     auth = base64.b64encode(b"me:secret").decode()
     config = {"auths": {"reg.example:5000": {"auth": auth}}}
@@ -185,7 +182,7 @@ def _update(api: FakeApi, cli: Cli, *args: str, **spec: Json) -> Json:
     return sent.body
 
 
-def test_update_adds_and_removes_list_items(api: FakeApi, cli: Cli) -> None:
+def test_update_adds_and_removes_list_items(api, cli):
     container = {"Image": "nginx", "Env": ["A=1", "B=2"], "Mounts": [{"Target": "/x"}]}
     placement = {"Constraints": ["node.role == worker"]}
     template = {"ContainerSpec": container, "Placement": placement, "ForceUpdate": 3}
@@ -203,7 +200,7 @@ def test_update_adds_and_removes_list_items(api: FakeApi, cli: Cli) -> None:
     assert body["Labels"] == {"k": "v"}
 
 
-def test_update_changes_where_tasks_go_and_what_is_kept_for_them(api: FakeApi, cli: Cli) -> None:
+def test_update_changes_where_tasks_go_and_what_is_kept_for_them(api, cli):
     def over(*labels: str) -> Json:
         return {"Preferences": [{"Spread": {"SpreadDescriptor": label}} for label in labels]}
 
@@ -228,7 +225,7 @@ def test_update_changes_where_tasks_go_and_what_is_kept_for_them(api: FakeApi, c
     assert body["Resources"] == kept(ssd=3)
 
 
-def test_power_over_the_host_is_taken_away_wherever_it_was_given(api: FakeApi, cli: Cli) -> None:
+def test_power_over_the_host_is_taken_away_wherever_it_was_given(api, cli):
     given = {"swarmlet.privileged": "true", "swarmlet.gpus": "all", "a": "b"}
     body = _update(
         api,
@@ -240,19 +237,19 @@ def test_power_over_the_host_is_taken_away_wherever_it_was_given(api: FakeApi, c
     assert body["Labels"] == body["TaskTemplate"]["ContainerSpec"]["Labels"] == {"a": "b"}
 
 
-def test_update_without_an_option_for_a_field_keeps_it(api: FakeApi, cli: Cli) -> None:
+def test_update_without_an_option_for_a_field_keeps_it(api, cli):
     body = _update(api, cli, "--hostname", "h", UpdateConfig={"Parallelism": 2})
     assert body["UpdateConfig"] == {"Parallelism": 2}
     assert body["Mode"] == {"Replicated": {"Replicas": 1}}
 
 
-def test_published_ports_are_removed_by_target(api: FakeApi, cli: Cli) -> None:
+def test_published_ports_are_removed_by_target(api, cli):
     ports = {"Ports": [{"TargetPort": 80, "Protocol": "tcp"}, {"TargetPort": 53}]}
     body = _update(api, cli, "--publish-rm", "80", EndpointSpec=ports)
     assert [p["TargetPort"] for p in body["EndpointSpec"]["Ports"]] == [53]
 
 
-def test_scale_waits_for_all(api: FakeApi, cli: Cli) -> None:
+def test_scale_waits_for_all(api, cli):
     web = _created(api, replicas=2)
     result = cli("service", "scale", "web=2")
     assert result.out == "web scaled to 2\n"
@@ -261,21 +258,21 @@ def test_scale_waits_for_all(api: FakeApi, cli: Cli) -> None:
     assert sent.body["Mode"] == {"Replicated": {"Replicas": 2}}
 
 
-def test_a_global_service_cannot_be_scaled(api: FakeApi, cli: Cli) -> None:
+def test_a_global_service_cannot_be_scaled(api, cli):
     _created(api, replicas=None, tasks=lambda _: [])
     result = cli("service", "scale", "web=2")
     assert result.status == 2
     assert "is global" in result.err
 
 
-def test_rollback_asks_for_the_previous_spec(api: FakeApi, cli: Cli) -> None:
+def test_rollback_asks_for_the_previous_spec(api, cli):
     web = _created(api)
     assert cli("service", "rollback", "-d", "web").status == 0
     [sent] = api.sent(f"POST /services/{web['ID']}/update")
     assert sent.query == {"version": "11", "rollback": "previous"}
 
 
-def test_the_wait_shows_each_change_once_and_the_reason(api: FakeApi, cli: Cli) -> None:
+def test_the_wait_shows_each_change_once_and_the_reason(api, cli):
     web = swarm.service("web", replicas=2)
     _created(api, replicas=2)
     why = "no suitable node (insufficient resources on 2 nodes)"
@@ -306,7 +303,7 @@ def test_the_wait_shows_each_change_once_and_the_reason(api: FakeApi, cli: Cli) 
     ]
 
 
-def test_a_task_that_falls_while_watched_starts_the_watch_again(api: FakeApi, cli: Cli) -> None:
+def test_a_task_that_falls_while_watched_starts_the_watch_again(api, cli):
     web = _created(api)
     polls: list[int] = []
 
@@ -319,7 +316,7 @@ def test_a_task_that_falls_while_watched_starts_the_watch_again(api: FakeApi, cl
     assert cli.now > 6.5
 
 
-def test_the_timeout_names_the_task_and_its_error(api: FakeApi, cli: Cli) -> None:
+def test_the_timeout_names_the_task_and_its_error(api, cli):
     def failing(web: Json) -> list[Json]:
         return [
             swarm.task(web, 1, "failed", err="exit 1", age=9, desired="shutdown", number=n)
@@ -337,7 +334,7 @@ def test_the_timeout_names_the_task_and_its_error(api: FakeApi, cli: Cli) -> Non
     ]
 
 
-def test_a_paused_update_ends_the_wait(api: FakeApi, cli: Cli) -> None:
+def test_a_paused_update_ends_the_wait(api, cli):
     web = _created(api)
     web["UpdateStatus"] = {"State": "paused", "Message": "task x failed"}
     result = cli("service", "update", "--image", "bad", "web")
@@ -345,7 +342,7 @@ def test_a_paused_update_ends_the_wait(api: FakeApi, cli: Cli) -> None:
     assert "the update was paused: task x failed" in result.err
 
 
-def test_an_update_that_was_rolled_back_is_no_success(api: FakeApi, cli: Cli) -> None:
+def test_an_update_that_was_rolled_back_is_no_success(api, cli):
     """Though the service runs as its spec says in the end: that is not the one that was asked."""
     web = _created(api)
     why = "update rolled back due to failure or early termination of task x"
@@ -364,7 +361,7 @@ def test_an_update_that_was_rolled_back_is_no_success(api: FakeApi, cli: Cli) ->
     assert len(polls) == 9
 
 
-def test_a_rollback_that_nobody_saw_is_none_either(api: FakeApi, cli: Cli) -> None:
+def test_a_rollback_that_nobody_saw_is_none_either(api, cli):
     """It may be over before the first look; then the task that failed says why."""
     web = _created(api, replicas=2)
     web["UpdateStatus"] = {"State": "rollback_completed", "Message": "rollback completed"}
@@ -377,14 +374,14 @@ def test_a_rollback_that_nobody_saw_is_none_either(api: FakeApi, cli: Cli) -> No
     assert "why:  web.1 on wrk-1: task: non-zero exit (1)" in result.err
 
 
-def test_a_rollback_that_was_asked_for_is_a_success(api: FakeApi, cli: Cli) -> None:
+def test_a_rollback_that_was_asked_for_is_a_success(api, cli):
     web = _created(api)
     web["UpdateStatus"] = {"State": "rollback_completed", "Message": "rollback completed"}
     web["PreviousSpec"] = web["Spec"]
     assert cli("service", "rollback", "web").status == 0
 
 
-def test_a_lost_leader_is_waited_for(api: FakeApi, cli: Cli) -> None:
+def test_a_lost_leader_is_waited_for(api, cli):
     """A write on the way survives an election; so does the wait for it."""
     web = _created(api)
     polls: list[int] = []
@@ -400,7 +397,7 @@ def test_a_lost_leader_is_waited_for(api: FakeApi, cli: Cli) -> None:
     assert result.err.count("no answer at the moment") == 1
 
 
-def test_silence_that_lasts_is_an_error(api: FakeApi, cli: Cli) -> None:
+def test_silence_that_lasts_is_an_error(api, cli):
     web = _created(api)
     refused = (503, {"message": "no leader", "code": "no-quorum"})
     api.on(f"GET /services/{web['ID']}", refused)
@@ -409,14 +406,14 @@ def test_silence_that_lasts_is_an_error(api: FakeApi, cli: Cli) -> None:
     assert cli.now > 30
 
 
-def test_a_global_service_without_a_node_does_not_wait_for_ever(api: FakeApi, cli: Cli) -> None:
+def test_a_global_service_without_a_node_does_not_wait_for_ever(api, cli):
     _created(api, replicas=None, tasks=lambda _: [])
     result = cli("service", "create", "--mode", "global", "nginx")
     assert result.status == 0
     assert "no node can run it" in result.err
 
 
-def test_there_is_nothing_to_wait_for_where_no_task_is_wanted(api: FakeApi, cli: Cli) -> None:
+def test_there_is_nothing_to_wait_for_where_no_task_is_wanted(api, cli):
     """Services that swarm-cronjob starts have ``replicas: 0``."""
     _created(api, replicas=0, tasks=lambda _: [])
     before = cli.now
@@ -424,9 +421,7 @@ def test_there_is_nothing_to_wait_for_where_no_task_is_wanted(api: FakeApi, cli:
     assert cli.now - before < 1
 
 
-def test_interrupting_the_wait_tells_how_to_follow(
-    api: FakeApi, cli: Cli, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_interrupting_the_wait_tells_how_to_follow(api, cli, monkeypatch):
     _created(api, replicas=1, tasks=lambda _: [])
 
     def interrupt(_: float) -> None:
@@ -438,7 +433,7 @@ def test_interrupting_the_wait_tells_how_to_follow(
     assert "the change continues; follow it with: swarmlet service ps web" in result.err
 
 
-def test_why_explains(api: FakeApi, cli: Cli) -> None:
+def test_why_explains(api, cli):
     web = _created(api, replicas=2)
     why = "no suitable node (scheduling constraints not satisfied on 2 nodes)"
     api.on("GET /tasks", [swarm.task(web, 1), swarm.task(web, 2, "pending", host="", err=why)])
@@ -449,7 +444,7 @@ def test_why_explains(api: FakeApi, cli: Cli) -> None:
     ]
 
 
-def test_what_running_tasks_say_of_their_nodes_is_told(api: FakeApi, cli: Cli) -> None:
+def test_what_running_tasks_say_of_their_nodes_is_told(api, cli):
     """Once for all that say the same: by ``why``, and at the end of a wait."""
     web = _created(api, replicas=2)
     told = "volume data already exists with other options (device)"
@@ -464,7 +459,7 @@ def test_what_running_tasks_say_of_their_nodes_is_told(api: FakeApi, cli: Cli) -
     assert cli("service", "scale", "web=2").err.count(told) == 1
 
 
-def test_why_tells_of_tasks_on_a_node_that_is_down(api: FakeApi, cli: Cli) -> None:
+def test_why_tells_of_tasks_on_a_node_that_is_down(api, cli):
     web = _created(api, replicas=1)
     api.on("GET /services/web", swarm.health(web, "running", UnheardNodes={"w9": 1}))
     assert cli("service", "why", "web").out.splitlines() == [
@@ -474,14 +469,14 @@ def test_why_tells_of_tasks_on_a_node_that_is_down(api: FakeApi, cli: Cli) -> No
     ]
 
 
-def test_why_tells_what_an_update_waits_for(api: FakeApi, cli: Cli) -> None:
+def test_why_tells_what_an_update_waits_for(api, cli):
     web = _created(api)
     words = "update in progress; waiting for task x: no suitable node"
     web["UpdateStatus"] = {"State": "updating", "Message": words}
     assert f"It is being updated: {words}." in cli("service", "why", "web").out
 
 
-def test_task_why_explains(api: FakeApi, cli: Cli) -> None:
+def test_task_why_explains(api, cli):
     web = _created(api)
     api.on("GET /services", [web])
     task = swarm.task(web, 1, "failed", err="exit 3")
@@ -492,19 +487,19 @@ def test_task_why_explains(api: FakeApi, cli: Cli) -> None:
     assert "exit 3" in told
 
 
-def test_rm_prints_the_names(api: FakeApi, cli: Cli) -> None:
+def test_rm_prints_the_names(api, cli):
     api.on("DELETE /services/web", None)
     assert cli("service", "rm", "web").out == "web\n"
 
 
-def test_inspect_pretty_leaves_out_what_is_not_set(api: FakeApi, cli: Cli) -> None:
+def test_inspect_pretty_leaves_out_what_is_not_set(api, cli):
     _created(api)
     lines = cli("service", "inspect", "--pretty", "web").out.splitlines()
     assert "Image:        nginx:1.29" in lines
     assert not [line for line in lines if line.endswith(":")]
 
 
-def test_a_task_that_falls_again_and_again_is_told_at_the_end(api: FakeApi, cli: Cli) -> None:
+def test_a_task_that_falls_again_and_again_is_told_at_the_end(api, cli):
     """It runs at the very moment when the time is up: the reason is told all the same."""
     web = _created(api)
     polls: list[int] = []
@@ -525,14 +520,14 @@ def test_a_task_that_falls_again_and_again_is_told_at_the_end(api: FakeApi, cli:
     assert result.err.splitlines().count("  web.1 on wrk-1: exit 3") == 1
 
 
-def test_a_timeout_shorter_than_the_watch_says_so(api: FakeApi, cli: Cli) -> None:
+def test_a_timeout_shorter_than_the_watch_says_so(api, cli):
     _created(api)
     result = cli("service", "create", "--timeout", "2s", "nginx")
     assert result.status == 9
     assert "too short to check that they keep running" in result.err
 
 
-def test_why_names_the_constraints_that_no_node_meets(api: FakeApi, cli: Cli) -> None:
+def test_why_names_the_constraints_that_no_node_meets(api, cli):
     web = _created(api)
     placement = web["Spec"]["TaskTemplate"].setdefault("Placement", {})
     placement["Constraints"] = ["node.role==worker"]
@@ -546,7 +541,7 @@ def test_why_names_the_constraints_that_no_node_meets(api: FakeApi, cli: Cli) ->
 NO_ROOM = "no suitable node (max replicas per node limit exceed)"
 
 
-def test_why_counts_a_task_that_ended_as_one_that_does_not_run(api: FakeApi, cli: Cli) -> None:
+def test_why_counts_a_task_that_ended_as_one_that_does_not_run(api, cli):
     bk = _created(api)
     bk["Spec"]["TaskTemplate"]["RestartPolicy"] = {"Condition": "on-failure"}
     ended = swarm.reason("ended", "web.1", state="complete")
@@ -559,7 +554,7 @@ def test_why_counts_a_task_that_ended_as_one_that_does_not_run(api: FakeApi, cli
     ]
 
 
-def test_why_names_the_port_that_a_start_first_update_waits_for(api: FakeApi, cli: Cli) -> None:
+def test_why_names_the_port_that_a_start_first_update_waits_for(api, cli):
     web = _created(api)
     web["Spec"]["UpdateConfig"] = {"Order": "start-first"}
     words = "no suitable node (host-mode port already in use on 1 node)"
@@ -575,9 +570,7 @@ def test_why_names_the_port_that_a_start_first_update_waits_for(api: FakeApi, cl
 
 
 @pytest.mark.parametrize("grown", [False, True])
-def test_a_release_does_not_wait_for_a_replica_without_a_place(
-    api: FakeApi, cli: Cli, *, grown: bool
-) -> None:
+def test_a_release_does_not_wait_for_a_replica_without_a_place(api, cli, *, grown):
     """Unless it was to have more replicas than before."""
     web = _created(api, replicas=3)
     before = {"Mode": {"Replicated": {"Replicas": 2 if grown else 3}}}
@@ -610,7 +603,7 @@ def test_a_release_does_not_wait_for_a_replica_without_a_place(
           "BindOptions": {"NonRecursive": True, "CreateMountpoint": True}}),
     ],
 )  # fmt: skip
-def test_each_field_of_a_mount_counts(api: FakeApi, cli: Cli, options: str, expected: Json) -> None:
+def test_each_field_of_a_mount_counts(api, cli, options, expected):
     _created(api)
     cli("service", "create", "-d", "--mount", f"dst=/data,{options}", "nginx")
     mounts = _spec(api)["TaskTemplate"]["ContainerSpec"]["Mounts"]
@@ -618,11 +611,11 @@ def test_each_field_of_a_mount_counts(api: FakeApi, cli: Cli, options: str, expe
 
 
 @pytest.mark.parametrize(("field", "reason"), [("ro=ture", "true or false"), ('"ro', "quotes")])
-def test_a_mistyped_field_of_a_mount_is_refused(cli: Cli, field: str, reason: str) -> None:
+def test_a_mistyped_field_of_a_mount_is_refused(cli, field, reason):
     assert reason in cli("service", "create", "--mount", f"dst=/data,{field}", "nginx").err
 
 
-def test_an_update_removes_old_values_that_defeat_new_ones(api: FakeApi, cli: Cli) -> None:
+def test_an_update_removes_old_values_that_defeat_new_ones(api, cli):
     container = {"Image": "nginx", "CapabilityAdd": ["NET_ADMIN", "CAP_SYS_TIME"]}
     logging = {"Name": "json-file", "Options": {"max-file": "3"}}
     web = _created(api, TaskTemplate={"ContainerSpec": container, "LogDriver": logging})
@@ -642,13 +635,13 @@ def test_an_update_removes_old_values_that_defeat_new_ones(api: FakeApi, cli: Cl
         ("--rollback", False),
     ],
 )
-def test_an_option_without_effect_is_warned_of(api, cli: Cli, options: str, warned: bool) -> None:
+def test_an_option_without_effect_is_warned_of(api, cli, options, warned):
     _created(api, EndpointSpec={"Ports": [{"PublishedPort": 8080, "TargetPort": 80}]})
     result = cli("service", "update", "-d", *options.split(), "web")
     assert ("no effect" in result.err) is warned
 
 
-def test_an_env_file_may_have_a_byte_order_mark_and_unset_names(api, cli: Cli, tmp_path) -> None:
+def test_an_env_file_may_have_a_byte_order_mark_and_unset_names(api, cli, tmp_path):
     _created(api)
     (tmp_path / "env").write_text("A=1\r\nNOT_SET_HERE\r\n", encoding="utf-8-sig")
     cli("service", "create", "-d", f"--env-file={tmp_path}/env", "nginx")

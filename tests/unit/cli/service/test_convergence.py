@@ -15,8 +15,7 @@ from swarmlet.cli.service.wait import PlainProgress
 from swarmlet.model.objects import TaskState
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli, Result
+from tests.unit.cli.conftest import Result
 
 Json = Any
 NODES = {n["ID"]: n for n in (swarm.node("mgr-1"), swarm.node("wrk-1"))}
@@ -27,31 +26,31 @@ def judged(service: Json, tasks: list[Json], nodes: Json = None) -> ServiceProgr
     return convergence.parse_progress(service | {"Health": health})
 
 
-def test_all_replicas_running_is_converged() -> None:
+def test_all_replicas_running_is_converged():
     web = swarm.service("web", replicas=2)
     standing = judged(web, [swarm.task(web, 1), swarm.task(web, 2)])
     assert standing.converged
     assert standing.line == "2/2  running"
 
 
-def test_missing_tasks_are_waiting() -> None:
+def test_missing_tasks_are_waiting():
     web = swarm.service("web", replicas=3)
     standing = judged(web, [swarm.task(web, 1), swarm.task(web, 2, "preparing")])
     assert not standing.converged
     assert standing.line == "1/3  1 preparing · 1 waiting"
 
 
-def test_no_replicas_is_converged_without_tasks() -> None:
+def test_no_replicas_is_converged_without_tasks():
     assert judged(swarm.service("web", replicas=0), []).converged
 
 
-def test_a_global_service_wants_as_many_as_there_are() -> None:
+def test_a_global_service_wants_as_many_as_there_are():
     agent = swarm.service("agent", replicas=None)
     tasks = [swarm.task(agent, 0, host="mgr-1"), swarm.task(agent, 0, "starting", host="wrk-1")]
     assert judged(agent, tasks).line == "1/2  1 starting"
 
 
-def test_a_global_service_that_fails_everywhere_is_not_converged() -> None:
+def test_a_global_service_that_fails_everywhere_is_not_converged():
     """Between two attempts a node has no task; only one that takes no tasks wants none."""
     agent = swarm.service("agent", replicas=None)
     tasks = [
@@ -64,20 +63,20 @@ def test_a_global_service_that_fails_everywhere_is_not_converged() -> None:
     assert judged(agent, tasks, NODES | {drained["ID"]: drained}).converged
 
 
-def test_a_task_on_a_node_that_is_down_does_not_count() -> None:
+def test_a_task_on_a_node_that_is_down_does_not_count():
     web = swarm.service("web")
     down = swarm.node("wrk-1", state="down")
     assert judged(web, [swarm.task(web, 1)], {down["ID"]: down}).running == 0
 
 
-def test_a_pending_task_tells_the_schedulers_reason() -> None:
+def test_a_pending_task_tells_the_schedulers_reason():
     web = swarm.service("web")
     why = "no suitable node (insufficient resources on 2 nodes)"
     [trouble] = judged(web, [swarm.task(web, 1, "pending", host="", err=why)]).problems
     assert str(trouble) == f"web.1: {why}"
 
 
-def test_a_task_that_fails_again_and_again_is_counted() -> None:
+def test_a_task_that_fails_again_and_again_is_counted():
     web = swarm.service("web")
     tasks = [
         swarm.task(web, 1, "failed", err="exit 1", age=30, desired="shutdown", number=1),
@@ -92,9 +91,7 @@ def test_a_task_that_fails_again_and_again_is_counted() -> None:
     ("condition", "state", "failed"),
     [("none", "failed", True), ("none", "complete", False), ("on-failure", "complete", False)],
 )
-def test_a_task_that_ends_for_good_ends_the_wait(
-    condition: str, state: str, *, failed: bool
-) -> None:
+def test_a_task_that_ends_for_good_ends_the_wait(condition, state, *, failed):
     """Docker's command line waits for ever here."""
     template = {"ContainerSpec": {}, "RestartPolicy": {"Condition": condition}}
     once = swarm.service("once", TaskTemplate=template)
@@ -103,7 +100,7 @@ def test_a_task_that_ends_for_good_ends_the_wait(
     assert standing.converged is not failed
 
 
-def test_the_last_attempt_ends_the_wait() -> None:
+def test_the_last_attempt_ends_the_wait():
     policy = {"Condition": "any", "MaxAttempts": 2, "Delay": 1_000_000_000}
     web = swarm.service("web", TaskTemplate={"ContainerSpec": {}, "RestartPolicy": policy})
     attempts = [swarm.task(web, 1, "failed", desired="shutdown", number=n) for n in range(3)]
@@ -111,7 +108,7 @@ def test_the_last_attempt_ends_the_wait() -> None:
     assert not judged(web, attempts[:2]).failed
 
 
-def test_a_slot_left_by_scaling_down_is_no_failure() -> None:
+def test_a_slot_left_by_scaling_down_is_no_failure():
     template = {"ContainerSpec": {}, "RestartPolicy": {"Condition": "none"}}
     web = swarm.service("web", replicas=1, TaskTemplate=template)
     tasks = [swarm.task(web, 1), swarm.task(web, 2, "failed", desired="shutdown")]
@@ -128,13 +125,13 @@ def test_a_slot_left_by_scaling_down_is_no_failure() -> None:
         ("rollback_completed", "rollback completed", "", False),
     ],
 )
-def test_the_update_has_its_say(state: str, message: str, failed: str, *, updating: bool) -> None:
+def test_the_update_has_its_say(state, message, failed, *, updating):
     web = swarm.service("web") | {"UpdateStatus": {"State": state, "Message": message}}
     standing = judged(web, [swarm.task(web, 1)])
     assert (standing.failed, standing.updating) == (failed, updating)
 
 
-def test_a_rollback_was_automatic_if_no_previous_spec_is_left() -> None:
+def test_a_rollback_was_automatic_if_no_previous_spec_is_left():
     web = swarm.service("web") | {"UpdateStatus": {"State": "rollback_completed"}}
     assert judged(web, [swarm.task(web, 1)]).rolled_back == "the update was rolled back"
     assert not judged(web | {"PreviousSpec": web["Spec"]}, [swarm.task(web, 1)]).rolled_back
@@ -147,9 +144,7 @@ _STATES = st.sampled_from([state.api_name for state in TaskState])
     st.integers(0, 5),
     st.lists(st.tuples(st.integers(1, 5), _STATES, _STATES, st.integers(0, 3)), max_size=12),
 )
-def test_judging_never_counts_more_than_there_is(
-    replicas: int, states: list[tuple[int, str, str, int]]
-) -> None:
+def test_judging_never_counts_more_than_there_is(replicas, states):
     web = swarm.service("web", replicas=replicas)
     tasks = [
         swarm.task(web, slot, state, desired=desired, number=n)
@@ -161,7 +156,7 @@ def test_judging_never_counts_more_than_there_is(
         assert standing.running == replicas
 
 
-def test_what_flaps_does_not_fill_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
+def test_what_flaps_does_not_fill_a_pipe(capsys):
     lines = PlainProgress(App())
     for _ in range(64):
         lines.show([ServiceProgress("web", 1, 0, {"starting": 1})], stable_in=None)
@@ -176,7 +171,7 @@ def test_what_flaps_does_not_fill_a_pipe(capsys: pytest.CaptureFixture[str]) -> 
     assert told[-2] == "service web: 1/1  running (64 times)"
 
 
-def test_the_live_view_draws_bars_and_reasons() -> None:
+def test_the_live_view_draws_bars_and_reasons():
     web = swarm.service("[red]web", replicas=4)
     tasks = [swarm.task(web, 1), swarm.task(web, 2, "pending", host="", err="no node")]
     text = render_progress([judged(web, tasks)], stable_in=None, height=24).plain
@@ -186,7 +181,7 @@ def test_the_live_view_draws_bars_and_reasons() -> None:
     ]
 
 
-def test_the_live_view_fits_the_screen() -> None:
+def test_the_live_view_fits_the_screen():
     standings = [ServiceProgress(f"s{i}", 1, i % 2) for i in range(100)]
     assert len(render_progress(standings, stable_in=3.0, height=24).plain.splitlines()) <= 24
 
@@ -198,7 +193,7 @@ RUNNING = swarm.health(WEB, "running")
 
 
 @pytest.fixture
-def create(api: FakeApi, cli: Cli, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
+def create(api, cli, monkeypatch):
     """Creates a service that runs after half an hour, and has this reason until then."""
     monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 50.0)
 
@@ -220,35 +215,35 @@ def no_place() -> Json:
     return swarm.reason("no-place", "web.1", "no suitable node")
 
 
-def test_a_task_without_a_node_ends_the_wait_and_names_the_constraint(create) -> None:
+def test_a_task_without_a_node_ends_the_wait_and_names_the_constraint(create):
     result = create(no_place, "pending")
     assert result.status == 9
     assert "web made no progress for 150 s" in result.err
     assert "web.1: no suitable node; no node meets a==b" in result.err
 
 
-def test_a_timeout_replaces_the_progress_deadline(create) -> None:
+def test_a_timeout_replaces_the_progress_deadline(create):
     assert create(no_place, "pending", "--timeout=1h").status == 0
 
 
 @pytest.mark.parametrize("cause", ["failing", "restarting"])
-def test_a_crash_loop_ends_the_wait(create, cli: Cli, cause: str) -> None:
+def test_a_crash_loop_ends_the_wait(create, cli, cause):
     result = create(lambda: swarm.reason(cause, "web.1") | {"TaskID": str(cli.now)}, "ready")
     assert result.status == 9
     assert "web made no progress for 150 s" in result.err
 
 
-def test_a_slow_start_after_one_failure_is_waited_for(create) -> None:
+def test_a_slow_start_after_one_failure_is_waited_for(create):
     assert create(lambda: swarm.reason("failing", "web.1"), "preparing").status == 0
 
 
-def test_a_command_that_ends_at_once_is_a_reason() -> None:
+def test_a_command_that_ends_at_once_is_a_reason():
     ended = [swarm.task(WEB, 1, "complete", desired="shutdown", number=n) for n in (1, 2)]
     [trouble] = judged(WEB, [*ended, swarm.task(WEB, 1, "ready", age=1)]).problems
     assert str(trouble) == "web.1 on wrk-1: ended with exit code 0, and is started again (2 times)"
 
 
-def test_the_whole_list_of_tasks_names_the_constraint(api: FakeApi, cli: Cli) -> None:
+def test_the_whole_list_of_tasks_names_the_constraint(api, cli):
     task = swarm.task(WEB, 1, "pending", host="", err="no suitable node")
     reason = no_place() | {"TaskID": task["ID"], "Lacking": ["no node meets a==b"]}
     api.on("GET /services/web", WEB)

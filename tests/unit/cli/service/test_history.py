@@ -8,8 +8,6 @@ from swarmlet.cli.common.diff import summarize_fields
 from swarmlet.model.spec_diff import diff_specs
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 Json = Any
 
@@ -50,11 +48,11 @@ CHANGES = [
 
 
 @pytest.fixture(autouse=True)
-def _web(api: FakeApi) -> None:
+def _web(api):
     api.on("GET /swarmlet/services/web/history", CHANGES)
 
 
-def test_who_when_from_where_and_what(cli: Cli) -> None:
+def test_who_when_from_where_and_what(cli):
     found = [line.split("   ") for line in cli("service", "history", "web").out.splitlines()]
     cells = [[cell.strip() for cell in line if cell.strip()] for line in found]
     assert cells[0] == ["VERSION", "WHEN", "WHO", "FROM", "WITH", "CHANGE"]
@@ -66,7 +64,7 @@ def test_who_when_from_where_and_what(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize("order", [("web", "--diff"), ("--diff", "web")])
-def test_the_fields_of_all_changes(cli: Cli, order: tuple[str, str]) -> None:
+def test_the_fields_of_all_changes(cli, order):
     lines = cli("service", "history", *order).out.splitlines()
     assert lines[0].startswith("version 30, ")
     assert lines[0].endswith(" ago, by the cluster")
@@ -80,7 +78,7 @@ def test_the_fields_of_all_changes(cli: Cli, order: tuple[str, str]) -> None:
     assert lines[-2:] == [f"  {IMAGE}", '    + "nginx"']
 
 
-def test_the_fields_of_one_change(cli: Cli) -> None:
+def test_the_fields_of_one_change(cli):
     lines = cli("service", "history", "web", "--diff", "20").out.splitlines()
     assert lines[1:] == ["  the changed fields are not stored"]
     missing = cli("service", "history", "web", "--diff", "21")
@@ -88,17 +86,17 @@ def test_the_fields_of_one_change(cli: Cli) -> None:
     assert "version 21 of web is not in the history" in missing.err
 
 
-def test_programs_get_all_of_it(cli: Cli) -> None:
+def test_programs_get_all_of_it(cli):
     lines = cli("service", "history", "web", "--format", "json").out.splitlines()
     assert [json.loads(line) for line in lines] == CHANGES
     assert cli("service", "history", "web", "--format", "{{.Who}}").out.splitlines()[1] == "laptop"
 
 
-def test_whose_history_must_be_said(cli: Cli) -> None:
+def test_whose_history_must_be_said(cli):
     assert cli("service", "history").status == 2
 
 
-def test_a_described_service_has_its_last_changes(api: FakeApi, cli: Cli) -> None:
+def test_a_described_service_has_its_last_changes(api, cli):
     web = swarm.service("web")
     api.on("GET /services/web", web)
     described = cli("service", "inspect", "--pretty", "web").out
@@ -108,7 +106,7 @@ def test_a_described_service_has_its_last_changes(api: FakeApi, cli: Cli) -> Non
     assert described.splitlines()[-1].endswith(" by root (ann): created")
 
 
-def test_the_way_back_to_a_version(api: FakeApi, cli: Cli) -> None:
+def test_the_way_back_to_a_version(api, cli):
     web = swarm.service("web")
     api.on("GET /services/web", web)
     api.on(f"POST /services/{web['ID']}/update", {})
@@ -117,7 +115,7 @@ def test_the_way_back_to_a_version(api: FakeApi, cli: Cli) -> None:
         assert api.requests[-1].query["rollback"] == word
 
 
-def test_a_few_words_name_what_matters_first() -> None:
+def test_a_few_words_name_what_matters_first():
     before: Json = {
         "Labels": {"com.docker.stack.image": "a"},
         "Mode": {"Replicated": {"Replicas": 2}},
@@ -136,7 +134,7 @@ def test_a_few_words_name_what_matters_first() -> None:
     assert summarize_fields(diff_specs(pinned, newer)) == "image a (another digest)"
 
 
-def test_lists_are_compared_by_item_and_a_new_order_is_a_change() -> None:
+def test_lists_are_compared_by_item_and_a_new_order_is_a_change():
     one, two, three = ({"Env": env} for env in (["A=1", "B=1"], ["A=1", "B=2"], ["B=1", "A=1"]))
     assert [(d.before, d.after) for d in diff_specs(one, two)] == [(["B=1"], ["B=2"])]
     assert [(d.before, d.after) for d in diff_specs(one, three)] == [(one["Env"], three["Env"])]

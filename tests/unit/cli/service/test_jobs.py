@@ -6,8 +6,6 @@ import pytest
 from swarmlet.cli.service.convergence import ServiceProgress
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 from tests.unit.cli.service.test_convergence import judged
 
 Json = Any
@@ -43,23 +41,21 @@ def a_task(job: Json, slot: int, state: str, **how: Json) -> Json:
         (["global-job"], {"GlobalJob": {}}),
     ],
 )
-def test_a_job_is_created_as_dockers_client_does_it(
-    api: FakeApi, cli: Cli, options: list[str], mode: Json
-) -> None:
+def test_a_job_is_created_as_dockers_client_does_it(api, cli, options, mode):
     api.on("POST /services/create", {"ID": "j"})
     cli("service", "create", "-d", "--no-resolve-image", "--mode", *options, "sums")
     assert api.sent("POST /services/create")[0].body["Mode"] == mode
 
 
 @pytest.mark.parametrize("mode", ["replicated", "global", "global-job"])
-def test_only_a_job_with_a_number_has_tasks_at_a_time(api: FakeApi, cli: Cli, mode: str) -> None:
+def test_only_a_job_with_a_number_has_tasks_at_a_time(api, cli, mode):
     result = cli("service", "create", "--mode", mode, "--max-concurrent=2", "sums")
     assert result.status == 2
     assert "--mode replicated-job" in result.err
     assert not api.sent("POST /services/create")
 
 
-def test_the_wait_ends_when_the_job_is_complete(api: FakeApi, cli: Cli) -> None:
+def test_the_wait_ends_when_the_job_is_complete(api, cli):
     """At once: what has completed need not be watched. The last task takes three looks."""
     job = a_job(total=2, at_a_time=1)
     api.on("POST /services/create", {"ID": job["ID"]})
@@ -76,7 +72,7 @@ def test_the_wait_ends_when_the_job_is_complete(api: FakeApi, cli: Cli) -> None:
     ]
 
 
-def test_scaling_a_job_changes_how_much_is_to_be_done(api: FakeApi, cli: Cli) -> None:
+def test_scaling_a_job_changes_how_much_is_to_be_done(api, cli):
     job = a_job(total=2)
     api.on("GET /services/sums", job)
     api.on(f"POST /services/{job['ID']}/update", {})
@@ -92,9 +88,7 @@ def test_scaling_a_job_changes_how_much_is_to_be_done(api: FakeApi, cli: Cli) ->
         (None, (1, 2, 3), "global job   1/2 (3/5 completed)"),
     ],
 )
-def test_lists_show_how_much_is_completed(
-    api: FakeApi, cli: Cli, total: int | None, counts: tuple[int, int, int], shown: str
-) -> None:
+def test_lists_show_how_much_is_completed(api, cli, total, counts, shown):
     names = ("RunningTasks", "DesiredTasks", "CompletedTasks")
     status = dict(zip(names, counts, strict=True))
     api.on("GET /services", [{**a_job(total), "ServiceStatus": status}])
@@ -108,7 +102,7 @@ def standing(job: Json, *tasks: Json) -> ServiceProgress:
     return judged(job, list(tasks))
 
 
-def test_attempts_on_several_nodes_are_of_one_slot() -> None:
+def test_attempts_on_several_nodes_are_of_one_slot():
     """Also of the first, whose number is not written."""
     job = a_job(total=1)
     failed = a_task(job, 0, "failed", host="mgr-1", desired="shutdown", err="exit 1", age=9)
@@ -120,7 +114,7 @@ def test_attempts_on_several_nodes_are_of_one_slot() -> None:
     assert standing(job, failed, a_task(job, 0, "complete", number=1)).converged
 
 
-def test_a_slot_that_waits_for_its_next_try_is_no_failure() -> None:
+def test_a_slot_that_waits_for_its_next_try_is_no_failure():
     """Not after a long time either: others may take the room."""
     policy = {"Condition": "on-failure", "MaxAttempts": 2}
     job = a_job(total=2, RestartPolicy=policy)
@@ -129,7 +123,7 @@ def test_a_slot_that_waits_for_its_next_try_is_no_failure() -> None:
     assert standing(job, *failed).failed == "1 of 2 tasks failed and will not be started again"
 
 
-def test_without_restarts_a_failure_ends_the_wait() -> None:
+def test_without_restarts_a_failure_ends_the_wait():
     job = a_job(total=None, RestartPolicy={"Condition": "none"})
     failed = a_task(job, 0, "failed", desired="shutdown")
     done = a_task(job, 0, "complete", host="mgr-1")

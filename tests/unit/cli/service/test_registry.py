@@ -3,7 +3,6 @@
 import base64
 import json
 import threading
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -57,7 +56,7 @@ def _image(spec: Json) -> str:
 
 
 @pytest.fixture
-def stack(api: FakeApi, tmp_path: Path) -> tuple[str, ...]:
+def stack(api, tmp_path):
     """A stack of three services that is not deployed yet; the command that deploys it."""
     path = tmp_path / "stack.yml"
     path.write_text(FILE)
@@ -94,12 +93,12 @@ def _updates(api: FakeApi) -> dict[str, Json]:
         ("localhost/x:2", "localhost/x:2"),
     ],
 )
-def test_names_are_written_as_docker_writes_them(image: str, name: str) -> None:
+def test_names_are_written_as_docker_writes_them(image, name):
     assert familiar_image_name(image) == name
     assert same_name(f"{name}@{DIGEST}", image)
 
 
-def test_create_records_the_digest_and_the_platforms(api: FakeApi, cli: Cli) -> None:
+def test_create_records_the_digest_and_the_platforms(api, cli):
     _service(api)
     _known(api, POSTGRES)
     result = cli("service", "create", "-d", "--constraint", "node.role==worker", POSTGRES)
@@ -111,14 +110,14 @@ def test_create_records_the_digest_and_the_platforms(api: FakeApi, cli: Cli) -> 
 
 
 @pytest.mark.parametrize("image", [f"nginx@{DIGEST}", f"nginx:1.29@{DIGEST}"])
-def test_a_pinned_image_is_nobodys_question(api: FakeApi, cli: Cli, image: str) -> None:
+def test_a_pinned_image_is_nobodys_question(api, cli, image):
     _service(api)
     assert cli("service", "create", "-d", image).err == ""
     assert _image(_sent(api, "POST /services/create")) == image
     assert len(api.requests) == 1
 
 
-def test_nobody_is_asked_who_shall_not_be(api: FakeApi, cli: Cli) -> None:
+def test_nobody_is_asked_who_shall_not_be(api, cli):
     web = _service(api, f"nginx:1@{DIGEST}", placement={"Platforms": [AMD64]})
     cli("service", "create", "-d", "--no-resolve-image", "nginx")
     assert _image(_sent(api, "POST /services/create")) == "nginx"
@@ -139,9 +138,7 @@ def test_nobody_is_asked_who_shall_not_be(api: FakeApi, cli: Cli) -> None:
         ([], "the engine's answer has no digest"),
     ],
 )
-def test_without_a_digest_the_name_stays_and_a_warning_is_given(
-    api: FakeApi, cli: Cli, answer: Json, why: str
-) -> None:
+def test_without_a_digest_the_name_stays_and_a_warning_is_given(api, cli, answer, why):
     _service(api)
     api.on("GET /distribution/nginx:latest/json", answer)
     result = cli("service", "create", "-d", "nginx")
@@ -150,9 +147,7 @@ def test_without_a_digest_the_name_stays_and_a_warning_is_given(
     assert _image(_sent(api, "POST /services/create")) == "nginx"
 
 
-def test_registries_are_asked_at_the_same_time(
-    api: FakeApi, cli: Cli, stack: tuple[str, ...]
-) -> None:
+def test_registries_are_asked_at_the_same_time(api, cli, stack):
     """So silent ones cost one time-out in all: here none answers before both were asked."""
     together = threading.Barrier(2)
 
@@ -165,9 +160,7 @@ def test_registries_are_asked_at_the_same_time(
     assert "warning" not in cli(*stack).err
 
 
-def test_a_silent_registry_is_given_up_and_named_once(
-    api: FakeApi, cli: Cli, stack: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_silent_registry_is_given_up_and_named_once(api, cli, stack, monkeypatch):
     """Though two services have the image."""
     monkeypatch.setattr(registry, "PATIENCE", 1.0)
     over = threading.Event()
@@ -181,14 +174,14 @@ def test_a_silent_registry_is_given_up_and_named_once(
     assert len(api.sent("GET /distribution/nginx:latest/json")) == 1
 
 
-def test_a_daemon_that_is_not_there_is_no_registrys_fault(tmp_path: Path) -> None:
+def test_a_daemon_that_is_not_there_is_no_registrys_fault(tmp_path):
     result = Cli(tmp_path / "none.sock")("service", "create", "-d", "nginx")
     assert result.status != 0
     assert "registry" not in result.err
     assert "cannot reach the swarmlet daemon" in result.err
 
 
-def test_update_asks_for_a_new_image_only(api: FakeApi, cli: Cli) -> None:
+def test_update_asks_for_a_new_image_only(api, cli):
     web = _service(api, f"nginx:1@{OTHER}", placement={"Platforms": [AMD64]})
     route = f"POST /services/{web['ID']}/update"
     cli("service", "update", "-d", "--env-add", "A=1", "web")
@@ -203,7 +196,7 @@ def test_update_asks_for_a_new_image_only(api: FakeApi, cli: Cli) -> None:
     assert _image(_sent(api, route)) == f"nginx:1@{DIGEST}"
 
 
-def test_an_update_that_is_repeated_asks_once(api: FakeApi, cli: Cli) -> None:
+def test_an_update_that_is_repeated_asks_once(api, cli):
     web = _service(api)
     answers = iter([(500, {"message": "update out of sequence"}), None])
     api.on(f"POST /services/{web['ID']}/update", lambda _: next(answers))
@@ -211,9 +204,7 @@ def test_an_update_that_is_repeated_asks_once(api: FakeApi, cli: Cli) -> None:
     assert len(api.sent("GET /distribution/nginx:2/json")) == 1
 
 
-def test_a_stack_keeps_what_was_written_in_its_label(
-    api: FakeApi, cli: Cli, stack: tuple[str, ...]
-) -> None:
+def test_a_stack_keeps_what_was_written_in_its_label(api, cli, stack):
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
     assert cli(*stack).status == 0
@@ -227,9 +218,7 @@ def test_a_stack_keeps_what_was_written_in_its_label(
 @pytest.mark.parametrize(
     ("when", "moves"), [("always", True), ("changed", False), ("never", False)]
 )
-def test_a_tag_that_moved_counts_only_when_always_is_said(
-    api: FakeApi, cli: Cli, stack: tuple[str, ...], when: str, *, moves: bool
-) -> None:
+def test_a_tag_that_moved_counts_only_when_always_is_said(api, cli, stack, when, *, moves):
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
     cli(*stack)
@@ -243,9 +232,7 @@ def test_a_tag_that_moved_counts_only_when_always_is_said(
     assert bool([r for r in api.requests if "distribution" in r.path]) == moves
 
 
-def test_a_redeployment_without_the_registry_restarts_nothing(
-    api: FakeApi, cli: Cli, stack: tuple[str, ...]
-) -> None:
+def test_a_redeployment_without_the_registry_restarts_nothing(api, cli, stack):
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
     cli(*stack)
@@ -260,9 +247,7 @@ def test_a_redeployment_without_the_registry_restarts_nothing(
     )
 
 
-def test_changed_asks_for_new_services_and_leaves_the_others_alone(
-    api: FakeApi, cli: Cli, stack: tuple[str, ...]
-) -> None:
+def test_changed_asks_for_new_services_and_leaves_the_others_alone(api, cli, stack):
     """Though both have the same image."""
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
@@ -275,9 +260,7 @@ def test_changed_asks_for_new_services_and_leaves_the_others_alone(
     assert _image(_sent(api, "POST /services/create")) == f"nginx:latest@{OTHER}"
 
 
-def test_an_image_that_somebody_else_set_goes_back_to_the_files(
-    api: FakeApi, cli: Cli, stack: tuple[str, ...]
-) -> None:
+def test_an_image_that_somebody_else_set_goes_back_to_the_files(api, cli, stack):
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
     cli(*stack)
@@ -292,7 +275,7 @@ def test_an_image_that_somebody_else_set_goes_back_to_the_files(
 
 
 @pytest.fixture
-def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def config(tmp_path, monkeypatch):
     """Docker's configuration file, to be written."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     return tmp_path / "config.json"
@@ -302,7 +285,7 @@ def _login(headers: dict[str, str]) -> Json:
     return json.loads(base64.urlsafe_b64decode(headers["X-Registry-Auth"]))
 
 
-def test_the_registry_is_asked_with_the_users_login(api: FakeApi, cli: Cli, config: Path) -> None:
+def test_the_registry_is_asked_with_the_users_login(api, cli, config):
     auth = base64.b64encode(b"me:pass:word").decode()
     config.write_text(json.dumps({"auths": {"reg.example:5000": {"auth": auth}}}))
     _service(api)
@@ -326,15 +309,13 @@ def test_the_registry_is_asked_with_the_users_login(api: FakeApi, cli: Cli, conf
         ("reg.example/x", {"reg.example": {"registrytoken": "t"}}, {"registrytoken": "t"}),
     ],
 )  # fmt: skip
-def test_logins_in_every_form_docker_wrote(
-    config: Path, image: str, entry: Json, login: Json
-) -> None:
+def test_logins_in_every_form_docker_wrote(config, image, entry, login):
     config.write_text(json.dumps({"auths": entry}))
     assert login.items() <= _login(auth_header(image)).items()
 
 
 @pytest.mark.parametrize("image", ["nginx", "other.example/x"])
-def test_the_login_of_another_registry_stays_at_home(config: Path, image: str) -> None:
+def test_the_login_of_another_registry_stays_at_home(config, image):
     config.write_text(json.dumps({"auths": {"reg.example": {"username": "u"}}}))
     assert auth_header(image) == {}
 
@@ -350,7 +331,7 @@ def test_the_login_of_another_registry_stays_at_home(config: Path, image: str) -
         ('{"credHelpers": {"reg.example": "ecr"}}', "is kept by a credential helper"),
     ],
 )
-def test_a_login_that_cannot_be_had_is_said(config: Path, text: str, said: str) -> None:
+def test_a_login_that_cannot_be_had_is_said(config, text, said):
     config.write_text(text)
     with pytest.raises(BadValue, match=said):
         auth_header("reg.example/x")

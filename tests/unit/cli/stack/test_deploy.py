@@ -14,7 +14,6 @@ from swarmlet.model.specs import ServiceSpec
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Pieces
-from tests.unit.cli.conftest import Cli
 from tests.unit.stack.stacks import stack_of
 
 Json = Any
@@ -27,7 +26,7 @@ NAMESPACE = {"com.docker.stack.namespace": "shop"}
 
 
 @pytest.fixture
-def shop(tmp_path: Path) -> str:
+def shop(tmp_path):
     path = tmp_path / "shop.yml"
     path.write_text(SHOP)
     return str(path)
@@ -72,7 +71,7 @@ def _shop() -> tuple[Json, Json]:
     return _member("web", "nginx:1.29", replicas=2), _member("db", "postgres:17")
 
 
-def test_deploy_creates_and_waits(api: FakeApi, cli: Cli, shop: str) -> None:
+def test_deploy_creates_and_waits(api, cli, shop):
     web, db = _shop()
     _running(api, web, db)
     api.on("GET /services", [])
@@ -96,7 +95,7 @@ def test_deploy_creates_and_waits(api: FakeApi, cli: Cli, shop: str) -> None:
     assert first.body["Labels"] == NAMESPACE | {"com.docker.stack.image": "nginx:1.29"}
 
 
-def test_deploying_the_same_again_changes_nothing(api: FakeApi, cli: Cli, shop: str) -> None:
+def test_deploying_the_same_again_changes_nothing(api, cli, shop):
     """Nothing may restart: not one update is sent. What has run for long need not be watched."""
     _running(api, *_shop(), age=60)
     result = cli("stack", "deploy", "-c", shop, "shop")
@@ -109,9 +108,7 @@ def test_deploying_the_same_again_changes_nothing(api: FakeApi, cli: Cli, shop: 
 @pytest.mark.parametrize(
     ("rerun", "said"), [("always", "would run again"), ("on-change", "unchanged")]
 )
-def test_a_job_runs_at_each_deployment_if_no_label_says_else(
-    api: FakeApi, cli: Cli, tmp_path: Path, rerun: str, said: str
-) -> None:
+def test_a_job_runs_at_each_deployment_if_no_label_says_else(api, cli, tmp_path, rerun, said):
     path = tmp_path / "job.yml"
     path.write_text(
         "services: {web: {image: 'nginx:1.29', deploy: {mode: replicated-job, x-swarmlet: "
@@ -125,17 +122,13 @@ def test_a_job_runs_at_each_deployment_if_no_label_says_else(
     assert result.out == f"service shop_web  {said}\n"
 
 
-def test_tasks_that_began_a_moment_ago_are_watched_though_nothing_changed(
-    api: FakeApi, cli: Cli, shop: str
-) -> None:
+def test_tasks_that_began_a_moment_ago_are_watched_though_nothing_changed(api, cli, shop):
     """A deployment that was cut off is often repeated at once."""
     _running(api, *_shop(), age=1)
     assert "keep running" in cli("stack", "deploy", "-c", shop, "shop").err
 
 
-def test_an_update_that_was_rolled_back_before_is_forgotten(
-    api: FakeApi, cli: Cli, shop: str
-) -> None:
+def test_an_update_that_was_rolled_back_before_is_forgotten(api, cli, shop):
     """Who then deploys what runs gets what the file says."""
     web, db = _shop()
     web["UpdateStatus"] = {"State": "rollback_completed", "Message": "rollback completed"}
@@ -143,7 +136,7 @@ def test_an_update_that_was_rolled_back_before_is_forgotten(
     assert cli("stack", "deploy", "-c", shop, "shop").status == 0
 
 
-def test_an_update_that_was_paused_goes_on(api: FakeApi, cli: Cli, shop: str) -> None:
+def test_an_update_that_was_paused_goes_on(api, cli, shop):
     """The command is repeated once its reason is mended, though the file says the same."""
     web, db = _shop()
     web["UpdateStatus"] = {"State": "paused", "Message": "update paused due to task x"}
@@ -153,7 +146,7 @@ def test_an_update_that_was_paused_goes_on(api: FakeApi, cli: Cli, shop: str) ->
     assert not api.sent(f"POST /services/{db['ID']}/update")
 
 
-def test_deploying_a_change_updates_that_service_only(api: FakeApi, cli: Cli, shop: str) -> None:
+def test_deploying_a_change_updates_that_service_only(api, cli, shop):
     web, db = _member("web", "nginx:1.28", replicas=2), _member("db", "postgres:17")
     _running(api, web, db)
     assert cli("stack", "deploy", "-d", "-c", shop, "shop").status == 0
@@ -163,7 +156,7 @@ def test_deploying_a_change_updates_that_service_only(api: FakeApi, cli: Cli, sh
     assert sent.body["TaskTemplate"]["ContainerSpec"]["Image"] == "nginx:1.29"
 
 
-def test_an_update_that_meets_another_is_repeated(api: FakeApi, cli: Cli, shop: str) -> None:
+def test_an_update_that_meets_another_is_repeated(api, cli, shop):
     web, db = _member("web", "nginx:1.28", replicas=2), _member("db", "postgres:17")
     _running(api, web, db)
     answers = iter([(500, {"message": "update out of sequence"}), None])
@@ -171,7 +164,7 @@ def test_an_update_that_meets_another_is_repeated(api: FakeApi, cli: Cli, shop: 
     assert cli("stack", "deploy", "-d", "-c", shop, "shop").status == 0
 
 
-def test_an_image_stays_pinned_while_the_file_says_the_same() -> None:
+def test_an_image_stays_pinned_while_the_file_says_the_same():
     before = _member("web", "nginx:1.29")["Spec"]
     before["TaskTemplate"]["ContainerSpec"]["Image"] = "nginx:1.29@sha256:abc"
     spec = _member("web", "nginx:1.29")["Spec"]
@@ -207,7 +200,7 @@ secrets: {s: {content: x}}
 """
 
 
-def test_what_the_server_shows_of_a_spec_says_the_same() -> None:
+def test_what_the_server_shows_of_a_spec_says_the_same():
     """So that the same file deployed again changes nothing."""
     for spec in stack_of(PARTLY_SAID).services:
         stored = strip_client_defaults(msgspec.convert(spec, ServiceSpec))
@@ -215,7 +208,7 @@ def test_what_the_server_shows_of_a_spec_says_the_same() -> None:
         assert preserve_unmanaged_fields(spec, shown) == comparable(shown)
 
 
-def test_the_order_of_ports_says_nothing() -> None:
+def test_the_order_of_ports_says_nothing():
     """Docker's client sorts them; others take the file's order."""
     web, dns, any_ = (
         {"PublishedPort": 80, "TargetPort": 8080},
@@ -226,13 +219,13 @@ def test_the_order_of_ports_says_nothing() -> None:
     assert comparable(before) == comparable({"EndpointSpec": {"Ports": [any_, dns, web]}})
 
 
-def test_what_has_the_users_own_keys_is_not_tidied() -> None:
+def test_what_has_the_users_own_keys_is_not_tidied():
     spec = {"Labels": {"Mode": "vip", "empty": ""}, "EndpointSpec": {"Mode": "vip"}, "X": 0}
     assert comparable(spec) == {"Labels": {"Mode": "vip", "empty": ""}}
     assert comparable({"Replicated": {"Replicas": 0}}) == {"Replicated": {"Replicas": 0}}
 
 
-def test_services_that_left_the_file_are_named_or_pruned(api: FakeApi, cli: Cli, shop: str) -> None:
+def test_services_that_left_the_file_are_named_or_pruned(api, cli, shop):
     old = _member("old", "x")
     _running(api, *_shop(), old)
     assert "shop_old  is not in the file" in cli("stack", "deploy", "-d", "-c", shop, "shop").err
@@ -249,7 +242,7 @@ def _publishing(name: str, port: int) -> Json:
     return found
 
 
-def test_a_port_that_others_have_is_told_before_anything_is_made(api: FakeApi, cli: Cli) -> None:
+def test_a_port_that_others_have_is_told_before_anything_is_made(api, cli):
     theirs = _publishing("web", 80)
     theirs["Spec"] |= {"Name": "other_web", "Labels": {}}
     api.on("GET /services", lambda r: [] if r.filters else [theirs])
@@ -260,7 +253,7 @@ def test_a_port_that_others_have_is_told_before_anything_is_made(api: FakeApi, c
     assert not [r for r in api.requests if r.method == "POST"]
 
 
-def test_a_port_moves_from_one_service_to_another(api: FakeApi, cli: Cli) -> None:
+def test_a_port_moves_from_one_service_to_another(api, cli):
     """Who has it gives it up first, whatever the order of the file."""
     old, web = _publishing("old", 80), _publishing("web", 443)
     _running(api, old, web)
@@ -278,7 +271,7 @@ def test_a_port_moves_from_one_service_to_another(api: FakeApi, cli: Cli) -> Non
     ]  # fmt: skip
 
 
-def test_a_bad_file_names_all_and_deploys_nothing(api: FakeApi, cli: Cli) -> None:
+def test_a_bad_file_names_all_and_deploys_nothing(api, cli):
     text = "services:\n  web:\n    image: x\n    depend_on: [a]\n    uts: host\n"
     result = cli("stack", "deploy", "-c", "-", "shop", stdin=text)
     assert result.status == 8
@@ -296,7 +289,7 @@ def test_a_bad_file_names_all_and_deploys_nothing(api: FakeApi, cli: Cli) -> Non
     assert not api.requests
 
 
-def test_a_stack_that_does_not_converge_names_the_task(api: FakeApi, cli: Cli, shop: str) -> None:
+def test_a_stack_that_does_not_converge_names_the_task(api, cli, shop):
     web, db = _shop()
     _running(api, web, db)
     bad = swarm.task(db, 1, "failed", err="KeyError: 'DATABASE_URL'", desired="shutdown")
@@ -314,7 +307,7 @@ services:
 """
 
 
-def test_services_wait_for_those_that_they_depend_on(api: FakeApi, cli: Cli) -> None:
+def test_services_wait_for_those_that_they_depend_on(api, cli):
     """With --detach too; the last ones are then not waited for."""
     web, db = _member("web", "nginx:1.29"), _member("db", "postgres:17")
     _running(api, web, db)
@@ -337,7 +330,7 @@ def test_services_wait_for_those_that_they_depend_on(api: FakeApi, cli: Cli) -> 
     ]
 
 
-def test_what_others_depend_on_may_fail_and_says_why(api: FakeApi, cli: Cli) -> None:
+def test_what_others_depend_on_may_fail_and_says_why(api, cli):
     """The others stay as they were; the failed task's last lines are shown."""
     web, db = _member("web", "nginx:1.28"), _member("db", "postgres:17")
     db["Spec"]["TaskTemplate"]["RestartPolicy"] = {"Condition": "none"}
@@ -356,7 +349,7 @@ def test_what_others_depend_on_may_fail_and_says_why(api: FakeApi, cli: Cli) -> 
     assert not api.sent(f"POST /services/{web['ID']}/update")
 
 
-def test_a_dry_run_says_what_would_be_done_and_does_nothing(api: FakeApi, cli: Cli) -> None:
+def test_a_dry_run_says_what_would_be_done_and_does_nothing(api, cli):
     web, old = _member("web", "nginx:1.28"), _member("old", "x")
     _running(api, web, old)
     text = (
@@ -380,7 +373,7 @@ def test_a_dry_run_says_what_would_be_done_and_does_nothing(api: FakeApi, cli: C
     assert {request.method for request in api.requests} == {"GET"}
 
 
-def test_powers_that_the_cluster_does_not_give_are_done_without(api: FakeApi, cli: Cli) -> None:
+def test_powers_that_the_cluster_does_not_give_are_done_without(api, cli):
     """As in Docker Swarm, which ignores them; but not in silence."""
     _running(api, _member("web", "x"))
     api.on("GET /swarm", {"Spec": {"Labels": {}}})
@@ -392,7 +385,7 @@ def test_powers_that_the_cluster_does_not_give_are_done_without(api: FakeApi, cl
     assert "swarmlet.privileged" not in sent.body["TaskTemplate"]["ContainerSpec"]["Labels"]
 
 
-def test_ls_services_and_ps(api: FakeApi, cli: Cli) -> None:
+def test_ls_services_and_ps(api, cli):
     _running(api, *_shop())
     assert cli("stack", "ls").out.splitlines() == ["NAME   SERVICES", "shop   2"]
     assert [line.split()[1] for line in cli("stack", "services", "shop").out.splitlines()] == [
@@ -409,13 +402,13 @@ def test_ls_services_and_ps(api: FakeApi, cli: Cli) -> None:
 
 
 @pytest.mark.parametrize("verb", ["ps", "services", "rm"])
-def test_an_unknown_stack_is_exit_status_3(cli: Cli, verb: str) -> None:
+def test_an_unknown_stack_is_exit_status_3(cli, verb):
     result = cli("stack", verb, "nope")
     assert result.status == 3
     assert "there is no stack nope" in result.err
 
 
-def test_rm_wants_a_yes_on_a_pipe(api: FakeApi, cli: Cli) -> None:
+def test_rm_wants_a_yes_on_a_pipe(api, cli):
     _running(api, *_shop())
     result = cli("stack", "rm", "shop")
     assert result.status == 7
@@ -423,7 +416,7 @@ def test_rm_wants_a_yes_on_a_pipe(api: FakeApi, cli: Cli) -> None:
     assert not [r for r in api.requests if r.method == "DELETE"]
 
 
-def test_rm_waits_until_the_last_container_stopped(api: FakeApi, cli: Cli) -> None:
+def test_rm_waits_until_the_last_container_stopped(api, cli):
     web, db = _shop()
     _running(api, web, db)
     answers = iter([[swarm.task(web, 1), swarm.task(db, 1, "shutdown")], []])
@@ -439,7 +432,7 @@ def test_rm_waits_until_the_last_container_stopped(api: FakeApi, cli: Cli) -> No
     ]
 
 
-def test_rm_does_not_wait_for_a_node_that_is_down(api: FakeApi, cli: Cli) -> None:
+def test_rm_does_not_wait_for_a_node_that_is_down(api, cli):
     web, db = _shop()
     _running(api, web, db)
     api.on("GET /tasks", [swarm.task(web, 1)])
@@ -458,7 +451,7 @@ networks:
 """
 
 
-def test_networks_come_before_services_and_are_named_by_identifier(api: FakeApi, cli: Cli) -> None:
+def test_networks_come_before_services_and_are_named_by_identifier(api, cli):
     front, theirs = swarm.network("shop_front"), swarm.network("theirs")
     api.on("GET /networks/theirs", theirs)
     api.on("POST /networks/create", (201, {"Id": front["Id"], "Warning": "it rains"}))
@@ -481,7 +474,7 @@ def test_networks_come_before_services_and_are_named_by_identifier(api: FakeApi,
     ]
 
 
-def test_what_others_make_must_exist_and_all_that_does_not_is_named(api: FakeApi, cli: Cli) -> None:
+def test_what_others_make_must_exist_and_all_that_does_not_is_named(api, cli):
     result = cli("stack", "deploy", "-c", "-", "shop", stdin=NETWORKS)
     assert result.status == 3
     assert "network theirs does not exist, nothing was deployed" in result.err
@@ -493,7 +486,7 @@ def test_what_others_make_must_exist_and_all_that_does_not_is_named(api: FakeApi
     assert not [r for r in api.requests if r.method == "POST"]
 
 
-def test_a_network_with_other_settings_is_named_and_stays(api: FakeApi, cli: Cli) -> None:
+def test_a_network_with_other_settings_is_named_and_stays(api, cli):
     text = NETWORKS.replace("theirs", "back").replace("external", "attachable")
     nets = [swarm.network("shop_front"), swarm.network("shop_back") | {"Attachable": True}]
     api.on("GET /networks", nets)
@@ -506,7 +499,7 @@ def test_a_network_with_other_settings_is_named_and_stays(api: FakeApi, cli: Cli
     assert "shop_back" not in result.err
 
 
-def test_rm_removes_networks_after_services(api: FakeApi, cli: Cli) -> None:
+def test_rm_removes_networks_after_services(api, cli):
     web, _ = _shop()
     network = swarm.network("shop_default")
     _running(api, web)
@@ -531,7 +524,7 @@ services:
 """
 
 
-def test_a_restart_limit_that_is_never_reached_is_warned_of_once(api: FakeApi, cli: Cli) -> None:
+def test_a_restart_limit_that_is_never_reached_is_warned_of_once(api, cli):
     """At its place in the file; the daemon's own warning says nothing more."""
     line = (
         "warning: stdin:5:67: services.web.deploy.restart_policy.window: "
@@ -551,7 +544,7 @@ def test_a_restart_limit_that_is_never_reached_is_warned_of_once(api: FakeApi, c
     ]
 
 
-def test_validate_and_config_need_no_daemon(cli: Cli, api: FakeApi, shop: str) -> None:
+def test_validate_and_config_need_no_daemon(cli, api, shop):
     assert cli("stack", "validate", shop).err == "valid: 2 services\n"
     assert cli("stack", "validate", "-c", shop).err == "valid: 2 services\n"
     assert cli("stack", "validate").status == 2
@@ -561,7 +554,7 @@ def test_validate_and_config_need_no_daemon(cli: Cli, api: FakeApi, shop: str) -
     assert not api.requests
 
 
-def test_who_deployed_is_told_where_services_answer() -> None:
+def test_who_deployed_is_told_where_services_answer():
     """A range in one word; what only the tasks' nodes have is no door of every node."""
     ports = [
         *({"TargetPort": 80, "PublishedPort": port} for port in (8001, 8000, 8002)),
@@ -574,9 +567,7 @@ def test_who_deployed_is_told_where_services_answer() -> None:
     ]
 
 
-def test_files_may_be_a_list_with_commas_and_know_the_stacks_name(
-    cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_files_may_be_a_list_with_commas_and_know_the_stacks_name(cli, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("a.yml").write_text("services: {web: {image: x}}")
     Path("b.yml").write_text("services: {web: {hostname: '${COMPOSE_PROJECT_NAME}-web'}}")

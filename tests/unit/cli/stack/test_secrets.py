@@ -80,12 +80,12 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(api: FakeApi) -> Cluster:
+def cluster(api):
     return Cluster(api)
 
 
 @pytest.fixture
-def file(tmp_path: Path) -> Path:
+def file(tmp_path):
     path = tmp_path / "stack.yml"
     path.write_text(STACK)
     (tmp_path / "site.key").write_bytes(b"s3cret")
@@ -98,9 +98,7 @@ def _deploy(cli: Cli, file: Path, status: int = 0) -> str:
     return result.err
 
 
-def test_services_get_versions_under_the_names_of_the_file(
-    api: FakeApi, cli: Cli, cluster: Cluster, file: Path
-) -> None:
+def test_services_get_versions_under_the_names_of_the_file(api, cli, cluster, file):
     _deploy(cli, file)
     [secret] = api.sent("POST /secrets/create")
     [config] = api.sent("POST /configs/create")
@@ -120,9 +118,7 @@ def test_services_get_versions_under_the_names_of_the_file(
     assert container["Configs"][0]["File"]["Mode"] == 0o440
 
 
-def test_the_same_again_changes_nothing(
-    api: FakeApi, cli: Cli, cluster: Cluster, file: Path
-) -> None:
+def test_the_same_again_changes_nothing(api, cli, cluster, file):
     _deploy(cli, file)
     before = cluster.names()
     assert "service shop_web  unchanged" in _deploy(cli, file)
@@ -130,9 +126,7 @@ def test_the_same_again_changes_nothing(
     assert len(api.sent("POST /secrets/create")) == 1
 
 
-def test_a_changed_file_is_rolled_out_and_old_ones_go(
-    cli: Cli, cluster: Cluster, file: Path
-) -> None:
+def test_a_changed_file_is_rolled_out_and_old_ones_go(cli, cluster, file):
     """But not the one before: a rollback needs it."""
     keys = []
     for content in (b"one", b"two", b"three"):
@@ -143,9 +137,7 @@ def test_a_changed_file_is_rolled_out_and_old_ones_go(
     assert cluster.names()[:-1] == [key["SecretName"] for key in keys[1:]]
 
 
-def test_rm_removes_them_after_the_services(
-    api: FakeApi, cli: Cli, cluster: Cluster, file: Path
-) -> None:
+def test_rm_removes_them_after_the_services(api, cli, cluster, file):
     _deploy(cli, file)
     network = swarm.network("shop_default")
     api.on(f"DELETE /networks/{network['Id']}", (204, None))
@@ -156,9 +148,7 @@ def test_rm_removes_them_after_the_services(
     assert removed == ["services", "secrets", "configs", "networks"]
 
 
-def test_rm_goes_on_where_somebody_else_removes_the_same_stack(
-    api: FakeApi, cli: Cli, cluster: Cluster, file: Path
-) -> None:
+def test_rm_goes_on_where_somebody_else_removes_the_same_stack(api, cli, cluster, file):
     _deploy(cli, file)
     secret, service = cluster.files["secrets"][0]["ID"], cluster.services[0]["ID"]
     api.on("GET /tasks", [])
@@ -169,9 +159,7 @@ def test_rm_goes_on_where_somebody_else_removes_the_same_stack(
     assert [one.split()[1] for one in result.err.splitlines()] == ["config"]
 
 
-def test_what_somebody_else_makes_at_the_same_time_is_taken_over(
-    api: FakeApi, cli: Cli, cluster: Cluster, file: Path
-) -> None:
+def test_what_somebody_else_makes_at_the_same_time_is_taken_over(api, cli, cluster, file):
     """Two deploy the same stack: whoever comes second to a name goes on from what is there."""
     network = swarm.network("shop_default")
     taken = (409, {"message": "it already exists", "code": "exists"})
@@ -189,9 +177,7 @@ def test_what_somebody_else_makes_at_the_same_time_is_taken_over(
     assert "service shop_web  unchanged" in said
 
 
-def test_data_that_cannot_be_had_is_named_before_anything_is_made(
-    api: FakeApi, cli: Cli, cluster: Cluster, file: Path
-) -> None:
+def test_data_that_cannot_be_had_is_named_before_anything_is_made(api, cli, cluster, file):
     (file.parent / "site.key").unlink()
     text = STACK.replace('content: "hello $$you"', "environment: NO_SUCH_VARIABLE")
     file.write_text(text)
@@ -208,9 +194,7 @@ def test_data_that_cannot_be_had_is_named_before_anything_is_made(
     del cluster
 
 
-def test_data_that_cannot_be_had_is_told_with_all_else(
-    api: FakeApi, cli: Cli, cluster: Cluster, file: Path
-) -> None:
+def test_data_that_cannot_be_had_is_told_with_all_else(api, cli, cluster, file):
     (file.parent / "site.key").unlink()
     checked = cli("stack", "validate", str(file))
     assert checked.status == 0, "it may be on the machine that deploys"
@@ -223,9 +207,7 @@ def test_data_that_cannot_be_had_is_told_with_all_else(
     del cluster
 
 
-def test_nothing_is_made_when_a_network_of_others_is_missing(
-    api: FakeApi, cli: Cli, cluster: Cluster, file: Path
-) -> None:
+def test_nothing_is_made_when_a_network_of_others_is_missing(api, cli, cluster, file):
     networks = "    networks: [theirs]\nnetworks: {theirs: {external: true}}\nsecrets:\n  key"
     file.write_text(STACK.replace("secrets:\n  key", networks))
     assert "network theirs does not exist" in _deploy(cli, file, status=3)
@@ -233,9 +215,7 @@ def test_nothing_is_made_when_a_network_of_others_is_missing(
     del cluster
 
 
-def test_names_of_the_users_choice_stay_and_so_must_the_data(
-    api: FakeApi, cli: Cli, cluster: Cluster, file: Path
-) -> None:
+def test_names_of_the_users_choice_stay_and_so_must_the_data(api, cli, cluster, file):
     file.write_text(STACK.replace("{file:", "{name: site-key, file:"))
     _deploy(cli, file)
     [secret] = cluster.files["secrets"]
@@ -246,7 +226,7 @@ def test_names_of_the_users_choice_stay_and_so_must_the_data(
     assert "remove its name: from the file" in said
 
 
-def test_those_of_others_must_exist(api: FakeApi, cli: Cli, cluster: Cluster, file: Path) -> None:
+def test_those_of_others_must_exist(api, cli, cluster, file):
     file.write_text(STACK.replace("{file: ./site.key, labels: {team: shop}}", "{external: true}"))
     assert "secret key does not exist" in _deploy(cli, file, status=3)
     assert not [r for r in api.requests if r.method == "POST"]

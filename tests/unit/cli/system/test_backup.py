@@ -1,8 +1,6 @@
 """system backup and system restore: what is asked, written and sent."""
 
 import base64
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -10,8 +8,6 @@ import pytest
 from swarmlet.security import backups
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 Json = Any
 STATE = b"\0the whole state"
@@ -19,7 +15,7 @@ CHEAP = mock.patch.dict(backups._COST, n=2)
 
 
 @pytest.fixture(autouse=True)
-def _cheap() -> Iterator[None]:
+def _cheap():
     """Guesses are dear by design."""
     with CHEAP:
         yield
@@ -31,7 +27,7 @@ def sealed(passphrase: str = "correct horse", *, taken: str = "") -> bytes:
 
 
 @pytest.fixture
-def words(tmp_path: Path) -> tuple[str, str]:
+def words(tmp_path):
     """The option that names a passphrase."""
     file = tmp_path / "words"
     file.write_text("correct horse\r\nnot this line\n")
@@ -39,7 +35,7 @@ def words(tmp_path: Path) -> tuple[str, str]:
 
 
 @pytest.fixture
-def file(api: FakeApi, tmp_path: Path) -> Path:
+def file(api, tmp_path):
     """Where the backup goes; the daemon has a state, and takes one."""
     api.on("GET /swarmlet/backup", {"State": base64.b64encode(STATE).decode()})
     node = swarm.node("mgr-1", leader=True)
@@ -52,9 +48,7 @@ def file(api: FakeApi, tmp_path: Path) -> Path:
     return tmp_path / "all.swarm"
 
 
-def test_a_backup_is_sealed_and_its_owners_alone(
-    cli: Cli, file: Path, words: tuple[str, str]
-) -> None:
+def test_a_backup_is_sealed_and_its_owners_alone(cli, file, words):
     """Also where another file was that everybody could read."""
     file.write_text("older")
     file.chmod(0o644)
@@ -64,9 +58,7 @@ def test_a_backup_is_sealed_and_its_owners_alone(
     assert backups.open_state(file.read_bytes(), "correct horse") == STATE
 
 
-def test_it_comes_back_with_the_command_that_joins_it(
-    cli: Cli, api: FakeApi, file: Path, words: tuple[str, str]
-) -> None:
+def test_it_comes_back_with_the_command_that_joins_it(cli, api, file, words):
     file.write_bytes(sealed(taken="last night"))
     result = cli("system", "restore", "--advertise-addr", "10.0.0.11", *words, str(file))
     assert result.out == "swarmlet join --token w 10.0.0.11:2377\n"
@@ -78,18 +70,14 @@ def test_it_comes_back_with_the_command_that_joins_it(
     assert (sent.body["AdvertiseAddr"], sent.body["Force"]) == ("10.0.0.11", False)
 
 
-def test_without_a_quorum_it_says_that_something_may_be_missing(
-    cli: Cli, api: FakeApi, file: Path, words: tuple[str, str]
-) -> None:
+def test_without_a_quorum_it_says_that_something_may_be_missing(cli, api, file, words):
     api.headers["Swarmlet-Stale"] = "1 of 2 needed managers answer"
     result = cli("system", "backup", *words, str(file))
     assert (result.status, file.exists()) == (0, True)
     assert "may be old: 1 of 2 needed managers answer" in result.err
 
 
-def test_nothing_is_written_or_sent_without_a_passphrase(
-    cli: Cli, api: FakeApi, file: Path, tmp_path: Path
-) -> None:
+def test_nothing_is_written_or_sent_without_a_passphrase(cli, api, file, tmp_path):
     (tmp_path / "empty").write_text("\n")
     for given in ((), ("--passphrase-file", str(tmp_path / "empty"))):
         for verb in ("backup", "restore"):
@@ -99,9 +87,7 @@ def test_nothing_is_written_or_sent_without_a_passphrase(
     assert {request.method for request in api.requests} == {"GET"}
 
 
-def test_what_cannot_be_written_is_said_before_anything_is_asked(
-    cli: Cli, api: FakeApi, tmp_path: Path
-) -> None:
+def test_what_cannot_be_written_is_said_before_anything_is_asked(cli, api, tmp_path):
     for verb in ("backup", "support-bundle"):
         for target, why in ((tmp_path, "is a directory"), (tmp_path / "no" / "b", "no directory")):
             result = cli("system", verb, str(target))
@@ -118,9 +104,7 @@ def test_what_cannot_be_written_is_said_before_anything_is_asked(
         (sealed("another"), "passphrase"),
     ],
 )
-def test_what_cannot_be_restored_changes_nothing(
-    cli: Cli, api: FakeApi, file: Path, words: tuple[str, str], raw: bytes, told: str
-) -> None:
+def test_what_cannot_be_restored_changes_nothing(cli, api, file, words, raw, told):
     file.write_bytes(raw)
     result = cli("system", "restore", *words, str(file))
     assert result.status in {7, 8}
@@ -128,9 +112,7 @@ def test_what_cannot_be_restored_changes_nothing(
     assert not api.sent("POST /swarmlet/restore")
 
 
-def test_a_second_cluster_wants_a_word(
-    cli: Cli, api: FakeApi, file: Path, words: tuple[str, str]
-) -> None:
+def test_a_second_cluster_wants_a_word(cli, api, file, words):
     file.write_bytes(sealed())
     refused = cli("system", "restore", "--force", *words, str(file))
     assert (refused.status, api.requests) == (7, [])
@@ -138,7 +120,7 @@ def test_a_second_cluster_wants_a_word(
     assert api.sent("POST /swarmlet/restore")[0].body["Force"] is True
 
 
-def test_a_file_that_is_not_there_is_no_matter_of_help(cli: Cli, tmp_path: Path) -> None:
+def test_a_file_that_is_not_there_is_no_matter_of_help(cli, tmp_path):
     found = cli("system", "restore", str(tmp_path / "none.swarm"))
     assert found.err.splitlines() == [
         f"error: cannot read {tmp_path}/none.swarm",

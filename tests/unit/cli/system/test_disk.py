@@ -8,7 +8,6 @@ from swarmlet.cli.system.disk import DiskAmount, DiskUsage, PruneOptions
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
-from tests.unit.cli.conftest import Cli
 
 Json = Any
 
@@ -52,7 +51,7 @@ DISK: Json = {
 }
 
 
-def test_all_that_is_there_counts_once() -> None:
+def test_all_that_is_there_counts_once():
     assert system_disk.used_space(DISK) == DiskUsage(
         DiskAmount(4, 40), DiskAmount(3, 900), DiskAmount(3, 150), DiskAmount(3, 15)
     )
@@ -71,15 +70,13 @@ def test_all_that_is_there_counts_once() -> None:
         (PruneOptions(all_images=True, volumes=True), DiskAmount(2, 300), DiskAmount(1, 50)),
     ],
 )
-def test_what_a_prune_takes_is_used_by_nobody(
-    wish: PruneOptions, images: DiskAmount, volumes: DiskAmount
-) -> None:
+def test_what_a_prune_takes_is_used_by_nobody(wish, images, volumes):
     """The container of a task that lives is started again."""
     found = system_disk.reclaimable_space(DISK, {"t1"}, wish)
     assert found == DiskUsage(DiskAmount(2, 20), images, volumes, DiskAmount(1, 8))
 
 
-def test_what_only_ended_containers_have_goes_with_them() -> None:
+def test_what_only_ended_containers_have_goes_with_them():
     ended = container("exited") | {"ImageID": "i1", "Mounts": [{"Name": "a" * 64}]}
     disk: Json = {
         "Containers": [ended],
@@ -95,7 +92,7 @@ def test_what_only_ended_containers_have_goes_with_them() -> None:
 
 
 @pytest.fixture
-def cluster(api: FakeApi) -> FakeApi:
+def cluster(api):
     """Two nodes with the same on their disks."""
     api.on("GET /tasks", [{"ID": "t1", "Status": {"State": "running"}}])
     for way in (f"/swarmlet/nodes/{M}", f"/swarmlet/nodes/{W}", ""):
@@ -115,7 +112,7 @@ def pruned(api: FakeApi) -> list[str]:
     return [request.path for request in api.requests if request.method == "POST"]
 
 
-def test_df_has_a_line_for_each_node_and_one_for_all(cluster: FakeApi, cli: Cli) -> None:
+def test_df_has_a_line_for_each_node_and_one_for_all(cluster, cli):
     done = cli("system", "df")
     assert (done.status, done.out.splitlines()) == (
         0,
@@ -129,13 +126,13 @@ def test_df_has_a_line_for_each_node_and_one_for_all(cluster: FakeApi, cli: Cli)
     assert cli("system", "df", "--format", "{{.Node}}").out == "mgr-1\nwrk-1\n"
 
 
-def test_a_worker_measures_itself(cluster: FakeApi, cli: Cli) -> None:
+def test_a_worker_measures_itself(cluster, cli):
     cluster.on("GET /info", swarm.info("wrk-1", manager=False))
     assert cli("system", "df").out.splitlines()[1].startswith("wrk-1   4 (40B)")
     assert not cluster.sent("GET /tasks")
 
 
-def test_on_a_pipe_it_shows_what_would_go_and_removes_nothing(cluster: FakeApi, cli: Cli) -> None:
+def test_on_a_pipe_it_shows_what_would_go_and_removes_nothing(cluster, cli):
     done = cli("system", "prune")
     assert done.status == 7
     assert "wrk-1   2 (20B)      1 (100B)   0         1 (8B)        128B" in done.err
@@ -144,7 +141,7 @@ def test_on_a_pipe_it_shows_what_would_go_and_removes_nothing(cluster: FakeApi, 
     assert pruned(cluster) == []
 
 
-def test_a_prune_is_done_by_every_node(cluster: FakeApi, cli: Cli) -> None:
+def test_a_prune_is_done_by_every_node(cluster, cli):
     done = cli("system", "prune", "-f")
     assert done.status == 0
     assert done.out.splitlines() == [
@@ -163,7 +160,7 @@ def test_a_prune_is_done_by_every_node(cluster: FakeApi, cli: Cli) -> None:
     assert cluster.sent(f"POST {way}/volumes/prune")
 
 
-def test_images_of_services_stay_on_nodes_that_do_not_run_them(cluster: FakeApi, cli: Cli) -> None:
+def test_images_of_services_stay_on_nodes_that_do_not_run_them(cluster, cli):
     """Not every image is in a registry, and a task may come any moment."""
     service = swarm.service("web")
     service["Spec"]["TaskTemplate"]["ContainerSpec"]["Image"] = "docker.io/library/old:1@sha256:ab"
@@ -174,7 +171,7 @@ def test_images_of_services_stay_on_nodes_that_do_not_run_them(cluster: FakeApi,
     assert "1 (100B)" in cli("system", "prune", "--all").err
 
 
-def test_who_does_not_answer_is_named_and_the_others_are_pruned(cluster: FakeApi, cli: Cli) -> None:
+def test_who_does_not_answer_is_named_and_the_others_are_pruned(cluster, cli):
     nodes = [swarm.node("mgr-1"), swarm.node("wrk-1"), swarm.node("wrk-2", state="down")]
     cluster.on("GET /nodes", nodes)
     cluster.refuse(f"POST /swarmlet/nodes/{W}/containers/prune", 503, "it hangs")

@@ -2,7 +2,6 @@
 
 import json
 import socket
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -14,7 +13,6 @@ from swarmlet.host.core.facts import HostFacts
 from swarmlet.model.objects import STATE_DIFFERS
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi
 from tests.unit.cli.conftest import Cli
 from tests.unit.host.core.test_checks import MANAGER, WELL
 from tests.unit.host.core.test_network_checks import report
@@ -29,7 +27,7 @@ def shaped(facts: HostFacts) -> Json:
     return msgspec.to_builtins(facts)
 
 
-def test_a_machine_that_is_well(api: FakeApi, cli: Cli) -> None:
+def test_a_machine_that_is_well(api, cli):
     api.on("GET /swarmlet/host", shaped(HERE))
     done = cli("doctor")
     assert done.status == 0
@@ -41,7 +39,7 @@ def test_a_machine_that_is_well(api: FakeApi, cli: Cli) -> None:
     assert done.err == "23 checks, no problem. Nothing was changed.\n"
 
 
-def test_a_problem_has_its_way_out_below_it_and_ends_with_status_1(api: FakeApi, cli: Cli) -> None:
+def test_a_problem_has_its_way_out_below_it_and_ends_with_status_1(api, cli):
     api.on("GET /swarmlet/host", shaped(replace(HERE, ip_forward=False, clock_synchronized=False)))
     done = cli("doctor", "--only", "ip-forward", "--only", "clock")
     assert done.status == 1
@@ -65,9 +63,7 @@ def test_a_problem_has_its_way_out_below_it_and_ends_with_status_1(api: FakeApi,
     }
 
 
-def test_without_a_daemon_it_looks_by_itself(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_without_a_daemon_it_looks_by_itself(tmp_path, monkeypatch):
     monkeypatch.setenv("SWARMLET_ENGINE_SOCKET", str(tmp_path / "none.sock"))
     monkeypatch.setenv("SWARMLET_STATE_DIR", str(tmp_path))
     done = Cli(tmp_path / "nobody.sock")("doctor", "--only", "engine", "--only", "daemon")
@@ -76,9 +72,7 @@ def test_without_a_daemon_it_looks_by_itself(
     assert "warning   daemon   swarmletd does not answer; init and join need it" in done.out
 
 
-def test_a_daemon_that_hangs_is_not_waited_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_daemon_that_hangs_is_not_waited_for(tmp_path, monkeypatch):
     monkeypatch.setenv("SWARMLET_ENGINE_SOCKET", str(tmp_path / "none.sock"))
     monkeypatch.setenv("SWARMLET_STATE_DIR", str(tmp_path))
     monkeypatch.setattr("swarmlet.cli.system.doctor.ALIVE_WITHIN", 0.01)
@@ -89,9 +83,7 @@ def test_a_daemon_that_hangs_is_not_waited_for(
     assert "swarmletd does not answer" in done.out
 
 
-def test_a_fix_says_what_it_did_and_what_is_well_is_left_alone(
-    api: FakeApi, cli: Cli, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_fix_says_what_it_did_and_what_is_well_is_left_alone(api, cli, monkeypatch):
     def mend() -> str:
         api.on("GET /swarmlet/host", shaped(HERE))
         return "it is on now"
@@ -116,16 +108,14 @@ def test_a_fix_says_what_it_did_and_what_is_well_is_left_alone(
         (("--fix", "clock", "--cluster"), "--fix changes only this machine"),
     ],
 )
-def test_what_cannot_be_done_is_said_before_anything_is(
-    api: FakeApi, cli: Cli, args: tuple[str, ...], said: str
-) -> None:
+def test_what_cannot_be_done_is_said_before_anything_is(api, cli, args, said):
     api.on("GET /swarmlet/host", shaped(HERE))
     done = cli("doctor", *args)
     assert done.status == 2
     assert said in done.err
 
 
-def test_a_whole_cluster(api: FakeApi, cli: Cli) -> None:
+def test_a_whole_cluster(api, cli):
     """Each node for itself, what managers say only once, and the networks between them."""
     full = replace(HERE, hostname="wrk-1", clock_synchronized=False, suspects=("ufw",))
     few = replace(HERE, member=replace(HERE.member, reachable=2))
@@ -145,7 +135,7 @@ def test_a_whole_cluster(api: FakeApi, cli: Cli) -> None:
     assert only.out.splitlines() == ["mgr-1 names", "wrk-1 names"]
 
 
-def test_volumes_that_keep_their_former_options_are_named(api: FakeApi, cli: Cli) -> None:
+def test_volumes_that_keep_their_former_options_are_named(api, cli):
     for node in (M, W):
         api.on(f"GET /swarmlet/nodes/{node}/swarmlet/host", shaped(HERE))
     api.on("GET /swarmlet/network/check", report())
@@ -158,7 +148,7 @@ def test_volumes_that_keep_their_former_options_are_named(api: FakeApi, cli: Cli
     assert (found["Where"], found["Result"], found["Detail"]) == ("wrk-1", "warning", told)
 
 
-def test_a_copy_of_a_node_is_named(api: FakeApi, cli: Cli) -> None:
+def test_a_copy_of_a_node_is_named(api, cli):
     """The leader wrote down where it was refused."""
     worker, told = swarm.node("wrk-1"), "refused a copy of this node at 10.0.0.9"
     api.on("GET /nodes", [worker | {"Status": worker["Status"] | {"Message": told}}])
@@ -169,7 +159,7 @@ def test_a_copy_of_a_node_is_named(api: FakeApi, cli: Cli) -> None:
     assert "swarmlet leave --force" in done.out
 
 
-def test_a_manager_whose_state_differs_is_named(api: FakeApi, cli: Cli) -> None:
+def test_a_manager_whose_state_differs_is_named(api, cli):
     """The leader compares them."""
     worker = swarm.node("wrk-1")
     api.on("GET /nodes", [worker | {"Status": worker["Status"] | {"Message": STATE_DIFFERS}}])
@@ -182,7 +172,7 @@ def test_a_manager_whose_state_differs_is_named(api: FakeApi, cli: Cli) -> None:
     assert "identity" not in cli("doctor", "--cluster").out
 
 
-def test_a_program_that_lost_its_port_to_a_service_is_named(api: FakeApi, cli: Cli) -> None:
+def test_a_program_that_lost_its_port_to_a_service_is_named(api, cli):
     """With the service; a warning, since it may be meant."""
     api.on(f"GET /swarmlet/nodes/{M}/swarmlet/host", shaped(HERE))
     api.on(f"GET /swarmlet/nodes/{W}/swarmlet/host", shaped(HERE))
@@ -195,7 +185,7 @@ def test_a_program_that_lost_its_port_to_a_service_is_named(api: FakeApi, cli: C
     assert "swarmlet.publish.override=true git" in done.out
 
 
-def test_an_older_node_is_named_and_its_networks_are_looked_at(api: FakeApi, cli: Cli) -> None:
+def test_an_older_node_is_named_and_its_networks_are_looked_at(api, cli):
     api.on(f"GET /swarmlet/nodes/{M}/swarmlet/host", shaped(HERE))
     api.refuse(f"GET /swarmlet/nodes/{W}/swarmlet/host", 403, "managers may not ask this")
     api.on("GET /swarmlet/network/check", report())

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.fakes.api_server import FakeApi, Pieces
-from tests.unit.cli.conftest import Cli
+from tests.fakes.api_server import Pieces
 
 Json = Any
 
@@ -22,13 +21,13 @@ EVENT: Json = {
 
 
 @pytest.fixture(autouse=True)
-def told(api: FakeApi) -> None:
+def told(api):
     """Two events in three pieces."""
     text = json.dumps(EVENT).encode() + b"\n"
     api.on("GET /events", Pieces([text[:20], text[20:] + text[:5], text[5:]]))
 
 
-def test_a_line_an_event(cli: Cli) -> None:
+def test_a_line_an_event(cli):
     result = cli("events")
     first, second = result.out.splitlines()
     time, _, words = first.partition(" ")
@@ -38,7 +37,7 @@ def test_a_line_an_event(cli: Cli) -> None:
     assert (second, result.status) == (first, 0)
 
 
-def test_for_programs(cli: Cli) -> None:
+def test_for_programs(cli):
     assert [json.loads(line) for line in cli("events", "--format", "json").out.splitlines()] == [
         EVENT,
         EVENT,
@@ -46,7 +45,7 @@ def test_for_programs(cli: Cli) -> None:
     assert cli("events", "--format", "{{.Actor.Attributes.name}}").out == "web\nweb\n"
 
 
-def test_what_is_asked(api: FakeApi, cli: Cli) -> None:
+def test_what_is_asked(api, cli):
     cli("events", "--since", "2026-01-01T00:00Z", "-f", "type=node", "-f", "type=service")
     [asked] = api.sent("GET /events")
     assert asked.filters == {"type": ["node", "service"]}
@@ -55,7 +54,7 @@ def test_what_is_asked(api: FakeApi, cli: Cli) -> None:
     assert cli("events", "-f", "colour=red").status == 2
 
 
-def test_a_stream_that_breaks_off_is_an_error(api: FakeApi, cli: Cli) -> None:
+def test_a_stream_that_breaks_off_is_an_error(api, cli):
     """A script that watches must not take it for quiet."""
     api.on("GET /events", Pieces([], cut=True))
     assert cli("events").status == 6

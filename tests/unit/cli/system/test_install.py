@@ -1,19 +1,15 @@
 """install: what it makes, what it leaves alone, and that uninstall takes all of it away."""
 
 import os
-from pathlib import Path
 
 import pytest
 from swarmlet import config, systemd
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.system import install
 
-from tests.fakes.machine import Machine
-from tests.unit.cli.conftest import Cli
-
 
 @pytest.fixture(autouse=True)
-def booted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def booted(tmp_path, monkeypatch):
     """Whether systemd runs; its program is there."""
     monkeypatch.setattr(install, "_BOOTED", tmp_path)
     for program in ("systemctl", "bash"):
@@ -23,13 +19,13 @@ def booted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.fixture
-def no_docker_socket(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_docker_socket(monkeypatch):
     """Hide the Docker Engine of the machine that runs the tests."""
     socket, lexists = config.DaemonConfig().engine_socket, os.path.lexists
     monkeypatch.setattr(os.path, "lexists", lambda path: path != socket and lexists(path))
 
 
-def test_uninstall_takes_away_what_install_has_made(cli: Cli, machine: Machine) -> None:
+def test_uninstall_takes_away_what_install_has_made(cli, machine):
     result = cli("install")
     assert result.status == 0, result.err
     places = machine.places
@@ -47,7 +43,7 @@ def test_uninstall_takes_away_what_install_has_made(cli: Cli, machine: Machine) 
     assert list(places.unit.parent.iterdir()) == []
 
 
-def test_an_upgrade_restarts_no_daemon(cli: Cli, machine: Machine) -> None:
+def test_an_upgrade_restarts_no_daemon(cli, machine):
     """Whoever upgrades all machines at once would have no quorum."""
     cli("install")
     old = machine.places.manual.parent / "swarmlet-of-yesterday.1"
@@ -73,8 +69,8 @@ def test_an_upgrade_restarts_no_daemon(cli: Cli, machine: Machine) -> None:
 )
 @pytest.mark.usefixtures("no_docker_socket")
 def test_the_service_uses_and_starts_the_engine_of_the_machine(
-    cli: Cli, machine: Machine, booted: Path, *, programs: str, settings: str, engine: str
-) -> None:
+    cli, machine, booted, *, programs, settings, engine
+):
     places = machine.places
     for program in programs.split():
         (booted / program).touch(mode=0o755)
@@ -89,7 +85,7 @@ def test_the_service_uses_and_starts_the_engine_of_the_machine(
 
 
 @pytest.mark.usefixtures("no_docker_socket")
-def test_a_member_keeps_its_engine(cli: Cli, machine: Machine, booted: Path) -> None:
+def test_a_member_keeps_its_engine(cli, machine, booted):
     """Also while its Docker is being replaced."""
     (booted / "podman").touch(mode=0o755)
     machine.install(member=True, running=False)
@@ -97,7 +93,7 @@ def test_a_member_keeps_its_engine(cli: Cli, machine: Machine, booted: Path) -> 
     assert not machine.places.config.exists()
 
 
-def test_a_program_of_that_name_is_not_replaced(cli: Cli, machine: Machine) -> None:
+def test_a_program_of_that_name_is_not_replaced(cli, machine):
     machine.places.links[0].write_text("#!/bin/sh")
     result = cli("install")
     assert result.status == 1
@@ -105,9 +101,7 @@ def test_a_program_of_that_name_is_not_replaced(cli: Cli, machine: Machine) -> N
     assert not machine.places.unit.exists()
 
 
-def test_the_link_is_where_sudo_looks(
-    cli: Cli, machine: Machine, monkeypatch: pytest.MonkeyPatch, booted: Path
-) -> None:
+def test_the_link_is_where_sudo_looks(cli, machine, monkeypatch, booted):
     elsewhere = machine.places.links[1]
     elsewhere.parent.mkdir()
     monkeypatch.setenv("PATH", f"{booted}:{elsewhere.parent}")
@@ -122,14 +116,14 @@ def test_the_link_is_where_sudo_looks(
     assert {link.readlink() for link in machine.places.links} == {systemd.program_path()}
 
 
-def test_what_cannot_be_written_is_named(cli: Cli, machine: Machine) -> None:
+def test_what_cannot_be_written_is_named(cli, machine):
     machine.places.unit.mkdir()
     result = cli("install")
     assert result.status == 1
     assert f"{machine.places.unit} cannot be written" in result.err
 
 
-def test_a_daemon_that_runs_by_itself_is_named(cli: Cli, machine: Machine) -> None:
+def test_a_daemon_that_runs_by_itself_is_named(cli, machine):
     machine.places.socket.parent.mkdir()
     machine.start()
     result = cli("install")
@@ -138,9 +132,7 @@ def test_a_daemon_that_runs_by_itself_is_named(cli: Cli, machine: Machine) -> No
     assert not machine.places.unit.exists()
 
 
-def test_a_machine_that_is_being_prepared_starts_it_later(
-    cli: Cli, machine: Machine, monkeypatch: pytest.MonkeyPatch, booted: Path
-) -> None:
+def test_a_machine_that_is_being_prepared_starts_it_later(cli, machine, monkeypatch, booted):
     """In the image of a machine no systemd runs."""
     monkeypatch.setattr(install, "_BOOTED", booted / "no")
     result = cli("install")
@@ -148,9 +140,7 @@ def test_a_machine_that_is_being_prepared_starts_it_later(
     assert "when this machine boots" in result.err
 
 
-def test_without_systemd_or_root_nothing_is_changed(
-    cli: Cli, machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_without_systemd_or_root_nothing_is_changed(cli, machine, monkeypatch):
     monkeypatch.setenv("PATH", "/nowhere")
     refused = cli("install")
     assert (refused.status, "no systemd" in refused.err) == (1, True)
@@ -161,9 +151,7 @@ def test_without_systemd_or_root_nothing_is_changed(
     assert list(machine.places.unit.parent.iterdir()) == []
 
 
-def test_the_service_manager_is_told_only_what_it_can_do(
-    booted: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_service_manager_is_told_only_what_it_can_do(booted, monkeypatch):
     """Before the boot it can enable and disable, and no more."""
     told = booted / "told"
     (booted / "systemctl").write_text(f'#!/bin/sh\necho "$*" >>{told}\n[ "$1" != stop ]\n')

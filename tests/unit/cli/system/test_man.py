@@ -2,29 +2,27 @@
 
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 from swarmlet import __version__
 
-from tests.unit.cli.conftest import Cli
 from tests.unit.cli.test_help import paths
 
 
 @pytest.fixture
-def pages(cli: Cli, tmp_path: Path) -> Path:
+def pages(cli, tmp_path):
     folder = tmp_path / "man1"
     assert cli("man", str(folder)).status == 0
     return folder
 
 
-def test_every_command_has_a_page(pages: Path) -> None:
+def test_every_command_has_a_page(pages):
     seen = ["-".join(("swarmlet", *path)) for path in paths() if path[0] != "swarm"]
     assert set(seen) - {"swarmlet-dial-stdio"} <= {page.stem for page in pages.iterdir()}
     assert not list(pages.glob("swarmlet-swarm*"))
 
 
-def test_a_page_says_what_help_says(pages: Path) -> None:
+def test_a_page_says_what_help_says(pages):
     source = (pages / "swarmlet-stack-rm.1").read_text()
     assert source.startswith(
         f'.TH SWARMLET-STACK-RM 1 "" "swarmlet {__version__}" "swarmlet"\n'
@@ -37,7 +35,7 @@ def test_a_page_says_what_help_says(pages: Path) -> None:
     assert ".EX\nswarmlet stack rm shop\n" in source
 
 
-def test_roff_has_no_complaint(pages: Path) -> None:
+def test_roff_has_no_complaint(pages):
     if shutil.which("groff") is None:
         pytest.skip("there is no groff here")
     sources = sorted(map(str, pages.iterdir()))

@@ -2,16 +2,13 @@
 
 import json
 import tarfile
-from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
 from swarmlet.cli.system.support_bundle import HIDDEN, Redactor, private_values, redact
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi, Pieces
-from tests.unit.cli.conftest import Cli
+from tests.fakes.api_server import Pieces
 
 Json = Any
 
@@ -38,7 +35,7 @@ def quoting(text: str) -> str:
 
 
 @pytest.fixture
-def planted(api: FakeApi) -> FakeApi:
+def planted(api):
     """A cluster with secrets wherever one can be."""
     service = swarm.service("web")
     service["Spec"]["TaskTemplate"]["ContainerSpec"] = CONTAINER
@@ -65,7 +62,7 @@ def planted(api: FakeApi) -> FakeApi:
 
 
 @pytest.fixture
-def collect(cli: Cli, tmp_path: Path) -> Callable[[], dict[str, str]]:
+def collect(cli, tmp_path):
     """Make a bundle, and read it."""
     log = tmp_path / "log"
     log.write_text(
@@ -84,16 +81,14 @@ def collect(cli: Cli, tmp_path: Path) -> Callable[[], dict[str, str]]:
     return files
 
 
-def test_no_secret_is_in_it(planted: FakeApi, collect: Callable[[], dict[str, str]]) -> None:
+def test_no_secret_is_in_it(planted, collect):
     """Wherever it was written, and also where an error quotes it."""
     found = "\n".join(collect().values())
     for secret in ("planted", TOKEN[9:], TOKEN[-25:], "k" * 43, "MHcCAQEE"):
         assert secret not in found
 
 
-def test_what_helpers_need_is_in_it(
-    planted: FakeApi, collect: Callable[[], dict[str, str]]
-) -> None:
+def test_what_helpers_need_is_in_it(planted, collect):
     found = collect()
     assert "executable file not found" in found["tasks.json"]
     assert "executable file not found" in found["raft-and-events.json"]
@@ -104,7 +99,7 @@ def test_what_helpers_need_is_in_it(
     assert {"version.json", "info.json", "nodes.json", "metrics.txt", "settings.json"} <= set(found)
 
 
-def test_what_cannot_be_had_is_said(cli: Cli, api: FakeApi, tmp_path: Path) -> None:
+def test_what_cannot_be_had_is_said(cli, api, tmp_path):
     """A bundle is made when things are broken: the log may be all there is."""
     api.routes.clear()
     log = tmp_path / "log"
@@ -117,9 +112,7 @@ def test_what_cannot_be_had_is_said(cli: Cli, api: FakeApi, tmp_path: Path) -> N
     assert names == {"README.txt", "settings.json", "log.txt"}
 
 
-def test_answers_that_make_no_sense_are_left_out(
-    planted: FakeApi, collect: Callable[[], dict[str, str]]
-) -> None:
+def test_answers_that_make_no_sense_are_left_out(planted, collect):
     """As of a daemon that stops meanwhile, or of another version."""
     planted.on("GET /swarmlet/board", Pieces([]))
     planted.on("GET /swarmlet/network/plan", {"planted": "planted"})
@@ -141,12 +134,12 @@ def test_answers_that_make_no_sense_are_left_out(
         ("ct mark 0x10000000 level=info", "ct mark 0x10000000 level=info"),
     ],
 )
-def test_texts_lose_what_looks_like_a_secret_and_nothing_else(text: str, clean: str) -> None:
+def test_texts_lose_what_looks_like_a_secret_and_nothing_else(text, clean):
     usual = {"Env": ["LEVEL=info", "N=3"], "Args": ["sleep 1000"]}
     assert Redactor(private_values(usual)).redact_text(text) == clean
 
 
-def test_a_value_is_found_however_it_is_quoted() -> None:
+def test_a_value_is_found_however_it_is_quoted():
     """Logs are JSON, errors are Python's or the engine's."""
     value = 'größe"of\\it'
     cleaner = Redactor(private_values({"Env": [f"WORD={value}"]}))
@@ -156,16 +149,14 @@ def test_a_value_is_found_however_it_is_quoted() -> None:
         }
 
 
-def test_a_field_that_nobody_has_looked_at_is_hidden() -> None:
+def test_a_field_that_nobody_has_looked_at_is_hidden():
     """A later version of the API may have secrets where this one knows of none."""
     assert redact({"ID": "x", "New": "y", "News": ["z"], "Flag": True, "None": ""}) == {
         "ID": "x", "New": HIDDEN, "News": HIDDEN, "Flag": True, "None": "",
     }  # fmt: skip
 
 
-def test_a_journal_without_a_word_of_the_daemon_is_said(
-    planted: FakeApi, cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_journal_without_a_word_of_the_daemon_is_said(planted, cli, tmp_path, monkeypatch):
     """A daemon that no unit runs writes elsewhere; an empty log would hide that."""
     journalctl = tmp_path / "journalctl"
     journalctl.write_text('#!/bin/sh\ncase "$*" in *-q*) ;; *) echo "-- No entries --" ;; esac\n')

@@ -3,14 +3,13 @@
 import pytest
 
 from tests.fakes.machine import Machine
-from tests.unit.cli.conftest import Cli
 
 
 def left(machine: Machine) -> list[str]:
     return sorted(path.name for path in machine.places.unit.parent.iterdir())
 
 
-def test_a_node_that_has_left_loses_all_and_again_nothing(cli: Cli, machine: Machine) -> None:
+def test_a_node_that_has_left_loses_all_and_again_nothing(cli, machine):
     machine.install(member=False)
     result = cli("uninstall", "--yes")
     assert result.status == 0, result.err
@@ -25,7 +24,7 @@ def test_a_node_that_has_left_loses_all_and_again_nothing(cli: Cli, machine: Mac
 
 
 @pytest.mark.parametrize("running", [True, False])
-def test_a_member_goes_only_by_force(cli: Cli, machine: Machine, running: bool) -> None:
+def test_a_member_goes_only_by_force(cli, machine, running):
     """Its daemon is started for that if need be: nobody else knows what is in the kernel."""
     machine.install(member=True, running=running)
     refused = cli("uninstall", "--yes")
@@ -37,7 +36,7 @@ def test_a_member_goes_only_by_force(cli: Cli, machine: Machine, running: bool) 
     assert left(machine) == []
 
 
-def test_on_a_pipe_nothing_goes_without_a_word(cli: Cli, machine: Machine) -> None:
+def test_on_a_pipe_nothing_goes_without_a_word(cli, machine):
     machine.install(member=False)
     result = cli("uninstall")
     assert result.status == 7
@@ -46,7 +45,7 @@ def test_on_a_pipe_nothing_goes_without_a_word(cli: Cli, machine: Machine) -> No
     assert machine.managed == []
 
 
-def test_what_is_not_ours_stays(cli: Cli, machine: Machine) -> None:
+def test_what_is_not_ours_stays(cli, machine):
     """Another program of that name, and a file that somebody has put there."""
     machine.install(member=False)
     machine.places.links[0].unlink()
@@ -58,7 +57,7 @@ def test_what_is_not_ours_stays(cli: Cli, machine: Machine) -> None:
     assert left(machine) == ["bin-swarmlet", "run", "state"]
 
 
-def test_a_daemon_of_no_unit_is_named(cli: Cli, machine: Machine) -> None:
+def test_a_daemon_of_no_unit_is_named(cli, machine):
     machine.install(member=False)
     machine.places.unit.unlink()
     result = cli("uninstall", "--yes")
@@ -66,9 +65,7 @@ def test_a_daemon_of_no_unit_is_named(cli: Cli, machine: Machine) -> None:
     assert "that systemd did not start" in result.err
 
 
-def test_who_is_at_work_elsewhere_does_not_mean_this_machine(
-    cli: Cli, machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_who_is_at_work_elsewhere_does_not_mean_this_machine(cli, machine, monkeypatch):
     """In a playground's host, say, whose files are those of the machine."""
     machine.install(member=False)
     monkeypatch.setenv("SWARMLET_HOST", "unix:///run/swarmlet-playground/playground/m1/s.sock")

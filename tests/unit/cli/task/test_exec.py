@@ -11,15 +11,14 @@ from typing import Any
 import pytest
 
 from tests.fakes import swarm
-from tests.fakes.api_server import FakeApi, Upgraded
+from tests.fakes.api_server import Upgraded
 from tests.fakes.commands import Commands
-from tests.unit.cli.conftest import Cli
 
 Json = Any
 
 
 @pytest.fixture
-def web(api: FakeApi) -> Json:
+def web(api):
     """A service with two tasks, of which the second runs."""
     web = swarm.service("web", replicas=2)
     api.on("GET /services/web", web)
@@ -28,7 +27,7 @@ def web(api: FakeApi) -> Json:
 
 
 @pytest.fixture
-def commands(api: FakeApi, web: Json) -> Commands:
+def commands(api, web):
     return Commands(api, web["ID"])
 
 
@@ -41,17 +40,13 @@ def _run(tmp_path: Path, *args: str, stdin: bytes | None = None) -> tuple[int, b
     return done.returncode, done.stdout, done.stderr
 
 
-def test_output_errors_and_exit_status_are_those_of_the_command(
-    commands: Commands, tmp_path: Path
-) -> None:
+def test_output_errors_and_exit_status_are_those_of_the_command(commands, tmp_path):
     done = _run(tmp_path, "web.2", "sh", "-c", "echo out; echo oops >&2; exit 7")
     assert done == (7, b"out\n", b"oops\n")
     assert commands.wish["Tty"] is False
 
 
-def test_one_task_is_restarted_and_a_service_is_not_by_mistake(
-    api: FakeApi, web: Json, cli: Cli
-) -> None:
+def test_one_task_is_restarted_and_a_service_is_not_by_mistake(api, web, cli):
     route = f"POST /swarmlet/tasks/{web['ID']}/restart"
     api.on(route, None)
     assert cli("task", "restart", "web.2").out == "web.2\n"
@@ -62,18 +57,16 @@ def test_one_task_is_restarted_and_a_service_is_not_by_mistake(
     assert len(api.sent(route)) == 1
 
 
-def test_bytes_go_through_as_they_are_and_stdin_ends(commands: Commands, tmp_path: Path) -> None:
+def test_bytes_go_through_as_they_are_and_stdin_ends(commands, tmp_path):
     data = os.urandom(3_000_000)
     assert _run(tmp_path, "-i", "web", "cat", stdin=data) == (0, data, b"")
 
 
-def test_a_command_need_not_read_what_it_is_sent(commands: Commands, tmp_path: Path) -> None:
+def test_a_command_need_not_read_what_it_is_sent(commands, tmp_path):
     assert _run(tmp_path, "-i", "web", "true", stdin=bytes(3_000_000)) == (0, b"", b"")
 
 
-def test_a_connection_that_breaks_is_not_the_end_of_the_command(
-    api: FakeApi, commands: Commands, tmp_path: Path
-) -> None:
+def test_a_connection_that_breaks_is_not_the_end_of_the_command(api, commands, tmp_path):
     """Its output may be cut: that must not look like success."""
     api.on("POST /exec/1/start", Upgraded(lambda client: client.sendall(b"\1\0\0\0\0\0\0\2hi")))
     api.on("GET /exec/1/json", {"Running": True, "ExitCode": None})
@@ -112,7 +105,7 @@ class Terminal:
         return status
 
 
-def test_a_shell_on_a_terminal(commands: Commands, tmp_path: Path) -> None:
+def test_a_shell_on_a_terminal(commands, tmp_path):
     """It is the default; every key goes there, and the size of the window too."""
     user = Terminal(tmp_path, "web")
     user.type(
@@ -131,9 +124,7 @@ def test_a_shell_on_a_terminal(commands: Commands, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
-def test_the_terminal_is_given_back_when_we_are_ended(
-    commands: Commands, tmp_path: Path, number: signal.Signals
-) -> None:
+def test_the_terminal_is_given_back_when_we_are_ended(commands, tmp_path, number):
     user = Terminal(tmp_path, "web")
     user.type(b"echo is-$((40+2))\n")
     user.until(b"is-42")
@@ -144,9 +135,7 @@ def test_the_terminal_is_given_back_when_we_are_ended(
     commands.process.kill()
 
 
-def test_the_terminal_is_given_back_when_the_connection_breaks(
-    api: FakeApi, commands: Commands, tmp_path: Path
-) -> None:
+def test_the_terminal_is_given_back_when_the_connection_breaks(api, commands, tmp_path):
     api.on("POST /exec/1/start", Upgraded(lambda client: client.sendall(b"hello")))
     api.on("POST /exec/1/resize", None)
     api.on("GET /exec/1/json", (503, {"message": "no such node"}))

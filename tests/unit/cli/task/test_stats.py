@@ -6,8 +6,7 @@ from typing import Any
 import pytest
 from swarmlet.model.sizes import format_bytes
 
-from tests.fakes.api_server import FakeApi, Pieces
-from tests.unit.cli.conftest import Cli
+from tests.fakes.api_server import Pieces
 
 Json = Any
 MIB = 1 << 20
@@ -41,13 +40,13 @@ SECOND: Json = {"samples": [used(("t1", 1000))], "doubt": "no quorum"}
 
 
 @pytest.fixture(autouse=True)
-def board(api: FakeApi) -> None:
+def board(api):
     """Three lines, cut anywhere."""
     text = b"".join(json.dumps(line).encode() + b"\n" for line in (FIRST, CHANGE, SECOND))
     api.on("GET /swarmlet/board", Pieces([text[:50], text[50:700], text[700:]]))
 
 
-def test_who_works_most_comes_first(cli: Cli) -> None:
+def test_who_works_most_comes_first(cli):
     assert cli("stats", "--no-stream").out.splitlines() == [
         "TASK       NODE   CPU     MEMORY         NET IN / OUT    READ / WRITTEN",
         "agent.w1   w1     40.0%   3MiB           2KiB/s / 0B/s   0B/s / 5B/s",
@@ -56,7 +55,7 @@ def test_who_works_most_comes_first(cli: Cli) -> None:
     ]
 
 
-def test_it_goes_on_with_what_changes(cli: Cli) -> None:
+def test_it_goes_on_with_what_changes(cli):
     result = cli("stats", "--format", "{{.Name}} {{.CPUPerc}}")
     first = ["agent.w1 40.0%", "web.1 1.5%", "web.2 -"]
     assert result.out.splitlines() == [*first, "web.1 100.0%", "web.2 -"]
@@ -67,11 +66,11 @@ def test_it_goes_on_with_what_changes(cli: Cli) -> None:
     ("name", "shown"),
     [("web", ["web.1", "web.2"]), ("web.2", ["web.2"]), ("t2", ["agent.w1"]), ("s2", ["agent.w1"])],
 )
-def test_services_and_tasks_can_be_named(cli: Cli, name: str, shown: list[str]) -> None:
+def test_services_and_tasks_can_be_named(cli, name, shown):
     assert cli("stats", "--no-stream", "--format", "{{.Name}}", name).out.splitlines() == shown
 
 
-def test_a_name_that_nothing_has(cli: Cli) -> None:
+def test_a_name_that_nothing_has(cli):
     result = cli("stats", "--no-stream", "wbe")
     assert result.status == 3
     assert "wbe has no tasks" in result.err
@@ -81,5 +80,5 @@ def test_a_name_that_nothing_has(cli: Cli) -> None:
     ("size", "text"),
     [(0, "0B"), (1023, "1023B"), (1536, "1.5KiB"), (200 * MIB, "200MiB"), (5 << 50, "5120TiB")],
 )
-def test_bytes_are_for_people(size: int, text: str) -> None:
+def test_bytes_are_for_people(size, text):
     assert format_bytes(size) == text

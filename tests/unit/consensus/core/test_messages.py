@@ -27,7 +27,7 @@ MESSAGES: list[RaftMessage] = [
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 1000])
-def test_messages_survive_any_cut_of_the_stream(size: int) -> None:
+def test_messages_survive_any_cut_of_the_stream(size):
     """Bytes may arrive in pieces of any size."""
     stream = b"".join(map(encode_frame, MESSAGES))
     reader = FrameReader()
@@ -39,7 +39,7 @@ def test_messages_survive_any_cut_of_the_stream(size: int) -> None:
     assert got == MESSAGES
 
 
-def test_members_of_two_releases_understand_each_others_answers() -> None:
+def test_members_of_two_releases_understand_each_others_answers():
     """An older one says nothing of who can dial whom: that is no complaint."""
     tag, *fields = msgspec.msgpack.decode(
         msgspec.msgpack.encode(AppendResponse(3, 4, True, 1.5, 0.0, True))
@@ -53,7 +53,7 @@ def test_members_of_two_releases_understand_each_others_answers() -> None:
 
 
 @pytest.mark.parametrize("later", [["gossip", 1, {"a": 2}], ["beat", "soon", 1.0]])
-def test_what_only_a_later_release_understands_is_skipped(later: list[object]) -> None:
+def test_what_only_a_later_release_understands_is_skipped(later):
     """A closed stream would be dialled again, closed again, and so on."""
     body = msgspec.msgpack.encode(later)
     frame = bytes([PROTOCOL]) + len(body).to_bytes(4, "big") + body
@@ -64,7 +64,7 @@ def test_what_only_a_later_release_understands_is_skipped(later: list[object]) -
 
 
 @given(st.binary(max_size=200))
-def test_hostile_bytes_never_do_worse_than_be_refused(data: bytes) -> None:
+def test_hostile_bytes_never_do_worse_than_be_refused(data):
     """Either nothing, or a message, or ProtocolError."""
     try:
         list(FrameReader().feed(data))
@@ -74,7 +74,7 @@ def test_hostile_bytes_never_do_worse_than_be_refused(data: bytes) -> None:
 
 
 @given(st.recursive(st.none() | st.integers() | st.text() | st.binary(), st.lists, max_leaves=20))
-def test_well_formed_msgpack_of_the_wrong_shape_is_refused(value: object) -> None:
+def test_well_formed_msgpack_of_the_wrong_shape_is_refused(value):
     """Types are checked before anything else sees them."""
     try:
         body = msgspec.msgpack.encode(value)
@@ -84,14 +84,14 @@ def test_well_formed_msgpack_of_the_wrong_shape_is_refused(value: object) -> Non
         decode_message(body)
 
 
-def test_a_long_frame_is_refused_before_it_is_buffered() -> None:
+def test_a_long_frame_is_refused_before_it_is_buffered():
     """The length alone is enough."""
     prefix = bytes([PROTOCOL]) + (MAX_FRAME_BYTES + 1).to_bytes(4, "big")
     with pytest.raises(ProtocolError, match="more than"):
         list(FrameReader().feed(prefix))
 
 
-def test_another_protocol_version_is_refused() -> None:
+def test_another_protocol_version_is_refused():
     """The first byte of each frame says the version."""
     with pytest.raises(ProtocolError, match="version 2"):
         list(FrameReader().feed(bytes([2, 0, 0, 0, 0])))
@@ -102,7 +102,7 @@ def test_another_protocol_version_is_refused() -> None:
     [[(b"\1", 3, 1)], [(b"", 2, 1)], [(b"\1", 2, -1)], [(b"\1", 2, 1), (b"\1", 2, 1)]],
     ids=["gap", "empty", "term", "twice"],
 )
-def test_entries_that_cannot_stand_there_are_refused(entries: list[tuple[bytes, int, int]]) -> None:
+def test_entries_that_cannot_stand_there_are_refused(entries):
     """Entries follow the previous index one by one, and say something."""
     frame = encode_frame(AppendEntries(1, 1, 1, 0, entries, 0.0))
     with pytest.raises(ProtocolError, match="stands where"):

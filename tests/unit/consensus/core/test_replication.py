@@ -9,7 +9,7 @@ from swarmlet.consensus.core.wal import LogPosition
 
 
 @pytest.fixture
-def transfer() -> SnapshotTransfer:
+def transfer():
     return SnapshotTransfer(LogPosition(9, 2), bytes(range(100)))
 
 
@@ -22,7 +22,7 @@ def drain(transfer: SnapshotTransfer) -> list[int]:
     return offsets
 
 
-def test_a_snapshot_is_sent_within_a_window(transfer: SnapshotTransfer) -> None:
+def test_a_snapshot_is_sent_within_a_window(transfer):
     """An acknowledgement makes room for as much again."""
     assert drain(transfer) == [0, 10, 20]
     transfer.acknowledge(20)
@@ -31,7 +31,7 @@ def test_a_snapshot_is_sent_within_a_window(transfer: SnapshotTransfer) -> None:
     assert drain(transfer) == []
 
 
-def test_a_stuck_transfer_goes_back(transfer: SnapshotTransfer) -> None:
+def test_a_stuck_transfer_goes_back(transfer):
     """From the last acknowledged byte, once a whole heartbeat brought nothing."""
     drain(transfer)
     transfer.acknowledge(10)
@@ -42,7 +42,7 @@ def test_a_stuck_transfer_goes_back(transfer: SnapshotTransfer) -> None:
     assert drain(transfer) == [10, 20, 30]
 
 
-def test_a_follower_that_starts_again_is_sent_everything_again(transfer: SnapshotTransfer) -> None:
+def test_a_follower_that_starts_again_is_sent_everything_again(transfer):
     """It restarted and has nothing."""
     drain(transfer)
     transfer.acknowledge(30)
@@ -50,7 +50,7 @@ def test_a_follower_that_starts_again_is_sent_everything_again(transfer: Snapsho
     assert drain(transfer) == [0, 10, 20]
 
 
-def test_entries_in_flight_are_bounded_until_acknowledged() -> None:
+def test_entries_in_flight_are_bounded_until_acknowledged():
     """By bytes; a new connection starts afresh."""
     progress = Progress()
     with mock.patch.object(replication, "WINDOW_BYTES", 100):
@@ -65,7 +65,7 @@ def test_entries_in_flight_are_bounded_until_acknowledged() -> None:
         assert progress.has_room()
 
 
-def test_a_finished_transfer_is_forgotten() -> None:
+def test_a_finished_transfer_is_forgotten():
     """The follower acknowledged the snapshot's index."""
     progress = Progress()
     progress.transfer = SnapshotTransfer(LogPosition(9, 2), b"blob")

@@ -42,9 +42,7 @@ theirs = st.lists(st.sampled_from([4, 5]), max_size=5).map(sorted)
 
 
 @given(common, mine, theirs, st.data())
-def test_what_is_acknowledged_is_the_leaders(
-    shared: list[int], own: list[int], new: list[int], data: st.DataObject
-) -> None:
+def test_what_is_acknowledged_is_the_leaders(shared, own, new, data):
     """Whatever part of its log a leader sends, committed entries stay and no ack is too wide."""
     follower, leader = log(shared + own), log(shared + new)
     commit = data.draw(st.integers(1, 1 + len(shared)))
@@ -63,9 +61,7 @@ def test_what_is_acknowledged_is_the_leaders(
 
 
 @given(common, mine, theirs)
-def test_repair_needs_a_round_trip_for_each_term_at_most(
-    shared: list[int], own: list[int], new: list[int]
-) -> None:
+def test_repair_needs_a_round_trip_for_each_term_at_most(shared, own, new):
     """Following the hints, a leader arrives, and the logs are equal."""
     follower, leader = log(shared + own), log([*shared, *new, 6])
     prev, trips = leader.last, 0
@@ -82,7 +78,7 @@ def test_repair_needs_a_round_trip_for_each_term_at_most(
 
 
 @given(common, st.data())
-def test_a_late_append_changes_nothing(shared: list[int], data: st.DataObject) -> None:
+def test_a_late_append_changes_nothing(shared, data):
     """Any earlier message of the same leader, delivered again, leaves the log as it is."""
     follower = log(shared)
     prev = data.draw(st.integers(1, follower.last))
@@ -98,7 +94,7 @@ def says(prev: int, prev_term: int, *, acked: int, term: int = 6) -> AppendEntri
     return AppendEntries(term, 0, prev, prev_term, [], 0.0, acked)
 
 
-def test_entries_that_were_never_acknowledged_are_not_missed() -> None:
+def test_entries_that_were_never_acknowledged_are_not_missed():
     """A follower may be behind, and differ in what it has beyond its acknowledgements."""
     mine = log([1, 1, 3])
     assert not has_lost_entries(mine, 5, says(9, 6, acked=0))  # a new leader knows nothing yet
@@ -108,12 +104,12 @@ def test_entries_that_were_never_acknowledged_are_not_missed() -> None:
     assert not has_lost_entries(mine, 6, says(4, 3, acked=4))
 
 
-def test_acknowledged_entries_that_are_missing_or_others_are_missed() -> None:
+def test_acknowledged_entries_that_are_missing_or_others_are_missed():
     mine = log([1, 1, 3])
     assert has_lost_entries(mine, 6, says(9, 6, acked=5))
     assert has_lost_entries(mine, 6, says(4, 6, acked=4))
 
 
-def test_a_term_in_which_something_was_acknowledged_is_missed() -> None:
+def test_a_term_in_which_something_was_acknowledged_is_missed():
     """The log may be whole: what was voted in that term is forgotten all the same."""
     assert has_lost_entries(log([1, 1, 3]), 5, says(4, 3, acked=4))

@@ -24,7 +24,7 @@ def ask(
     return table.apply_once(Proposal(client, seq, floor, b""), counter)
 
 
-def test_a_repeated_proposal_gets_its_first_answer() -> None:
+def test_a_repeated_proposal_gets_its_first_answer():
     """It is not applied again, also after others."""
     table, counter = ClientSessions(), Counter()
     first = ask(table, counter, "a", 1)
@@ -34,7 +34,7 @@ def test_a_repeated_proposal_gets_its_first_answer() -> None:
     assert counter.count == 3
 
 
-def test_below_its_floor_a_client_gets_nothing() -> None:
+def test_below_its_floor_a_client_gets_nothing():
     """What it said it would not ask again is forgotten, and refused rather than applied."""
     table, counter = ClientSessions(), Counter()
     ask(table, counter, "a", 1)
@@ -43,7 +43,7 @@ def test_below_its_floor_a_client_gets_nothing() -> None:
     assert counter.count == 2
 
 
-def test_the_client_silent_longest_is_forgotten_first() -> None:
+def test_the_client_silent_longest_is_forgotten_first():
     """The bound depends on the log only, so all members forget alike."""
     with mock.patch.object(sessions, "MAX_CLIENTS", 2):
         table, counter = ClientSessions(), Counter()
@@ -52,7 +52,7 @@ def test_the_client_silent_longest_is_forgotten_first() -> None:
         assert [client for client, _, _ in table.snapshot()] == ["a", "c"]
 
 
-def test_a_client_that_never_raises_its_floor_is_bounded() -> None:
+def test_a_client_that_never_raises_its_floor_is_bounded():
     """Its oldest answers go."""
     with mock.patch.object(sessions, "MAX_ANSWERS", 3):
         table, counter = ClientSessions(), Counter()
@@ -62,7 +62,7 @@ def test_a_client_that_never_raises_its_floor_is_bounded() -> None:
         assert (floor, [seq for seq, _, _ in answers]) == (7, [7, 8, 9])
 
 
-def test_sessions_survive_a_snapshot() -> None:
+def test_sessions_survive_a_snapshot():
     """Order included: it decides whom the bound forgets."""
     table, counter = ClientSessions(), Counter()
     for client in ("a", "b", "a"):

@@ -26,7 +26,7 @@ def stored() -> MemoryDisk:
     return disk
 
 
-def test_a_stored_snapshot_is_read_again() -> None:
+def test_a_stored_snapshot_is_read_again():
     """Mark, configuration, sessions and state survive; the state is not readable on disk."""
     disk = stored()
     loaded = SnapshotStore(disk, KEY).load()
@@ -35,7 +35,7 @@ def test_a_stored_snapshot_is_read_again() -> None:
     assert b"the state" not in b"".join(disk.files.values())
 
 
-def test_any_flipped_bit_is_damage() -> None:
+def test_any_flipped_bit_is_damage():
     """A snapshot is whole or refused."""
     disk = stored()
     (name,) = disk.names()
@@ -47,7 +47,7 @@ def test_any_flipped_bit_is_damage() -> None:
             SnapshotStore(MemoryDisk({name: bytes(flipped)}), KEY).load()
 
 
-def test_a_damaged_newest_one_is_not_replaced_by_an_older_one() -> None:
+def test_a_damaged_newest_one_is_not_replaced_by_an_older_one():
     """The log may not reach back to the older one."""
     disk = stored()
     disk.files["snapshot-0000000000000009"] = b"SWARMSNP" + bytes(40)
@@ -55,7 +55,7 @@ def test_a_damaged_newest_one_is_not_replaced_by_an_older_one() -> None:
         SnapshotStore(disk, KEY).load()
 
 
-def test_a_newer_format_is_refused() -> None:
+def test_a_newer_format_is_refused():
     """On disk and from a peer."""
     blob = bytearray(encode_snapshot(SNAPSHOT))
     blob[8:10] = (9).to_bytes(2, "big")
@@ -65,7 +65,7 @@ def test_a_newer_format_is_refused() -> None:
         SnapshotStore(MemoryDisk({"snapshot-0000000000000007": bytes(blob)}), KEY).load()
 
 
-def test_saving_drops_older_files_only() -> None:
+def test_saving_drops_older_files_only():
     """One that is newer, installed meanwhile, stays."""
     disk = stored()
     store = SnapshotStore(disk, KEY)
@@ -75,7 +75,7 @@ def test_saving_drops_older_files_only() -> None:
     assert "snapshot-0000000000000007" not in disk.files
 
 
-def test_a_full_disk_keeps_the_old_snapshot() -> None:
+def test_a_full_disk_keeps_the_old_snapshot():
     """Nothing is removed before the new one is durable."""
     disk = FullDisk(room=400)
     store = SnapshotStore(disk, KEY)
@@ -85,7 +85,7 @@ def test_a_full_disk_keeps_the_old_snapshot() -> None:
     assert disk.names() == ["snapshot-0000000000000001"]
 
 
-def test_chunks_count_in_order_and_of_one_snapshot_only() -> None:
+def test_chunks_count_in_order_and_of_one_snapshot_only():
     """A lost, repeated or foreign chunk adds nothing."""
     incoming = SnapshotReceiver()
     mark = LogPosition(5, 1)

@@ -1,18 +1,13 @@
 """A member that begins with a state of before."""
 
-from pathlib import Path
-
 import msgpack
 from swarmlet.consensus.core.storage import bootstrap_from_state
-from trio.testing import MockClock
 
 from tests.unit.consensus.cluster import running
 from tests.unit.consensus.faults import KEY
 
 
-async def test_it_leads_at_once_and_goes_on_where_the_state_ended(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
+async def test_it_leads_at_once_and_goes_on_where_the_state_ended(tmp_path, autojump_clock):
     """Versions of objects are indexes: one that came back lower would be taken for an older one."""
     state = msgpack.packb([b"before"])
     bootstrap_from_state(state, 5000, member="a", directory=tmp_path / "a", key=KEY)
@@ -27,9 +22,7 @@ async def test_it_leads_at_once_and_goes_on_where_the_state_ended(
             await cluster.stop("a")
 
 
-async def test_others_get_that_state_when_they_join(
-    tmp_path: Path, autojump_clock: MockClock
-) -> None:
+async def test_others_get_that_state_when_they_join(tmp_path, autojump_clock):
     """It is in no entry of the log: they need the snapshot."""
     bootstrap_from_state(
         msgpack.packb([b"before"]), 7, member="a", directory=tmp_path / "a", key=KEY

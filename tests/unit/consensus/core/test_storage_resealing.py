@@ -35,7 +35,7 @@ def demand_whole(disk: MemoryDisk, key: bytes) -> None:
     assert ([entry[1] for entry in wal[:]], wal.term) == ([2, 3, 4], 4)
 
 
-def test_everything_opens_with_the_new_key_only() -> None:
+def test_everything_opens_with_the_new_key_only():
     disk = filled()
     demand_whole(disk, KEY)
     reseal(disk, old=KEY, new=NEW)
@@ -46,7 +46,7 @@ def test_everything_opens_with_the_new_key_only() -> None:
         SnapshotStore(disk, KEY).load()
 
 
-def test_an_interruption_after_any_write_is_made_good_by_doing_it_again() -> None:
+def test_an_interruption_after_any_write_is_made_good_by_doing_it_again():
     whole = filled()
     sizes = [len(whole.files[name]) for name in whole.names()]
     for done in range(len(sizes)):
@@ -58,7 +58,7 @@ def test_an_interruption_after_any_write_is_made_good_by_doing_it_again() -> Non
         demand_whole(again, NEW)
 
 
-def test_a_damaged_file_is_left_for_its_reader_to_name() -> None:
+def test_a_damaged_file_is_left_for_its_reader_to_name():
     disk = filled()
     name = disk.names()[1]
     disk.files[name] = disk.files[name][:-1] + b"?"

@@ -1,7 +1,6 @@
 """The log on disk: what a crash may leave, and what only damage can."""
 
 import zlib
-from pathlib import Path
 
 import pytest
 from swarmlet.consensus.core.entries import TooNew
@@ -37,7 +36,7 @@ def indexes(wal: Wal) -> list[int]:
     return [entry[1] for entry in wal[:]]
 
 
-def test_what_was_written_is_read_again(tmp_path: Path) -> None:
+def test_what_was_written_is_read_again(tmp_path):
     """Entries, term and vote survive, through a cut and a second process."""
     disk = FileDisk(tmp_path)
     wal = write(disk, [1, 2, 3, 4], [5, 6])
@@ -51,7 +50,7 @@ def test_what_was_written_is_read_again(tmp_path: Path) -> None:
     assert (again.last_term, again.term, again.vote, again.torn) == (7, 7, "b", 0)
 
 
-def test_a_torn_tail_is_dropped_at_every_byte() -> None:
+def test_a_torn_tail_is_dropped_at_every_byte():
     """Power cut anywhere in the last frame: the frames before it are all there."""
     disk = MemoryDisk()
     write(disk, [1, 2], [3, 4])
@@ -70,7 +69,7 @@ def test_a_torn_tail_is_dropped_at_every_byte() -> None:
             assert indexes(wal) == [1, 2, 3, 4]
 
 
-def test_a_flipped_bit_before_the_last_frame_is_damage() -> None:
+def test_a_flipped_bit_before_the_last_frame_is_damage():
     """Any bit of any synced frame but the last: refused, with file and offset."""
     disk = MemoryDisk()
     write(disk, [1, 2], [3, 4])
@@ -88,7 +87,7 @@ def test_a_flipped_bit_before_the_last_frame_is_damage() -> None:
         assert "offset" in caught.value.message or "renamed" in caught.value.message
 
 
-def test_a_segment_without_its_first_frame_is_damage() -> None:
+def test_a_segment_without_its_first_frame_is_damage():
     """A segment appears with that frame or not at all, so it was there."""
     disk = MemoryDisk()
     write(disk, [1, 2])
@@ -98,7 +97,7 @@ def test_a_segment_without_its_first_frame_is_damage() -> None:
             Wal(MemoryDisk({name: disk.files[name][:end]}), KEY)
 
 
-def test_frames_cut_off_an_older_segment_are_missed() -> None:
+def test_frames_cut_off_an_older_segment_are_missed():
     """The next segment knows how many frames came before: a lost tail is damage."""
     disk = MemoryDisk()
     wal = write(disk, [1, 2], [3, 4])
@@ -110,7 +109,7 @@ def test_frames_cut_off_an_older_segment_are_missed() -> None:
         Wal(disk, KEY)
 
 
-def test_what_a_start_may_not_believe_is_written_anew() -> None:
+def test_what_a_start_may_not_believe_is_written_anew():
     """Frames that were appended may be in the page cache only: the first write holds them all."""
     disk = MemoryDisk()
     write(disk, [1, 2], [3, 4])
@@ -128,7 +127,7 @@ def test_what_a_start_may_not_believe_is_written_anew() -> None:
     assert indexes(Wal(back, KEY)) == [1, 2, 3, 4]
 
 
-def test_a_start_that_notes_nothing_leaves_no_file() -> None:
+def test_a_start_that_notes_nothing_leaves_no_file():
     """A manager that ends soon after each start would fill its disk with them."""
     disk = MemoryDisk()
     write(disk, [1])
@@ -141,7 +140,7 @@ def test_a_start_that_notes_nothing_leaves_no_file() -> None:
     assert disk.files == before
 
 
-def test_a_long_row_of_segments_becomes_one() -> None:
+def test_a_long_row_of_segments_becomes_one():
     """Each start that wrote something left one; a later start sweeps them away, a part a write."""
     disk = MemoryDisk()
     writer = SegmentWriter(disk, KEY, [])
@@ -157,7 +156,7 @@ def test_a_long_row_of_segments_becomes_one() -> None:
     assert Wal(disk, KEY).term == 303
 
 
-def test_a_missing_segment_is_damage() -> None:
+def test_a_missing_segment_is_damage():
     """Segments are numbered; one may not vanish from the middle."""
     disk = MemoryDisk()
     for start in (1, 2, 3):
@@ -167,7 +166,7 @@ def test_a_missing_segment_is_damage() -> None:
         Wal(disk, KEY)
 
 
-def test_a_torn_tail_stays_dropped_after_the_next_start() -> None:
+def test_a_torn_tail_stays_dropped_after_the_next_start():
     """A later segment fixes what counts, so bytes behind a torn tail never come back."""
     disk = MemoryDisk()
     write(disk, [1, 2], [3])
@@ -178,7 +177,7 @@ def test_a_torn_tail_stays_dropped_after_the_next_start() -> None:
     assert indexes(Wal(disk, KEY)) == [1, 2, 3, 4]
 
 
-def test_frames_swapped_between_files_are_damage() -> None:
+def test_frames_swapped_between_files_are_damage():
     """The same frame number of another log does not open, though its checksum is right."""
     mine, other = MemoryDisk(), MemoryDisk()
     write(mine, [1], [2])
@@ -190,7 +189,7 @@ def test_frames_swapped_between_files_are_damage() -> None:
         Wal(MemoryDisk({name: spliced}), KEY)
 
 
-def test_another_key_is_refused() -> None:
+def test_another_key_is_refused():
     """A log of another key is damage, not an empty log."""
     disk = MemoryDisk()
     write(disk, [1])
@@ -198,7 +197,7 @@ def test_another_key_is_refused() -> None:
         Wal(disk, OTHER_KEY)
 
 
-def test_nothing_is_readable_on_disk() -> None:
+def test_nothing_is_readable_on_disk():
     """Commands are encrypted."""
     disk = MemoryDisk()
     wal = Wal(disk, KEY)
@@ -209,7 +208,7 @@ def test_nothing_is_readable_on_disk() -> None:
     assert b"secret" not in b"".join(disk.files.values())
 
 
-def test_a_newer_format_is_refused_by_name() -> None:
+def test_a_newer_format_is_refused_by_name():
     """A segment of a later version of swarmlet is neither read nor overwritten."""
     disk = MemoryDisk()
     write(disk, [1])
@@ -221,7 +220,7 @@ def test_a_newer_format_is_refused_by_name() -> None:
         Wal(MemoryDisk({name: bytes(raw)}), KEY)
 
 
-def test_segments_go_once_a_snapshot_covers_them() -> None:
+def test_segments_go_once_a_snapshot_covers_them():
     """Compaction removes whole files and rewrites nothing."""
     disk = MemoryDisk()
     wal = write(disk, [1, 2, 3])
@@ -241,7 +240,7 @@ def test_segments_go_once_a_snapshot_covers_them() -> None:
     assert (again.first, again.last, again.term, again.vote) == (3, 3, 1, "a")
 
 
-def test_a_lost_snapshot_is_damage() -> None:
+def test_a_lost_snapshot_is_damage():
     """A log that starts beyond the newest snapshot misses entries."""
     disk = MemoryDisk()
     write(disk, [9, 10])
@@ -249,7 +248,7 @@ def test_a_lost_snapshot_is_damage() -> None:
         Wal(disk, KEY).anchor(LogPosition(5, 1))
 
 
-def test_what_is_committed_is_noted_with_other_records_or_at_last() -> None:
+def test_what_is_committed_is_noted_with_other_records_or_at_last():
     """Whatever is torn off, the note does not reach behind the log."""
     disk = MemoryDisk()
     wal = write(disk, [1, 2, 3])

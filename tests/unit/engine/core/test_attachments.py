@@ -39,11 +39,11 @@ BACK = Endpoint("b" * 64, "10.9.1.5", "10.9.1.1", "back")
         ({"NetworkingConfig": {"EndpointsConfig": {"front": {}}}}, ["front"]),
     ],
 )
-def test_a_create_names_its_networks_that_of_its_mode_first(body: Json, names: list[str]) -> None:
+def test_a_create_names_its_networks_that_of_its_mode_first(body, names):
     assert attachments.requested_networks(body) == names
 
 
-def test_what_is_asked_for_in_a_network_is_read() -> None:
+def test_what_is_asked_for_in_a_network_is_read():
     config = {"IPAMConfig": {"IPv4Address": "10.9.0.7"}, "Aliases": ["a", "b"]}
     body = {"NetworkingConfig": {"EndpointsConfig": {"front": config, "back": None}}}
     asked = attachments.requested_endpoint(body, "front")
@@ -52,7 +52,7 @@ def test_what_is_asked_for_in_a_network_is_read() -> None:
     assert (asked.address, asked.aliases) == ("", ())
 
 
-def test_a_body_for_the_engine_has_the_address_the_resolver_and_who_it_is() -> None:
+def test_a_body_for_the_engine_has_the_address_the_resolver_and_who_it_is():
     """All else stays as it was asked for; further networks are connected later."""
     body: Json = {
         "Image": "i",
@@ -91,7 +91,7 @@ def test_a_body_for_the_engine_has_the_address_the_resolver_and_who_it_is() -> N
     }
 
 
-def test_without_a_mode_the_first_network_becomes_it() -> None:
+def test_without_a_mode_the_first_network_becomes_it():
     body: Json = {"NetworkingConfig": {"EndpointsConfig": {"front": {}}}}
     own, _ = attachments.create_body(
         body, ident="c1", names={"front": "front"}, endpoints={"front": FRONT}
@@ -100,7 +100,7 @@ def test_without_a_mode_the_first_network_becomes_it() -> None:
     assert own["Labels"] == {ATTACHED_LABEL: "c1"}
 
 
-def test_a_listed_container_is_read_and_a_tasks_is_not() -> None:
+def test_a_listed_container_is_read_and_a_tasks_is_not():
     listed = {
         "Id": "0123",
         "Names": ["/box"],

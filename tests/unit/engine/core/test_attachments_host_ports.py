@@ -29,7 +29,7 @@ def asking(port: str, ip: str = "", *, target: str = "80/tcp", mode: str = "defa
         (asking("53", "10.0.0.1", target="53/udp"), "10.0.0.1:53", AT),
     ],
 )
-def test_a_port_that_a_service_has_is_taken(asked: Json, at: str, service: ServiceRecord) -> None:
+def test_a_port_that_a_service_has_is_taken(asked, at, service):
     assert attachments.find_port_conflict(asked, [WEB, AT]) == (at, service)
 
 
@@ -50,5 +50,5 @@ def test_a_port_that_a_service_has_is_taken(asked: Json, at: str, service: Servi
         asking("53", target="53/tcp"),
     ],
 )
-def test_other_ports_are_free(asked: Json) -> None:
+def test_other_ports_are_free(asked):
     assert attachments.find_port_conflict(asked, [WEB, AT]) is None

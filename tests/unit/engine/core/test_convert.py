@@ -46,7 +46,7 @@ def assignment(ports: tuple[PortConfig, ...] = (), slot: int = 1, **spec: Any) -
     )
 
 
-def test_an_empty_spec_leaves_everything_to_the_image_and_the_engine() -> None:
+def test_an_empty_spec_leaves_everything_to_the_image_and_the_engine():
     body = create_body(assignment())
     assert body.keys() == {"Image", "Labels", "StopTimeout", "HostConfig"}
     assert body["HostConfig"] == {"RestartPolicy": {"Name": "no"}}
@@ -63,9 +63,7 @@ def test_an_empty_spec_leaves_everything_to_the_image_and_the_engine() -> None:
         (0, None, 7, {"MemorySwappiness": 7}),
     ],
 )
-def test_swap_comes_on_top_of_the_memory(
-    memory: int, swap: int | None, swappiness: int | None, sent: dict[str, int]
-) -> None:
+def test_swap_comes_on_top_of_the_memory(memory, swap, swappiness, sent):
     needs = ResourceRequirements(
         limits=Resources(memory_bytes=memory), swap_bytes=swap, memory_swappiness=swappiness
     )
@@ -74,12 +72,12 @@ def test_swap_comes_on_top_of_the_memory(
     assert create_body(task)["HostConfig"] == {"RestartPolicy": {"Name": "no"}, **sent}
 
 
-def test_generic_resources_are_in_the_environment() -> None:
+def test_generic_resources_are_in_the_environment():
     held = msgspec.structs.replace(assignment(env=("A=b",)), generic_resources=named("gpu", "x"))
     assert create_body(held)["Env"] == ["A=b", "DOCKER_RESOURCE_GPU=x"]
 
 
-def test_who_mounts_dockers_socket_gets_the_daemons() -> None:
+def test_who_mounts_dockers_socket_gets_the_daemons():
     """Other files stay as they are, and all do where the daemon has no socket."""
     dockers = ("/var/run/docker.sock", "/run/docker.sock", "//var/run/docker.sock")
     sources = (*dockers, "/run/docker.sock.d")
@@ -97,9 +95,7 @@ def test_who_mounts_dockers_socket_gets_the_daemons() -> None:
         (("ndots:2",), ["front", "back", "example.org"]),
     ],
 )
-def test_names_of_services_are_found_with_ndots(
-    options: tuple[str, ...], search: list[str]
-) -> None:
+def test_names_of_services_are_found_with_ndots(options, search):
     """An engine that is given this option answers a name without a dot itself: with nothing."""
     endpoints = [
         Endpoint("n1", "10.9.1.5", "10.9.1.1", "front"),
@@ -114,27 +110,27 @@ def test_names_of_services_are_found_with_ndots(
 @pytest.mark.parametrize(
     ("nanos", "seconds"), [(0, 0), (1, 1), (1_000_000_000, 1), (1_500_000_000, 2)]
 )
-def test_a_grace_period_is_rounded_up(nanos: int, seconds: int) -> None:
+def test_a_grace_period_is_rounded_up(nanos, seconds):
     assert create_body(assignment(stop_grace_period=nanos)).get("StopTimeout") == seconds
 
 
-def test_a_command_drops_the_images_arguments() -> None:
+def test_a_command_drops_the_images_arguments():
     body = create_body(assignment(command=("a",)))
     assert (body["Entrypoint"], body["Cmd"]) == (["a"], [])
     assert "Entrypoint" not in create_body(assignment(args=("b",)))
 
 
 @pytest.mark.parametrize(("given", "sent"), [(None, None), (True, True), (False, False)])
-def test_init_has_three_values(given: bool | None, sent: bool | None) -> None:
+def test_init_has_three_values(given, sent):
     assert create_body(assignment(init=given))["HostConfig"].get("Init") is sent
 
 
-def test_hosts_are_turned_around() -> None:
+def test_hosts_are_turned_around():
     body = create_body(assignment(hosts=("1.2.3.4 a b", "fd00::1 c", "d:5.6.7.8")))
     assert body["HostConfig"]["ExtraHosts"] == ["a:1.2.3.4", "b:1.2.3.4", "c:fd00::1", "d:5.6.7.8"]
 
 
-def test_security_options() -> None:
+def test_security_options():
     profile = base64.b64encode(b'{"x":1}').decode()
     body = create_body(
         assignment(
@@ -155,7 +151,7 @@ def test_security_options() -> None:
     ]
 
 
-def test_only_host_ports_are_bound_here() -> None:
+def test_only_host_ports_are_bound_here():
     ports = (
         PortConfig(target_port=80, published_port=8080, publish_mode="host"),
         PortConfig(target_port=80, published_port=8081, publish_mode="host", protocol="tcp"),
@@ -170,7 +166,7 @@ def test_only_host_ports_are_bound_here() -> None:
     }
 
 
-def test_a_tmpfs_becomes_options_of_mount() -> None:
+def test_a_tmpfs_becomes_options_of_mount():
     mount = Mount(
         type="tmpfs",
         target="/t",
@@ -182,37 +178,37 @@ def test_a_tmpfs_becomes_options_of_mount() -> None:
     assert "Mounts" not in host
 
 
-def test_a_bare_tmpfs_is_mounted() -> None:
+def test_a_bare_tmpfs_is_mounted():
     host = create_body(assignment(mounts=(Mount(type="tmpfs", target="/t"),)))["HostConfig"]
     assert host["Tmpfs"] == {"/t": ""}
 
 
-def test_a_health_check_of_none_is_passed_on() -> None:
+def test_a_health_check_of_none_is_passed_on():
     body = create_body(assignment(healthcheck=HealthConfig(test=("NONE",))))
     assert body["Healthcheck"] == {"Test": ["NONE"]}
 
 
-def test_the_hosts_own_network_is_a_mode_of_the_container() -> None:
+def test_the_hosts_own_network_is_a_mode_of_the_container():
     one = assignment()
     spec = msgspec.structs.replace(one.spec, networks=(NetworkAttachment(target="host"),))
     body = create_body(msgspec.structs.replace(one, spec=spec))
     assert body["HostConfig"]["NetworkMode"] == "host"
 
 
-def test_labels_that_say_whose_it_is_cannot_be_forged() -> None:
+def test_labels_that_say_whose_it_is_cannot_be_forged():
     marks = convert.container_labels(assignment(labels={convert.TASK_LABEL: "other", "mine": "1"}))
     assert marks[convert.TASK_LABEL] == "taskid"
     assert marks["mine"] == "1"
 
 
 @pytest.mark.parametrize(("slot", "place"), [(3, "3"), (0, "nodeid")])
-def test_a_strangers_slot_is_read_from_its_labels(slot: int, place: str) -> None:
+def test_a_strangers_slot_is_read_from_its_labels(slot, place):
     listed = {"Labels": convert.container_labels(assignment(slot=slot))}
     assert convert.task_id_of(listed) == "taskid"
     assert convert.orphan_slot(listed) == ("serviceid", "web.blue", place)
 
 
-def test_containers_of_others_have_no_task() -> None:
+def test_containers_of_others_have_no_task():
     assert convert.task_id_of({"Labels": {"com.docker.swarm.task.id": "x"}}) == ""
     assert convert.task_id_of({"Labels": None}) == ""
 
@@ -229,11 +225,11 @@ def test_containers_of_others_have_no_task() -> None:
         ("1969-12-31T22:30:01-01:30", 1_000_000_000),
     ],
 )
-def test_times_keep_their_nanoseconds(text: str, nanos: int) -> None:
+def test_times_keep_their_nanoseconds(text, nanos):
     assert parse_instant(text) == Instant(nanos)
 
 
-def test_a_container_is_read_from_its_inspection() -> None:
+def test_a_container_is_read_from_its_inspection():
     found = parse_container(
         {
             "Id": "c1",
@@ -254,19 +250,19 @@ def test_a_container_is_read_from_its_inspection() -> None:
     assert found.memory_limit == 4096
 
 
-def test_a_running_container_has_no_exit_code() -> None:
+def test_a_running_container_has_no_exit_code():
     found = parse_container({"Id": "c", "State": {"Status": "running", "Pid": 7, "ExitCode": 0}})
     assert found.status.exit_code is None
     assert found.status.pid == 7
 
 
 @pytest.mark.parametrize(("code", "known"), [(0, None), (127, 127)])
-def test_a_container_has_an_exit_code_if_its_start_failed(code: int, known: int | None) -> None:
+def test_a_container_has_an_exit_code_if_its_start_failed(code, known):
     found = parse_container({"Id": "c", "State": {"Status": "created", "ExitCode": code}})
     assert found.status.exit_code == known
 
 
-def test_a_bind_that_must_be_read_only_below_too_needs_an_engine_that_knows_how() -> None:
+def test_a_bind_that_must_be_read_only_below_too_needs_an_engine_that_knows_how():
     strict = BindOptions(read_only_force_recursive=True)
     mount = Mount(type="bind", source="/srv", target="/srv", read_only=True, bind_options=strict)
     one = assignment(mounts=(mount,))
@@ -274,7 +270,7 @@ def test_a_bind_that_must_be_read_only_below_too_needs_an_engine_that_knows_how(
     assert "Docker Engine 25.0" in convert.too_new(one, (1, 43))
 
 
-def test_labels_give_power_over_the_host() -> None:
+def test_labels_give_power_over_the_host():
     labels = {
         "swarmlet.privileged": "true",
         "swarmlet.devices": "/dev/fuse, /dev/sda:/dev/xvda:r",
@@ -301,7 +297,7 @@ def test_labels_give_power_over_the_host() -> None:
     }
 
 
-def test_a_label_that_was_never_accepted_grants_nothing() -> None:
+def test_a_label_that_was_never_accepted_grants_nothing():
     """Services of an older version may have any."""
     labels = {"swarmlet.privileged": "1", "swarmlet.devices": "fuse"}
     assert create_body(assignment(labels=labels))["HostConfig"].keys() == {"RestartPolicy"}

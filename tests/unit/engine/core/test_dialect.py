@@ -17,7 +17,7 @@ def ended(*, began: str, at: str, code: int = 0) -> dict[str, Any]:
     return {"Id": "c1", "State": state}
 
 
-def test_an_engine_is_known_by_its_answers() -> None:
+def test_an_engine_is_known_by_its_answers():
     assert type(dialect.detect_dialect("Libpod/5.4.0 (linux)")) is PodmanDialect
     assert (
         type(dialect.detect_dialect("Docker/20.10.24 (linux)"))
@@ -26,7 +26,7 @@ def test_an_engine_is_known_by_its_answers() -> None:
     )
 
 
-def test_a_network_is_recognized_when_it_is_listed() -> None:
+def test_a_network_is_recognized_when_it_is_listed():
     wanted = networks.network_body(FRONT, bridge="sl-net1", mtu=1450)
     body = PodmanDialect().create_network(wanted).body
     found = PodmanDialect().normalize_network(body | {"id": "e1"})
@@ -37,7 +37,7 @@ def test_a_network_is_recognized_when_it_is_listed() -> None:
 
 
 @pytest.mark.parametrize("at", [NEVER, "2026-01-01T11:59:00Z"])
-def test_what_went_down_with_its_host_did_not_succeed(at: str) -> None:
+def test_what_went_down_with_its_host_did_not_succeed(at):
     """Podman shows no end, or that of the run before."""
     seen = parse_container(
         PodmanDialect().normalize_container(ended(began="2026-01-01T12:00:00Z", at=at))
@@ -45,6 +45,6 @@ def test_what_went_down_with_its_host_did_not_succeed(at: str) -> None:
     assert (seen.exit_code, seen.finished_at) == (255, 0)
 
 
-def test_a_run_may_end_before_its_start_was_noted() -> None:
+def test_a_run_may_end_before_its_start_was_noted():
     shown = ended(began="2026-01-01T12:00:00.3Z", at="2026-01-01T12:00:00.1Z", code=3)
     assert PodmanDialect().normalize_container(shown) == shown

@@ -1,7 +1,6 @@
 """From facts to verdicts: each thing that is wrong is named, with a way out."""
 
 import re
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -59,7 +58,7 @@ def troubles(facts: HostFacts) -> dict[str, str]:
     return {name: one.result for name, one in judged(facts).items() if one.result != OK}
 
 
-def test_of_a_machine_that_is_well_each_check_says_what_it_found() -> None:
+def test_of_a_machine_that_is_well_each_check_says_what_it_found():
     found = judged(replace(WELL, member=MANAGER))
     assert set(found) == CHECKS.keys() - {"root"}
     assert {one.result for one in found.values()} == {OK}
@@ -122,9 +121,7 @@ def test_of_a_machine_that_is_well_each_check_says_what_it_found() -> None:
         ("quorum", PROBLEM, {"member": replace(MANAGER, has_leader=False)}),
     ],
 )
-def test_what_is_wrong_is_named_and_nothing_else(
-    check: str, result: str, change: dict[str, Any]
-) -> None:
+def test_what_is_wrong_is_named_and_nothing_else(check, result, change):
     facts = replace(WELL, **change)
     assert troubles(facts) == {check: result}
     assert judged(facts)[check].fix
@@ -134,12 +131,12 @@ def test_what_is_wrong_is_named_and_nothing_else(
     assert not re.search("apt-get|(systemctl|journalctl)[^;]* swarmletd", other)
 
 
-def test_an_engine_that_hangs_is_not_to_be_started() -> None:
+def test_an_engine_that_hangs_is_not_to_be_started():
     hanging = EngineFacts(error="it does not answer", advice="restart it", hangs=True)
     assert judged(replace(WELL, engine=hanging))["engine"].fix == "restart it"
 
 
-def test_every_full_disk_is_named() -> None:
+def test_every_full_disk_is_named():
     """The engine's and swarmlet's may be two: room on the one is no help to the other."""
     disks = (
         DiskFacts(path="/var/lib/swarmlet", free=1000),
@@ -150,13 +147,13 @@ def test_every_full_disk_is_named() -> None:
     assert "/var/lib/docker is full" in found
 
 
-def test_what_was_not_looked_at_is_no_finding() -> None:
+def test_what_was_not_looked_at_is_no_finding():
     assert set(judged(HostFacts(kernel="6.1", cgroups=1))) == {
         *("kernel", "programs", "control-port", "data-port", "addresses"),
     }
 
 
-def test_nobody_is_told_to_leave_for_an_expired_certificate() -> None:
+def test_nobody_is_told_to_leave_for_an_expired_certificate():
     """On a manager that would end the cluster."""
     for member in (MANAGER, MembershipFacts(state="locked"), MembershipFacts(state="active")):
         expired = replace(member, expires=NOW)
@@ -165,16 +162,16 @@ def test_nobody_is_told_to_leave_for_an_expired_certificate() -> None:
         assert "leave" not in found.fix
 
 
-def test_a_lone_node_needs_no_second_manager() -> None:
+def test_a_lone_node_needs_no_second_manager():
     assert not troubles(replace(WELL, member=replace(MANAGER, managers=1, reachable=1, nodes=1)))
 
 
-def test_ports_of_a_node_are_its_own() -> None:
+def test_ports_of_a_node_are_its_own():
     facts = replace(WELL, member=MANAGER, control_port=PortFacts(number=2399, taken_by="swarmletd"))
     assert judged(facts)["control-port"].detail == "this node uses 2399/tcp"
 
 
-def test_only_what_no_cluster_can_live_with_keeps_a_machine_out() -> None:
+def test_only_what_no_cluster_can_live_with_keeps_a_machine_out():
     assert blocking_problems(WELL) == []
     poor = replace(WELL, clock_synchronized=False, ip_forward=False, memory_free=1, daemon="0.1")
     assert blocking_problems(poor) == []
@@ -182,7 +179,7 @@ def test_only_what_no_cluster_can_live_with_keeps_a_machine_out() -> None:
     assert [one.check for one in blocking_problems(broken)] == ["programs", "vxlan"]
 
 
-def test_a_firewall_is_opened_in_its_own_words() -> None:
+def test_a_firewall_is_opened_in_its_own_words():
     fix = judged(replace(WELL, suspects=("ufw",)))["firewall"].fix
     assert fix == "sudo ufw allow 2377/tcp && sudo ufw allow 4789/udp"
     refusals = (
@@ -192,7 +189,7 @@ def test_a_firewall_is_opened_in_its_own_words() -> None:
     assert fix.startswith("sudo firewall-cmd --permanent --add-port=2377/tcp && ")
 
 
-def test_what_a_fix_promises_can_be_mended() -> None:
+def test_what_a_fix_promises_can_be_mended():
     poor = replace(WELL, clock_synchronized=False, ip_forward=False, daemon="")
     promised = [one.fix.split()[-1] for one in judged(poor).values() if "--fix" in one.fix]
     assert promised == ["ip-forward", "clock", "daemon"]

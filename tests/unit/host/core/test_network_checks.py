@@ -55,7 +55,7 @@ def bad(found: list[CheckResult]) -> list[CheckResult]:
     return [one for one in found if one.result == network_checks.PROBLEM]
 
 
-def test_all_well() -> None:
+def test_all_well():
     found = evaluate_network_checks([B, A], {A.id: report(peer(B)), B.id: report(peer(A))}, {})
     assert found == [
         CheckResult("a", "forwarding", "ok", "the kernel is as planned"),
@@ -81,9 +81,7 @@ def test_all_well() -> None:
         ("none", ("problem", "a receives no answer", "allow udp 4793 and 4794 in both directions")),
     ],
 )
-def test_encrypted_networks_are_judged_where_they_lead(
-    passage: str, finding: tuple[str, str, str]
-) -> None:
+def test_encrypted_networks_are_judged_where_they_lead(passage, finding):
     reports = {A.id: report(peer(B) | {"Encrypted": passage}), B.id: report(peer(A))}
     (found,) = (
         one
@@ -95,12 +93,12 @@ def test_encrypted_networks_are_judged_where_they_lead(
     assert found.fix.startswith(finding[2])
 
 
-def test_what_a_node_cannot_forward_is_named() -> None:
+def test_what_a_node_cannot_forward_is_named():
     (found,) = bad(evaluate_network_checks([A], {A.id: report(Problems=["node b has no key"])}, {}))
     assert (found.where, found.detail) == ("a", "node b has no key")
 
 
-def test_each_difference_is_named_with_its_way_out() -> None:
+def test_each_difference_is_named_with_its_way_out():
     wrong = report(Differences=["route x is missing"], MoreDifferences=3, Resolver="it is gone")
     found = evaluate_network_checks([A], {A.id: wrong}, {})
     fix, log = (
@@ -129,7 +127,7 @@ def test_each_difference_is_named_with_its_way_out() -> None:
     assert failed[0] == CheckResult("a", "forwarding", "problem", "nft: no", log)
 
 
-def test_a_lost_node_is_removed_by_what_names_only_it() -> None:
+def test_a_lost_node_is_removed_by_what_names_only_it():
     """A new machine often has the name of the one that it replaces."""
     lost = B._replace(up=False)
     reports = {A.id: report()}
@@ -140,13 +138,13 @@ def test_a_lost_node_is_removed_by_what_names_only_it() -> None:
     assert found.fix.endswith(f"swarmlet node rm {lost.id}")
 
 
-def test_a_lost_manager_is_demoted_first() -> None:
+def test_a_lost_manager_is_demoted_first():
     lost = B._replace(up=False, manager=True)
     [found] = bad(evaluate_network_checks([A, lost], {A.id: report()}, {}))
     assert found.fix.endswith("is permanently lost: swarmlet node demote b && swarmlet node rm b")
 
 
-def test_a_node_that_only_some_do_not_hear_is_not_to_be_removed() -> None:
+def test_a_node_that_only_some_do_not_hear_is_not_to_be_removed():
     """Neither one that the leader hears and nobody reaches, nor one that only others heard."""
     for up, way in ((True, "b runs, because the leader"), (False, "allow tcp")):
         node, silent = B._replace(up=up, heard=True, manager=True), {}
@@ -158,7 +156,7 @@ def test_a_node_that_only_some_do_not_hear_is_not_to_be_removed() -> None:
         assert "node rm" not in found.fix
 
 
-def test_a_node_that_is_down_or_silent_is_one_problem_and_its_pairs_are_none() -> None:
+def test_a_node_that_is_down_or_silent_is_one_problem_and_its_pairs_are_none():
     """What others found on their way to the silent one is said with it."""
     down, silent = C._replace(up=False), {B.id: QueryFailure("b:2377 timed out", "look at it")}
     found = evaluate_network_checks([A, B, down], {A.id: report(peer(B, "none"))}, silent)
@@ -191,7 +189,7 @@ def test_a_node_that_is_down_or_silent_is_one_problem_and_its_pairs_are_none() -
         ("unknown", "well", "a does not know b yet", "if this does not change, the log"),
     ],
 )
-def test_what_does_not_pass_between_two(there: str, back: str, detail: str, fix: str) -> None:
+def test_what_does_not_pass_between_two(there, back, detail, fix):
     reports = {A.id: report(peer(B, overlay=there)), B.id: report(peer(A, overlay=back))}
     [found] = bad(evaluate_network_checks([A, B], reports, {}))
     assert (found.where, found.check, found.detail) == ("a <-> b", "vxlan", detail)
@@ -221,9 +219,7 @@ def test_what_does_not_pass_between_two(there: str, back: str, detail: str, fix:
         ),
     ],
 )
-def test_the_way_that_is_broken_is_named(
-    overlay: str, at_a: str, at_b: str, detail: str, fix: str
-) -> None:
+def test_the_way_that_is_broken_is_named(overlay, at_a, at_b, detail, fix):
     """When one node heard the other's question, and its answer was not heard."""
     reports = {
         A.id: report(peer(B, overlay=overlay, heard=at_a)),
@@ -269,9 +265,7 @@ def test_the_way_that_is_broken_is_named(
         ),
     ],
 )
-def test_a_firewall_that_refuses_is_named_with_what_opens_it(
-    chain: str, traffic: str, detail: str, fix: str
-) -> None:
+def test_a_firewall_that_refuses_is_named_with_what_opens_it(chain, traffic, detail, fix):
     found = evaluate_network_checks(
         [A], {A.id: report(Refusals=[{"Chain": chain, "Traffic": traffic}])}, {}
     )
@@ -281,14 +275,14 @@ def test_a_firewall_that_refuses_is_named_with_what_opens_it(
     assert one.fix.startswith(fix)
 
 
-def test_a_network_that_the_engine_refuses_to_make_is_named_with_a_way_out() -> None:
+def test_a_network_that_the_engine_refuses_to_make_is_named_with_a_way_out():
     said = "network red (10.0.1.0/24) cannot be made on this node: Pool overlaps"
     [found] = bad(evaluate_network_checks([A], {A.id: report(Unmade=[said])}, {}))
     assert (found.where, found.check, found.detail) == ("a", "forwarding", said)
     assert found.fix.startswith("run docker network ls on a, and remove the network that has these")
 
 
-def test_who_may_refuse_packets_is_named_where_none_arrive() -> None:
+def test_who_may_refuse_packets_is_named_where_none_arrive():
     reports = {
         A.id: report(peer(B, overlay="none", heard="none"), Suspects=["ufw"]),
         B.id: report(peer(A, overlay="none", heard="well"), Suspects=["firewalld"]),
@@ -309,9 +303,7 @@ def test_who_may_refuse_packets_is_named_where_none_arrive() -> None:
         ((0.0, 2.0), {"a <-> b": "b is 2.0 s ahead of a"}),
     ],
 )
-def test_clocks_that_differ_by_more_than_a_second(
-    offsets: tuple[float, ...], named: dict[str, str]
-) -> None:
+def test_clocks_that_differ_by_more_than_a_second(offsets, named):
     nodes = [A, B, C][: len(offsets)]
     reports = {n.id: report(ClockOffset=o) for n, o in zip(nodes, offsets, strict=True)}
     found = bad(evaluate_network_checks(nodes, reports, {}))
@@ -319,7 +311,7 @@ def test_clocks_that_differ_by_more_than_a_second(
     assert {one.check for one in found} <= {"clock"}
 
 
-def test_what_was_not_tried_is_no_check() -> None:
+def test_what_was_not_tried_is_no_check():
     """As on a worker, which knows no control port of other workers."""
     stranger = B._replace(addr="", asked=False)
     found = evaluate_network_checks([A, stranger], {A.id: report(peer(B, "untried", "well"))}, {})

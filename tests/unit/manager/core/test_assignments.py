@@ -11,7 +11,7 @@ from swarmlet.state.commands import PutCluster, PutService
 from tests.fakes.world import World, a_node, a_service
 
 
-def test_only_who_may_still_pull_is_told_the_login() -> None:
+def test_only_who_may_still_pull_is_told_the_login():
     world = World()
     world.nodes(a_node("n0"))
     world.ok(PutService(service=replace(a_service(replicas=1), registry_auth="login"), expect=0))
@@ -23,7 +23,7 @@ def test_only_who_may_still_pull_is_told_the_login() -> None:
     assert assignments.build_assignment(world.store, world.task(task.id)).registry_auth == ""
 
 
-def test_tasks_log_as_the_cluster_says_unless_their_service_does() -> None:
+def test_tasks_log_as_the_cluster_says_unless_their_service_does():
     world = World()
     world.nodes(a_node("n0"))
     world.service(a_service(replicas=1))
@@ -45,9 +45,7 @@ def test_tasks_log_as_the_cluster_says_unless_their_service_does() -> None:
 
 
 @pytest.mark.parametrize(("before", "after", "given"), [(2, 60, 60), (60, 2, 60), (None, 5, None)])
-def test_more_time_to_stop_counts_for_the_tasks_that_the_change_replaces(
-    before: int | None, after: int, given: int | None
-) -> None:
+def test_more_time_to_stop_counts_for_the_tasks_that_the_change_replaces(before, after, given):
     """Less does not: the old tasks may need what they were given."""
     world = World()
     world.nodes(a_node("n0"))

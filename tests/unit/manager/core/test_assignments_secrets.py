@@ -36,7 +36,7 @@ def placed(world: World, task_id: str, *, service: str = "web", node: str = "n0"
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     world = World()
     world.nodes(a_node("n0"))
     world.secrets(a_secret("key", data=b"k"), a_secret("other", data=b"o"))
@@ -49,7 +49,7 @@ def said(messages: list[Payloads]) -> list[tuple[dict[str, bytes], tuple[str, ..
     return [(message.data, message.gone) for message in messages]
 
 
-def test_what_many_tasks_share_is_sent_once(world: World) -> None:
+def test_what_many_tasks_share_is_sent_once(world):
     feed = PayloadSync()
     for number in range(100):
         placed(world, f"t{number}")
@@ -61,7 +61,7 @@ def test_what_many_tasks_share_is_sent_once(world: World) -> None:
     assert feed.sent_ids == ("id-conf", "id-key")
 
 
-def test_it_goes_with_the_last_task_that_needs_it(world: World) -> None:
+def test_it_goes_with_the_last_task_that_needs_it(world):
     feed = PayloadSync()
     placed(world, "t1")
     placed(world, "t2")
@@ -75,7 +75,7 @@ def test_it_goes_with_the_last_task_that_needs_it(world: World) -> None:
     assert feed.sent_ids == ()
 
 
-def test_a_successor_keeps_what_it_shares(world: World) -> None:
+def test_a_successor_keeps_what_it_shares(world):
     feed = PayloadSync()
     placed(world, "t1")
     feed.next_messages(world.store, ["t1"])
@@ -87,7 +87,7 @@ def test_a_successor_keeps_what_it_shares(world: World) -> None:
     ]
 
 
-def test_a_task_that_waits_for_a_place_needs_nothing(world: World) -> None:
+def test_a_task_that_waits_for_a_place_needs_nothing(world):
     feed = PayloadSync()
     found = world.found()
     task = NewTask(id="t1", slot=1, node_id="n0")
@@ -96,7 +96,7 @@ def test_a_task_that_waits_for_a_place_needs_nothing(world: World) -> None:
     assert feed.next_messages(world.store, ["t1"]) == []
 
 
-def test_much_data_goes_in_several_messages(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_much_data_goes_in_several_messages(world, monkeypatch):
     monkeypatch.setattr(assignments, "MAX_DATA", 10)
     names = ("a", "b", "c", "d")
     world.secrets(*(a_secret(name, data=bytes(6 if name != "c" else 20)) for name in names))
@@ -106,7 +106,7 @@ def test_much_data_goes_in_several_messages(world: World, monkeypatch: pytest.Mo
     assert [list(message.data) for message in messages] == [["id-a"], ["id-b"], ["id-c"], ["id-d"]]
 
 
-def test_templates_are_named(world: World) -> None:
+def test_templates_are_named(world):
     template = a_config("page", data=b"{{.Task.Slot}}")
     spec = replace(template.spec, templating=Driver(name="golang"))
     world.configs(replace(template, spec=spec))
@@ -116,7 +116,7 @@ def test_templates_are_named(world: World) -> None:
     assert (sorted(message.data), message.templates) == (["id-key", "id-page"], ("id-page",))
 
 
-def test_no_text_of_a_message_shows_data() -> None:
+def test_no_text_of_a_message_shows_data():
     assert "hidden" not in repr(Payloads(data={"id-key": b"hidden"}))
 
 
@@ -124,7 +124,7 @@ def test_no_text_of_a_message_shows_data() -> None:
 
 
 @pytest.fixture
-async def rig() -> Rig:
+async def rig():
     """A manager that leads, two nodes, and a service whose tasks need a secret."""
     rig = Rig()
     await rig.found()
@@ -140,7 +140,7 @@ async def heard(agent: Agent, count: int) -> list[object]:
     return [await agent.hear() for _ in range(count)]
 
 
-async def test_data_comes_before_the_task_and_to_its_node_only(rig: Rig, autojump_clock) -> None:
+async def test_data_comes_before_the_task_and_to_its_node_only(rig, autojump_clock):
     async with rig.running() as nursery:
         one, other = await rig.agent(nursery, "w1"), await rig.agent(nursery, "w2")
         for agent in (one, other):
@@ -163,7 +163,7 @@ async def test_data_comes_before_the_task_and_to_its_node_only(rig: Rig, autojum
         assert await other.hear() == Payloads(data={"id-key": b"k"})  # the first that it heard
 
 
-async def test_a_new_session_says_what_may_be_kept(rig: Rig, autojump_clock) -> None:
+async def test_a_new_session_says_what_may_be_kept(rig, autojump_clock):
     await rig.task("t1", "w1")
     async with rig.running() as nursery:
         for _ in range(2):

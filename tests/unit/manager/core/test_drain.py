@@ -5,13 +5,13 @@ from swarmlet.manager.core.drain import LINGER, PATIENCE, DrainTracker
 
 
 @pytest.fixture
-def one() -> DrainTracker:
+def one():
     withdrawals = DrainTracker()
     withdrawals.begin(["t"], {"a": 3, "b": 7}, 10.0)
     return withdrawals
 
 
-def test_it_is_held_until_the_last_node_confirms_and_a_little_longer(one: DrainTracker) -> None:
+def test_it_is_held_until_the_last_node_confirms_and_a_little_longer(one):
     """What is under way then is still answered."""
     one.confirm("a", 3, 10.1)
     assert one.wake_at == 10.0 + PATIENCE
@@ -22,7 +22,7 @@ def test_it_is_held_until_the_last_node_confirms_and_a_little_longer(one: DrainT
     assert not one.is_draining("t")
 
 
-def test_an_older_confirmation_says_nothing(one: DrainTracker) -> None:
+def test_an_older_confirmation_says_nothing(one):
     one.confirm("a", 2, 10.2)
     one.remove_node("b", 10.3)
     assert one.wake_at == 10.0 + PATIENCE
@@ -30,13 +30,13 @@ def test_an_older_confirmation_says_nothing(one: DrainTracker) -> None:
     assert one.wake_at == 10.4 + LINGER
 
 
-def test_a_node_that_is_lost_is_not_waited_for(one: DrainTracker) -> None:
+def test_a_node_that_is_lost_is_not_waited_for(one):
     one.remove_node("a", 10.1)
     one.remove_node("b", 10.2)
     assert one.wake_at == 10.2 + LINGER
 
 
-def test_what_was_told_before_is_waited_for_too() -> None:
+def test_what_was_told_before_is_waited_for_too():
     """The message is on its way, or its rules are not in force yet."""
     withdrawals = DrainTracker()
     withdrawals.begin(["t"], {"a": 3}, 10.0)
@@ -46,7 +46,7 @@ def test_what_was_told_before_is_waited_for_too() -> None:
     assert withdrawals.wake_at == 10.2 + LINGER
 
 
-def test_a_node_that_comes_back_confirms_all_that_it_is_told_anew(one: DrainTracker) -> None:
+def test_a_node_that_comes_back_confirms_all_that_it_is_told_anew(one):
     """It may not have heard of what its earlier session was told."""
     one.remove_node("b", 10.1)
     one.on_reconnect("a", 1)
@@ -54,13 +54,13 @@ def test_a_node_that_comes_back_confirms_all_that_it_is_told_anew(one: DrainTrac
     assert one.wake_at == 10.2 + LINGER
 
 
-def test_the_last_word_never_makes_it_wait_longer(one: DrainTracker) -> None:
+def test_the_last_word_never_makes_it_wait_longer(one):
     one.remove_node("a", 10.1)
     one.remove_node("b", 10.0 + PATIENCE - LINGER / 2)
     assert one.wake_at == 10.0 + PATIENCE
 
 
-def test_a_silent_node_holds_a_task_only_so_long(one: DrainTracker) -> None:
+def test_a_silent_node_holds_a_task_only_so_long(one):
     assert one.wake_at == 10.0 + PATIENCE
     assert one.expired(10.0 + PATIENCE / 2) == []
     assert one.expired(10.0 + PATIENCE) == [(["t"], {"a", "b"})]
@@ -68,7 +68,7 @@ def test_a_silent_node_holds_a_task_only_so_long(one: DrainTracker) -> None:
     assert one.wake_at == float("inf")
 
 
-def test_what_nobody_serves_is_not_held() -> None:
+def test_what_nobody_serves_is_not_held():
     withdrawals = DrainTracker()
     withdrawals.begin(["t"], {}, 0.0)
     assert not withdrawals.is_draining("t")

@@ -38,7 +38,7 @@ from tests.unit.manager.rig import NOW, Agent, Rig
 
 
 @pytest.fixture
-async def rig() -> Rig:
+async def rig():
     """A manager that leads, workers ``w1`` and ``w2``, and service ``s1`` in network ``net``."""
     rig = Rig()
     await rig.found()
@@ -95,7 +95,7 @@ async def told_to_stop(agent: Agent) -> list[tuple[str, TaskState]]:
     return [(t.task_id, t.desired) for t in order.tasks]
 
 
-async def test_a_node_in_a_network_is_told_all_of_it(rig: Rig, autojump_clock: object) -> None:
+async def test_a_node_in_a_network_is_told_all_of_it(rig, autojump_clock):
     """And one that is in none only of nodes and networks."""
     await rig.task("t1", "w1", slot=1)
     async with rig.running() as nursery:
@@ -116,9 +116,7 @@ async def test_a_node_in_a_network_is_told_all_of_it(rig: Rig, autojump_clock: o
     assert len(little.networks) == 1
 
 
-async def test_a_task_is_known_by_the_host_name_that_its_container_has(
-    rig: Rig, autojump_clock: object
-) -> None:
+async def test_a_task_is_known_by_the_host_name_that_its_container_has(rig, autojump_clock):
     """The beginning of its identifier, unless the service names one."""
     await rig.task("t1", "w1", slot=1)
     container = ContainerStatus(container_id="0123456789abcdef")
@@ -132,9 +130,7 @@ async def test_a_task_is_known_by_the_host_name_that_its_container_has(
     assert told.hostname == "0123456789ab"
 
 
-async def test_the_first_task_in_a_network_brings_the_rest_of_it(
-    rig: Rig, autojump_clock: object
-) -> None:
+async def test_the_first_task_in_a_network_brings_the_rest_of_it(rig, autojump_clock):
     await rig.task("t1", "w1", slot=1)
     async with rig.running() as nursery:
         far = await rig.agent(nursery, "w2")
@@ -146,7 +142,7 @@ async def test_the_first_task_in_a_network_brings_the_rest_of_it(
         assert [service.id for service in told.services] == ["s1"]
 
 
-async def test_every_node_is_told_what_is_published(rig: Rig, autojump_clock: object) -> None:
+async def test_every_node_is_told_what_is_published(rig, autojump_clock):
     service = rig.replica.view.service("s1")
     assert service is not None
     ports = EndpointSpec(ports=(PortConfig(target_port=80, published_port=8080),))
@@ -169,9 +165,7 @@ async def test_every_node_is_told_what_is_published(rig: Rig, autojump_clock: ob
         assert record.serving
 
 
-async def test_a_task_is_stopped_when_no_node_sends_it_clients_any_more(
-    rig: Rig, autojump_clock: object
-) -> None:
+async def test_a_task_is_stopped_when_no_node_sends_it_clients_any_more(rig, autojump_clock):
     """Its own node hears of it only when every other has confirmed."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "w2", slot=2)
@@ -193,9 +187,7 @@ async def test_a_task_is_stopped_when_no_node_sends_it_clients_any_more(
         assert trio.current_time() - before < 1  # of the mock clock: nothing had to expire
 
 
-async def test_a_node_that_does_not_confirm_keeps_no_task_alive(
-    rig: Rig, autojump_clock: object
-) -> None:
+async def test_a_node_that_does_not_confirm_keeps_no_task_alive(rig, autojump_clock):
     await rig.task("t1", "w1", slot=1)
     async with rig.running() as nursery:
         near = await rig.agent(nursery, "w1")
@@ -206,9 +198,7 @@ async def test_a_node_that_does_not_confirm_keeps_no_task_alive(
         assert await told_to_stop(near) == [("t1", TaskState.SHUTDOWN)]
 
 
-async def test_a_node_that_is_not_connected_is_waited_for_too(
-    rig: Rig, autojump_clock: object
-) -> None:
+async def test_a_node_that_is_not_connected_is_waited_for_too(rig, autojump_clock):
     """As when a leader begins: a kernel forwards by what it was told before."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "w2", slot=2)
@@ -227,7 +217,7 @@ async def test_a_node_that_is_not_connected_is_waited_for_too(
         assert trio.current_time() - before < 1
 
 
-async def test_a_node_that_is_lost_is_not_waited_for(rig: Rig, autojump_clock: object) -> None:
+async def test_a_node_that_is_lost_is_not_waited_for(rig, autojump_clock):
     await rig.task("t1", "w1", slot=1)
     await runs(rig, "t1", "w1")
     async with rig.running() as nursery:
@@ -244,9 +234,7 @@ async def test_a_node_that_is_lost_is_not_waited_for(rig: Rig, autojump_clock: o
         assert trio.current_time() - before < 1
 
 
-async def test_a_task_that_a_reboot_ended_is_stopped_at_once(
-    rig: Rig, autojump_clock: object
-) -> None:
+async def test_a_task_that_a_reboot_ended_is_stopped_at_once(rig, autojump_clock):
     """While others may send clients to it: else its node starts it again, beside its successor."""
     for task_id, node_id in (("t1", "w1"), ("t2", "w2")):
         await rig.task(task_id, node_id, slot=1)
@@ -261,9 +249,7 @@ async def test_a_task_that_a_reboot_ended_is_stopped_at_once(
         assert everything.others == ()
 
 
-async def test_a_node_is_not_known_to_have_stopped_before_it_says_so(
-    rig: Rig, autojump_clock: object
-) -> None:
+async def test_a_node_is_not_known_to_have_stopped_before_it_says_so(rig, autojump_clock):
     """Whatever the reason was to tell it: here, that it leaves the task's network."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "w2", slot=2)
@@ -285,7 +271,7 @@ async def test_a_node_is_not_known_to_have_stopped_before_it_says_so(
     assert (table.subscribers, table.lagging) == ({}, {})
 
 
-async def test_an_ended_task_is_gone(rig: Rig, autojump_clock: object) -> None:
+async def test_an_ended_task_is_gone(rig, autojump_clock):
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "w2", slot=2)
     async with rig.running() as nursery:
@@ -296,9 +282,7 @@ async def test_an_ended_task_is_gone(rig: Rig, autojump_clock: object) -> None:
         assert (await news(far)).gone == ("t1",)
 
 
-async def test_no_node_sends_clients_to_a_task_whose_engine_went_down(
-    rig: Rig, autojump_clock: object
-) -> None:
+async def test_no_node_sends_clients_to_a_task_whose_engine_went_down(rig, autojump_clock):
     """It is to be started again in place: its record stays."""
     await rig.task("t1", "w1", slot=1)
     await rig.task("t2", "w2", slot=2)

@@ -110,7 +110,7 @@ HOST = {"TargetPort": 80, "PublishedPort": 8080, "PublishMode": "host"}
         mount(Source="/a", Target="/b"),
     ],
 )
-def test_a_sound_service_has_no_problems(spec: ServiceSpec) -> None:
+def test_a_sound_service_has_no_problems(spec):
     assert service_problems(spec) == []
     assert service_warnings(spec) == []
 
@@ -235,14 +235,14 @@ def test_a_sound_service_has_no_problems(spec: ServiceSpec) -> None:
         (service(RollbackConfig={"Monitor": -1}), "rollback-monitor cannot be negative"),
     ],
 )  # fmt: skip
-def test_one_wrong_field_is_named(spec: ServiceSpec, text: str) -> None:
+def test_one_wrong_field_is_named(spec, text):
     """One problem each, but for the port whose endpoint mode is wrong as well."""
     found = [str(problem) for problem in service_problems(spec)]
     assert any(text in message for message in found), found
     assert len(found) <= 2
 
 
-def test_an_update_keeps_name_and_mode() -> None:
+def test_an_update_keeps_name_and_mode():
     changed = service(Name="other", Mode={"Global": {}})
     assert [p.message for p in service_change_problems(service(), changed)] == [
         "renaming services is not supported",
@@ -251,7 +251,7 @@ def test_an_update_keeps_name_and_mode() -> None:
     assert service_change_problems(service(), service(Labels={"a": "b"})) == []
 
 
-def test_settings_without_effect_are_warned_of() -> None:
+def test_settings_without_effect_are_warned_of():
     spec = service(Networks=[{"Target": "n", "DriverOpts": {"a": "b"}}])
     assert [w.partition(":")[0] for w in service_warnings(spec)] == [
         "Networks[0].DriverOpts have no effect in swarmlet",
@@ -269,7 +269,7 @@ def test_settings_without_effect_are_warned_of() -> None:
         (mount(Source="rel", Target="/v"), "invalid bind mount source, must be an absolute path"),
     ],
 )
-def test_a_mount_that_no_engine_makes_is_taken_with_a_warning(spec: ServiceSpec, text: str) -> None:
+def test_a_mount_that_no_engine_makes_is_taken_with_a_warning(spec, text):
     """Swarm stores such a service too; its tasks then say what the engine said."""
     assert service_problems(spec) == []
     (warning,) = service_warnings(spec)
@@ -283,7 +283,7 @@ def test_a_mount_that_no_engine_makes_is_taken_with_a_warning(spec: ServiceSpec,
         ({"Replicated": {}}, "the update waits until there is one"),
     ],
 )
-def test_start_first_with_host_ports_is_warned_of(mode: object, words: str) -> None:
+def test_start_first_with_host_ports_is_warned_of(mode, words):
     port = {"TargetPort": 80, "PublishedPort": 8080, "PublishMode": "host"}
     spec = service(
         Mode=mode,
@@ -309,9 +309,7 @@ def test_start_first_with_host_ports_is_warned_of(mode: object, words: str) -> N
         ({"MaxAttempts": 3, "Window": 10, "Condition": "none"}, False),
     ],
 )
-def test_a_restart_limit_that_is_never_reached_is_warned_of(
-    policy: dict[str, Any], *, warned: bool
-) -> None:
+def test_a_restart_limit_that_is_never_reached_is_warned_of(policy, *, warned):
     seconds = {key: policy[key] * SECOND for key in ("Window", "Delay") if key in policy}
     found = service_warnings(template(RestartPolicy=policy | seconds))
     assert len(found) == warned
@@ -336,15 +334,15 @@ def test_a_restart_limit_that_is_never_reached_is_warned_of(
         ),
     ],
 )
-def test_wrong_cluster_settings_are_named(spec: Json, path: str) -> None:
+def test_wrong_cluster_settings_are_named(spec, path):
     assert [p.path for p in cluster_problems(msgspec.convert(spec, ClusterSpec))] == [path]
 
 
-def test_all_history_may_be_kept() -> None:
+def test_all_history_may_be_kept():
     spec = msgspec.convert({"Orchestration": {"TaskHistoryRetentionLimit": -1}}, ClusterSpec)
     assert cluster_problems(spec) == []
 
 
-def test_a_node_label_needs_a_name() -> None:
+def test_a_node_label_needs_a_name():
     spec = NodeSpec(labels={" ": "x"}, role=Role.WORKER, availability=Availability.ACTIVE)
     assert [p.path for p in node_problems(spec)] == ["Labels"]

@@ -57,20 +57,20 @@ def addresses(*records: ForwardingRecord, by: str = "10.0.1.99", name: str) -> s
 
 
 @pytest.mark.parametrize("name", ["web", "WEB", "wEb", "www", "web.front", "www.FRONT"])
-def test_service_names_and_aliases_mean_the_virtual_address(name: str) -> None:
+def test_service_names_and_aliases_mean_the_virtual_address(name):
     assert look_up(*SMALL, name=name) == DnsAnswer(
         DnsAnswerKind.ADDRESSES, ("10.0.1.100",), ttl=VIP_TTL
     )
 
 
 @pytest.mark.parametrize("name", ["tasks.web", "Tasks.Web", "tasks.www", "tasks.web.front"])
-def test_tasks_names_mean_the_serving_tasks(name: str) -> None:
+def test_tasks_names_mean_the_serving_tasks(name):
     answer = look_up(*SMALL, name=name)
     assert set(answer.addresses) == {"10.0.1.11", "10.0.1.12"}
     assert answer.ttl == TASK_TTL
 
 
-def test_dnsrr_service_is_its_serving_tasks() -> None:
+def test_dnsrr_service_is_its_serving_tasks():
     rr = service("web", "front= www")
     answer = look_up(FRONT, BACK, rr, WEB_1, WEB_2, LONE, name="web")
     assert set(answer.addresses) == {"10.0.1.11", "10.0.1.12"}
@@ -78,50 +78,50 @@ def test_dnsrr_service_is_its_serving_tasks() -> None:
     assert addresses(FRONT, BACK, rr, WEB_1, WEB_2, LONE, name="www") == {"10.0.1.11", "10.0.1.12"}
 
 
-def test_dnsrr_leaves_out_tasks_without_weight_and_tasks_name_does_not() -> None:
+def test_dnsrr_leaves_out_tasks_without_weight_and_tasks_name_does_not():
     canary = task("web.2.ab", "front=10.0.1.12", weight=0)
     records = (FRONT, BACK, service("web", "front="), WEB_1, canary, LONE)
     assert addresses(*records, name="web") == {"10.0.1.11"}
     assert addresses(*records, name="tasks.web") == {"10.0.1.11", "10.0.1.12"}
 
 
-def test_service_without_serving_task_keeps_its_virtual_address() -> None:
+def test_service_without_serving_task_keeps_its_virtual_address():
     idle = task("web.1.aa", "front=10.0.1.11", serving=False)
     assert addresses(FRONT, WEB, idle, LONE, name="web") == {"10.0.1.100"}
     assert look_up(FRONT, WEB, idle, LONE, name="tasks.web").kind is DnsAnswerKind.EMPTY
 
 
-def test_dnsrr_service_without_serving_task_is_known_and_empty() -> None:
+def test_dnsrr_service_without_serving_task_is_known_and_empty():
     """Forwarded, the name might get an address of somebody else's."""
     assert look_up(FRONT, service("web", "front="), LONE, name="web").kind is DnsAnswerKind.EMPTY
 
 
 @pytest.mark.parametrize("reach", [Reachability.SUSPECT, Reachability.LOST])
-def test_tasks_of_a_node_that_is_not_ready_are_not_given_out(reach: Reachability) -> None:
+def test_tasks_of_a_node_that_is_not_ready_are_not_given_out(reach):
     assert addresses(*SMALL, peer(2, reach=reach), name="tasks.web") == {"10.0.1.11"}
 
 
-def test_tasks_of_this_node_are_given_out_whatever_others_think_of_it() -> None:
+def test_tasks_of_this_node_are_given_out_whatever_others_think_of_it():
     assert "10.0.1.11" in addresses(*SMALL, peer(1, reach=Reachability.LOST), name="tasks.web")
 
 
-def test_tasks_of_an_unknown_node_are_not_given_out() -> None:
+def test_tasks_of_an_unknown_node_are_not_given_out():
     far = task("web.3.ac", "front=10.0.1.13", node=77)
     assert "10.0.1.13" not in addresses(*SMALL, far, name="tasks.web")
 
 
-def test_services_that_share_an_alias_share_the_answer() -> None:
+def test_services_that_share_an_alias_share_the_answer():
     blue, green = service("blue", "front=10.0.1.50 app"), service("green", "front=10.0.1.51 app")
     assert addresses(FRONT, blue, green, LONE, name="app") == {"10.0.1.50", "10.0.1.51"}
 
 
-def test_stack_service_has_its_long_and_its_short_name() -> None:
+def test_stack_service_has_its_long_and_its_short_name():
     stacked = service("shop_web", "front=10.0.1.50 web")
     assert addresses(FRONT, stacked, LONE, name="web") == {"10.0.1.50"}
     assert addresses(FRONT, stacked, LONE, name="shop_web") == {"10.0.1.50"}
 
 
-def test_a_name_may_have_dots() -> None:
+def test_a_name_may_have_dots():
     dotted = service("web", "front=10.0.1.50 www.example.com")
     assert addresses(FRONT, dotted, LONE, name="www.example.com") == {"10.0.1.50"}
     assert addresses(FRONT, dotted, LONE, name="www.example.com.front") == {"10.0.1.50"}
@@ -130,17 +130,17 @@ def test_a_name_may_have_dots() -> None:
 # --- networks -----------------------------------------------------------------------------------
 
 
-def test_names_of_networks_that_the_asker_is_not_in_are_foreign() -> None:
+def test_names_of_networks_that_the_asker_is_not_in_are_foreign():
     for name in ("db", "tasks.db", "db.back", "db-1", "db.1.ba"):
         assert look_up(*SMALL, name=name).kind is DnsAnswerKind.FOREIGN, name
 
 
-def test_asker_in_two_networks_knows_the_names_of_both() -> None:
+def test_asker_in_two_networks_knows_the_names_of_both():
     assert addresses(*SMALL, by="10.0.1.11", name="db") == {"10.0.2.100"}
     assert addresses(*SMALL, by="10.0.2.11", name="web") == {"10.0.1.100"}
 
 
-def test_asker_gets_the_address_in_the_first_of_its_networks() -> None:
+def test_asker_gets_the_address_in_the_first_of_its_networks():
     both = service("web", "front=10.0.1.100", "back=10.0.2.101")
     swapped = task("sw.1.sa", "back=10.0.2.77", "front=10.0.1.77")
     records = (FRONT, BACK, both, WEB_1, swapped)
@@ -149,23 +149,23 @@ def test_asker_gets_the_address_in_the_first_of_its_networks() -> None:
     assert addresses(*records, by="10.0.1.77", name="web.front") == {"10.0.1.100"}
 
 
-def test_a_name_that_is_empty_in_the_first_network_is_looked_up_in_the_next() -> None:
+def test_a_name_that_is_empty_in_the_first_network_is_looked_up_in_the_next():
     empty, full = service("one", "front= app"), service("two", "back=10.0.2.50 app")
     assert addresses(FRONT, BACK, empty, full, WEB_1, by="10.0.1.11", name="app") == {"10.0.2.50"}
 
 
-def test_unknown_address_in_a_subnet_asks_as_a_member_of_that_network() -> None:
+def test_unknown_address_in_a_subnet_asks_as_a_member_of_that_network():
     assert addresses(*SMALL, by="10.0.1.200", name="web") == {"10.0.1.100"}
     assert look_up(*SMALL, by="10.0.1.200", name="db").kind is DnsAnswerKind.FOREIGN
 
 
-def test_address_outside_of_all_networks_is_nobody() -> None:
+def test_address_outside_of_all_networks_is_nobody():
     for address in ("192.0.2.1", "10.0.3.1", "127.0.0.1", "no address", "::1"):
         assert DnsIndex(tables(*SMALL)).find_client(address) is None, address
 
 
 @pytest.mark.parametrize("of", ["ingress", "ingress-2"])
-def test_ingress_networks_have_no_names(of: str) -> None:
+def test_ingress_networks_have_no_names(of):
     ingress = network(of, "10.255.0.0/16", ingress=of != "ingress")
     a = service("a", f"{of}=10.255.0.100")
     a_1, b_1 = task("a.1.aa", f"{of}=10.255.0.11"), task("b.1.ba", f"{of}=10.255.0.12")
@@ -175,7 +175,7 @@ def test_ingress_networks_have_no_names(of: str) -> None:
         )
 
 
-def test_records_of_an_unknown_network_are_passed_over() -> None:
+def test_records_of_an_unknown_network_are_passed_over():
     assert addresses(FRONT, WEB, WEB_1, LONE, by="10.0.1.11", name="web") == {"10.0.1.100"}
 
 
@@ -183,11 +183,11 @@ def test_records_of_an_unknown_network_are_passed_over() -> None:
 
 
 @pytest.mark.parametrize("name", ["db.1.ba", "DB-1", "db-1", "db-1.back", "db.1.ba.back"])
-def test_container_and_host_names_mean_their_task(name: str) -> None:
+def test_container_and_host_names_mean_their_task(name):
     assert addresses(*SMALL, by="10.0.2.21", name=name) == {"10.0.2.21"}
 
 
-def test_members_of_a_group_find_each_other_before_they_serve() -> None:
+def test_members_of_a_group_find_each_other_before_they_serve():
     members = [
         task(f"db.{n}.b{n}", f"back=10.0.2.2{n}", hostname=f"db-{n}", serving=False)
         for n in (1, 2, 3)
@@ -196,18 +196,18 @@ def test_members_of_a_group_find_each_other_before_they_serve() -> None:
         assert addresses(BACK, DB, *members, by="10.0.2.21", name=f"db-{n}") == {f"10.0.2.2{n}"}
 
 
-def test_of_tasks_with_one_host_name_those_that_serve_are_preferred() -> None:
+def test_of_tasks_with_one_host_name_those_that_serve_are_preferred():
     old = task("db.1.ba", "back=10.0.2.21", hostname="primary")
     new = task("db.1.bb", "back=10.0.2.22", hostname="primary", serving=False)
     assert addresses(BACK, DB, old, new, by="10.0.2.22", name="primary") == {"10.0.2.21"}
 
 
-def test_service_name_wins_over_host_names() -> None:
+def test_service_name_wins_over_host_names():
     liar = task("x.1.xa", "front=10.0.1.66", "back=10.0.2.66", hostname="web")
     assert addresses(*SMALL, liar, name="web") == {"10.0.1.100"}
 
 
-def test_host_name_of_a_task_on_a_suspect_node_is_still_answered_on_a_lost_one_no_more() -> None:
+def test_host_name_of_a_task_on_a_suspect_node_is_still_answered_on_a_lost_one_no_more():
     """Nobody else can answer for it, so suspicion is no reason to hide it."""
     assert addresses(*SMALL, peer(2, reach=Reachability.SUSPECT), name="web.2.ab") == {"10.0.1.12"}
     assert (
@@ -217,7 +217,7 @@ def test_host_name_of_a_task_on_a_suspect_node_is_still_answered_on_a_lost_one_n
 
 
 @pytest.mark.parametrize("name", ["box", "host-1", "redis", "box000000000", "box.front"])
-def test_plain_container_answers_to_all_its_names(name: str) -> None:
+def test_plain_container_answers_to_all_its_names(name):
     """Wherever it runs."""
     for node in (1, 2):
         box = plain("box", "front=10.0.1.70 cache redis", hostname="host-1", node=node)
@@ -225,7 +225,7 @@ def test_plain_container_answers_to_all_its_names(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["box", "host-1", "redis", "box000000000"])
-def test_plain_container_has_no_names_while_it_does_not_run(name: str) -> None:
+def test_plain_container_has_no_names_while_it_does_not_run(name):
     """But it may ask: its first question comes before managers know that it runs."""
     box = plain("box", "front=10.0.1.70 redis", hostname="host-1", serving=False)
     assert look_up(FRONT, box, LONE, name=name).kind is DnsAnswerKind.FOREIGN
@@ -236,7 +236,7 @@ def test_plain_container_has_no_names_while_it_does_not_run(name: str) -> None:
     assert asker(names, "10.0.1.70").networks == ("id-front",)
 
 
-def test_plain_containers_are_in_no_service() -> None:
+def test_plain_containers_are_in_no_service():
     """Those of one alias share it; a service of that name has it alone."""
     one, two = plain("one", "front=10.0.1.70 db"), plain("two", "front=10.0.1.71 db", node=2)
     assert addresses(FRONT, one, two, LONE, name="db") == {"10.0.1.70", "10.0.1.71"}
@@ -250,16 +250,16 @@ def test_plain_containers_are_in_no_service() -> None:
 
 
 @pytest.mark.parametrize("rtype", [AAAA, MX, TXT, PTR, 64, 65])
-def test_known_name_is_empty_for_other_types(rtype: int) -> None:
+def test_known_name_is_empty_for_other_types(rtype):
     assert look_up(*SMALL, name="web", rtype=rtype).kind is DnsAnswerKind.EMPTY
 
 
-def test_any_is_answered_with_addresses() -> None:
+def test_any_is_answered_with_addresses():
     assert look_up(*SMALL, name="web", rtype=ANY).addresses == ("10.0.1.100",)
 
 
 @pytest.mark.parametrize("name", ["example.com", "single", "host.docker.internal", "tasks", ""])
-def test_unknown_names_are_foreign(name: str) -> None:
+def test_unknown_names_are_foreign(name):
     assert look_up(*SMALL, name=name).kind is DnsAnswerKind.FOREIGN
 
 
@@ -274,32 +274,32 @@ def reverse(address: str) -> str:
     ("address", "name"),
     [("10.0.1.100", "web.front"), ("10.0.1.12", "web.2.ab.front"), ("10.0.1.11", "web.1.aa.front")],
 )
-def test_addresses_have_names_with_their_network(address: str, name: str) -> None:
+def test_addresses_have_names_with_their_network(address, name):
     answer = look_up(*SMALL, name=reverse(address), rtype=PTR)
     assert (answer.kind, answer.name) == (DnsAnswerKind.POINTER, name)
 
 
-def test_reverse_name_leads_back_to_its_address() -> None:
+def test_reverse_name_leads_back_to_its_address():
     for address in ("10.0.1.100", "10.0.1.12"):
         name = look_up(*SMALL, name=reverse(address), rtype=PTR).name
         assert addresses(*SMALL, name=name) == {address}
 
 
 @pytest.mark.parametrize("address", ["10.0.1.250", "10.0.1.1", "10.0.2.100", "100.64.0.2"])
-def test_other_addresses_of_overlay_networks_have_no_name_for_this_asker(address: str) -> None:
+def test_other_addresses_of_overlay_networks_have_no_name_for_this_asker(address):
     """The free, the gateway's, another network's, a node's."""
     assert look_up(*SMALL, name=reverse(address), rtype=PTR).kind is DnsAnswerKind.ABSENT
 
 
 @pytest.mark.parametrize("name", [reverse("192.0.2.1"), "2.1.in-addr.arpa", "x.in-addr.arpa"])
-def test_other_reverse_names_are_foreign(name: str) -> None:
+def test_other_reverse_names_are_foreign(name):
     assert look_up(*SMALL, name=name, rtype=PTR).kind is DnsAnswerKind.FOREIGN
 
 
 # --- who may ask outside ------------------------------------------------------------------------
 
 
-def test_asker_in_internal_networks_only_has_no_questions_outside() -> None:
+def test_asker_in_internal_networks_only_has_no_questions_outside():
     inner = network("inner", "10.0.3.0/24", internal=True)
     ingress = network("ingress", "10.255.0.0/16")
     shut = task("shut.1.sa", "inner=10.0.3.11", "ingress=10.255.0.9")
@@ -312,7 +312,7 @@ def test_asker_in_internal_networks_only_has_no_questions_outside() -> None:
     assert addresses(*records, by="10.0.3.11", name="half.1.ha") == {"10.0.3.12"}
 
 
-def test_task_brings_its_own_name_servers() -> None:
+def test_task_brings_its_own_name_servers():
     names = DnsIndex(tables(*SMALL), {"aa": ("192.0.2.53",)})
     assert asker(names, "10.0.2.11").nameservers == ("192.0.2.53",)
     assert asker(names, "10.0.1.99").nameservers == ()
@@ -322,15 +322,13 @@ def test_task_brings_its_own_name_servers() -> None:
 
 
 @given(st.lists(st.integers(), unique=True), st.integers(0, 12), st.randoms())
-def test_pick_gives_different_items_as_many_as_there_are(
-    items: list[int], count: int, rng: random.Random
-) -> None:
+def test_pick_gives_different_items_as_many_as_there_are(items, count, rng):
     picked = random_sample(items, count, rng)
     assert len(picked) == len(set(picked)) == min(count, len(items))
     assert set(picked) <= set(items)
 
 
-def test_each_item_is_picked_first_about_as_often() -> None:
+def test_each_item_is_picked_first_about_as_often():
     rng = random.Random(7)
     firsts = [random_sample(range(4), 4, rng)[0] for _ in range(4_000)]
     assert all(800 < firsts.count(item) < 1_200 for item in range(4))
@@ -370,9 +368,7 @@ def clusters(draw: st.DrawFn) -> tuple[ForwardingRecord, ...]:
 
 
 @given(clusters(), st.sampled_from(["a", "b", "s0", "s1", "tasks.s0", "tasks.a", "b.n1", "x"]))
-def test_answers_stay_in_the_networks_of_the_asker(
-    records: tuple[ForwardingRecord, ...], name: str
-) -> None:
+def test_answers_stay_in_the_networks_of_the_asker(records, name):
     found = tables(*records)
     names = DnsIndex(found)
     for one in found.tasks.values():
@@ -384,9 +380,7 @@ def test_answers_stay_in_the_networks_of_the_asker(
 
 
 @given(clusters())
-def test_tasks_names_have_serving_tasks_of_that_service_only(
-    records: tuple[ForwardingRecord, ...],
-) -> None:
+def test_tasks_names_have_serving_tasks_of_that_service_only(records):
     found = tables(*records)
     names = DnsIndex(found)
     for of in found.services.values():

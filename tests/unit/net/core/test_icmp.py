@@ -8,9 +8,7 @@ from swarmlet.net.core import icmp
 
 
 @given(st.integers(0, 0xFFFF), st.integers(0, 0xFFFF), st.integers(28, 9000))
-def test_a_request_has_the_size_that_was_asked_for_and_its_sum_is_right(
-    ident: int, number: int, size: int
-) -> None:
+def test_a_request_has_the_size_that_was_asked_for_and_its_sum_is_right(ident, number, size):
     packet = icmp.echo_request(ident, number, size=size)
     assert len(packet) + icmp.IP_HEADER == size
     assert icmp.HEADER.unpack_from(packet)[3:] == (ident, number)
@@ -19,7 +17,7 @@ def test_a_request_has_the_size_that_was_asked_for_and_its_sum_is_right(
     assert (total & 0xFFFF) + (total >> 16) == 0xFFFF
 
 
-def test_a_reply_is_told_from_a_request_and_both_from_other_messages() -> None:
+def test_a_reply_is_told_from_a_request_and_both_from_other_messages():
     asked = bytes([0x45]) + bytes(19) + icmp.echo_request(7, 3, size=1450)
     assert icmp.parse_echo(asked) == icmp.Echo(False, 7, 3, 1450)
     answered = asked[:20] + b"\0" + asked[21:]
@@ -29,5 +27,5 @@ def test_a_reply_is_told_from_a_request_and_both_from_other_messages() -> None:
 
 
 @given(st.binary(max_size=64))
-def test_rubbish_is_no_crash(packet: bytes) -> None:
+def test_rubbish_is_no_crash(packet):
     icmp.parse_echo(packet)

@@ -15,7 +15,7 @@ WAY = "via 100.64.0.2 dev swl0 onlink src 100.64.0.1 proto 94"
 SMALL = WAY.replace(" proto", " mtu 1350 proto")
 
 
-def test_each_line_is_a_message() -> None:
+def test_each_line_is_a_message():
     """That names the same things."""
     lines = [f"route replace 10.1.0.{n}/32 {way}" for n, way in ((9, WAY), (7, SMALL))]
     lines += ["route del 10.1.0.8/32 proto 94"]
@@ -45,6 +45,6 @@ def test_each_line_is_a_message() -> None:
         "route replace unreachable 100.64.32.0/19  proto 94",
     ],
 )
-def test_what_is_no_way_to_a_task_is_left_to_ip(line: str) -> None:
+def test_what_is_no_way_to_a_task_is_left_to_ip(line):
     """All of it: some lines need what others make."""
     assert encode_routes([f"route replace 10.1.0.9/32 {WAY}", line], lambda _: 7) is None

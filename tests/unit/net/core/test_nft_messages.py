@@ -13,7 +13,7 @@ def kinds(said: bytes) -> list[int]:
     return [message.kind & 0xFF for message in parse_messages(said)]
 
 
-def test_a_script_is_one_transaction() -> None:
+def test_a_script_is_one_transaction():
     """Its lines in their order, between a begin and an end."""
     said = encode_transaction(
         "flush chain ip swarmlet v_s_n\n"
@@ -24,7 +24,7 @@ def test_a_script_is_one_transaction() -> None:
     assert kinds(said) == [BEGIN, DELETE_RULE, NEW_RULE, NEW_ELEMENTS, END]
 
 
-def test_many_elements_are_several_messages() -> None:
+def test_many_elements_are_several_messages():
     """An attribute's length has 16 bits."""
     listed = ", ".join(f"10.1.0.{n % 250}" for n in range(1001))
     said = encode_transaction(f"add element ip swarmlet live {{ {listed} }}\n")
@@ -32,7 +32,7 @@ def test_many_elements_are_several_messages() -> None:
     assert kinds(said) == [BEGIN, NEW_ELEMENTS, NEW_ELEMENTS, END]
 
 
-def test_elements_are_as_the_kernel_compares_them() -> None:
+def test_elements_are_as_the_kernel_compares_them():
     """Each part of several at a multiple of four bytes; a device's name in all its bytes."""
     said = encode_transaction('add element ip swarmlet sources { "sl-a" . 10.1.0.9 }\n')
     assert said is not None
@@ -55,6 +55,6 @@ def test_elements_are_as_the_kernel_compares_them() -> None:
         f"add element ip swarmlet live {{ {', '.join(['10.1.0.9'] * LONG)} }}",
     ],
 )
-def test_what_is_not_usual_is_left_to_libnftables(line: str) -> None:
+def test_what_is_not_usual_is_left_to_libnftables(line):
     """All of it, whatever else there is: it is one transaction."""
     assert encode_transaction(f"flush chain ip swarmlet v_s_n\n{line}\n") is None

@@ -64,7 +64,7 @@ async def lab_in(directory: Path) -> AsyncIterator[Lab]:
 
 
 @pytest.fixture
-async def lab(tmp_path: Path) -> AsyncIterator[Lab]:
+async def lab(tmp_path):
     async with lab_in(tmp_path) as made:
         yield made
 
@@ -72,29 +72,29 @@ async def lab(tmp_path: Path) -> AsyncIterator[Lab]:
 # --- ours ---------------------------------------------------------------------------------------
 
 
-async def test_service_is_answered_over_udp_and_tcp(lab: Lab) -> None:
+async def test_service_is_answered_over_udp_and_tcp(lab):
     assert addresses(await ask_udp(query("web."), lab.port)) == [VIP]
     assert addresses(await ask_tcp(query("WEB."), lab.port)) == [VIP]
     assert lab.host.asked == []
 
 
-async def test_answer_comes_again_from_what_was_kept(lab: Lab) -> None:
+async def test_answer_comes_again_from_what_was_kept(lab):
     for _ in range(3):
         assert addresses(await ask_udp(query("web."), lab.port)) == [VIP]
 
 
-async def test_ipv6_of_a_known_name_is_empty(lab: Lab) -> None:
+async def test_ipv6_of_a_known_name_is_empty(lab):
     answer = await ask_udp(query("web.", "AAAA"), lab.port)
     assert (answer.rcode(), answer.answer) == (dns.rcode.NOERROR, [])
     assert lab.host.asked == []
 
 
-async def test_reverse_lookup_of_the_virtual_address(lab: Lab) -> None:
+async def test_reverse_lookup_of_the_virtual_address(lab):
     name = ".".join(reversed(VIP.split("."))) + ".in-addr.arpa."
     assert addresses(await ask_udp(query(name, "PTR"), lab.port)) == ["web.front."]
 
 
-async def test_what_does_not_fit_in_udp_is_marked_and_whole_over_tcp(lab: Lab) -> None:
+async def test_what_does_not_fit_in_udp_is_marked_and_whole_over_tcp(lab):
     lab.server.set_table(table(lab.port, tables=records(backends=100)))
     cut = await ask_udp(query("tasks.web."), lab.port)
     assert cut.flags & dns.flags.TC
@@ -106,19 +106,19 @@ async def test_what_does_not_fit_in_udp_is_marked_and_whole_over_tcp(lab: Lab) -
     assert len(addresses(whole)) == 100
 
 
-async def test_new_table_counts_from_the_next_question_on(lab: Lab) -> None:
+async def test_new_table_counts_from_the_next_question_on(lab):
     assert len(addresses(await ask_udp(query("tasks.web."), lab.port))) == 2
     lab.server.set_table(table(lab.port, tables=records(backends=3)))
     assert len(addresses(await ask_udp(query("tasks.web."), lab.port))) == 3
 
 
-async def test_stranger_is_refused_and_nobody_is_asked_for_it(lab: Lab) -> None:
+async def test_stranger_is_refused_and_nobody_is_asked_for_it(lab):
     for name in ("web.", "example.com."):
         assert (await ask_udp(query(name), lab.port, by=STRANGER)).rcode() == dns.rcode.REFUSED
     assert lab.host.asked == []
 
 
-async def test_nothing_of_an_internal_network_goes_out_in_another_class(lab: Lab) -> None:
+async def test_nothing_of_an_internal_network_goes_out_in_another_class(lab):
     """Questions of a class that is not IN are not ours to answer, whatever their name."""
     question = query("web.", "TXT", rdclass="CH")
     assert addresses(await ask_udp(question, lab.port)) == [ELSEWHERE]
@@ -132,7 +132,7 @@ async def test_nothing_of_an_internal_network_goes_out_in_another_class(lab: Lab
     assert len(lab.host.asked) == 1
 
 
-async def test_a_connection_carries_many_questions(lab: Lab) -> None:
+async def test_a_connection_carries_many_questions(lab):
     async with await dns_lab.connect_tcp(lab.port) as stream:
         assert addresses(await dns_lab.ask_stream(stream, query("web."))) == [VIP]
         assert addresses(await dns_lab.ask_stream(stream, query("a.example."))) == [ELSEWHERE]
@@ -155,7 +155,7 @@ async def refuses(lab: Lab, address: str) -> bool:
     return not await answers(lab, address)
 
 
-async def test_addresses_come_and_go_with_the_table(lab: Lab) -> None:
+async def test_addresses_come_and_go_with_the_table(lab):
     second = GATEWAY.replace(".1.1", ".1.2")
     lab.server.set_table(table(lab.port, listen=(GATEWAY, second)))
     await eventually_async(partial(answers, lab, second))
@@ -164,9 +164,7 @@ async def test_addresses_come_and_go_with_the_table(lab: Lab) -> None:
     assert await answers(lab, second)
 
 
-async def test_address_that_another_program_has_is_taken_when_it_is_free(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_address_that_another_program_has_is_taken_when_it_is_free(lab, monkeypatch):
     monkeypatch.setattr(server, "LISTEN_AGAIN_AFTER", 0.01)
     busy = GATEWAY.replace(".1.1", ".1.3")
     with socket.socket(type=socket.SOCK_DGRAM) as other:
@@ -179,15 +177,13 @@ async def test_address_that_another_program_has_is_taken_when_it_is_free(
 
 
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, socket.SOCK_STREAM])
-def test_address_is_listened_on_before_the_node_has_it(kind: socket.SocketKind) -> None:
+def test_address_is_listened_on_before_the_node_has_it(kind):
     """The bridge comes with the first task of its network, and goes when somebody removes it."""
     with server._open(("203.0.113.1", dns_lab.free_port()), kind) as sock:
         assert sock.getsockname()[0] == "203.0.113.1"
 
 
-async def test_two_servers_share_an_address_so_that_one_can_follow_the_other(
-    lab: Lab, tmp_path: Path
-) -> None:
+async def test_two_servers_share_an_address_so_that_one_can_follow_the_other(lab, tmp_path):
     rng = random.Random(6)
     successor = DnsServer(Upstreams(rng, resolv_conf=tmp_path / "none"), rng)
     successor.set_table(table(lab.port))
@@ -202,7 +198,7 @@ async def test_two_servers_share_an_address_so_that_one_can_follow_the_other(
 # --- garbage ------------------------------------------------------------------------------------
 
 
-async def test_garbage_gets_no_answer_and_does_no_harm(lab: Lab) -> None:
+async def test_garbage_gets_no_answer_and_does_no_harm(lab):
     rng = random.Random(9)
     good = query("tasks.web.", use_edns=0).to_wire()
     with socket.socket(type=socket.SOCK_DGRAM) as sock:
@@ -219,7 +215,7 @@ async def test_garbage_gets_no_answer_and_does_no_harm(lab: Lab) -> None:
     assert addresses(await ask_udp(query("web."), lab.port)) == [VIP]
 
 
-async def test_what_is_no_question_is_dropped(lab: Lab) -> None:
+async def test_what_is_no_question_is_dropped(lab):
     """The answer to a question that was sent last is the first one that comes."""
     asked = query("web.")
     answer = dns.message.make_response(asked).to_wire()
@@ -239,7 +235,7 @@ async def test_what_is_no_question_is_dropped(lab: Lab) -> None:
     [b"\xff\xff" + bytes(50), b"\0\x05abc", b"\0\0", b"\0\x03abc"],
     ids=["too long", "cut off", "empty", "no question"],
 )
-async def test_connection_with_garbage_is_closed(lab: Lab, sent: bytes) -> None:
+async def test_connection_with_garbage_is_closed(lab, sent):
     async with await dns_lab.connect_tcp(lab.port) as stream:
         with trio.fail_after(PATIENCE), contextlib.suppress(trio.BrokenResourceError):
             await stream.send_all(sent)
@@ -248,9 +244,7 @@ async def test_connection_with_garbage_is_closed(lab: Lab, sent: bytes) -> None:
     assert addresses(await ask_tcp(query("web."), lab.port)) == [VIP]
 
 
-async def test_a_mistake_of_ours_costs_one_question_only(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_mistake_of_ours_costs_one_question_only(lab, monkeypatch):
     def broken(_wire: bytes) -> None:
         raise ZeroDivisionError
 
@@ -267,9 +261,7 @@ async def test_a_mistake_of_ours_costs_one_question_only(
 # --- bounds -------------------------------------------------------------------------------------
 
 
-async def test_one_asker_cannot_use_up_what_others_need(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_one_asker_cannot_use_up_what_others_need(lab, monkeypatch):
     lab.host.answer = silent
     most = server.MAX_FORWARDED_PER_CLIENT
     async with trio.open_nursery() as nursery:
@@ -286,9 +278,7 @@ async def test_one_asker_cannot_use_up_what_others_need(
         assert addresses(answer) == [ELSEWHERE]
 
 
-async def test_connections_of_one_asker_are_bounded(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_connections_of_one_asker_are_bounded(lab, monkeypatch):
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(server.MAX_CONNECTIONS_PER_CLIENT):
             stream = await stack.enter_async_context(await dns_lab.connect_tcp(lab.port))
@@ -299,7 +289,7 @@ async def test_connections_of_one_asker_are_bounded(
         assert addresses(await ask_tcp(query("web."), lab.port, by=other)) == [VIP]
 
 
-async def test_silent_connection_is_closed(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_silent_connection_is_closed(lab, monkeypatch):
     monkeypatch.setattr(server, "IDLE_FOR", 0.01)
     async with await dns_lab.connect_tcp(lab.port) as stream:
         await stream.send_all(b"\0")
@@ -310,19 +300,19 @@ async def test_silent_connection_is_closed(lab: Lab, monkeypatch: pytest.MonkeyP
 # --- others' ------------------------------------------------------------------------------------
 
 
-async def test_other_names_are_asked_outside_and_the_answer_is_untouched(lab: Lab) -> None:
+async def test_other_names_are_asked_outside_and_the_answer_is_untouched(lab):
     asked = query("wWw.example.com.", use_edns=0, payload=1_400, want_dnssec=True)
     answer = await ask_udp(asked, lab.port)
     assert answer.to_wire()[2:] == says(ELSEWHERE)(asked.to_wire())[0][2:]
     assert lab.host.asked[-1][2:] == asked.to_wire()[2:]
 
 
-async def test_asked_over_tcp_asks_over_tcp(lab: Lab) -> None:
+async def test_asked_over_tcp_asks_over_tcp(lab):
     assert addresses(await ask_tcp(query("example.com."), lab.port)) == [ELSEWHERE]
     assert lab.host.by_tcp == 1
 
 
-async def test_truncated_answer_is_passed_on_so_that_the_asker_comes_by_tcp(lab: Lab) -> None:
+async def test_truncated_answer_is_passed_on_so_that_the_asker_comes_by_tcp(lab):
     honest = says(ELSEWHERE)
 
     def cut(wire: bytes) -> list[bytes]:
@@ -336,16 +326,14 @@ async def test_truncated_answer_is_passed_on_so_that_the_asker_comes_by_tcp(lab:
     assert addresses(await ask_tcp(query("example.com."), lab.port)) == [ELSEWHERE]
 
 
-async def test_nobody_outside_answers(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nobody_outside_answers(lab, monkeypatch):
     monkeypatch.setattr("swarmlet.net.dns.upstreams.ANSWER_WITHIN", 0.05)
     lab.host.answer = silent
     assert (await ask_udp(query("example.com."), lab.port)).rcode() == dns.rcode.SERVFAIL
     assert (await ask_tcp(query("example.com."), lab.port)).rcode() == dns.rcode.SERVFAIL
 
 
-async def test_task_with_name_servers_of_its_own_has_them_asked(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_task_with_name_servers_of_its_own_has_them_asked(lab, monkeypatch):
     own = Outside(2, lab.host.port, says("192.0.2.99"))
     await lab.nursery.start(own.run)
     # Only here: a loopback address of a service is never asked (test_upstreams).
@@ -356,9 +344,7 @@ async def test_task_with_name_servers_of_its_own_has_them_asked(
     assert addresses(await ask_udp(query("example.com."), lab.port, by=other)) == [ELSEWHERE]
 
 
-async def test_question_under_way_is_answered_before_the_server_retires(
-    lab: Lab, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_question_under_way_is_answered_before_the_server_retires(lab, monkeypatch):
     monkeypatch.setattr(server, "RETIRE_WITHIN", PATIENCE)
     lab.host.answer = silent
     got: list[dns.message.Message] = []

@@ -49,7 +49,7 @@ async def ask(
 
 
 @pytest.mark.parametrize("tcp", [False, True])
-async def test_first_that_answers_is_the_only_one_asked(tcp: bool) -> None:
+async def test_first_that_answers_is_the_only_one_asked(tcp):
     async with resolvers(says(HERE), says("192.0.2.1")) as (upstreams, made):
         answer = await ask(upstreams, made, tcp=tcp)
         assert answer is not None
@@ -59,9 +59,7 @@ async def test_first_that_answers_is_the_only_one_asked(tcp: bool) -> None:
 
 @pytest.mark.parametrize("tcp", [False, True])
 @pytest.mark.parametrize("first", [None, fails(), fails(dns.rcode.REFUSED), silent])
-async def test_next_one_is_asked_when_the_first_does_not_help(
-    first: Says | None, tcp: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_next_one_is_asked_when_the_first_does_not_help(first, tcp, monkeypatch):
     if first is silent:
         monkeypatch.setattr("swarmlet.net.dns.upstreams.NEXT_AFTER", 0.05)
     async with resolvers(first, says(HERE)) as (upstreams, made):
@@ -70,7 +68,7 @@ async def test_next_one_is_asked_when_the_first_does_not_help(
         assert addresses(answer) == [HERE]
 
 
-async def test_a_name_that_does_not_exist_is_an_answer() -> None:
+async def test_a_name_that_does_not_exist_is_an_answer():
     async with resolvers(fails(dns.rcode.NXDOMAIN), says(HERE)) as (upstreams, made):
         answer = await ask(upstreams, made)
         assert answer is not None
@@ -78,7 +76,7 @@ async def test_a_name_that_does_not_exist_is_an_answer() -> None:
         assert made[1].asked == []
 
 
-async def test_of_failures_only_the_last_is_passed_on_and_each_is_asked_once() -> None:
+async def test_of_failures_only_the_last_is_passed_on_and_each_is_asked_once():
     async with resolvers(fails(), fails(dns.rcode.REFUSED)) as (upstreams, made):
         answer = await ask(upstreams, made)
         assert answer is not None
@@ -86,7 +84,7 @@ async def test_of_failures_only_the_last_is_passed_on_and_each_is_asked_once() -
         assert [len(server.asked) for server in made] == [1, 1]
 
 
-async def test_a_lost_packet_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_lost_packet_is_sent_again(monkeypatch):
     monkeypatch.setattr("swarmlet.net.dns.upstreams.NEXT_AFTER", 0.05)
     async with resolvers(silent) as (upstreams, made):
 
@@ -99,7 +97,7 @@ async def test_a_lost_packet_is_sent_again(monkeypatch: pytest.MonkeyPatch) -> N
         assert addresses(answer) == [HERE]
 
 
-async def test_forged_answers_are_passed_over() -> None:
+async def test_forged_answers_are_passed_over():
     def forged(wire: bytes) -> list[bytes]:
         wrong_id = bytes([wire[0] ^ 1]) + says("192.0.2.66")(wire)[0][1:]
         other = dns.message.make_query("example.org.", "A", id=int.from_bytes(wire[:2], "big"))
@@ -111,21 +109,19 @@ async def test_forged_answers_are_passed_over() -> None:
         assert addresses(answer) == [HERE]
 
 
-async def test_identifier_of_the_asker_is_not_used_outside() -> None:
+async def test_identifier_of_the_asker_is_not_used_outside():
     async with resolvers(says(HERE)) as (upstreams, made):
         for _ in range(8):
             await ask(upstreams, made)
         assert len({wire[:2] for wire in made[0].asked}) > 1
 
 
-async def test_without_resolvers_there_is_no_answer() -> None:
+async def test_without_resolvers_there_is_no_answer():
     async with resolvers() as (upstreams, made):
         assert await ask(upstreams, made) is None
 
 
-async def test_slow_resolver_comes_last_for_a_while(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_resolver_comes_last_for_a_while(autojump_clock, monkeypatch):
     upstreams = Upstreams(random.Random(1), resolv_conf=Path("/nonexistent"))
     both = ["192.0.2.1", "192.0.2.2"]
 
@@ -145,7 +141,7 @@ async def test_slow_resolver_comes_last_for_a_while(
 # --- which --------------------------------------------------------------------------------------
 
 
-def test_resolv_conf_is_read_as_the_c_library_does() -> None:
+def test_resolv_conf_is_read_as_the_c_library_does():
     text = """
 # nameserver 192.0.2.9
 search example.com
@@ -161,9 +157,7 @@ nameserver 192.0.2.4
     assert parse_nameservers("") == ("127.0.0.1",)
 
 
-async def test_changed_resolv_conf_is_read_again(
-    tmp_path: Path, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_changed_resolv_conf_is_read_again(tmp_path, autojump_clock):
     conf = tmp_path / "resolv.conf"
     upstreams = Upstreams(random.Random(1), resolv_conf=conf)
     assert upstreams.choose((), ()) == ["127.0.0.1"]
@@ -176,7 +170,7 @@ async def test_changed_resolv_conf_is_read_again(
     assert upstreams.choose((), ()) == ["192.0.2.222"]
 
 
-async def test_name_servers_of_the_task_come_instead_of_the_hosts(tmp_path: Path) -> None:
+async def test_name_servers_of_the_task_come_instead_of_the_hosts(tmp_path):
     conf = tmp_path / "resolv.conf"
     conf.write_text("nameserver 192.0.2.1\n")
     upstreams = Upstreams(random.Random(1), resolv_conf=conf)
@@ -187,15 +181,15 @@ async def test_name_servers_of_the_task_come_instead_of_the_hosts(tmp_path: Path
     "named", ["127.0.0.1", "127.9.9.9", "::1", "::ffff:127.0.0.1", "0.0.0.0", "10.0.1.1", "junk"]
 )
 async def test_loopback_of_the_node_and_our_own_addresses_are_never_asked_for_a_task(
-    named: str, tmp_path: Path
-) -> None:
+    named, tmp_path
+):
     conf = tmp_path / "resolv.conf"
     conf.write_text("nameserver 192.0.2.1\nnameserver 10.0.1.1\n")
     upstreams = Upstreams(random.Random(1), resolv_conf=conf)
     assert upstreams.choose((named,), ("10.0.1.1",)) == ["192.0.2.1"]
 
 
-async def test_resolver_of_the_host_on_its_loopback_is_asked(tmp_path: Path) -> None:
+async def test_resolver_of_the_host_on_its_loopback_is_asked(tmp_path):
     """systemd-resolved, dnsmasq."""
     conf = tmp_path / "resolv.conf"
     conf.write_text("nameserver 127.0.0.53\n")

@@ -79,11 +79,11 @@ EVERYTHING = {
 }
 
 
-def test_a_host_without_rules_refuses_nothing() -> None:
+def test_a_host_without_rules_refuses_nothing():
     assert FirewallRuleset(b'{"nftables": []}').blocking_chains(WANTED) == ()
 
 
-def test_encrypted_networks_need_ports_and_devices_of_their_own() -> None:
+def test_encrypted_networks_need_ports_and_devices_of_their_own():
     """Where there is none of them, they are not asked for."""
     wanted = required_packets(data_port=4789, control_port=2377, underlay="eth0", encrypted=True)
 
@@ -95,7 +95,7 @@ def test_encrypted_networks_need_ports_and_devices_of_their_own() -> None:
     assert refused(firewalld(both), wanted) == EVERYTHING | ours - {("input", "wireguard")}
 
 
-def test_a_zone_firewall_refuses_all_until_ports_and_devices_are_opened() -> None:
+def test_a_zone_firewall_refuses_all_until_ports_and_devices_are_opened():
     assert refused(firewalld()) == EVERYTHING
     opened = [
         ("input_public", [match(UDP, 4789), ACCEPT]),
@@ -118,7 +118,7 @@ def test_a_zone_firewall_refuses_all_until_ports_and_devices_are_opened() -> Non
     }
 
 
-def test_a_policy_refuses_what_no_rule_accepts() -> None:
+def test_a_policy_refuses_what_no_rule_accepts():
     assert refused(ruleset(policy="drop")) == EVERYTHING
     # The engine's own: the rule that accepts what we marked is in its FORWARD's own way.
     marked = match({"&": [MARK, 0x1000_0000]}, 0x1000_0000)
@@ -137,13 +137,13 @@ def test_a_policy_refuses_what_no_rule_accepts() -> None:
         [{"vmap": {"key": UDP, "data": "@ports"}}],
     ],
 )
-def test_what_is_not_understood_refuses_nothing_but_is_a_suspect(rule: list[Json]) -> None:
+def test_what_is_not_understood_refuses_nothing_but_is_a_suspect(rule):
     found = ruleset(("input", rule), policy="drop", hooks=("input",))
     assert ("input", "vxlan") not in refused(found)
     assert found.suspect_chains(INCOMING) == ("nft table inet wall, chain input",)
 
 
-def test_the_program_is_named_where_its_chains_tell() -> None:
+def test_the_program_is_named_where_its_chains_tell():
     user = ("ufw-user-input", [{"xt": None}, ACCEPT])
     jump = ("INPUT", [{"jump": {"target": "ufw-user-input"}}])
     found = ruleset(jump, user, table=("ip", "filter"), policy="drop", hooks=("INPUT",))
@@ -157,7 +157,7 @@ def test_the_program_is_named_where_its_chains_tell() -> None:
     assert firewalld().suspect_chains(INCOMING) == ("firewalld",)
 
 
-def test_a_chain_may_return_and_may_call_itself() -> None:
+def test_a_chain_may_return_and_may_call_itself():
     """As after a goto; and no listing, however odd, hangs the reader."""
     back = ruleset(
         ("input", [{"goto": {"target": "maybe"}}]),
@@ -172,7 +172,7 @@ def test_a_chain_may_return_and_may_call_itself() -> None:
     assert refused(endless) == set()
 
 
-def test_our_own_table_and_other_families_are_not_judged() -> None:
+def test_our_own_table_and_other_families_are_not_judged():
     assert refused(ruleset(policy="drop", table=("ip", "swarmlet"))) == set()
     assert refused(ruleset(policy="drop", table=("ip6", "wall"))) == set()
     found = ruleset(policy="drop").blocking_chains(WANTED)
@@ -181,7 +181,7 @@ def test_our_own_table_and_other_families_are_not_judged() -> None:
     )
 
 
-def test_vxlan_is_not_tracked() -> None:
+def test_vxlan_is_not_tracked():
     """A firewall that lets new connections in by their state does not see one."""
     rule = ("input", [match(STATE, "new"), match(UDP, 4789), ACCEPT])
     assert ("input", "vxlan") in refused(ruleset(rule, policy="drop", hooks=("input",)))

@@ -1,7 +1,5 @@
 """What of the kernel's answers is a failure. That it obeys is tested in namespaces."""
 
-from pathlib import Path
-
 import pytest
 import trio
 from swarmlet.errors import ForwardingFailed
@@ -37,11 +35,11 @@ class Refusing(CommandRunner):
 REMOVALS = LinkChanges(removals=["route del 10.9.0.3/32"])
 
 
-async def test_what_somebody_else_removed_need_not_be_removed(tmp_path: Path) -> None:
+async def test_what_somebody_else_removed_need_not_be_removed(tmp_path):
     await Kernel(Refusing(GONE), tmp_path).finish(REMOVALS)
 
 
-async def test_what_cannot_be_removed_is_a_failure(tmp_path: Path) -> None:
+async def test_what_cannot_be_removed_is_a_failure(tmp_path):
     said = GONE + "RTNETLINK answers: Operation not permitted\nCommand failed -:4\n"
     with pytest.raises(ForwardingFailed, match="Operation not permitted"):
         await Kernel(Refusing(said), tmp_path).finish(REMOVALS)
@@ -50,11 +48,11 @@ async def test_what_cannot_be_removed_is_a_failure(tmp_path: Path) -> None:
 PORTS = {"veth1": BridgePort("sl-red", 7, 1, PortOwner("10.9.0.3", "02:42:0a:09:00:03"))}
 
 
-async def test_a_port_that_went_meanwhile_needs_no_place(tmp_path: Path) -> None:
+async def test_a_port_that_went_meanwhile_needs_no_place(tmp_path):
     await Kernel(Refusing(GONE), tmp_path).pin_port_owners(PORTS)
 
 
-async def test_a_port_that_gets_no_place_is_a_failure(tmp_path: Path) -> None:
+async def test_a_port_that_gets_no_place_is_a_failure(tmp_path):
     said = "RTNETLINK answers: Operation not permitted\nCommand failed -:1\n"
     with pytest.raises(ForwardingFailed, match="Operation not permitted"):
         await Kernel(Refusing(said), tmp_path).pin_port_owners(PORTS)

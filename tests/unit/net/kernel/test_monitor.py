@@ -57,7 +57,7 @@ def generation(pid: int) -> bytes:
         ),
     ],
 )
-def test_foreign_rules_are_news(change: bytes, pid: int, news: KernelChange) -> None:
+def test_foreign_rules_are_news(change, pid, news):
     """In our tables, and in the iptables chains that concern us; not what we do ourselves."""
     reader = RuleChangeDecoder(lambda asker: asker == OURS)
     assert reader.read(change) == KernelChange.NONE  # who made it is said at the end
@@ -65,7 +65,7 @@ def test_foreign_rules_are_news(change: bytes, pid: int, news: KernelChange) -> 
     assert reader.read(generation(OTHERS)) == KernelChange.NONE
 
 
-def test_a_transaction_may_come_in_pieces() -> None:
+def test_a_transaction_may_come_in_pieces():
     """Of several messages each."""
     reader = RuleChangeDecoder(lambda asker: asker == OURS)
     assert reader.read(nft(7, text(1, "docker")) + nft(7, text(1, "swarmlet"))) == KernelChange.NONE
@@ -120,7 +120,7 @@ def setting(index: int) -> bytes:
         (33, bytes(12) + encode_attribute(6, (100).to_bytes(4, sys.byteorder)), False),
     ],
 )
-def test_foreign_links_are_news(kind: int, body: bytes, concerns: bool) -> None:
+def test_foreign_links_are_news(kind, body, concerns):
     """Ours, ports of our bridges, and what we put on them."""
     indexes = InterfaceIndexes(frozenset({7}), frozenset({8}), 5)
     reader = LinkChangeDecoder(lambda asker: asker == OURS, lambda: indexes)
@@ -128,7 +128,7 @@ def test_foreign_links_are_news(kind: int, body: bytes, concerns: bool) -> None:
     assert not reader.read(message(kind, body, OURS))
 
 
-def test_attributes_survive_the_way() -> None:
+def test_attributes_survive_the_way():
     """Padding and nesting are the kernel's; a message that is cut off ends the reading."""
     body = (
         encode_attribute(1, b"abc")

@@ -13,7 +13,7 @@ ALL = KernelChange.RULES | KernelChange.LINKS
 
 
 @pytest.fixture
-def doubts() -> ResyncSchedule:
+def doubts():
     """Of a host that was looked at a second before 0."""
     doubts = ResyncSchedule()
     assert doubts.due(-MIN_RESYNC_INTERVAL, full=False) == ALL
@@ -21,7 +21,7 @@ def doubts() -> ResyncSchedule:
     return doubts
 
 
-def test_news_is_looked_at_when_it_has_settled(doubts: ResyncSchedule) -> None:
+def test_news_is_looked_at_when_it_has_settled(doubts):
     """All of a burst by one look, and nothing but what it is about."""
     assert doubts.invalidate(KernelChange.LINKS, 0.0)
     assert not doubts.invalidate(KernelChange.LINKS, SETTLE / 2)
@@ -30,13 +30,13 @@ def test_news_is_looked_at_when_it_has_settled(doubts: ResyncSchedule) -> None:
     assert doubts.due(SETTLE, full=False) == KernelChange.LINKS
 
 
-def test_looks_keep_a_distance(doubts: ResyncSchedule) -> None:
+def test_looks_keep_a_distance(doubts):
     doubts.begin_resync(0.0)
     doubts.invalidate(KernelChange.LINKS, 0.0)
     assert doubts.next_resync == MIN_RESYNC_INTERVAL
 
 
-def test_without_news_all_is_looked_at_once_a_minute(doubts: ResyncSchedule) -> None:
+def test_without_news_all_is_looked_at_once_a_minute(doubts):
     at = RECONCILE - MIN_RESYNC_INTERVAL
     assert doubts.next_resync == at
     assert doubts.due(at - 1, full=False) == KernelChange.NONE

@@ -44,9 +44,7 @@ def refusal() -> bytes:
     return HEADER.pack(HEADER.size + len(body), 2, 0, 0, 0) + body
 
 
-async def test_a_refusal_that_was_not_read_is_not_that_of_the_next_script(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_a_refusal_that_was_not_read_is_not_that_of_the_next_script(monkeypatch):
     """The kernel did what that says."""
     sockets = [Kernel(), Kernel()]
     sockets[1].refusals.clear()
@@ -58,7 +56,7 @@ async def test_a_refusal_that_was_not_read_is_not_that_of_the_next_script(
     await direct.run(SCRIPT)
 
 
-async def test_whoever_asked_once_leaves_no_socket(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_whoever_asked_once_leaves_no_socket(monkeypatch):
     """A doctor's look at a machine asks by a connection of its own, in a daemon that runs on."""
     try:
         LibNft(CommandRunner())

@@ -102,12 +102,12 @@ def flow(server: str, port: int, answers: str = "", answers_from: int = 0, **mor
         (flow("10.1.255.255", 99, client=TASK), False),
     ],
 )
-def test_a_flow_goes_where_a_new_one_would(found: Flow, differs: bool) -> None:
+def test_a_flow_goes_where_a_new_one_would(found, differs):
     assert UdpRoutes(build_plan(TABLES, HostNetworkFacts()), destination).is_stale(found) is differs
 
 
 @pytest.mark.parametrize("address", ["", HOST])
-def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address: str) -> None:
+def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address):
     owner = PortOwner(TASK, "02:42:0a:01:00:09", (PortMapping("udp", address, 515, 5150),))
     before = build_plan(TABLES, HostNetworkFacts())
     after = build_plan(
@@ -122,7 +122,7 @@ def test_a_flow_to_the_host_ends_when_a_container_gets_its_port(address: str) ->
     assert not ways.is_stale(flow(OUTSIDE, 515, client=HOST))
 
 
-def test_flows_of_the_host_are_looked_for_when_a_udp_port_opens() -> None:
+def test_flows_of_the_host_are_looked_for_when_a_udp_port_opens():
     """A walk through all flows is not cheap: nothing else is a reason."""
     service, task = TABLES.services["s"], TABLES.tasks["t"]
     made = build_plan(TABLES, HostNetworkFacts())

@@ -3,7 +3,6 @@
 import errno
 import socket
 
-import pytest
 from swarmlet.net.core.icmp import checksum
 from swarmlet.net.kernel import stale_flows
 from swarmlet.net.kernel.commands import CommandRunner
@@ -12,7 +11,7 @@ from swarmlet.net.kernel.stale_flows import ConnectionTuple
 ENDS = ConnectionTuple(socket.inet_aton("192.0.2.9"), 40_000, socket.inet_aton("192.0.2.1"), 8080)
 
 
-def test_a_segment_comes_from_the_server_and_its_sum_is_right() -> None:
+def test_a_segment_comes_from_the_server_and_its_sum_is_right():
     """A client drops one whose sum is wrong, and says nothing."""
     packet = stale_flows.probe_segment(ENDS)
     assert (packet[12:16], packet[16:20]) == (ENDS.server, ENDS.client)
@@ -21,7 +20,7 @@ def test_a_segment_comes_from_the_server_and_its_sum_is_right() -> None:
     assert checksum(pseudo + packet[20:]) == 0
 
 
-async def test_a_host_without_descriptors_forwards_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_host_without_descriptors_forwards_on(monkeypatch):
     def none_left(*_: object) -> socket.socket:
         raise OSError(errno.EMFILE, "Too many open files")
 

@@ -23,7 +23,7 @@ class Kernel(CommandRunner):
         return CommandOutput(0, f"private\town\t4793\toff\n{peer}\n".encode(), b"")
 
 
-async def test_a_peer_that_speaks_from_elsewhere_is_no_difference() -> None:
+async def test_a_peer_that_speaks_from_elsewhere_is_no_difference():
     """WireGuard answers where it was spoken to from; the announced address may lead nowhere."""
     kernel = Kernel()
     wireguard = WireGuard(kernel)

@@ -1,7 +1,5 @@
 """What holds of every plan."""
 
-import random
-
 import msgspec
 import pytest
 from hypothesis import given
@@ -72,9 +70,7 @@ def observed(wanted: ForwardingPlan) -> ObservedHost:
 
 
 @given(clusters(), hosts(), st.randoms())
-def test_the_same_records_give_the_same_plan(
-    tables: ForwardingTables, host: HostNetworkFacts, order: "random.Random"
-) -> None:
+def test_the_same_records_give_the_same_plan(tables, host, order):
     """To the byte, in whatever order the records came."""
     shuffled = {}
     for name in ("peers", "networks", "services", "tasks"):
@@ -88,9 +84,7 @@ def test_the_same_records_give_the_same_plan(
 
 
 @given(st.lists(st.tuples(clusters(), hosts()), min_size=2, max_size=3), st.data())
-def test_the_plan_before_changes_nothing(
-    states: list[tuple[ForwardingTables, HostNetworkFacts]], data: st.DataObject
-) -> None:
+def test_the_plan_before_changes_nothing(states, data):
     """Whatever is taken from it: a plan is what it would be from scratch."""
     made = ForwardingPlan()
     for state, host in states:
@@ -101,9 +95,7 @@ def test_the_plan_before_changes_nothing(
 
 
 @given(clusters(), hosts(), st.data())
-def test_a_series_of_small_changes_leads_to_the_whole_plan(
-    tables: ForwardingTables, host: HostNetworkFacts, data: st.DataObject
-) -> None:
+def test_a_series_of_small_changes_leads_to_the_whole_plan(tables, host, data):
     """Nodes and networks stay, and most records: then only parts are exchanged, again and again."""
     state, made = tables, build_plan(tables, host)
     for _ in range(data.draw(st.integers(2, 6))):
@@ -147,9 +139,7 @@ def with_a_double(tasks: dict[str, TaskRecord], data: st.DataObject) -> dict[str
 
 
 @given(clusters(), hosts(), st.data())
-def test_only_the_part_of_who_changed_is_made_anew(
-    tables: ForwardingTables, host: HostNetworkFacts, data: st.DataObject
-) -> None:
+def test_only_the_part_of_who_changed_is_made_anew(tables, host, data):
     """Those of other services are the same objects."""
     if not tables.tasks:
         return
@@ -164,9 +154,7 @@ def test_only_the_part_of_who_changed_is_made_anew(
 
 
 @given(clusters(), hosts())
-def test_each_live_remote_task_has_one_route(
-    tables: ForwardingTables, host: HostNetworkFacts
-) -> None:
+def test_each_live_remote_task_has_one_route(tables, host):
     """By its node; local tasks and those of lost nodes have none."""
     routes = build_plan(tables, host).links.routes
     remote = [
@@ -189,16 +177,14 @@ def test_each_live_remote_task_has_one_route(
 
 
 @given(clusters(), hosts())
-def test_what_is_not_live_is_dead(tables: ForwardingTables, host: HostNetworkFacts) -> None:
+def test_what_is_not_live_is_dead(tables, host):
     """The addresses of all tasks but those of lost nodes are alive, if they can be reached."""
     living = [t for t in tables.tasks.values() if reach(tables, t) != Reachability.LOST]
     assert set(build_plan(tables, host).live) == reached(tables, host, living)
 
 
 @given(clusters(), hosts(), st.data())
-def test_what_has_no_process_is_as_good_as_gone(
-    tables: ForwardingTables, host: HostNetworkFacts, data: st.DataObject
-) -> None:
+def test_what_has_no_process_is_as_good_as_gone(tables, host, data):
     """To clients; but it may come back, so its places are kept."""
     own = [t for t in tables.tasks.values() if t.node == tables.me]
     dead = data.draw(st.sets(st.sampled_from(own))) if own else set()
@@ -212,7 +198,7 @@ def test_what_has_no_process_is_as_good_as_gone(
 
 
 @given(clusters(), hosts())
-def test_backends_are_those_that_serve(tables: ForwardingTables, host: HostNetworkFacts) -> None:
+def test_backends_are_those_that_serve(tables, host):
     """On nodes that are well, with their weights, in that network; all of them and no others."""
     balanced = build_plan(tables, host).balanced
     for service in tables.services.values():
@@ -255,8 +241,8 @@ def test_backends_are_those_that_serve(tables: ForwardingTables, host: HostNetwo
     ],
 )
 def test_a_published_port_leads_to_tasks_from_before_the_service_changed_networks(
-    networks: tuple[str, ...], reached: str
-) -> None:
+    networks, reached
+):
     """An update replaces them one after the other; meanwhile they are all that there is."""
     tables = ForwardingTables(
         me=1,
@@ -285,9 +271,7 @@ def test_a_published_port_leads_to_tasks_from_before_the_service_changed_network
 
 
 @given(clusters(), hosts())
-def test_a_bridge_for_each_network_of_a_local_task(
-    tables: ForwardingTables, host: HostNetworkFacts
-) -> None:
+def test_a_bridge_for_each_network_of_a_local_task(tables, host):
     """With a name that the kernel takes, and room for VXLAN's headers."""
     bridges = build_plan(tables, host).bridges
     local = [t for t in tables.tasks.values() if t.node == tables.me]
@@ -299,9 +283,7 @@ def test_a_bridge_for_each_network_of_a_local_task(
 
 
 @given(clusters(), hosts())
-def test_only_own_addresses_come_from_a_bridge(
-    tables: ForwardingTables, host: HostNetworkFacts
-) -> None:
+def test_only_own_addresses_come_from_a_bridge(tables, host):
     """Of a local task, on each bridge that it is plugged into."""
     rules = build_plan(tables, host).rules
     local = [t for t in tables.tasks.values() if t.node == tables.me]
@@ -314,9 +296,7 @@ def test_only_own_addresses_come_from_a_bridge(
 
 
 @given(clusters(), hosts())
-def test_a_port_brings_what_its_container_was_given(
-    tables: ForwardingTables, host: HostNetworkFacts
-) -> None:
+def test_a_port_brings_what_its_container_was_given(tables, host):
     """Its hardware address, and all addresses of that task; others may have none of that."""
     sets = build_plan(tables, host).rules["bridge"].sets
     owners = {f'"{name}"': port.owner for name, port in host.ports.items() if port.owner}
@@ -333,7 +313,7 @@ def test_a_port_brings_what_its_container_was_given(
 
 
 @given(clusters(), hosts())
-def test_applying_twice_changes_nothing(tables: ForwardingTables, host: HostNetworkFacts) -> None:
+def test_applying_twice_changes_nothing(tables, host):
     """From nothing to the plan; and from the plan, nothing is to be done, and nothing differs."""
     wanted = build_plan(tables, host)
     done = obey(LinkState(), diff_links(LinkState(), wanted.links))
@@ -345,12 +325,7 @@ def test_applying_twice_changes_nothing(tables: ForwardingTables, host: HostNetw
 
 
 @given(clusters(), hosts(), clusters(), hosts())
-def test_any_plan_leads_to_any_other(
-    tables: ForwardingTables,
-    host: HostNetworkFacts,
-    others: ForwardingTables,
-    other_host: HostNetworkFacts,
-) -> None:
+def test_any_plan_leads_to_any_other(tables, host, others, other_host):
     """And back to nothing."""
     old, new = build_plan(tables, host), build_plan(others, other_host)
     links = obey(old.links, diff_links(old.links, new.links))
@@ -363,9 +338,7 @@ def test_any_plan_leads_to_any_other(
 
 
 @given(clusters(), hosts(), st.data())
-def test_one_task_changes_little(
-    tables: ForwardingTables, host: HostNetworkFacts, data: st.DataObject
-) -> None:
+def test_one_task_changes_little(tables, host, data):
     """Its service's chains and its own elements; never the whole."""
     if not tables.tasks:
         return
@@ -387,9 +360,7 @@ def test_one_task_changes_little(
 
 
 @given(clusters(), hosts(), clusters())
-def test_a_busy_flow_is_forgotten_when_its_backend_leaves(
-    tables: ForwardingTables, host: HostNetworkFacts, others: ForwardingTables
-) -> None:
+def test_a_busy_flow_is_forgotten_when_its_backend_leaves(tables, host, others):
     """Each that is no more behind what it was behind, or is dead; and only those."""
     old, new = build_plan(tables, host), build_plan(replace(others, me=tables.me), host)
     assert removed_backends(old, new) == (old.live.keys() - new.live.keys()) | {
@@ -401,7 +372,7 @@ def test_a_busy_flow_is_forgotten_when_its_backend_leaves(
     assert removed_backends(old, old) == set()
 
 
-def test_who_does_not_know_itself_plans_nothing() -> None:
+def test_who_does_not_know_itself_plans_nothing():
     """Records may come before the node's number does."""
     assert (
         build_plan(ForwardingTables(networks={"net1": network(1)}), HostNetworkFacts()).links
@@ -409,7 +380,7 @@ def test_who_does_not_know_itself_plans_nothing() -> None:
     )
 
 
-def test_contradictions_are_left_out_and_named() -> None:
+def test_contradictions_are_left_out_and_named():
     """Nothing that a manager may say breaks the node's whole ruleset."""
     tables = ForwardingTables(
         me=1,
@@ -438,7 +409,7 @@ def test_contradictions_are_left_out_and_named() -> None:
     assert set(made.live) == {"10.1.0.5"}
 
 
-def test_a_port_of_two_services_is_the_first_ones() -> None:
+def test_a_port_of_two_services_is_the_first_ones():
     """Whole: its chain, its backends; and it is said."""
     tables = ForwardingTables(
         me=1,
@@ -473,7 +444,7 @@ def test_a_port_of_two_services_is_the_first_ones() -> None:
         ({"accept": frozenset()}, "accepting rule in iptables chain DOCKER-USER is missing"),
     ],
 )
-def test_differences_are_named(change: "dict[str, object]", name: str) -> None:
+def test_differences_are_named(change, name):
     """By what is missing, and whose it is."""
     task = TaskRecord(
         id="t", service_id="s", name="far", node=2, attachments=(Attachment("net1", "10.1.0.9"),)

@@ -53,12 +53,12 @@ LISTING = {
 }
 
 
-def test_a_listing_says_what_was_planned() -> None:
+def test_a_listing_says_what_was_planned():
     """In other words; what packets filled does not count."""
     assert parse_listing(msgspec.json.encode(LISTING), TABLE) == expected_listing(TABLE)
 
 
-def test_ranges_and_hooks_are_not_changed_in_place() -> None:
+def test_ranges_and_hooks_are_not_changed_in_place():
     """A change of those is a replacement."""
     other = NftTable(
         "ip",
@@ -72,7 +72,7 @@ def test_ranges_and_hooks_are_not_changed_in_place() -> None:
     assert update_script({}, {"ip": TABLE}) is None
 
 
-def test_chains_go_when_nothing_leads_to_them() -> None:
+def test_chains_go_when_nothing_leads_to_them():
     """Elements before chains when they go, after them when they come."""
     bare = NftTable(
         "ip",

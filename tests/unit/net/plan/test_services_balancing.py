@@ -23,7 +23,7 @@ backends = st.lists(st.integers(1, 1000), min_size=1, max_size=12).map(
 
 
 @given(backends)
-def test_weights_are_exact(several: tuple[WeightedBackend, ...]) -> None:
+def test_weights_are_exact(several):
     """Each backend has its share of the numbers, to the last; ranges touch each other."""
     small = reduce_weights(several)
     ranges = list(weight_ranges(small))
@@ -37,9 +37,7 @@ def test_weights_are_exact(several: tuple[WeightedBackend, ...]) -> None:
 
 
 @given(st.integers(2, 12), st.data())
-def test_a_sticky_backend_that_leaves_moves_only_its_own_clients(
-    count: int, data: st.DataObject
-) -> None:
+def test_a_sticky_backend_that_leaves_moves_only_its_own_clients(count, data):
     """The slots of the others stay."""
     several = tuple(WeightedBackend(f"10.0.0.{n}", n % 3 + 1) for n in range(1, count + 1))
     leaving = data.draw(st.sampled_from(several))
@@ -48,14 +46,14 @@ def test_a_sticky_backend_that_leaves_moves_only_its_own_clients(
     assert all(was in (leaving.address, is_) for was, is_ in zip(before, after, strict=True))
 
 
-def test_sticky_shares_follow_weights() -> None:
+def test_sticky_shares_follow_weights():
     """Within what hashing gives: a weight of ten gets about ten times as many slots."""
     slots = Counter(rendezvous([WeightedBackend("10.0.0.1", 10), WeightedBackend("10.0.0.2", 1)]))
     assert slots["10.0.0.1"] > 6 * slots["10.0.0.2"] > 0
 
 
 @given(st.lists(st.sampled_from(["a", "b", "c"]), min_size=1))
-def test_runs_say_the_same_as_slots(slots: list[str]) -> None:
+def test_runs_say_the_same_as_slots(slots):
     """In fewer words."""
     ranges = list(slot_ranges(slots))
     assert [a for first, last, a in ranges for _ in range(first, last + 1)] == slots
@@ -69,13 +67,13 @@ def test_runs_say_the_same_as_slots(slots: list[str]) -> None:
         (80, "dnat ip to numgen random mod 10 map { 0-8 : 10.0.0.1 . 80, 9 : 10.0.0.2 . 80 }"),
     ],
 )
-def test_a_canary_gets_one_of_ten(port: int, statement: str) -> None:
+def test_a_canary_gets_one_of_ten(port, statement):
     """The statement that nft gets, with the weights in their smallest numbers."""
     several = (WeightedBackend("10.0.0.1", 90), WeightedBackend("10.0.0.2", 10))
     assert dnat_statement(several, sticky=False, port=port) == statement
 
 
-def test_one_backend_needs_no_choice() -> None:
+def test_one_backend_needs_no_choice():
     """Nor does stickiness."""
     assert (
         dnat_statement((WeightedBackend("10.0.0.1", 7),), sticky=True, port=80)
@@ -83,7 +81,7 @@ def test_one_backend_needs_no_choice() -> None:
     )
 
 
-def test_sticky_clients_are_hashed() -> None:
+def test_sticky_clients_are_hashed():
     """By their address, into a fixed number of slots."""
     several = (WeightedBackend("10.0.0.1", 1), WeightedBackend("10.0.0.2", 1))
     assert f"jhash ip saddr mod {SLOTS} seed" in dnat_statement(several, sticky=True)

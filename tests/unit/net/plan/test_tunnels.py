@@ -37,9 +37,7 @@ def cluster(**theirs: TunnelKeys | None) -> ForwardingTables:
 
 
 @given(clusters(), hosts())
-def test_no_address_of_an_encrypted_network_leads_to_the_plain_device(
-    tables: ForwardingTables, host: HostNetworkFacts
-) -> None:
+def test_no_address_of_an_encrypted_network_leads_to_the_plain_device(tables, host):
     """Nor do tunnels lead anywhere but to the node that they are for."""
     links = build_plan(tables, host).links
     hidden = {
@@ -63,9 +61,7 @@ def test_no_address_of_an_encrypted_network_leads_to_the_plain_device(
 
 
 @given(clusters(), hosts())
-def test_what_leaves_plainly_is_dropped_wherever_there_is_an_encrypted_network(
-    tables: ForwardingTables, host: HostNetworkFacts
-) -> None:
+def test_what_leaves_plainly_is_dropped_wherever_there_is_an_encrypted_network(tables, host):
     """Also where no tunnel can be; and where there is none, no packet meets such a rule."""
     made = build_plan(tables, host)
     table = made.rules["ip"]
@@ -81,9 +77,7 @@ def test_what_leaves_plainly_is_dropped_wherever_there_is_an_encrypted_network(
 
 
 @given(clusters(), hosts())
-def test_tunnels_are_there_when_packets_may_pass_and_not_else(
-    tables: ForwardingTables, host: HostNetworkFacts
-) -> None:
+def test_tunnels_are_there_when_packets_may_pass_and_not_else(tables, host):
     """A task of another node is known, or one of this node is published."""
     wanted = host.tunnel is not None and any(
         tables.networks[place.network_id].encrypted
@@ -100,9 +94,7 @@ def test_tunnels_are_there_when_packets_may_pass_and_not_else(
 
 
 @given(clusters(), hosts(), st.integers(0, 1))
-def test_a_new_lane_of_another_node_disturbs_no_tunnel(
-    tables: ForwardingTables, host: HostNetworkFacts, lane: int
-) -> None:
+def test_a_new_lane_of_another_node_disturbs_no_tunnel(tables, host, lane):
     """First its key is added; then packets go to it; nothing is made anew or taken away."""
     others = [p for p in tables.peers.values() if p.number != tables.me and p.tunnel]
     assume(others and host.tunnel)
@@ -122,7 +114,7 @@ def test_a_new_lane_of_another_node_disturbs_no_tunnel(
         assert replace(obey(old, todo), sysctls=new.sysctls) == new
 
 
-def test_lanes_that_are_used_or_about_to_be_are_kept_ready() -> None:
+def test_lanes_that_are_used_or_about_to_be_are_kept_ready():
     """To the lane that the other node wants to be sent to, only."""
     own = keys(1, both=True)
     tables = cluster(n2=keys(2, both=True))
@@ -138,7 +130,7 @@ def test_lanes_that_are_used_or_about_to_be_are_kept_ready() -> None:
         assert ready == (used | {("swlw1", "100.64.32.2")} if warming else used)
 
 
-def test_a_node_without_a_key_is_named_and_its_tasks_are_refused() -> None:
+def test_a_node_without_a_key_is_named_and_its_tasks_are_refused():
     made = build_plan(cluster(n2=None), OWN)
     assert made.problems == (
         "node n2 has no tunnel key: this node cannot reach its tasks in encrypted networks",
@@ -147,7 +139,7 @@ def test_a_node_without_a_key_is_named_and_its_tasks_are_refused() -> None:
     assert "10.1.0.9/32" not in made.links.routes
 
 
-def test_a_node_that_cannot_encrypt_says_why() -> None:
+def test_a_node_that_cannot_encrypt_says_why():
     made = build_plan(cluster(), HostNetworkFacts(no_tunnel="wg is not installed"))
     assert made.problems == (
         "this node cannot reach other nodes in encrypted networks: wg is not installed",
@@ -156,14 +148,14 @@ def test_a_node_that_cannot_encrypt_says_why() -> None:
     assert made.links.routes["unreachable 100.64.32.0/19"] == ""
 
 
-def test_nobody_takes_the_tunnels_of_another() -> None:
+def test_nobody_takes_the_tunnels_of_another():
     """A node that claims another's key is left out, not the other."""
     made = build_plan(cluster(n3=keys(2), n4=TunnelKeys(lanes=("x; reboot", ""))), OWN)
     assert made.problems == ("node n3: it has the same tunnel key as node n2",)
     assert made.links.tunnels["swlw0"].peers.keys() == {key(0, 2)}
 
 
-def test_a_plan_can_be_shown() -> None:
+def test_a_plan_can_be_shown():
     """Private keys are not in it, so anybody may see it."""
     made = build_plan(cluster(), OWN)
     text = format_plan(made)
@@ -172,7 +164,7 @@ def test_a_plan_can_be_shown() -> None:
     assert plan_to_json(made)["links"]["tunnels"]["swlw0"]["key"] == key(0, 1)
 
 
-def test_ports_of_tunnels_cannot_be_published() -> None:
+def test_ports_of_tunnels_cannot_be_published():
     """As those of the control connection and of VXLAN cannot."""
     for chain in ("nat_in", "nat_local"):
         rules = ip_chains(4789, 2377, vtep="100.64.0.1", underlay="eth0", bridge_nf=False)[

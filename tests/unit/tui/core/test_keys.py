@@ -44,7 +44,7 @@ SENT = {
 
 
 @pytest.mark.parametrize(("sent", "meant"), SENT.items(), ids=repr)
-def test_what_a_terminal_sends_is_understood(sent: bytes, meant: InputEvent) -> None:
+def test_what_a_terminal_sends_is_understood(sent, meant):
     decoder = InputDecoder()
     assert decoder.feed(sent) == [meant]
     assert not decoder.waiting
@@ -54,7 +54,7 @@ def test_what_a_terminal_sends_is_understood(sent: bytes, meant: InputEvent) -> 
     st.lists(st.sampled_from(sorted(SENT)), max_size=12),
     st.lists(st.integers(min_value=1, max_value=7)),
 )
-def test_pieces_of_any_size_mean_the_same(sent: list[bytes], sizes: list[int]) -> None:
+def test_pieces_of_any_size_mean_the_same(sent, sizes):
     data, decoder = b"".join(sent), InputDecoder()
     events: list[InputEvent] = []
     for size in sizes:
@@ -64,7 +64,7 @@ def test_pieces_of_any_size_mean_the_same(sent: list[bytes], sizes: list[int]) -
     assert events == [SENT[one] for one in sent]
 
 
-def test_an_escape_by_itself_is_a_key_when_nothing_follows() -> None:
+def test_an_escape_by_itself_is_a_key_when_nothing_follows():
     decoder = InputDecoder()
     assert decoder.feed(b"\x1b") == []
     assert decoder.waiting
@@ -72,18 +72,18 @@ def test_an_escape_by_itself_is_a_key_when_nothing_follows() -> None:
     assert decoder.feed(b"q") == [KeyPressed("q")]
 
 
-def test_two_escapes_are_two_keys() -> None:
+def test_two_escapes_are_two_keys():
     decoder = InputDecoder()
     assert [*decoder.feed(b"\x1b\x1b"), *decoder.flush()] == [KeyPressed("esc"), KeyPressed("esc")]
 
 
 @pytest.mark.parametrize("strange", [b"\x1b[?1;2c", b"\x1b[<35;1;1M", b"\x1b[<0;1;1m", b"\x1b[99~"])
-def test_what_is_not_for_us_is_no_key(strange: bytes) -> None:
+def test_what_is_not_for_us_is_no_key(strange):
     assert InputDecoder().feed(strange + b"q") == [KeyPressed("q")]
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_do_no_harm(data: bytes) -> None:
+def test_any_bytes_do_no_harm(data):
     """Whatever comes, the next keys are understood (a paste has to end, though)."""
     decoder = InputDecoder()
     decoder.feed(data)
@@ -94,7 +94,7 @@ def test_any_bytes_do_no_harm(data: bytes) -> None:
     assert decoder.feed(b"q") == [KeyPressed("q")]
 
 
-def test_a_broken_sequence_is_forgotten() -> None:
+def test_a_broken_sequence_is_forgotten():
     decoder = InputDecoder()
     assert decoder.feed(b"\x1b[12") == []
     assert decoder.flush() == []

@@ -29,11 +29,11 @@ from tests.unit.tui.user import User
 
 
 @pytest.fixture
-def user() -> User:
+def user():
     return User(boards.shop(), "services")
 
 
-def test_the_cursor_stays_on_its_row_when_others_come_and_go(user: User) -> None:
+def test_the_cursor_stays_on_its_row_when_others_come_and_go(user):
     user.press("down", "down", "down")
     assert user.chosen == "shop_api"
     new = boards.service("aaa", 1, "new:1")
@@ -45,20 +45,20 @@ def test_the_cursor_stays_on_its_row_when_others_come_and_go(user: User) -> None
     assert "mon_agent" not in user.text
 
 
-def test_when_its_row_goes_the_cursor_is_on_the_next(user: User) -> None:
+def test_when_its_row_goes_the_cursor_is_on_the_next(user):
     user.press("down")
     assert user.chosen == "mon_agent"
     user.hears(Board(at=boards.NOW, gone=RemovedRows(services=("svc-mon_agent",))))
     assert user.chosen == "mon_graf"
 
 
-def test_a_view_is_found_again_as_it_was_left(user: User) -> None:
+def test_a_view_is_found_again_as_it_was_left(user):
     user.press("/shop", "enter", "down", "4", "3")
     assert user.chosen == "shop_db"
     assert "filter shop" in user.text
 
 
-def test_the_way_in_and_back(user: User) -> None:
+def test_the_way_in_and_back(user):
     """Stack, service, task, log; and Esc all the way back."""
     user.press("5", "/shop", "enter", "enter", "/web", "enter", "enter", "enter")
     assert "Stacks › shop › shop_web › shop_web.1" in user.text
@@ -68,7 +68,7 @@ def test_the_way_in_and_back(user: User) -> None:
     assert user.lines[1].startswith(" 1 Overview")
 
 
-def test_esc_takes_away_one_thing_at_a_time(user: User) -> None:
+def test_esc_takes_away_one_thing_at_a_time(user):
     user.press("enter", "/wrk", "enter", "space")
     assert "1 marked" in user.text
     user.press("esc")
@@ -103,23 +103,23 @@ def test_esc_takes_away_one_thing_at_a_time(user: User) -> None:
         ("mode=global", {"mon_agent"}),
     ],
 )
-def test_filters(user: User, sought: str, found: set[str]) -> None:
+def test_filters(user, sought, found):
     user.press(f"/{sought}")
     assert {getattr(row, "name", "") for row in user.state.page.panes[0].rows} == found
 
 
-def test_labels_of_nodes_are_found(user: User) -> None:
+def test_labels_of_nodes_are_found(user):
     user.press("2", "/zone=a", "enter")
     assert [getattr(row, "name", "") for row in user.state.page.panes[0].rows] == ["wrk-1", "wrk-3"]
 
 
-def test_only_what_is_in_trouble(user: User) -> None:
+def test_only_what_is_in_trouble(user):
     user.press("ctrl-z")
     names = [getattr(row, "name", "") for row in user.state.page.panes[0].rows]
     assert names == ["mon_graf", "shop_api"]
 
 
-def test_sorting_by_cpu_has_the_hungriest_first(user: User) -> None:
+def test_sorting_by_cpu_has_the_hungriest_first(user):
     while "CPU▾" not in user.text:
         user.press("o")
     first = user.state.page.panes[0].rows[0]
@@ -129,7 +129,7 @@ def test_sorting_by_cpu_has_the_hungriest_first(user: User) -> None:
     assert user.state.page.panes[0].rows[-1] == first
 
 
-def test_an_action_is_asked_about_and_is_a_command_line(user: User) -> None:
+def test_an_action_is_asked_about_and_is_a_command_line(user):
     user.press("/api", "enter", "s", "12")
     assert "$ swarmlet service scale --detach shop_api=12" in user.text
     assert not user.effects
@@ -139,26 +139,26 @@ def test_an_action_is_asked_about_and_is_a_command_line(user: User) -> None:
     assert user.lines[-1] == " shop_api scaled to 12"
 
 
-def test_esc_changes_nothing(user: User) -> None:
+def test_esc_changes_nothing(user):
     user.press("s", "esc")
     assert user.lines[-1] == " nothing was changed"
     assert not user.effects
 
 
-def test_a_number_that_is_none_is_not_sent(user: User) -> None:
+def test_a_number_that_is_none_is_not_sent(user):
     user.press("/api", "enter", "s", "x", "enter")
     assert "type a number" in user.text
     assert not user.effects
 
 
-def test_what_cannot_be_undone_wants_the_name(user: User) -> None:
+def test_what_cannot_be_undone_wants_the_name(user):
     user.press("/web", "enter", "ctrl-d", "enter")
     assert "type shop_web to confirm" in user.text
     user.press("shop_web", "enter")
     assert user.effects == [RunCommands((("service", "rm", "shop_web"),))]
 
 
-def test_marks_are_acted_on_together(user: User) -> None:
+def test_marks_are_acted_on_together(user):
     user.press("/shop", "enter", "space", "space", "f")
     assert "Restart 2 marked" in user.text
     user.press("enter")
@@ -168,13 +168,13 @@ def test_marks_are_acted_on_together(user: User) -> None:
     assert "marked" not in user.line(" Services ─")
 
 
-def test_what_makes_no_sense_is_refused_at_once(user: User) -> None:
+def test_what_makes_no_sense_is_refused_at_once(user):
     user.press("/agent", "enter", "s")
     assert "a global service has one task on each node" in user.lines[-1]
     assert user.state.dialog is None
 
 
-def test_readonly_offers_and_does_nothing() -> None:
+def test_readonly_offers_and_does_nothing():
     user = User(boards.shop(), "services", readonly=True)
     assert "scale" not in user.lines[-1]
     user.press("s", "ctrl-d", "f", ":scale shop_api", "enter", ":service rm shop_api", "enter")
@@ -182,7 +182,7 @@ def test_readonly_offers_and_does_nothing() -> None:
     assert not user.effects
 
 
-def test_without_a_quorum_nothing_is_changed(user: User) -> None:
+def test_without_a_quorum_nothing_is_changed(user):
     user.hears(boards.without_quorum(boards.shop()))
     user.press("esc", "s")
     assert "actions are disabled until the managers answer again" in user.lines[-1]
@@ -191,7 +191,7 @@ def test_without_a_quorum_nothing_is_changed(user: User) -> None:
     assert user.state.dialog is not None
 
 
-def test_a_lost_connection_shows_what_was_and_when_it_is_tried_again(user: User) -> None:
+def test_a_lost_connection_shows_what_was_and_when_it_is_tried_again(user):
     user.happens(Ticked(100.0), Disconnected("gone", 103.0))
     assert "NO CONNECTION, next try in 3 s" in user.lines[0]
     assert "shop_api" in user.text
@@ -199,7 +199,7 @@ def test_a_lost_connection_shows_what_was_and_when_it_is_tried_again(user: User)
     assert "●" in user.lines[0]
 
 
-def test_silence_is_told(user: User) -> None:
+def test_silence_is_told(user):
     user.hears(boards.shop(), 100.0)
     user.happens(Ticked(104.0))
     assert "old" not in user.lines[0]
@@ -207,7 +207,7 @@ def test_silence_is_told(user: User) -> None:
     assert "7 s old" in user.lines[0]
 
 
-def test_a_frozen_screen_goes_on_from_now(user: User) -> None:
+def test_a_frozen_screen_goes_on_from_now(user):
     user.press("z")
     before = user.lines
     for tick in range(1, 4):
@@ -217,7 +217,7 @@ def test_a_frozen_screen_goes_on_from_now(user: User) -> None:
     assert user.lines != before
 
 
-def test_the_command_line_leads_to_objects_and_is_completed(user: User) -> None:
+def test_the_command_line_leads_to_objects_and_is_completed(user):
     user.press(":node wr", "tab", "2", "enter")
     assert "Nodes › wrk-2" in user.text
 
@@ -236,7 +236,7 @@ def test_the_command_line_leads_to_objects_and_is_completed(user: User) -> None:
         ("history shop_db", CaptureCommand(1, ("service", "history", "svc-shop_db"))),
     ],
 )
-def test_commands(user: User, typed: str, done: object) -> None:
+def test_commands(user, typed, done):
     user.press(f":{typed}", "enter")
     assert user.effects == [done]
 
@@ -249,12 +249,12 @@ def test_commands(user: User, typed: str, done: object) -> None:
         ("service 'x", "no closing quotation"),
     ],
 )
-def test_commands_that_are_none(user: User, typed: str, said: str) -> None:
+def test_commands_that_are_none(user, typed, said):
     user.press(f":{typed}", "enter")
     assert said in user.lines[-1]
 
 
-def test_a_paste_is_text_where_one_types_and_nothing_elsewhere(user: User) -> None:
+def test_a_paste_is_text_where_one_types_and_nothing_elsewhere(user):
     user.happens(Pasted("q"))
     assert not user.effects
     user.press("/")
@@ -262,7 +262,7 @@ def test_a_paste_is_text_where_one_types_and_nothing_elsewhere(user: User) -> No
     assert user.chosen == "shop_db"
 
 
-def test_a_log_follows_until_one_scrolls_back(user: User) -> None:
+def test_a_log_follows_until_one_scrolls_back(user):
     user.press("l")
     user.happens(LinesReceived(1, tuple(PagerLine(f"line {n}", "web.1") for n in range(100))))
     assert "line 99" in user.text
@@ -280,13 +280,13 @@ def test_a_log_follows_until_one_scrolls_back(user: User) -> None:
     )
 
 
-def test_lines_of_a_log_that_was_left_are_not_mixed_into_the_next(user: User) -> None:
+def test_lines_of_a_log_that_was_left_are_not_mixed_into_the_next(user):
     user.press("l", "esc", "l")
     user.happens(LinesReceived(1, (PagerLine("of the first"),)))
     assert "of the first" not in user.text
 
 
-def test_a_click_chooses_and_a_click_on_the_chosen_opens(user: User) -> None:
+def test_a_click_chooses_and_a_click_on_the_chosen_opens(user):
     line = next(n for n, text in enumerate(user.lines) if "shop_db" in text)
     user.happens(*render.hit_test(user.screen, MouseEvent("left", 10, line)))
     assert user.chosen == "shop_db"
@@ -294,21 +294,21 @@ def test_a_click_chooses_and_a_click_on_the_chosen_opens(user: User) -> None:
     assert "Services › shop_db" in user.text
 
 
-def test_the_lead_is_given_to_another_manager_only(user: User) -> None:
+def test_the_lead_is_given_to_another_manager_only(user):
     user.press("8", "/mgr-2", "enter", "T", "enter")
     assert user.effects == [RunCommands((("node", "lead", "mgr-2"),))]
     user.press("esc", "/mgr-1", "enter", "T")
     assert "it is already the leader" in user.text
 
 
-def test_one_task_is_started_anew(user: User) -> None:
+def test_one_task_is_started_anew(user):
     user.press("4", "/shop_web.1", "enter", "f", "enter")
     [done] = user.effects
     assert isinstance(done, RunCommands)
     assert done.commands[0][:2] == ("task", "restart")
 
 
-def test_views_and_hints_can_be_clicked_on(user: User) -> None:
+def test_views_and_hints_can_be_clicked_on(user):
     at = user.lines[1].index("Nodes")
     assert render.hit_test(user.screen, MouseEvent("left", at, 1)) == (KeyPressed("2"),)
     assert render.hit_test(user.screen, MouseEvent("left", user.lines[-1].index("quit"), 39)) == (
@@ -317,7 +317,7 @@ def test_views_and_hints_can_be_clicked_on(user: User) -> None:
     assert render.hit_test(user.screen, MouseEvent("down", 0, 0)) == (KeyPressed("down"),) * 3
 
 
-def test_names_never_steer_the_terminal() -> None:
+def test_names_never_steer_the_terminal():
     """Whatever text the cluster has: no control characters, and no line longer than the screen."""
     evil = "\x1b[2J\r\n[red]世界\u202egnp\x07" * 4
     board = boards.shop()
@@ -342,7 +342,7 @@ def test_names_never_steer_the_terminal() -> None:
 @pytest.mark.parametrize(
     "size", [(1, 1), (40, 8), (41, 9), (60, 12), (79, 23), (99, 27), (300, 100)]
 )
-def test_any_size_will_do(size: tuple[int, int]) -> None:
+def test_any_size_will_do(size):
     user = User(boards.shop())
     for view in ("1", "2", "3", "4", "5", "6", "7", "8", "?"):
         user.happens(Resized(120, 40))
@@ -364,7 +364,7 @@ def _is_proper(user: User) -> None:
         assert cell_len(text) == width, text
 
 
-def test_what_was_said_makes_way_for_the_keys_but_for_failures(user: User) -> None:
+def test_what_was_said_makes_way_for_the_keys_but_for_failures(user):
     user.press("s", "esc")
     assert user.lines[-1] == " nothing was changed"
     user.press("down")
@@ -374,7 +374,7 @@ def test_what_was_said_makes_way_for_the_keys_but_for_failures(user: User) -> No
     assert user.lines[-1] == " it did not work"
 
 
-def test_a_window_that_is_too_small_says_so_and_may_grow_again(user: User) -> None:
+def test_a_window_that_is_too_small_says_so_and_may_grow_again(user):
     user.happens(Resized(30, 5))
     assert user.lines[0] == "too small: 40x8 is needed"
     user.press("down")
@@ -382,7 +382,7 @@ def test_a_window_that_is_too_small_says_so_and_may_grow_again(user: User) -> No
     assert "shop_api" in user.text
 
 
-def test_the_only_manager_stays_one() -> None:
+def test_the_only_manager_stays_one():
     board = boards.shop()
     nodes = tuple(replace(n, manager=n.leader) for n in board.rows.nodes)
     user = User(replace(board, rows=replace(board.rows, nodes=nodes)), "nodes")
@@ -390,6 +390,6 @@ def test_the_only_manager_stays_one() -> None:
     assert "it is the only manager" in user.lines[-1]
 
 
-def test_what_is_read_of_a_task_has_its_name(user: User) -> None:
+def test_what_is_read_of_a_task_has_its_name(user):
     user.press("4", "/shop_web.1", "enter", "W")
     assert user.lines[1] == " Tasks › shop_web.1"
