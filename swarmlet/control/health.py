@@ -112,6 +112,8 @@ class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     state: ServiceState
+    #: It runs as asked: no task is missing or surplus, and no update is under way or paused.
+    converged: bool
     counts: TaskCounts
     updated: int = 0
     ended: int = 0
@@ -164,8 +166,11 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         reasons = list(_last_failure(view.tasks_of_service(service.id)))
     updated, since, warnings = yield from _survey(TaskTemplate(view, service), steady, slots)
     completed = others["complete"]
+    state = _state(service, counts, completed, [reason.cause for reason in reasons])
+    has_all_tasks = state in {ServiceState.RUNNING, ServiceState.ENDED}
     return ServiceHealth(
-        state=_state(service, counts, completed, [reason.cause for reason in reasons]),
+        state=state,
+        converged=has_all_tasks and counts.running <= counts.wanted,
         counts=counts,
         updated=updated,
         ended=completed,
@@ -423,6 +428,7 @@ def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         state = ServiceState.WAITING
     return ServiceHealth(
         state=state,
+        converged=state is ServiceState.COMPLETE,
         counts=counts,
         others={word: number for word, number in others.items() if number},
         reasons=reasons,

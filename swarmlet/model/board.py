@@ -47,6 +47,7 @@ class NodeRow(BoardRow, frozen=True):
 class HealthSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The counts and the main reason of :class:`swarmlet.control.health.ServiceHealth`."""
 
+    converged: bool = False
     running: int = 0
     completed: int = 0
     ended: int = 0

@@ -111,6 +111,7 @@ def health(owner: Json, state: str, *reasons: Json, running: int = 1, **more: Js
     replicas = owner["Spec"]["Mode"]["Replicated"]["Replicas"]
     told = {
         "State": state,
+        "Converged": state in {"running", "ended"},
         "RunningTasks": running,
         "DesiredTasks": replicas,
         "CompletedTasks": 0,

@@ -113,13 +113,18 @@ def compare(world: World) -> None:
     no_tasks = ClusterModel()  # the dashboard needs none for its answer
     assert (now.running, now.desired) == (dashboard.ready_count(no_tasks, row), row.wanted)
     if not row.update:
-        assert dashboard.has_all_tasks(no_tasks, row) == now.converged or now.failed
-        reasons = (
-            [] if now.running >= now.desired else [trouble.message for trouble in now.problems]
-        )
+        assert dashboard.is_converged(no_tasks, row) == now.converged
+        reasons = [] if now.converged else [trouble.message for trouble in now.problems]
         assert dashboard.service_note(no_tasks, row) in (reasons or [""])
     legacy = legacy_health(world, shown)
-    for key in ("State", "RunningTasks", "DesiredTasks", "CompletedTasks", "OtherTasks"):
+    for key in (
+        "State",
+        "Converged",
+        "RunningTasks",
+        "DesiredTasks",
+        "CompletedTasks",
+        "OtherTasks",
+    ):
         assert legacy[key] == shown["Health"][key]
     listed = services.format_replicas(shown)
     assert f"{now.running}/{now.desired}" in listed

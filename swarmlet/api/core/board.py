@@ -200,6 +200,7 @@ def service_row(service: Service, health: ServiceHealth) -> ServiceRow:
         mode=_mode(spec),
         wanted=total_completions(service, counts) if spec.is_job else counts.wanted,
         health=HealthSummary(
+            converged=health.converged,
             running=counts.running,
             completed=counts.completed,
             ended=health.ended,

@@ -35,6 +35,7 @@ def health_to_json(service: Service, view: StoreView, *, detailed: bool) -> Frag
         "RunningTasks": status.counts.running,
         "DesiredTasks": status.counts.wanted,
         "CompletedTasks": status.counts.completed,
+        "Converged": status.converged,
         "UpdatedTasks": status.updated,
         "EndedTasks": status.ended,
         "OtherTasks": status.others,

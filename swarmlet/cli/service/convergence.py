@@ -50,6 +50,8 @@ class ServiceProgress:
     others: Mapping[str, int] = field(default_factory=dict)
     problems: Sequence[TaskProblem] = ()
     endings: Sequence[TaskProblem] = ()
+    #: The verdict of the manager.
+    runs_as_asked: bool = False
     failed: str = ""
     updating: bool = False
     updated: int = 0
@@ -70,10 +72,8 @@ class ServiceProgress:
 
     @property
     def converged(self) -> bool:
-        """Whether all that is wanted runs, or has done its work."""
-        minimum = self.desired - len(self.endings)
-        count_matches = self.released or minimum <= self.running <= self.desired
-        return not self.failed and not self.updating and count_matches
+        """Whether a command has nothing left to wait for."""
+        return not self.failed and (self.runs_as_asked or self.released)
 
     @property
     def started(self) -> bool:
@@ -146,6 +146,7 @@ def parse_progress(service: Json) -> ServiceProgress:
         problems=[_parse_problem(reason) for reason in reasons if reason["Cause"] != "ended"],
         endings=[_parse_problem(reason) for reason in reasons if reason["Cause"] == "ended"],
         failed=_pause_message(service) or _failure_message(failed, desired),
+        runs_as_asked=health["Converged"],
         updating=health["State"] == "updating",
         updated=health["UpdatedTasks"],
         short=is_partial,

@@ -44,9 +44,9 @@ def ready_count(cluster: ClusterModel, row: ServiceRow) -> int:
     return summary.completed if is_job(row) else summary.running
 
 
-def has_all_tasks(cluster: ClusterModel, row: ServiceRow) -> bool:
-    """Whether each wanted task runs or has done its work."""
-    return ready_count(cluster, row) + service_health(cluster, row).ended >= row.wanted
+def is_converged(cluster: ClusterModel, row: ServiceRow) -> bool:
+    """Whether it runs as asked. A manager of release 0.1 does not say, so its tasks are counted."""
+    return row.health.converged if row.health else ready_count(cluster, row) >= row.wanted
 
 
 def service_severity(cluster: ClusterModel, row: ServiceRow) -> str:
@@ -54,14 +54,14 @@ def service_severity(cluster: ClusterModel, row: ServiceRow) -> str:
     summary = service_health(cluster, row)
     if row.update in HALTED:
         return "bad"
-    if not summary.reason or (has_all_tasks(cluster, row) and row.update not in UPDATING):
+    if not summary.reason or (is_converged(cluster, row) and row.update not in UPDATING):
         return ""
     return "bad" if summary.cause in ("failing", "failed") else "warn"
 
 
 def format_replicas(cluster: ClusterModel, row: ServiceRow) -> Span:
     """``7/8``."""
-    is_complete = has_all_tasks(cluster, row)
+    is_complete = is_converged(cluster, row)
     style = service_severity(cluster, row) or ("good" if is_complete else "busy")
     return Span(f"{ready_count(cluster, row)}/{row.wanted}", style)
 
@@ -78,7 +78,7 @@ def service_state(cluster: ClusterModel, row: ServiceRow) -> Span:
         return Span("update paused", "bad")
     if is_job(row) and ready_count(cluster, row) < row.wanted and summary.running:
         return Span(f"{summary.running} running", "busy")
-    if has_all_tasks(cluster, row):
+    if is_converged(cluster, row):
         complete = summary.completed or (summary.ended and not summary.running)
         return Span("complete", "dim") if complete else Span("")
     failed = service_severity(cluster, row) == "bad"

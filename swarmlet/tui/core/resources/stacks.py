@@ -41,7 +41,7 @@ def stack_severity(cluster: ClusterModel, row: StackRow) -> str:
 
 
 def _services(cluster: ClusterModel, row: StackRow) -> Span:
-    converged = sum(services.has_all_tasks(cluster, service) for service in row.services)
+    converged = sum(services.is_converged(cluster, service) for service in row.services)
     style = stack_severity(cluster, row) or ("good" if converged == len(row.services) else "busy")
     return Span(f"{converged}/{len(row.services)}", style)
 

@@ -160,7 +160,7 @@ def test_what_flaps_does_not_fill_a_pipe(capsys):
     lines = PlainProgress(App())
     for _ in range(64):
         lines.show([ServiceProgress("web", 1, 0, {"starting": 1})], stable_in=None)
-        lines.show([ServiceProgress("web", 1, 1)], stable_in=5.0)
+        lines.show([ServiceProgress("web", 1, 1, runs_as_asked=True)], stable_in=5.0)
     told = capsys.readouterr().err.splitlines()
     assert len(told) == 3 * 7  # the first, the second, the fourth … and the 64th time
     assert told[:3] == [
@@ -182,7 +182,7 @@ def test_the_live_view_draws_bars_and_reasons():
 
 
 def test_the_live_view_fits_the_screen():
-    standings = [ServiceProgress(f"s{i}", 1, i % 2) for i in range(100)]
+    standings = [ServiceProgress(f"s{i}", 1, i % 2, runs_as_asked=bool(i % 2)) for i in range(100)]
     assert len(render_progress(standings, stable_in=3.0, height=24).plain.splitlines()) <= 24
 
 
