@@ -362,7 +362,7 @@ async def test_a_wrong_answer_ends_nothing(rig):
     await rig.put("intruder", "10.9.0.9")
     rig.tell()
     await eventually(lambda: sum(isinstance(one, ContainersRequest) for one in rig.asked) > 1)
-    with pytest.raises(Unavailable, match="answered AskNetwork with Done"):
+    with pytest.raises(Unavailable, match="answered NetworkRequest with EmptyResponse"):
         await rig.attachments.find_network("front")
     with pytest.raises(Unavailable, match="answered AttachRequest with EmptyResponse"):
         async with rig.attachments.attaching(a_container()):
