@@ -538,10 +538,25 @@ class RaftCore(SyncObjAdapter):
             if peer not in self.reachable:
                 continue
             progress = self._progress.setdefault(peer, Progress())
-            if self.next_index[peer] <= self.wal.first:
+            if self._awaits_snapshot(peer):
+                if beat:
+                    self._emit(peer, RaftHeartbeat(self.term, self.now))
+            elif self._lacks_configuration(peer) or self.next_index[peer] <= self.wal.first:
                 self._send_chunks(peer, progress, beat=beat)
             else:
                 self._send_entries(peer, progress, beat=beat)
+
+    def _lacks_configuration(self, peer: RaftPeer) -> bool:
+        """Whether a learner must start from a snapshot that has the present configuration.
+
+        It must never hold an older one as its newest. A former member of its name may vote in
+        that one, even alone: if the learner were cut off there, it would elect itself.
+        """
+        return peer in self.learners and self.match_index[peer] < self.configuration.index
+
+    def _awaits_snapshot(self, peer: RaftPeer) -> bool:
+        """Whether the snapshot that a learner must start from is still to be taken."""
+        return self._lacks_configuration(peer) and self._store.mark.index < self.configuration.index
 
     def _send_entries(self, peer: RaftPeer, progress: Progress, *, beat: bool) -> None:
         start = self.next_index[peer]
@@ -777,6 +792,8 @@ class RaftCore(SyncObjAdapter):
         grown = self.wal.size - self._retained_bytes
         if entries <= 0:
             return False
+        if any(map(self._awaits_snapshot, self.learners)):
+            return self.applied_index >= self.configuration.index
         return (
             entries >= self.settings.snapshot_entries and grown * 4 >= last_size
         ) or grown >= max(self.settings.snapshot_bytes, last_size)
@@ -790,6 +807,7 @@ class RaftCore(SyncObjAdapter):
         self._store.adopt(snapshot.snapshot, snapshot.blob)
         self.wal.trim(self._first_retained_index(mark), durable=mark)
         self._retained_bytes = self.wal.size
+        self._resend = True  # a learner may wait for it
 
     def _first_retained_index(self, mark: LogPosition) -> int:
         """Oldest entry worth keeping for followers that lag, while that costs little memory."""
