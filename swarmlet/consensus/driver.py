@@ -141,7 +141,7 @@ class SyncObjConsensus:
         self._rounds = self._syncs = 0
         self._sync_seconds = 0.0
         self._sync_started: float | None = None
-        self._sync_done = trio.Event()  # of the present sync, or the next
+        self._sync_begun = trio.Event()  # of the present sync, or the next
 
     # -- what is known
 
@@ -378,7 +378,7 @@ class SyncObjConsensus:
 
     async def _sync(self, jobs: list[Callable[[], None]]) -> None:
         started = self._sync_started = trio.current_time()
-        self._sync_done.set()
+        self._sync_begun.set()
         try:
             await self._run_blocking(partial(_run_all, jobs))
         finally:
@@ -399,14 +399,18 @@ class SyncObjConsensus:
         would stay with it, and the successor would take all nodes for lost.
         """
         reported_sync: float | None = None
+        resumed_at = trio.current_time()
         while True:
-            await self._sync_done.wait()  # an idle member sleeps on
-            await trio.sleep(self.settings.heartbeat)
+            await self._sync_begun.wait()  # an idle member sleeps on
+            due = trio.current_time() + self.settings.heartbeat
+            await trio.sleep_until(due)
             started, now = self._sync_started, trio.current_time()
+            if now - due > SLOW_DISK_SECONDS / 2 and started != reported_sync:
+                resumed_at = now  # the whole process stood still, which says nothing of its disk
             if started is None:
-                self._sync_done = trio.Event()
+                self._sync_begun = trio.Event()
                 continue
-            if now - started >= SLOW_DISK_SECONDS:
+            if now - max(started, resumed_at) >= SLOW_DISK_SECONDS:
                 if reported_sync != started:
                     log.error("disk-hangs", directory=str(self._disk.directory), advice=_DISK_HANGS)
                 reported_sync = started

@@ -531,6 +531,20 @@ async def test_a_lone_member_goes_on_leading_with_a_disk_that_hangs(tmp_path, au
         assert leader.leadership == before
 
 
+async def test_a_standstill_during_a_sync_is_not_blamed_on_the_disk(tmp_path, autojump_clock):
+    async def frozen(call):
+        await trio.sleep(0.01)
+        autojump_clock.jump(10)
+        await trio.sleep(0.5)
+        return call()
+
+    async with running(tmp_path, "a") as cluster:
+        leader = await cluster.leader()
+        with mock.patch.object(leader, "_run_blocking", frozen), capture_logs() as logs:
+            await leader.propose(b"x")
+    assert logs == []
+
+
 async def test_leadership_can_be_watched(three, autojump_clock):
     """The present one first, then each change."""
     leader = await three.leader()
