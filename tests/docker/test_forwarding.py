@@ -179,5 +179,5 @@ def test_an_engine_whose_rules_were_flushed_says_so(node):
     assert b"No chain/target/match by that name" in node.engine.docker(*words, check=False).stderr
     # What it has made of it stays, and would for ever: it removes only what it made in one go.
     assert bridge in node.run("ip", "-br", "link")
-    node.forwarder.order("discard", blue)
+    node.forwarder.order("discard", blue.id)
     assert bridge not in node.run("ip", "-br", "link")
