@@ -8,6 +8,7 @@ this stream takes one turn. It needs TLS 1.3, where sending never has to read.
 import socket
 import ssl
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, TypeVar
 
 import trio
@@ -79,6 +80,7 @@ class TlsStream(trio.abc.Stream):
             await trio.lowlevel.checkpoint()
         else:
             await trio.lowlevel.wait_readable(self._socket)
+            await self._retry(self._peek)
         return await self._retry(self._socket.recv, min(max_bytes or _RECORD, _RECORD))
 
     async def aclose(self) -> None:
@@ -95,6 +97,8 @@ class TlsStream(trio.abc.Stream):
                 wait = trio.lowlevel.wait_readable
             except ssl.SSLWantWriteError:
                 wait = trio.lowlevel.wait_writable
+            except ssl.SSLEOFError as exc:
+                raise trio.BrokenResourceError("it was closed, or timed out") from exc
             except OSError as exc:
                 raise trio.BrokenResourceError from exc
             try:
@@ -102,6 +106,11 @@ class TlsStream(trio.abc.Stream):
             except trio.BusyResourceError as exc:
                 # A receive has to send (an alert) while the peer takes nothing.
                 raise trio.BrokenResourceError from exc
+
+    def _peek(self) -> None:
+        """Raise the error of the connection, if any: ``ssl`` may report a timeout as its end."""
+        with suppress(BlockingIOError):
+            socket.socket.recv(self._socket, 1, socket.MSG_PEEK)
 
     def _check_open(self) -> None:
         if self._socket.fileno() < 0:
