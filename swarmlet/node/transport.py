@@ -13,6 +13,7 @@ from swarmlet.host.core.checks import listen_failure
 from swarmlet.manager.manager import Manager
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.specs import Role
+from swarmlet.rpc import bulk
 from swarmlet.rpc.calls import (
     AnnounceAddressRequest,
     AnnounceAddressResponse,
@@ -88,6 +89,8 @@ class NodeTransport:
         )
         #: Whether this node could run tasks.
         self.is_ready: Callable[[], bool] = lambda: True
+        #: Handlers of bulk streams, by purpose.
+        self.bulk_handlers: dict[str, bulk.BulkHandler] = {}
         #: Who lets managers ask this node's engine.
         self.engine_proxy: (
             Callable[[trio.abc.HalfCloseableStream, RemoteNode], Awaitable[None]] | None
@@ -125,6 +128,7 @@ class NodeTransport:
             AlpnProtocol.RAFT: self._on_raft,
             AlpnProtocol.PROBE: self._on_probe,
             AlpnProtocol.ENGINE: self._on_engine,
+            AlpnProtocol.BULK: self._on_bulk,
         }
         guarded_handlers = {
             protocol: partial(self._admit, handler) for protocol, handler in handlers.items()
@@ -202,6 +206,12 @@ class NodeTransport:
         with stream_errors(caller.host):
             await self.engine_proxy(FramedDuplexStream(stream), caller)
 
+    async def _on_bulk(self, stream: trio.abc.Stream, caller: RemoteNode) -> None:
+        if not caller.node_id:
+            raise NotAllowed("a bulk stream needs a certificate")
+        assert isinstance(stream, TlsStream)
+        await bulk.accept(stream, caller, self.bulk_handlers)
+
     # Outbound.
 
     def _client_context(self, protocol: AlpnProtocol) -> ssl.SSLContext:
@@ -242,6 +252,12 @@ class NodeTransport:
             raise EngineUnavailable(
                 f"node {node_id} does not answer: {exc.message}", advice=exc.advice
             ) from exc
+
+    async def dial_bulk(self, node_id: str, addr: str, purpose: str) -> TlsStream:
+        """Open a bulk stream to a node (:mod:`swarmlet.rpc.bulk`). Raises ConnectionLost."""
+        stream = await self._dial(self.own.get(addr, addr), AlpnProtocol.BULK, node_id)
+        await bulk.request(stream, purpose, peer=addr)
+        return stream
 
     async def probe(self, node_id: str, addr: str) -> bool:
         """Whether the daemon of a node answers at an address."""

@@ -40,6 +40,7 @@ class TlsStream(trio.abc.Stream):
                 do_handshake_on_connect=False,
             )
         self._is_sending = False
+        self._is_detached = False
         #: Known after the handshake: what ALPN chose, and the peer's certificate (DER), if any.
         self.protocol = ""
         self.peer_certificate = b""
@@ -88,6 +89,13 @@ class TlsStream(trio.abc.Stream):
         self._close()
         await trio.lowlevel.checkpoint()
 
+    def detach(self) -> ssl.SSLSocket:
+        """Hand the socket to the caller, who must close it. The stream counts as closed."""
+        self._check_open()
+        trio.lowlevel.notify_closing(self._socket)
+        self._is_detached = True
+        return self._socket
+
     async def _retry(self, operation: Callable[..., T], *arguments: object) -> T:
         while True:
             self._check_open()
@@ -113,10 +121,10 @@ class TlsStream(trio.abc.Stream):
             socket.socket.recv(self._socket, 1, socket.MSG_PEEK)
 
     def _check_open(self) -> None:
-        if self._socket.fileno() < 0:
+        if self._is_detached or self._socket.fileno() < 0:
             raise trio.ClosedResourceError("the connection was closed")
 
     def _close(self) -> None:
-        if self._socket.fileno() >= 0:
+        if not self._is_detached and self._socket.fileno() >= 0:
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()

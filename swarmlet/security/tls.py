@@ -26,6 +26,7 @@ class AlpnProtocol(enum.StrEnum):
     RAFT = "swarmlet-raft/1"  # managers only
     PROBE = "swarmlet-probe/1"  # any node: do you hear me?
     ENGINE = "swarmlet-engine/1"  # managers only: HTTP to the node's engine about its tasks
+    BULK = "swarmlet-bulk/1"  # any node: large amounts of bytes, for a purpose that it names
 
 
 def server_context(files: IdentityFiles) -> ssl.SSLContext:
