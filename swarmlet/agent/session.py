@@ -40,6 +40,8 @@ from swarmlet.rpc.core.messages import (
     SessionSettings,
     StatusAck,
     StatusReport,
+    UsageRequest,
+    UsageResponse,
     Welcome,
 )
 from swarmlet.state.commands import FORMAT
@@ -185,6 +187,10 @@ class SessionHandler(Protocol):
 
     async def running(self) -> tuple[str, ...]:
         """The tasks that have a process; none while the engine has yet to show them."""
+        ...
+
+    def usage(self, request: UsageRequest) -> UsageResponse:
+        """What tasks use here."""
         ...
 
     def on_assignments(self, work: Payloads | Assignments) -> None:
@@ -484,7 +490,7 @@ class AgentSession:
             return await channel.receive()
         raise ConnectionLost(f"{channel.peer} sends nothing")
 
-    def _handle_message(
+    def _handle_message(  # noqa: C901 - one case for each message
         self, message: ManagerMessage, channel: Channel[ManagerMessage], nursery: trio.Nursery
     ) -> None:
         match message:
@@ -500,6 +506,8 @@ class AgentSession:
                 self._apply_settings(message)
             case ProbeRequest():
                 nursery.start_soon(self._answer_probe, channel, message)
+            case UsageRequest():
+                nursery.start_soon(channel.send, self._node.usage(message))
             case HeartbeatResponse():
                 self._beat_timer.deadline += message.shift
             case SessionRefused():

@@ -1,6 +1,7 @@
 """Samples the resource usage of this node and its tasks, more often while a client watches.
 
-The last ten minutes are kept, so a new client sees them at once.
+The last ten minutes are kept, so a new client sees them at once. The sums of each service are kept
+for an hour, for dry runs of the autoscaler.
 """
 
 import functools
@@ -23,14 +24,16 @@ from swarmlet.clock import SECOND, Instant, Nanos, Seconds, WallClock
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.board import (
+    HOUR_SAMPLES,
     LIVE_STEP,
     PAST_SAMPLES,
     PAST_STEP,
     NodeUsage,
     ResourceUsage,
+    TaskUsage,
     UsageSample,
 )
-from swarmlet.rpc.core.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment, UsageRequest, UsageResponse
 
 log = structlog.get_logger(__name__)
 
@@ -193,6 +196,9 @@ SHORTEST: Final = Nanos(SECOND // 4)
 #: Seconds of a look for an engine to say what it counted: a few milliseconds a container.
 ENGINE_WITHIN: Final = 5.0
 
+#: Seconds after which a sample is too old for the leader's decisions.
+MAX_AGE: Final = 30.0
+
 #: A task that runs, and its container.
 RunningTask = tuple[Assignment, Container]
 
@@ -239,6 +245,11 @@ class UsageCollector:
         self._baseline: CounterSnapshot | None = None  # where the next sample of the past begins
         self._now: UsageSample | None = None
         self._history: deque[UsageSample] = deque(maxlen=PAST_SAMPLES)
+        #: By service, the tasks that ran through all of the last step.
+        self._last_step: dict[str, dict[str, TaskUsage]] = {}
+        self._last_step_expires = 0.0
+        #: The sums of those for each step, encoded: as objects they take five times the memory.
+        self._hour: deque[tuple[Instant, bytes]] = deque(maxlen=HOUR_SAMPLES)
         self._step = Instant(0)
         self._sample_count = self._samples = 0  # since the start
         self._sampled = trio.Event()
@@ -309,12 +320,37 @@ class UsageCollector:
         if self._baseline is not reading and step != self._step:
             past = self._sample(step, self._baseline, reading, owners)
             self._history.append(msgspec.structs.replace(past, tasks={}))
+            self._record_step(past, self._baseline, owners)
             self._samples += 1
             self._baseline = reading
         self._step = step
         self._sample_count += 1
         self._sampled.set()
         self._sampled = trio.Event()
+
+    def _record_step(
+        self, sample: UsageSample, before: CounterSnapshot, owners: Mapping[str, str]
+    ) -> None:
+        self._last_step, self._last_step_expires = {}, trio.current_time() + MAX_AGE
+        for ident, usage in sample.tasks.items():
+            if ident in before.tasks:  # a rate needs two readings
+                tasks = self._last_step.setdefault(owners[ident], {})
+                tasks[ident] = TaskUsage(usage.cpu, usage.memory, 1)
+        sums = {ident: sum(tasks.values(), TaskUsage()) for ident, tasks in self._last_step.items()}
+        self._hour.append((sample.at, msgspec.msgpack.encode(sums)))
+
+    def answer(self, request: UsageRequest) -> UsageResponse:
+        """Answer the leader from the samples that there are."""
+        tasks: dict[str, TaskUsage] = {}
+        if trio.current_time() < self._last_step_expires:
+            for service_id in request.services:
+                tasks |= self._last_step.get(service_id, {})
+        history: dict[Instant, TaskUsage] = {}
+        for timestamp, encoded in self._hour if request.history_of else ():
+            sums = msgspec.msgpack.decode(encoded, type=dict[str, TaskUsage])
+            if request.history_of in sums:
+                history[timestamp] = sums[request.history_of]
+        return UsageResponse(seq=request.seq, tasks=tasks, history=history)
 
     def _sample(
         self,

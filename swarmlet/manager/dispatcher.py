@@ -23,6 +23,7 @@ from swarmlet.manager.fanout import Fanout
 from swarmlet.manager.proposer import Committer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
+from swarmlet.manager.usage import UsagePoller
 from swarmlet.model.objects import Credentials, NodeDescription, NodeState, NodeStatus
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
@@ -43,6 +44,7 @@ from swarmlet.rpc.core.messages import (
     SessionSettings,
     StatusAck,
     StatusReport,
+    UsageResponse,
     Welcome,
 )
 from swarmlet.state import formats
@@ -121,6 +123,7 @@ class Dispatcher:
         #: The commit of each node's newest report.
         self._last_report: dict[str, trio.Event] = {}
         self.sessions: dict[str, DispatcherSession] = {}
+        self.usage = UsagePoller(replica, self.sessions)
         #: What was said of copies of nodes that were refused: by node, and by the copy's host.
         self._copies: dict[str, dict[str, str]] = {}
 
@@ -369,7 +372,7 @@ class Dispatcher:
             change = NodeChange(id=node_id, description=description)
             self._committer.submit(ChangeNodes(changes=(change,)))
 
-    async def _read(self, session: DispatcherSession, nursery: trio.Nursery) -> None:
+    async def _read(self, session: DispatcherSession, nursery: trio.Nursery) -> None:  # noqa: C901 - one case for each message
         """Take what the agent says until it says goodbye. Raises ConnectionLost."""
         open_reports: set[int] = set()
         while True:
@@ -392,6 +395,8 @@ class Dispatcher:
                     return
                 case ProbeResponse():
                     self._handle_probe_result(session, message)
+                case UsageResponse():
+                    self.usage.on_response(session.node_id, message)
                 case ForwardingAck():
                     self._fanout.confirm(session, message.seq)
                 case Hello():

@@ -231,3 +231,19 @@ class NodeUsage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     past: tuple[UsageSample, ...] = ()
     now: UsageSample
+
+
+#: Samples that a node keeps of each service for the autoscaler's dry run: one hour.
+HOUR_SAMPLES: Final = 360
+
+
+class TaskUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Nano-CPUs and bytes of memory that so many ``tasks`` use together."""
+
+    cpu: int = 0
+    memory: int = 0
+    tasks: int = 0
+
+    def __add__(self, other: "TaskUsage") -> "TaskUsage":
+        """Both together."""
+        return TaskUsage(self.cpu + other.cpu, self.memory + other.memory, self.tasks + other.tasks)

@@ -30,7 +30,14 @@ from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.calls import AttachmentRpcRequest, CallRefused, RpcResponse
-from swarmlet.rpc.core.messages import Assignments, ForwardingUpdate, Payloads, SessionSettings
+from swarmlet.rpc.core.messages import (
+    Assignments,
+    ForwardingUpdate,
+    Payloads,
+    SessionSettings,
+    UsageRequest,
+    UsageResponse,
+)
 
 log = structlog.get_logger()
 
@@ -255,6 +262,10 @@ class Agent:
         with trio.move_on_after(FIRST_LOOK):
             return await self._worker.alive()
         return ()
+
+    def usage(self, request: UsageRequest) -> UsageResponse:
+        """What tasks use here."""
+        return self.usage_collector.answer(request)
 
     def on_assignments(self, work: Payloads | Assignments) -> None:
         """The leader assigned tasks, or gave data for those that it assigns next."""

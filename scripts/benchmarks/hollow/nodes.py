@@ -33,6 +33,8 @@ from swarmlet.rpc.core.messages import (
     Payloads,
     SessionSettings,
     StatusReport,
+    UsageRequest,
+    UsageResponse,
 )
 from swarmlet.security import ca
 from swarmlet.security.identity import IdentityFiles
@@ -166,6 +168,10 @@ class HollowNode:
     async def running(self) -> tuple[str, ...]:
         statuses = self._statuses.items()
         return tuple(task_id for task_id, status in statuses if status.state is TaskState.RUNNING)
+
+    def usage(self, request: UsageRequest) -> UsageResponse:
+        """Hollow tasks have no figures."""
+        return UsageResponse(seq=request.seq)
 
     def on_assignments(self, work: Payloads | Assignments) -> None:
         if isinstance(work, Payloads):

@@ -12,7 +12,8 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Nanos
+from swarmlet.clock import Instant, Nanos
+from swarmlet.model.board import TaskUsage
 from swarmlet.model.forwarding import (
     Attachment,
     NetworkRecord,
@@ -256,8 +257,31 @@ class ProbeResponse(SessionMessage, frozen=True, kw_only=True, tag="ProbeAnswer"
     heard: bool
 
 
+class UsageRequest(SessionMessage, frozen=True, kw_only=True, tag="UsageRequest"):
+    """Asks what the tasks of ``services`` use, or what one service used in the past hour."""
+
+    seq: int
+    services: tuple[str, ...] = ()
+    history_of: str = ""
+
+
+class UsageResponse(SessionMessage, frozen=True, kw_only=True, tag="UsageResponse"):
+    """The agent's answer to :class:`UsageRequest`."""
+
+    seq: int
+    tasks: dict[str, TaskUsage] = {}
+    history: dict[Instant, TaskUsage] = {}
+
+
 AgentMessage = (
-    Hello | DescriptionUpdate | Heartbeat | StatusReport | Goodbye | ProbeResponse | ForwardingAck
+    Hello
+    | DescriptionUpdate
+    | Heartbeat
+    | StatusReport
+    | Goodbye
+    | ProbeResponse
+    | UsageResponse
+    | ForwardingAck
 )
 ManagerMessage = (
     Redirect
@@ -270,4 +294,5 @@ ManagerMessage = (
     | StatusAck
     | HeartbeatResponse
     | ProbeRequest
+    | UsageRequest
 )

@@ -9,6 +9,7 @@ import trio
 import trio.testing
 from swarmlet.agent.core.counters import UsageCounters
 from swarmlet.agent.usage import (
+    MAX_AGE,
     ContainerProcess,
     RunningTask,
     UsageCollector,
@@ -17,10 +18,10 @@ from swarmlet.agent.usage import (
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineUnavailable
-from swarmlet.model.board import PAST_SAMPLES, ResourceUsage
+from swarmlet.model.board import PAST_SAMPLES, ResourceUsage, TaskUsage
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import TaskSpec
-from swarmlet.rpc.core.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment, UsageRequest
 
 from tests.fakes.kernel import FakeKernel
 
@@ -189,3 +190,18 @@ async def test_totals_are_of_the_newest_task_of_a_slot(bench):
         bench.kernel.container(container.id, container.pid, cpu=cpu)
     totals = await bench.meter.totals()
     assert {name: counted.cpu for name, counted in totals.items()} == {"web.1": SECOND}
+
+
+async def test_the_leader_gets_fresh_figures_of_tasks_that_ran_a_whole_step(bench, mock_clock):
+    bench.tasks = [running("t1", "s1", 1), running("t2", "s2", 2)]
+    for cpu, new in ((0, []), (5, [running("t3", "s1", 3)])):
+        bench.tasks += new
+        for _, container in bench.tasks:
+            bench.kernel.container(container.id, container.pid, cpu=cpu, memory=10)
+        await bench.look(after=10)
+    request = UsageRequest(seq=1, services=("s1",), history_of="s1")
+    used = TaskUsage(SECOND // 2, 10, 1)
+    assert bench.meter.answer(request).tasks == {"t1": used}
+    mock_clock.jump(MAX_AGE)
+    assert bench.meter.answer(request).tasks == {}
+    assert bench.meter.answer(request).history == {bench.now(): used}

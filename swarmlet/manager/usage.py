@@ -1,0 +1,103 @@
+"""Asks agents, over their sessions, what tasks use. Nothing is sent until the leader asks."""
+
+import itertools
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from swarmlet.clock import Instant
+from swarmlet.manager.replica import Replica
+from swarmlet.manager.session import DispatcherSession
+from swarmlet.model.board import TaskUsage
+from swarmlet.pacing import Pacer, RateLimiter
+from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.rpc.core.messages import UsageRequest, UsageResponse
+from swarmlet.state import formats
+
+#: Seconds for an agent to answer. It answers from memory.
+ANSWER_TIMEOUT: Final = 2.0
+
+#: Agents that are asked in a second, and at once.
+REQUEST_RATE: Final = 500
+REQUEST_BURST: Final = 16
+
+
+class UsagePoller:
+    """Nodes that do not answer, and those of release 0.1, are missing from the results."""
+
+    def __init__(self, replica: Replica, sessions: Mapping[str, DispatcherSession]) -> None:
+        self._replica = replica
+        self._sessions = sessions
+        self._numbers = itertools.count(1)
+        self._waiting: dict[tuple[str, int], trio.MemorySendChannel[UsageResponse]] = {}
+        self._rate = RateLimiter(rate=REQUEST_RATE, burst=REQUEST_BURST)
+        self._pacer = Pacer()
+
+    async def tasks(self, service_ids: Iterable[str]) -> dict[str, TaskUsage]:
+        """What the tasks of these services used in the last full ten seconds, by task.
+
+        It costs one request for each node that has such a task.
+        """
+        services = defaultdict[str, set[str]](set)
+        usage: dict[str, TaskUsage] = {}
+
+        def find_nodes() -> Iterator[None]:
+            for service_id in list(service_ids):
+                for task in list(self._replica.view.active_tasks(service_id)):
+                    services[task.node_id].add(service_id)
+                    yield
+
+        def add(node_id: str, response: UsageResponse) -> None:
+            for task_id, used in response.tasks.items():
+                task = self._replica.view.task(task_id)
+                if task is not None and task.node_id == node_id:
+                    usage[task_id] = used
+
+        await self._pacer.collect(find_nodes())
+        seq = next(self._numbers)
+        await self._ask_all(
+            {node: UsageRequest(seq=seq, services=tuple(ids)) for node, ids in services.items()},
+            add,
+        )
+        return usage
+
+    async def history(self, service_id: str) -> dict[Instant, TaskUsage]:
+        """What all tasks of a service used together, for each ten seconds of the past hour."""
+        totals = defaultdict[Instant, TaskUsage](TaskUsage)
+
+        def add(_node_id: str, response: UsageResponse) -> None:
+            for timestamp, used in response.history.items():
+                totals[timestamp] += used
+
+        request = UsageRequest(seq=next(self._numbers), history_of=service_id)
+        await self._ask_all(dict.fromkeys(self._sessions, request), add)
+        return dict(totals)
+
+    def on_response(self, node_id: str, response: UsageResponse) -> None:
+        """Take an agent's answer. A late one is dropped."""
+        if (waiter := self._waiting.pop((node_id, response.seq), None)) is not None:
+            waiter.send_nowait(response)
+
+    async def _ask_all(
+        self, requests: Mapping[str, UsageRequest], add: Callable[[str, UsageResponse], None]
+    ) -> None:
+        async def ask(session: DispatcherSession, request: UsageRequest) -> None:
+            key = session.node_id, request.seq
+            self._waiting[key], answers = trio.open_memory_channel[UsageResponse](1)
+            try:
+                with trio.move_on_after(ANSWER_TIMEOUT), suppress(ConnectionLost):
+                    with trio.CancelScope(shield=True):  # a cancelled write breaks the session
+                        await session.channel.send(request)
+                    add(session.node_id, await answers.receive())
+            finally:
+                self._waiting.pop(key, None)
+
+        async with trio.open_nursery() as nursery:
+            for node_id, request in requests.items():
+                session = self._sessions.get(node_id)
+                if session and session.welcomed and session.hello.reads > formats.FIRST:
+                    await self._rate.wait()
+                    nursery.start_soon(ask, session, request)
