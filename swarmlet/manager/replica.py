@@ -71,8 +71,9 @@ class Replica:
         outcomes = fsm.apply(self._store, batch, index)
         if not batch.commands:
             self._digest_checkpoint = index, snapshot.digest(self._store, _release_gil)
-        for before, after in self._store.take_written():
-            self.event_log.publish(events.object_event(before, after, batch.at))
+        written, notices = self._store.take_written(), self._store.take_notices()
+        for event in events.entry_events(written, notices, batch.at):
+            self.event_log.publish(event)
         change = self._store.take_change()
         if change:
             for watch in self._watches:

@@ -79,6 +79,8 @@ class ServiceRow(BoardRow, frozen=True):
     message: str = ""
     ports: tuple[str, ...] = ()
     networks: tuple[str, ...] = ()
+    #: Pairs of a topic and a line, as in ``service why``.
+    notes: tuple[tuple[str, str], ...] = ()
 
 
 class TaskRow(BoardRow, frozen=True):

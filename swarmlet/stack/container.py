@@ -4,11 +4,11 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from swarmlet.model import host_access
-from swarmlet.stack import quantities, values
+from swarmlet.model import host_access, quantities
+from swarmlet.model.quantities import quote_input
+from swarmlet.stack import values
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import HOSTS
-from swarmlet.stack.quantities import quote_input
 from swarmlet.stack.reader import (
     NAMESPACE_LABEL,
     FieldReader,

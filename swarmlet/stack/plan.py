@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from swarmlet.model import service_labels
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.validate.network import network_problems
@@ -26,7 +27,7 @@ from swarmlet.stack.resources import (
     StackFileObject,
     StackNetwork,
 )
-from swarmlet.stack.service import ServiceConverter
+from swarmlet.stack.service import ServiceConverter, label_location
 
 Json = Any
 
@@ -149,9 +150,15 @@ def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: D
         if warning := restart_limit_warning(service_spec):
             policy = reader.child("deploy").child("restart_policy")
             findings.warn(policy.mark("window"), policy.path_of("window"), warning)
+        deploy = reader.child("deploy")
+        for label, warning in service_labels.warnings(service_spec):
+            fallback = services.mark(name), f"{reader.path_of('labels')}.{label}"
+            findings.warn(*(label_location(deploy, label) or fallback), warning)
         for problem in service_problems(service_spec):
             key = next((key for part, key in _KEYS.items() if part in problem.path), "")
-            if key in reader:
+            if location := label_location(deploy, problem.path.removeprefix("Labels.")):
+                findings.report(*location, problem.message)
+            elif key in reader:
                 findings.report(reader.mark(key), reader.path_of(key), problem.message)
             else:
                 findings.report(services.mark(name), reader.path, str(problem))

@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from swarmlet.stack.quantities import parse_count, quote_input
+from swarmlet.model.quantities import parse_count, quote_input
 
 Json = Any
 

@@ -11,9 +11,9 @@ from typing import Any, Final
 from jsonschema import Draft202012Validator
 from jsonschema.exceptions import ValidationError
 
+from swarmlet.model.quantities import quote_input
 from swarmlet.stack.load import YamlNode, resolve_scalar
 from swarmlet.stack.problems import Diagnostics, SourceLocation, did_you_mean
-from swarmlet.stack.quantities import quote_input
 
 Json = Any
 

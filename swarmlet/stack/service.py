@@ -8,13 +8,15 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from swarmlet.model import defaults, forwarding, host_access, listeners
+from swarmlet.model import defaults, forwarding, host_access, listeners, quantities, service_labels
 from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
 from swarmlet.model.naming import IMAGE_LABEL
-from swarmlet.stack import quantities, values
+from swarmlet.model.service_labels import PREFIX
+from swarmlet.stack import values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.problems import did_you_mean
+from swarmlet.stack.merge import pairs_to_mapping
+from swarmlet.stack.problems import SourceLocation, did_you_mean
 from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty
 from swarmlet.stack.resources import NetworkConverter
 from swarmlet.stack.spec_parts import PortBinding, convert_ports, convert_restart, unknown_port_mode
@@ -305,8 +307,6 @@ def _generic(reservations: FieldReader) -> list[Json]:
 
 EXTENSION_KEY: Final = "x-swarmlet"
 
-_PREFIX: Final = "swarmlet."
-
 #: Labels that count on the containers.
 _CONTAINER_LABELS: Final = frozenset({forwarding.WEIGHT_LABEL, forwarding.DRAIN_LABEL})
 _SERVICE_LABELS: Final = frozenset(
@@ -320,6 +320,7 @@ _SERVICE_LABELS: Final = frozenset(
         host_access.GPUS,
         host_access.SECURITY,
         host_access.SHM_SIZE,
+        *(name for name in service_labels.LABELS if name.startswith(PREFIX)),
     }
 )
 
@@ -341,19 +342,30 @@ def convert_extensions(deploy: FieldReader) -> ExtensionLabels:
         deploy.refuse(EXTENSION_KEY, "a mapping is wanted, such as {lb: {sticky: client-ip}}")
         return labels
     for name, leaf in _leaves(node, ""):
-        label = f"{_PREFIX}{name}"
+        label = f"{PREFIX}{name}"
         if label in _SERVICE_LABELS:
             labels.service[label] = _text(leaf)
         elif label in _CONTAINER_LABELS:
             labels.container[label] = _text(leaf)
         else:
             supported = sorted(
-                text.removeprefix(_PREFIX) for text in _SERVICE_LABELS | _CONTAINER_LABELS
+                text.removeprefix(PREFIX) for text in _SERVICE_LABELS | _CONTAINER_LABELS
             )
             hint = did_you_mean(name, supported) or f"; there are {', '.join(supported)}"
             path = f"{deploy.path_of(EXTENSION_KEY)}.{name}"
             deploy.findings.report(leaf.mark, path, f"swarmlet has no such setting{hint}")
     return labels
+
+
+def label_location(deploy: FieldReader, label: str) -> tuple[SourceLocation, str] | None:
+    """The place and the path at which a file sets a label of the service, if it does."""
+    if EXTENSION_KEY in deploy:
+        for name, leaf in _leaves(deploy.fields[EXTENSION_KEY], ""):
+            if f"{PREFIX}{name}" == label:
+                return leaf.mark, f"{deploy.path_of(EXTENSION_KEY)}.{name}"
+    if "labels" in deploy and (node := pairs_to_mapping(deploy.fields["labels"]).fields.get(label)):
+        return node.mark, f"{deploy.path_of('labels')}.{label}"
+    return None
 
 
 def _leaves(node: YamlNode, name: str) -> Iterator[tuple[str, YamlNode]]:

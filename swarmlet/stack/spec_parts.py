@@ -5,7 +5,8 @@ import shlex
 from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
 
-from swarmlet.stack import quantities, values
+from swarmlet.model import quantities
+from swarmlet.stack import values
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.reader import standard_fields, valid_fields
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
-from swarmlet.stack.quantities import parse_count, parse_size, quote_input
+from swarmlet.model.quantities import parse_count, parse_size, quote_input
 
 Json = Any
 

@@ -11,7 +11,7 @@ import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.model.objects import Config, Network, Node, NodeState, Secret, Service
-from swarmlet.state.store import EventSubject, StoreView
+from swarmlet.state.store import EventSubject, ObjectChange, ServiceNotice, StoreView
 
 _KINDS: Final[Mapping[type[EventSubject], str]] = {
     Node: "node",
@@ -49,6 +49,22 @@ def object_event(
         attributes={"name": _name(subject), **_changed_attributes(_differences(before, after))},
         at=timestamp,
     )
+
+
+def entry_events(
+    written: Iterable[ObjectChange], notices: Iterable[ServiceNotice], timestamp: Instant
+) -> list[ClusterEvent]:
+    """The events of one log entry. A notice joins the update event of its service, if any."""
+    events = [object_event(before, after, timestamp) for before, after in written]
+    updates = {event.id: index for index, event in enumerate(events) if event.action == "update"}
+    for service, topic, message, warning in notices:
+        index = updates.pop(service.id, len(events))
+        if index == len(events):
+            events.append(object_event(service, service, timestamp))
+        notice = {"topic": topic, "message": message, "level": "warning" if warning else "info"}
+        attributes = {**events[index].attributes, **notice}
+        events[index] = msgspec.structs.replace(events[index], attributes=attributes)
+    return events
 
 
 def _name(subject: EventSubject) -> str:

@@ -8,7 +8,7 @@ an index here, kept up to date by the two methods that write each table.
 
 from collections.abc import Collection, Iterable, Mapping
 from collections.abc import Set as AbstractSet
-from typing import Final, Protocol, TypeAlias, TypeVar
+from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from swarmlet.clock import Instant
 from swarmlet.model.forwarding import Attachment
@@ -47,6 +47,15 @@ EventSubject: TypeAlias = Node | Service | Network | Secret | Config
 ObjectChange: TypeAlias = tuple[EventSubject | None, EventSubject | None]
 
 _NONE: Final[dict[str, Task]] = {}
+
+
+class ServiceNotice(NamedTuple):
+    """What a feature did to a service, and why. It becomes an event and is not stored."""
+
+    service: Service
+    topic: str
+    message: str
+    warning: bool
 
 
 class StoreView(Protocol):
@@ -304,6 +313,7 @@ class Store:
         self._tasks_by_container: dict[str, dict[str, Task]] = {}
         self.change = ChangeSet()
         self._written: list[ObjectChange] = []
+        self._notices: list[ServiceNotice] = []
 
     def last_edit_index(self, ident: str) -> int:
         """See :class:`StoreView`."""
@@ -645,6 +655,18 @@ class Store:
         """What was written since the last call, in order, but for tasks and containers."""
         written, self._written = self._written, []
         return written
+
+    def announce(
+        self, service: Service, topic: str, message: str, *, warning: bool = False
+    ) -> None:
+        """Emit an event about a service, and mark the service as changed for watchers."""
+        self._notices.append(ServiceNotice(service, topic, message, warning))
+        self.change.services.add(service.id)
+
+    def take_notices(self) -> list[ServiceNotice]:
+        """What was announced since the last call, in order."""
+        notices, self._notices = self._notices, []
+        return notices
 
     def _unindex(self, task: Task, new: Task | None = None) -> None:
         """Entries that ``new`` overwrites stay, unless format 5 depends on their order."""

@@ -15,6 +15,7 @@ from swarmlet.api.core.filters import template_of
 from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes
 from swarmlet.control.health import ServiceHealth, evaluate_health, total_completions
+from swarmlet.control.service_notes import service_notes
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.board import (
     BoardEvent,
@@ -144,7 +145,7 @@ def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | N
     for ident in dirty:
         if service := view.service(ident):
             health = yield from evaluate_health(view, service)
-            yield service_row(service, health)
+            yield service_row(service, health, service_notes(view, service))
         else:
             yield ident
 
@@ -190,7 +191,9 @@ def node_row(node: Node, health: ManagerHealth | None) -> NodeRow:
     )
 
 
-def service_row(service: Service, health: ServiceHealth) -> ServiceRow:
+def service_row(
+    service: Service, health: ServiceHealth, notes: tuple[tuple[str, str], ...] = ()
+) -> ServiceRow:
     """A service."""
     spec, before, update = service.spec, service.previous_spec, service.update_status
     counts, reason = health.counts, health.main_reason
@@ -217,6 +220,7 @@ def service_row(service: Service, health: ServiceHealth) -> ServiceRow:
         message=update.message if update else "",
         ports=tuple(_port(port) for port in service.ports or spec.ports),
         networks=tuple(attachment.network_id for attachment in service.attachments),
+        notes=notes,
     )
 
 
@@ -296,8 +300,9 @@ def describe_event(event: ClusterEvent, view: StoreView) -> BoardEvent:
     attributes = event.attributes
     node = view.node(event.id)
     name = attributes["name"] or (node.hostname if node else "") or event.id[:SHORT_ID]
-    text = _DONE.get(event.action) or ", ".join(_changes(attributes)) or "changed"
-    is_problem = any(
+    changes = attributes.get("message") or ", ".join(_changes(attributes))
+    text = _DONE.get(event.action) or changes or "changed"
+    is_problem = attributes.get("level") == "warning" or any(
         attributes.get(f"{name}.new") in _PROBLEM_STATES for name in ("state", "updatestate")
     )
     return BoardEvent(at=event.at, kind=event.kind, name=name, text=text, bad=is_problem)

@@ -14,8 +14,8 @@ from swarmlet.control import lost_nodes
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Config, Node, Secret, Service, Task, TaskState
+from swarmlet.model.quantities import parse_duration
 from swarmlet.model.specs import Role
-from swarmlet.stack.quantities import parse_duration
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import StoreView
 

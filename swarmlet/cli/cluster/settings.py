@@ -10,8 +10,7 @@ from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import UsageError
-from swarmlet.model import host_access
-from swarmlet.stack import quantities
+from swarmlet.model import host_access, quantities
 
 Json = Any
 

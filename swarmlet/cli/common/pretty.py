@@ -5,7 +5,7 @@ from typing import Any
 
 from swarmlet.cli.common import ago, services
 from swarmlet.cli.errors import strip_control_chars
-from swarmlet.stack import quantities
+from swarmlet.model import quantities
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from swarmlet.cli.errors import BadValue
-from swarmlet.stack import quantities
+from swarmlet.model import quantities
 
 # --- points in time -----------------------------------------------------------------------------
 

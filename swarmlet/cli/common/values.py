@@ -9,8 +9,9 @@ import shlex
 from collections.abc import Callable
 from typing import Any, Final
 
-from swarmlet.stack import quantities, references, values
-from swarmlet.stack.quantities import quote_input
+from swarmlet.model import quantities
+from swarmlet.model.quantities import quote_input
+from swarmlet.stack import references, values
 
 Json = Any
 

@@ -13,11 +13,12 @@ from swarmlet.cli.service.flags import (
     LABELS,
     MANY,
     SCALARS,
+    SERVICE_LABELS,
     SWITCHES,
     RepeatedFlag,
     param_name,
 )
-from swarmlet.stack import quantities
+from swarmlet.model import quantities
 
 Json = Any
 FlagValues = Mapping[str, Any]
@@ -137,6 +138,7 @@ def _apply(spec: Json, options: FlagValues) -> None:
         if switch is not None:
             _ensure_path(spec, path[:-1])[path[-1]] = switch
     _apply_labels(spec, options)
+    _apply_service_labels(spec, options)
     for name in options.get("env_file") or ():
         _add(spec, MANY[0], _env_file(name))
     for list_flag in MANY:
@@ -161,6 +163,17 @@ def _apply_labels(spec: Json, options: FlagValues) -> None:
             _ensure_path(spec, path).pop(label, None)
         if text:
             _ensure_path(spec, (*CONTAINER, "Labels"))[label] = text
+
+
+def _apply_service_labels(spec: Json, options: FlagValues) -> None:
+    for label in SERVICE_LABELS:
+        value = options.get(param_name(label.flag))
+        text = str(value).lower() if isinstance(value, bool) else value
+        if text:
+            _read(label.flag, label.parse, text)
+            _ensure_path(spec, ("Labels",))[label.name] = text
+        elif text is not None:
+            _ensure_path(spec, ("Labels",)).pop(label.name, None)
 
 
 def _disable_healthcheck(spec: Json, options: FlagValues) -> None:

@@ -12,8 +12,8 @@ import click
 
 from swarmlet.cli.common import values
 from swarmlet.cli.common.options import FILE, NETWORK, SERVICE, ObjectNameType, OpenChoiceType
-from swarmlet.model import host_access
-from swarmlet.stack import quantities, references
+from swarmlet.model import host_access, quantities, service_labels
+from swarmlet.stack import references
 
 Json = Any
 FlagParser = Callable[[str], Json]
@@ -203,6 +203,9 @@ LABELS: Final = (
     ("--gpus", host_access.GPUS, "all|N", "GPUs of the host for each task."),
 )
 
+#: Options that are labels of the service. An empty value removes the label.
+SERVICE_LABELS: Final = tuple(label for label in service_labels.LABELS.values() if label.flag)
+
 #: What the values of some options stand for.
 _KINDS: Final = {
     "--network": NETWORK,
@@ -245,15 +248,17 @@ def _scalar_options() -> list[click.Option]:
         )
         for flag, _, help_ in SWITCHES
     ]
-    for flag, _, metavar, help_ in LABELS:
-        names = [flag if metavar else f"{flag}/--no-{flag.strip('-')}", param_name(flag)]
-        multiple = bool(metavar)
-        options.append(
-            click.Option(
-                names, metavar=metavar or None, help=help_, multiple=multiple, default=None
-            )
-        )
+    options += [
+        _label_option(flag, metavar, help_, multiple=bool(metavar))
+        for flag, _, metavar, help_ in LABELS
+    ]
+    options += [_label_option(label.flag, label.metavar, label.help) for label in SERVICE_LABELS]
     return [*options, *_common_options()]
+
+
+def _label_option(flag: str, metavar: str, help_: str, *, multiple: bool = False) -> click.Option:
+    names = [flag if metavar else f"{flag}/--no-{flag.strip('-')}", param_name(flag)]
+    return click.Option(names, metavar=metavar or None, help=help_, multiple=multiple, default=None)
 
 
 def _common_options() -> list[click.Option]:

@@ -26,6 +26,8 @@ def service(app: App, name: str) -> None:
         app.out(strip_control_chars(line))
     if any(reason["Cause"] == "restarting" for reason in details["Health"]["Reasons"]):
         app.out("The command of a service must keep running. To run it once: --mode replicated-job")
+    for note in details["Health"].get("Notes", ()):
+        app.out(strip_control_chars(f"{note['Topic'].capitalize()}: {note['Message']}"))
     for conflict in services.port_conflicts(app):
         if conflict["ServiceID"] == details["ID"]:
             app.out(strip_control_chars(f"Its {conflict['Conflict']}."))

@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Final
 
 from swarmlet.clock import SECOND
-from swarmlet.model import defaults, host_access
+from swarmlet.model import defaults, host_access, service_labels
 from swarmlet.model.problems import (
     INT64_MAX,
     NOT_YET,
@@ -61,6 +61,7 @@ def service_problems(spec: ServiceSpec) -> list[FieldProblem]:
             label_problems("Labels", spec.labels),
             _mode(spec.mode),
             _job(spec),
+            (FieldProblem(f"Labels.{name}", why) for name, why in service_labels.problems(spec)),
             _template(spec.task_template),
             endpoint_problems(spec),
             _host_access("Labels", spec.labels),
@@ -178,6 +179,7 @@ def service_warnings(spec: ServiceSpec) -> list[str]:
         _order_warnings("RollbackConfig", spec.rollback_config, spec),
         _restart_warnings(spec),
         _rerun_warnings(spec),
+        (f"Labels.{name}: {why}" for name, why in service_labels.warnings(spec)),
         _reservation_warnings(spec),
         endpoint_warnings(spec),
         mount_warnings(spec.task_template.container.mounts),

@@ -6,8 +6,9 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from swarmlet.model import quantities
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.stack import quantities, values
+from swarmlet.stack import values
 from swarmlet.stack.problems import StackError
 from swarmlet.stack.spec_parts import parse_short_mount
 

@@ -32,8 +32,10 @@ def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Li
     """What is known of an object, and beside it what it uses."""
     kind, ident, _ = scope
     half = (width - 2) // 2
+    notes: list[Detail] = []
     if kind == "service" and (service := cluster.services.get(ident)):
         facts = list(_service_facts(cluster, service))
+        notes = [(sanitize(topic), Span(line)) for topic, line in service.notes]
         usage = usage_lines(
             *(cluster, services.service_usage(cluster, service)),
             lambda period: period.services.get(ident, NOTHING),
@@ -52,7 +54,8 @@ def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Li
         return _format_facts(list(_network_facts(cluster, network)), width)
     else:
         return []
-    return join_columns([(_format_facts(facts, half), half), (usage, half)])
+    columns = join_columns([(_format_facts(facts, half), half), (usage, half)])
+    return [*columns, *_format_facts(notes, width)]
 
 
 def _format_facts(facts: Sequence[Detail], width: int) -> list[Line]:

@@ -12,9 +12,11 @@ __all__ = [
     "NANOS",
     "format_duration",
     "format_size",
+    "parse_bool",
     "parse_count",
     "parse_cpus",
     "parse_duration",
+    "parse_percent",
     "parse_ratio",
     "parse_size",
     "quote_input",
@@ -80,6 +82,20 @@ def parse_ratio(text: str) -> float:
     if not 0 <= number <= 1:
         raise ValueError(f"a share between 0 and 1 is wanted, not {quote_input(text)}")
     return number
+
+
+def parse_percent(text: str) -> float:
+    """0.6 for ``60%``. The result may be above 1."""
+    if not re.fullmatch(r"\d{1,6}(\.\d{1,6})?%", text.strip(), re.ASCII):
+        raise ValueError(f"a percentage such as 60% is wanted, not {quote_input(text)}")
+    return float(text.strip()[:-1]) / 100
+
+
+def parse_bool(text: str) -> bool:
+    """``true`` or ``false``, also in Go's other spellings."""
+    if text.lower() not in {"true", "t", "1", "false", "f", "0"}:
+        raise ValueError(f"true or false is wanted, not {quote_input(text)}")
+    return text.lower() in {"true", "t", "1"}
 
 
 def format_duration(nanos: int) -> str:

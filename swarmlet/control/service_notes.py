@@ -1,0 +1,26 @@
+"""What features say about a service, in ``service why`` and in the dashboard's details."""
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from swarmlet.model import service_labels
+from swarmlet.model.objects import Service
+from swarmlet.state.store import StoreView
+
+
+def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
+    """An older release stores labels without checking them."""
+    return (f"{name}: {reason}" for name, reason in service_labels.problems(service.spec))
+
+
+#: By topic, a word of at most 8 letters. A source has no lines for a service without its feature.
+_SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
+    "label": _invalid_labels,
+}
+
+
+def service_notes(view: StoreView, service: Service) -> tuple[tuple[str, str], ...]:
+    """Pairs of a topic and a line."""
+    return tuple(
+        (topic, line) for topic, source in _SOURCES.items() for line in source(view, service)
+    )

@@ -1,0 +1,113 @@
+"""Cron expressions and the times that they name. Pure; a ValueError has a message for the user.
+
+Summer time works as in Debian's cron. A fixed time of day that is skipped is due right after the
+change, and one that is repeated is due once. With ``*`` as minute or hour, real time counts.
+"""
+
+# ruff: noqa: PLC0415 - the libraries load when the first expression is read
+
+import datetime as dt
+from functools import lru_cache
+from typing import Final, NamedTuple
+
+from swarmlet.model.quantities import NANOS, parse_duration, quote_input
+
+_MAX_LENGTH: Final = 500
+_MAX_INTERVAL: Final = 366 * 86_400
+
+_ALIASES: Final = {
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
+
+
+class CronSchedule(NamedTuple):
+    """Five cron ``fields`` with the ``seconds`` of each minute, or an ``interval`` in seconds.
+
+    Times are nanoseconds since the epoch. Intervals count from the epoch.
+    """
+
+    zone: dt.tzinfo
+    fields: str = ""
+    seconds: tuple[int, ...] = (0,)
+    interval: int = 0
+
+    def next_after(self, instant: int) -> int:
+        """The first due time after ``instant``."""
+        from cronsim import CronSim
+
+        after = instant // NANOS
+        if self.interval:
+            return (after // self.interval + 1) * self.interval * NANOS
+        # cronsim applies the rules of summer time only to expressions without seconds.
+        minutes = CronSim(self.fields, dt.datetime.fromtimestamp(after - 60, self.zone))
+        times = (int(minute.timestamp()) + second for minute in minutes for second in self.seconds)
+        return next(time for time in times if time > after) * NANOS
+
+    def latest_due(self, after: int, now: int) -> int | None:
+        """The last due time in ``(after, now]``, if any. Bisects, so a long outage costs little."""
+        latest = self.next_after(after)
+        if latest > now:
+            return None
+        while self.next_after(latest) <= now:
+            middle = (latest + now) // 2
+            due = self.next_after(middle)
+            latest, now = (due, now) if due <= now else (latest, middle)
+        return latest
+
+    def format_time(self, instant: int) -> str:
+        """``2026-03-29 03:00:00 CEST``: a time in the zone of the schedule."""
+        return f"{dt.datetime.fromtimestamp(instant // NANOS, self.zone):%Y-%m-%d %H:%M:%S %Z}"
+
+
+def parse_zone(text: str) -> dt.tzinfo:
+    """A time zone by its IANA name."""
+    from zoneinfo import ZoneInfo
+
+    problem = ValueError(f"a time zone such as Europe/Berlin is wanted, not {quote_input(text)}")
+    if text == "localtime" or len(text) > 64:  # the former differs between managers
+        raise problem
+    try:
+        return ZoneInfo(text)
+    except (KeyError, ValueError, OSError, TypeError) as exc:
+        raise problem from exc
+
+
+@lru_cache(maxsize=4096)
+def parse_cron(text: str, zone: dt.tzinfo = dt.UTC) -> CronSchedule:
+    """Five fields, six with seconds first, ``@daily`` and the like, or ``@every 90m``.
+
+    A leading ``CRON_TZ=Asia/Tokyo`` or ``TZ=…`` replaces ``zone``.
+    """
+    if len(text) > _MAX_LENGTH:
+        raise ValueError(f"a cron expression has at most {_MAX_LENGTH} characters")
+    words = text.split()
+    if words and words[0].startswith(("CRON_TZ=", "TZ=")):
+        zone = parse_zone(words.pop(0).partition("=")[2])
+    if words[:1] == ["@every"]:
+        interval = parse_duration(" ".join(words[1:])) // NANOS
+        if not 1 <= interval <= _MAX_INTERVAL:
+            raise ValueError("the time after @every must be between 1s and 366d")
+        return CronSchedule(zone, interval=interval)
+    expression = " ".join(words).replace("?", "*")
+    return _parse_fields(_ALIASES.get(expression, expression), zone)
+
+
+def _parse_fields(expression: str, zone: dt.tzinfo) -> CronSchedule:
+    from cronsim import CronSim, CronSimError
+
+    try:
+        times = CronSim(expression, dt.datetime(2000, 1, 1, tzinfo=dt.UTC))
+    except CronSimError as exc:
+        raise ValueError(
+            f"{str(exc).lower()} in {quote_input(expression)}; write minute, hour, day, month and "
+            'weekday, such as "30 2 * * *", or @daily, or "@every 10m"'
+        ) from exc
+    if next(times, None) is None:
+        raise ValueError(f"{quote_input(expression)} names a day that does not exist")
+    return CronSchedule(zone, " ".join(expression.split()[-5:]), tuple(sorted(times.seconds)))
