@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.control.constraints import node_matches, normalize_architecture
 from swarmlet.control.nodeset import NodeInfo, host_ports
+from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.objects import Node, Task
 from swarmlet.model.specs import Platform, Resources, TaskSpec
 

@@ -15,11 +15,11 @@ import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes, restart, updater
-from swarmlet.control.constraints import node_matches
 from swarmlet.control.filters import FilterReason, TaskRequirements, is_eligible
 from swarmlet.control.nodeset import NodeInfo, load_of
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable
+from swarmlet.model.constraints import node_matches
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.generic_resources import count_by_kind
 from swarmlet.model.objects import Service, Task, TaskState

@@ -12,12 +12,12 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 from swarmlet.clock import SECOND, Instant
-from swarmlet.control.constraints import node_attribute
 from swarmlet.control.decision import Decision, change_commands
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.nodeset import NodeInfo, NodeSet
 from swarmlet.control.updater import scheduling_priority
+from swarmlet.model.constraints import node_attribute
 from swarmlet.model.generic_resources import named_resources
 from swarmlet.model.objects import Task, TaskState, TaskStatus
 from swarmlet.state import ingress

@@ -23,7 +23,7 @@ from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.model.objects import Task
 from swarmlet.pacing import Pacer
-from swarmlet.state.commands import AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
+from swarmlet.state.commands import AnnotateTasks, AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 
 log = structlog.get_logger()
@@ -197,6 +197,8 @@ def _items(command: AnyCommand) -> int:
             return len(command.changes)
         case DeleteTasks():
             return len(command.ids)
+        case AnnotateTasks():
+            return len(command.annotations)
         case _:
             return 1
 
@@ -212,5 +214,7 @@ def _pieces(command: AnyCommand) -> Iterator[AnyCommand]:
                 yield replace(command, changes=command.changes[part])
             case DeleteTasks():
                 yield replace(command, ids=command.ids[part])
+            case AnnotateTasks():
+                yield replace(command, annotations=command.annotations[part])
             case _:
                 yield command

@@ -109,6 +109,44 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     halted: bool = False
 
 
+class EvictionReason(enum.StrEnum):
+    """Why a task that runs has to leave its node."""
+
+    REBALANCE = "rebalance"
+    DRAIN = "drain"
+    PREEMPTION = "preemption"
+
+
+class EvictionState(enum.StrEnum):
+    """How far an eviction is."""
+
+    QUEUED = "queued"
+    STARTED = "started"
+    DONE = "done"
+    CANCELLED = "cancelled"
+
+
+class Eviction(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """The latest decision to take a task off its node.
+
+    ``target`` is the node for its ``successor``; "" lets the scheduler choose. ``revision`` counts
+    the writes of this record, and ``at`` is the time of the last one.
+    """
+
+    reason: EvictionReason
+    state: EvictionState = EvictionState.QUEUED
+    target: str = ""
+    successor: str = ""
+    message: str = ""
+    revision: int = 0
+    at: Instant = Instant(0)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the leader still works on it."""
+        return self.state in {EvictionState.QUEUED, EvictionState.STARTED}
+
+
 class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     """One attempt to run one slot of a service; never reused: a restart is a new task in the slot.
 
@@ -119,6 +157,8 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     ``running_at`` and ``ended_at`` are when the managers first heard so; ``late_at`` is when an
     update gives up waiting for it, unless there is news of it before. 0 is not yet.
     ``job_iteration`` is the execution of a job that it belongs to; None for no job.
+    ``nominated_node`` keeps room for a pending task that has preempted others. ``usage`` is what it
+    was measured or is expected to use, if its service is placed by that.
     """
 
     service_id: str
@@ -137,6 +177,9 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     ended_at: Instant = Instant(0)
     late_at: Instant = Instant(0)
     job_iteration: int | None = None
+    eviction: Eviction | None = None
+    nominated_node: str = ""
+    usage: Resources | None = None
 
     @property
     def number(self) -> int:
@@ -173,6 +216,11 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     def is_active(self) -> bool:
         """Whether it fills its slot: it has not ended and nobody asked it to."""
         return self.desired <= _RUNNING and self.status.state <= _RUNNING
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether a successor on another node is about to take its slot."""
+        return self.eviction is not None and self.eviction.state is EvictionState.STARTED
 
 
 class UpdateState(enum.StrEnum):

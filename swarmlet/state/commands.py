@@ -18,6 +18,7 @@ from swarmlet.model.objects import (
     Author,
     Cluster,
     Config,
+    Eviction,
     Network,
     Node,
     NodeDescription,
@@ -28,7 +29,7 @@ from swarmlet.model.objects import (
     TaskStatus,
     UpdateStatus,
 )
-from swarmlet.model.specs import Role
+from swarmlet.model.specs import Resources, Role
 from swarmlet.state import formats
 
 #: The newest format of commands and snapshots that this version reads: their form and meaning.
@@ -197,6 +198,25 @@ class ChangeTasks(Command, frozen=True, kw_only=True, gc=False, tag="ChangeTasks
     changes: tuple[TaskChange, ...]
 
 
+class TaskAnnotation(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """What placement notes on one task; None leaves a field as it is, an empty value clears it."""
+
+    id: str
+    eviction: Eviction | None = None
+    nominated_node: str | None = None
+    usage: Resources | None = None
+
+
+class AnnotateTasks(Command, frozen=True, kw_only=True, gc=False, tag="AnnotateTasks"):
+    """Record evictions, nominations and usage. Since format 6.
+
+    An eviction is skipped unless it has the revision of the stored one. Its message becomes an
+    event. The leader corrects late values of the other fields.
+    """
+
+    annotations: tuple[TaskAnnotation, ...]
+
+
 class TaskReport(msgspec.Struct, frozen=True, gc=False):
     """What an agent observed of one task."""
 
@@ -273,6 +293,7 @@ AnyCommand = (
     | DeleteConfig
     | CreateTasks
     | ChangeTasks
+    | AnnotateTasks
     | ReportTasks
     | DeleteTasks
     | AttachContainer

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from swarmlet.model.objects import Node
+from swarmlet.model.objects import Node, Task
 from swarmlet.model.problems import api_name
 from swarmlet.model.specs import ResourceRequirements, Role
 
@@ -20,6 +20,7 @@ FIRST: Final = 5
 #: Fields of stored objects that are not in the first release: the format that each came with.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ResourceRequirements: {"swap_bytes": 6, "memory_swappiness": 6},
+    Task: {"eviction": 6, "nominated_node": 6, "usage": 6},
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

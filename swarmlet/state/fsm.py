@@ -17,6 +17,8 @@ from swarmlet.model.defaults import runs_again
 from swarmlet.model.objects import (
     AttachedContainer,
     Config,
+    Eviction,
+    EvictionState,
     JobStatus,
     Secret,
     Service,
@@ -25,10 +27,11 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
-from swarmlet.model.specs import TaskSpec
+from swarmlet.model.specs import Resources, TaskSpec
 from swarmlet.state import allocator, history, ingress, placement, secrets
 from swarmlet.state import attachments as state_attachments
 from swarmlet.state.commands import (
+    AnnotateTasks,
     AnyCommand,
     AttachContainer,
     Batch,
@@ -395,6 +398,33 @@ def _may_place(store: Store, task: Task, node_id: str) -> bool:
     return task.node_id in {"", node_id} and task.is_active and store.node(node_id) is not None
 
 
+def _annotate_tasks(store: Store, command: AnnotateTasks, now: Instant) -> Outcome:
+    if store.effective_format < 6:
+        return _STALE
+    for note in command.annotations:
+        task = store.task(note.id)
+        if task is None:
+            continue
+        fields: dict[str, Any] = {}
+        revision = task.eviction.revision if task.eviction else 0
+        if note.eviction is not None and note.eviction.revision == revision:
+            fields["eviction"] = replace(note.eviction, revision=revision + 1, at=now)
+            _announce_eviction(store, task, note.eviction)
+        if note.nominated_node is not None:
+            fields["nominated_node"] = note.nominated_node
+        if note.usage is not None:
+            fields["usage"] = None if note.usage == Resources() else note.usage
+        _set(store, task, now, **fields)
+    return None
+
+
+def _announce_eviction(store: Store, task: Task, eviction: Eviction) -> None:
+    service = store.service(task.service_id)
+    if service is not None and eviction.message:
+        warning = eviction.state is not EvictionState.STARTED
+        store.announce(service, eviction.reason.value, eviction.message, warning=warning)
+
+
 def _report_tasks(store: Store, command: ReportTasks, now: Instant) -> Outcome:
     for report in command.reports:
         task = store.task(report.id)
@@ -510,6 +540,7 @@ _HANDLERS: Final[dict[type[AnyCommand], Callable[[Store, Any, Instant], Outcome]
     DeleteConfig: _delete_config,
     CreateTasks: _create_tasks,
     ChangeTasks: _change_tasks,
+    AnnotateTasks: _annotate_tasks,
     ReportTasks: _report_tasks,
     DeleteTasks: _delete_tasks,
     AttachContainer: _attach_container,

@@ -230,6 +230,10 @@ class StoreView(Protocol):
         """Tasks that wait for the scheduler."""
         ...
 
+    def open_evictions(self) -> Mapping[str, Mapping[str, Task]]:
+        """Tasks with an open eviction, by service and identifier."""
+        ...
+
 
 class ChangeSet:
     """What one applied entry touched: identifiers, by table. Watchers accumulate these."""
@@ -304,6 +308,7 @@ class Store:
         self._globals: dict[str, Service] = {}
         self._wanted_tasks: dict[str, dict[str, Task]] = {}
         self._stopping: dict[str, dict[str, Task]] = {}
+        self._evictions: dict[str, dict[str, Task]] = {}
         self._steady: dict[str, dict[SlotKey, Task]] = {}
         self._unsteady: dict[str, dict[SlotKey, None]] = {}
         self._tasks_by_node: dict[str, dict[str, Task]] = {}
@@ -438,6 +443,10 @@ class Store:
     def stopping_tasks(self, service_id: str) -> Collection[Task]:
         """See :class:`StoreView`."""
         return self._stopping.get(service_id, _NONE).values()
+
+    def open_evictions(self) -> Mapping[str, Mapping[str, Task]]:
+        """See :class:`StoreView`."""
+        return self._evictions
 
     def steady_slots(self, service_id: str) -> Mapping[SlotKey, Task]:
         """See :class:`StoreView`."""
@@ -604,13 +613,18 @@ class Store:
             self._tasks_by_node.setdefault(task.node_id, {})[task.id] = task
         if task.container_id:
             self._tasks_by_container.setdefault(task.container_id[:SHORT_ID], {})[task.id] = task
+        self._index_state(task)
+        self.change.tasks[task.id] = task
+
+    def _index_state(self, task: Task) -> None:
         if task.is_active:
             self._wanted_tasks.setdefault(task.service_id, {})[task.id] = task
             if task.status.state <= TaskState.PENDING:
                 self._unassigned[task.id] = task
         elif not task.status.state.ended:
             self._stopping.setdefault(task.service_id, {})[task.id] = task
-        self.change.tasks[task.id] = task
+        if task.eviction is not None and task.eviction.is_open:
+            self._evictions.setdefault(task.service_id, {})[task.id] = task
 
     def delete_task(self, task_id: str) -> None:
         """Remove a task."""
@@ -679,6 +693,8 @@ class Store:
         if new is None or not new.is_active:
             _discard(self._wanted_tasks, task.service_id, task.id)
         _discard(self._stopping, task.service_id, task.id)
+        if task.eviction is not None:
+            _discard(self._evictions, task.service_id, task.id)
         self._unassigned.pop(task.id, None)
 
     def _index_slot(self, key: SlotKey) -> None:

@@ -12,6 +12,8 @@ from swarmlet.model.objects import (
     AttachedContainer,
     Author,
     Cluster,
+    Eviction,
+    EvictionState,
     JoinTokens,
     NodeState,
     NodeStatus,
@@ -27,11 +29,13 @@ from swarmlet.model.specs import (
     OrchestrationConfig,
     Placement,
     PortConfig,
+    Resources,
     RestartPolicy,
     Role,
     UpdateConfig,
 )
 from swarmlet.state.commands import (
+    AnnotateTasks,
     AnyCommand,
     AttachContainer,
     ChangeNodes,
@@ -56,6 +60,7 @@ from swarmlet.state.commands import (
     ReportContainers,
     ReportTasks,
     SetUpdateStatus,
+    TaskAnnotation,
     TaskChange,
     TaskReport,
 )
@@ -239,6 +244,16 @@ task_changes = st.builds(
     status=st.none() | statuses,
     late_at=st.none() | instants,
 )
+task_annotations = st.builds(
+    TaskAnnotation,
+    id=task_ids,
+    eviction=st.none()
+    | st.builds(
+        Eviction, state=st.sampled_from(EvictionState), target=node_ids, successor=task_ids
+    ),
+    nominated_node=st.none() | node_ids,
+    usage=st.none() | st.builds(Resources, memory_bytes=st.sampled_from([0, 1 << 30])),
+)
 node_changes = st.builds(
     NodeChange,
     id=node_ids,
@@ -301,6 +316,7 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
     _create_tasks,
     _create_tasks,
     _change_tasks,
+    st.builds(AnnotateTasks, annotations=_some(task_annotations)),
     _change_tasks,
     _report_tasks,
     st.builds(PutCluster, cluster=clusters, expect=expects),

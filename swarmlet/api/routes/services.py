@@ -18,7 +18,6 @@ from swarmlet.api.routes.network_lookup import (
     with_changed_networks,
     with_network_ids,
 )
-from swarmlet.control import constraints
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
     previous_spec,
@@ -27,7 +26,7 @@ from swarmlet.control.updater import (
 )
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence
 from swarmlet.manager.proposer import retry_on_conflict
-from swarmlet.model import host_access
+from swarmlet.model import constraints, host_access
 from swarmlet.model.ids import generate_name
 from swarmlet.model.objects import Author, Service
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec

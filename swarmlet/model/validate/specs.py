@@ -3,7 +3,7 @@
 Where clients or scripts match Docker's words, these are Docker's. A field that swarmlet cannot
 honour yet is a problem too, or a warning when the service is useful without it: nothing that a user
 sets is dropped in silence. Placement is checked by the module that evaluates it
-(:mod:`swarmlet.control.constraints`).
+(:mod:`swarmlet.model.constraints`).
 """
 
 import re

@@ -1,7 +1,7 @@
 """Constraint expressions: swarmkit's syntax and words."""
 
 import pytest
-from swarmlet.control.constraints import (
+from swarmlet.model.constraints import (
     constraint_problems,
     node_attribute,
     node_matches,
