@@ -100,6 +100,7 @@ class Machine:
         text = SCRIPT.read_text()
         assert "PATH=$PATH:/usr/sbin:/sbin\n" in text
         text = text.replace("/etc/swarmlet/", f"{root}/")
+        text = text.replace("/usr/bin/python3", f"{self._bin}/system-python")
         self.script = root / "checkout/scripts/install"
         self.script.write_text(text.replace("PATH=$PATH:/usr/sbin:/sbin\n", ""))
         for lock in ("requirements.lock", "pyproject.toml"):
@@ -155,6 +156,15 @@ def test_a_python_of_another_name_is_found(tmp_path):
         machine.program(f"python3.{minor}", machine.python(minor, ensurepip=True))
     assert machine.install("--no-engine").returncode == 0
     assert (machine.installed, machine.environment) == (set(), "3.12")
+
+
+@pytest.mark.parametrize(("minor", "version"), [(11, "3.11"), (10, "3.13")])
+def test_the_system_python_is_preferred_if_it_is_new_enough(tmp_path, minor, version):
+    machine = Machine(tmp_path, DEBIAN_12)
+    machine.program("python3", machine.python(13, ensurepip=True))
+    machine.program("system-python", machine.python(minor, ensurepip=True))
+    assert machine.install("--no-engine").returncode == 0
+    assert machine.environment == version
 
 
 def test_an_environment_whose_python_was_replaced_is_made_anew(tmp_path):
