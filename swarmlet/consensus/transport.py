@@ -6,6 +6,7 @@ dialled on. Messages may be lost or, when a stream replaces another, reordered: 
 Who can dial whom is told to Raft all the same: a leader must be dialled by agents and managers.
 """
 
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -23,6 +24,7 @@ from swarmlet.consensus.core.messages import (
     encode_frame,
 )
 from swarmlet.rpc.channel import SkippedMessages
+from swarmlet.rpc.tls_stream import TlsStream
 
 PeerDialer = Callable[[str], Awaitable[Stream]]
 
@@ -46,7 +48,9 @@ _BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, P
 class _PeerConnection:
     """One stream that is up."""
 
-    def __init__(self) -> None:
+    def __init__(self, stream: Stream) -> None:
+        self._stream = stream
+        self._is_writing = False
         self.scope = trio.CancelScope()
         self._frames: deque[bytes] = deque()
         self._size = 0
@@ -64,19 +68,23 @@ class _PeerConnection:
         return reply_received.is_set()
 
     def put(self, frame: bytes) -> None:
-        """Queue a frame, or drop it if the peer is far behind."""
-        if self._size + len(frame) <= OUTBOX_BYTES:
+        """Send or queue a frame, or drop it if the peer is far behind."""
+        if not self._frames and not self._is_writing and isinstance(self._stream, TlsStream):
+            frame = frame[self._stream.send_nowait(frame) :]  # saves two turns of the event loop
+        if frame and self._size + len(frame) <= OUTBOX_BYTES:
             self._frames.append(frame)
             self._size += len(frame)
             self._has_frames.set()
 
-    async def take(self) -> bytes:
-        """Return all that waits, as one write."""
-        await self._has_frames.wait()
-        data = b"".join(self._frames)
-        self._frames.clear()
-        self._size, self._has_frames = 0, trio.Event()
-        return data
+    async def write(self) -> None:
+        """Send the frames that are queued, until cancelled."""
+        while True:
+            await self._has_frames.wait()
+            data = b"".join(self._frames)
+            self._frames.clear()
+            self._size, self._has_frames, self._is_writing = 0, trio.Event(), True
+            await self._stream.send_all(data)
+            self._is_writing = False
 
 
 class RaftTransport:
@@ -152,12 +160,12 @@ class RaftTransport:
     async def _run_connection(
         self, peer: str, stream: Stream, table: dict[str, _PeerConnection], *, pings: bool
     ) -> None:
-        conversation = table[peer] = _PeerConnection()
+        conversation = table[peer] = _PeerConnection(stream)
         self._changed(peer)
         try:
             with conversation.scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(_write, stream, conversation)
+                    nursery.start_soon(conversation.write)
                     if pings:
                         nursery.start_soon(_ping, conversation)
                     await self._read(peer, stream, conversation)
@@ -173,22 +181,17 @@ class RaftTransport:
     async def _read(self, peer: str, stream: Stream, conversation: _PeerConnection) -> None:
         reader = FrameReader(skipped=SkippedMessages(peer).add)
         while True:
-            data: bytes | bytearray = b""
-            with trio.move_on_after(SILENCE):
-                data = await stream.receive_some(_RECEIVE_BYTES)
+            conversation.scope.deadline = trio.current_time() + SILENCE
+            data = await stream.receive_some(_RECEIVE_BYTES)
             if not data:
                 return
+            conversation.scope.deadline = math.inf
             conversation.last_seen.set()
             for message in reader.feed(bytes(data)):
                 if isinstance(message, Ping):
                     conversation.put(encode_frame(Pong()))
                 elif not isinstance(message, Pong):
                     await self._received(peer, message)
-
-
-async def _write(stream: Stream, conversation: _PeerConnection) -> None:
-    while True:
-        await stream.send_all(await conversation.take())
 
 
 async def _ping(conversation: _PeerConnection) -> None:

@@ -68,6 +68,18 @@ class TlsStream(trio.abc.Stream):
         self._is_sending = False
         await cancel_shielded_checkpoint()
 
+    def send_nowait(self, data: bytes) -> int:
+        """Send what fits without waiting, and return how many bytes that were.
+
+        The next :meth:`send_all` must begin with the rest. It also reports a broken connection.
+        """
+        if self._is_sending:
+            return 0
+        try:
+            return self._socket.send(data)
+        except OSError:
+            return 0
+
     async def wait_send_all_might_not_block(self) -> None:
         """See trio.abc.SendStream."""
         self._check_open()

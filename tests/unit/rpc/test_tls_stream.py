@@ -52,6 +52,20 @@ async def test_both_sides_send_more_than_buffers_hold_at_once(pair):
             nursery.start_soon(expect, stream, size)
 
 
+@pytest.mark.parametrize("size", [100, 50_000])
+async def test_what_does_not_fit_at_once_follows_with_the_next_send(pair, size):
+    client, server = pair
+    data, sent, received = Random(2).randbytes(1 << 20), 0, bytearray()
+    while count := client.send_nowait(data[sent : sent + size]):
+        sent += count
+    assert 0 < sent < len(data)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(client.send_all, data[sent:])
+        while len(received) < len(data):
+            received += await server.receive_some()
+    assert received == data
+
+
 async def test_what_was_sent_before_the_end_is_read(pair):
     client, server = pair
     await server.send_all(b"bye")
