@@ -22,8 +22,9 @@ from swarmlet.rpc.core.messages import Peer
 
 log = structlog.get_logger()
 
-#: Seconds between two looks whether this machine has its address still.
-LOOK_EVERY: Final = 0.5
+#: Seconds between two looks whether this machine has its address still, and once it has not.
+IDLE_LOOK_EVERY: Final = 1.0
+LOOK_EVERY: Final = 0.4
 
 #: Looks that must find the same before another address is taken. A new lease may need a moment, in
 #: which an interface that is no substitute is the only one with an address.
@@ -96,13 +97,14 @@ class AddressAdvertiser:
                 await self._check_address()
             except (DiskFailed, ForwardingFailed) as exc:
                 self._report_problem(exc.message)
-            await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))
+            pause = LOOK_EVERY if self._candidates else IDLE_LOOK_EVERY
+            await trio.sleep_until(next_tick(trio.current_time(), pause))
 
     async def _check_address(self) -> None:
         file = self._notes.file
         host, port = addresses.split_host_port(file.advertise_addr)
         configured = self._configured_address()
-        if configured not in ("", file.advertise_addr):
+        if configured:
             self._set_address(configured, reason="this machine has the address of --advertise-addr")
         elif addresses.has_address(host):
             self._candidates = []
@@ -114,7 +116,7 @@ class AddressAdvertiser:
             await self._replace(host, port)
 
     def _configured_address(self) -> str:
-        """What ``--advertise-addr`` stands for now, if this machine has that; or ""."""
+        """A new address that ``--advertise-addr`` stands for, if this machine has it; or ""."""
         file = self._notes.file
         if not file.asked_addr:
             return ""
@@ -124,6 +126,8 @@ class AddressAdvertiser:
             )
         except InvalidInput:
             return ""  # an interface that is away, or has no address now
+        if addr == file.advertise_addr:
+            return ""
         return addr if addresses.has_address(addresses.split_host_port(addr)[0]) else ""
 
     async def _replace(self, lost_addr: str, port: int) -> None:

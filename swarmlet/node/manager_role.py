@@ -36,12 +36,12 @@ MEMBER_RETRY: Final = 0.25
 
 #: Seconds between two looks whether this manager's address is the one that others know, and after
 #: a try to tell them.
-ANNOUNCE_CHECK: Final = 0.5
+ANNOUNCE_CHECK: Final = 1.0
 ANNOUNCE_RETRY: Final = 2.0
 
 #: Seconds between two rounds of telling nodes without a leader where this manager is, doubled while
 #: they are the same; for one node to take it; and how many are told at once.
-FIRST_FIND: Final = 0.5
+FIRST_FIND: Final = 1.0
 LAST_FIND: Final = 16.0
 FOUND_WITHIN: Final = 2.0
 FOUND_AT_ONCE: Final = 32
