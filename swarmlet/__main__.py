@@ -4,6 +4,7 @@ Imports take most of a short command's time, and :func:`swarmlet.cli.main.run` c
 interrupt that comes after them.
 """
 
+import gc
 import os
 import signal
 import sys
@@ -11,6 +12,9 @@ from types import FrameType
 
 #: 128 and the signal's number, as shells have it.
 INTERRUPTED = 130
+
+#: New objects between two garbage collections. Imports make many objects and no garbage.
+GC_THRESHOLD = 100_000
 
 
 def main() -> None:
@@ -28,6 +32,7 @@ def main() -> None:
 
 
 def _load_and_run() -> None:
+    gc.set_threshold(GC_THRESHOLD)
     from swarmlet.cli.main import main as run  # noqa: PLC0415 - the handler comes first
 
     if signal.getsignal(signal.SIGINT) is _leave:
