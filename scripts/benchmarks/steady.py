@@ -9,10 +9,13 @@ import time
 from pathlib import Path
 from typing import Any
 
+from scripts.benchmarks import swarm
 from scripts.benchmarks.figures import Figure, at_least, at_most
-from scripts.benchmarks.lab import WORKERS, Lab, say
+from scripts.benchmarks.lab import WORKERS, Lab, say, spec, until
+from swarmlet.client import Client
 
 TASKS = 100
+SETTLE_SECONDS = 8.0
 IDLE_SECONDS = 20.0
 
 _SCRIPTS = Path(__file__).resolve().parent.parent
@@ -22,23 +25,43 @@ def idle(lab: Lab, trials: int) -> list[Figure]:
     """Resident memory and processor time of daemons while 100 tasks run and nothing happens."""
     leader = lab.settle()
     service = lab.create_running(leader, TASKS)
-    time.sleep(8.0)
+    time.sleep(SETTLE_SECONDS)
     figures = []
     for host, kind in ((leader, "leader"), (WORKERS[0], "worker")):
         pid = lab.playground.host(host).daemon_pid
         memory, load = [], []
         for _ in range(trials):
-            before = cpu_seconds(pid)
-            time.sleep(IDLE_SECONDS)
-            load.append(100 * (cpu_seconds(pid) - before) / IDLE_SECONDS)
+            load.append(_idle_percent(pid))
             memory.append(_resident_mb(pid))
             say(f"   {kind}: {memory[-1]:.1f} MB, {load[-1]:.2f} % of a core")
         figures += [
             Figure(f"idle {kind}, {TASKS} tasks: resident", "MB", tuple(memory), at_most(80)),
-            Figure(f"idle {kind}, {TASKS} tasks: processor", "%", tuple(load), at_most(1)),
+            Figure(f"idle {kind}, {TASKS} tasks: processor", "%", tuple(load), at_most(0.75)),
         ]
     lab.remove(leader, service)
-    return figures
+    return [*figures, _idle_swarm(trials)]
+
+
+def _idle_swarm(trials: int) -> Figure:
+    """The same for the engine of Docker Swarm's leader."""
+    with swarm.up(len(WORKERS)) as socket:
+        client = Client(socket)
+        client.post("/services/create", spec("idle", TASKS))
+        until(
+            lambda: sum(t["Status"]["State"] == "running" for t in client.get("/tasks")) == TASKS,
+            "the tasks of Docker Swarm run",
+            poll=1.0,
+        )
+        time.sleep(SETTLE_SECONDS)
+        pid = int(socket.with_name("docker.pid").read_text())
+        load = tuple(_idle_percent(pid) for _ in range(trials))
+    return Figure(f"idle leader of Docker Swarm, {TASKS} tasks: processor", "%", load)
+
+
+def _idle_percent(pid: int | None) -> float:
+    before = cpu_seconds(pid)
+    time.sleep(IDLE_SECONDS)
+    return 100 * (cpu_seconds(pid) - before) / IDLE_SECONDS
 
 
 def cpu_seconds(pid: int | None) -> float:

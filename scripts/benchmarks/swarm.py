@@ -16,12 +16,12 @@ _PORT: Final = 2377
 
 
 @contextmanager
-def up() -> Iterator[Path]:
-    """Have three managers of Docker Swarm meanwhile; yields the socket of their leader."""
+def up(workers: int = 0) -> Iterator[Path]:
+    """Have a Docker Swarm with three managers meanwhile; yields the socket of their leader."""
     playground = Playground.create(
         f"bench-swarm-{os.getpid()}",
         managers=MANAGERS,
-        workers=0,
+        workers=workers,
         options=PlaygroundOptions(init=False, daemon=None),
         progress=ConsoleStepReporter(),
     )
@@ -30,13 +30,13 @@ def up() -> Iterator[Path]:
         first, *others = (Client(playground.layout.host(h.name).engine_socket) for h in hosts)
         seed = f"{hosts[0].address}:{_PORT}"
         first.post("/swarm/init", {"ListenAddr": seed, "AdvertiseAddr": seed})
-        token = first.get("/swarm")["JoinTokens"]["Manager"]
+        tokens = first.get("/swarm")["JoinTokens"]
         for host, engine in zip(hosts[1:], others, strict=True):
             addr = f"{host.address}:{_PORT}"
             wish = {"ListenAddr": addr, "AdvertiseAddr": addr, "RemoteAddrs": [seed]}
-            engine.post("/swarm/join", wish | {"JoinToken": token})
-        until(lambda: len(first.get("/nodes")) == MANAGERS, "Docker Swarm has its managers")
-        say(f" ✓ formed a Docker Swarm of {MANAGERS} managers")
+            engine.post("/swarm/join", wish | {"JoinToken": tokens[host.role.title()]})
+        until(lambda: len(first.get("/nodes")) == len(hosts), "Docker Swarm has its nodes")
+        say(f" ✓ formed a Docker Swarm of {len(hosts)} nodes")
         yield playground.layout.host(hosts[0].name).engine_socket
     finally:
         playground.down()
