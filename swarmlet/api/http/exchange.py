@@ -135,8 +135,8 @@ class HttpRequest:
 
     @property
     def has_body(self) -> bool:
-        """Whether one is announced, be it of no bytes."""
-        return any(name in _FRAMING for name, _ in self.headers)
+        """Whether one is announced, and may have bytes."""
+        return any(name in _FRAMING and value != b"0" for name, value in self.headers)
 
     def require_unambiguous_length(self) -> None:
         """Raise h11.RemoteProtocolError for a body whose length is told in two ways.

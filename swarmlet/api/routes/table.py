@@ -138,6 +138,11 @@ ROUTES: Final = tuple(
     )
 )
 
+_BY_FIRST_SEGMENT: Final = {
+    first: [route for route in ROUTES if route.pattern[:1] == first]
+    for first in {route.pattern[:1] for route in ROUTES}
+}
+
 #: First segments that are never passed on: the local engine is in no swarm, its answers mislead.
 _CLUSTER_SEGMENTS: Final = frozenset(
     {"_ping", "swarm", "swarmlet", "nodes", "services", "tasks", "secrets", "configs"}
@@ -146,7 +151,7 @@ _CLUSTER_SEGMENTS: Final = frozenset(
 
 def find_route(method: str, segments: tuple[str, ...]) -> tuple[Route, dict[str, str]] | None:
     """The route of a call, and what its ``{x}`` stand for. HEAD is answered where GET is."""
-    for route in ROUTES:
+    for route in _BY_FIRST_SEGMENT.get(segments[:1], ()):
         if route.method == method or (method == "HEAD" and route.method == "GET"):
             params = _match(route.pattern, segments)
             if params is not None:
