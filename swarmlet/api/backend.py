@@ -164,6 +164,10 @@ class Backend(Protocol):
         """Why the replica may be behind, in a user's words: no quorum is heard, or it lags."""
         ...
 
+    def has_lease(self) -> bool:
+        """Whether this manager leads, and a reader needs no barrier. Raises NotASwarmManager."""
+        ...
+
     async def barrier(self, *, within: float | None = None) -> None:
         """Bring the replica up to now, in so many seconds; None: as long as a write may take.
 

@@ -149,7 +149,8 @@ def error_response(exc: SwarmletError) -> ApiResponse:
 #
 # A read waits until this manager's replica has every write that was acknowledged before, on
 # whichever manager (ReadIndex, Raft §6.4). Where nobody can confirm that, a reader gets what is
-# known, at once or nearly so, and is told why it may be behind; a writer is refused.
+# known, at once or nearly so, and is told why it may be behind; a writer is refused. A leader
+# that holds a lease answers readers without asking.
 
 #: Seconds that a reader waits for the leader's word. It takes milliseconds; a leader that died is
 #: missed by its followers only after an election timeout, and a reader shall not wait for that.
@@ -187,7 +188,7 @@ async def fresh_view(call: ApiCall) -> StoreView:
     backend.view()  # raises when this is no manager
     if call.exchange.request.method not in {"GET", "HEAD"}:
         await backend.barrier()
-    elif not backend.stale_reason():
+    elif not backend.has_lease() and not backend.stale_reason():
         call.doubts.extend(await _stale_reasons(backend))
     return backend.view()
 

@@ -178,6 +178,10 @@ class SyncObjConsensus:
             for member in [*voters, *core.learner_ids()]
         ]
 
+    def has_lease(self) -> bool:
+        """Whether this member leads, and may answer a read without asking the others."""
+        return self.leadership.is_leader and self._core.has_lease(trio.current_time())
+
     def has_quorum_contact(self) -> bool:
         """Whether a majority answers this leader now, and can dial it."""
         return self._core.has_quorum_contact(trio.current_time())

@@ -179,6 +179,10 @@ class Consensus(Protocol):
         """Return the configuration in force, learners included."""
         ...
 
+    def has_lease(self) -> bool:
+        """Whether this member leads, and may answer a read without asking the others."""
+        ...
+
     def has_quorum_contact(self) -> bool:
         """Whether a majority answers this leader now, and can dial it."""
         ...

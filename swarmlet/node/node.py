@@ -162,6 +162,10 @@ class LocalNode:
         """Managers by node identifier."""
         return manager_health(self._membership_state.manager())
 
+    def has_lease(self) -> bool:
+        """Whether this manager leads, and a reader needs no barrier. Raises NotASwarmManager."""
+        return self._membership_state.manager().member.has_lease()
+
     async def barrier(self, *, within: float | None = None) -> None:
         """Bring the replica up to now. Raises NoQuorum, LeaderTimeout, or ReplicaBehind."""
         with self._use_manager() as manager:

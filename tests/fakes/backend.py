@@ -261,6 +261,9 @@ class FakeBackend:
     def stale_reason(self) -> str:
         return self.behind
 
+    def has_lease(self) -> bool:
+        return False
+
     async def barrier(self, *, within: float | None = None) -> None:
         self.barriers += 1
         self._need_quorum()

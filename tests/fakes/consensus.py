@@ -112,6 +112,10 @@ class MemoryConsensus:
         """Return those the test added; they are all up and up to date."""
         return [MemberStatus(id=m, voter=True, reachable=True, lag=0) for m in self._members]
 
+    def has_lease(self) -> bool:
+        """Never: each read asks for an index."""
+        return False
+
     def has_quorum_contact(self) -> bool:
         """Whether it leads: nothing is between it and the others."""
         return self.leadership.is_leader

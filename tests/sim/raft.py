@@ -614,7 +614,10 @@ class Sim:
             return
         if op.kind == "read":
             leader = self.nodes.get(node.core.leader_id or "")
-            if node.core.is_leader or leader is None:
+            if node.core.has_lease(self.now) and self.rng.random() < 0.5:
+                self.stats["lease reads"] += 1
+                _finish_read(finish, node, op)
+            elif node.core.is_leader or leader is None:
                 self._read_index(node, op, finish, node, None)
             else:  # a follower asks, and its question takes a while
                 witness = ReadRequester(target, node.core.term)

@@ -34,3 +34,20 @@ def test_a_read_waits_for_one_that_fell_silent_until_the_next_heartbeat():
     lab.settle()
     assert asked == {"b", "c"} - {silent}
     assert lab.cores["a"].last_quorum_contact() >= begun
+
+
+def test_a_lease_ends_before_another_member_can_be_elected():
+    lab = led("abc")
+    lab.beat()
+    assert [core.has_lease(lab.now) for core in lab.cores.values()] == [True, False, False]
+    assert not lab.cores["a"].has_lease(lab.now + 0.8 * lab.settings.election_min)
+
+
+def test_a_leader_that_named_a_successor_has_no_lease():
+    lab = led("abc")
+    lab.beat()
+    leader = lab.cores["a"]
+    leader.start_transfer("b", until=lab.now + 1)
+    lab.round("a")
+    assert leader.is_leader
+    assert not leader.has_lease(lab.now)

@@ -101,6 +101,10 @@ SPLIT_PEER_TTL: Final = 10.0
 #: restart breaks streams, and they are not all back at once.
 UNDIALLED_SECONDS: Final = 0.7
 
+#: The part of ``election_min`` for which a leader's lease holds. The rest allows for clocks that
+#: run at different rates.
+LEASE_PART: Final = 0.75
+
 #: Entries a learner may lack when it gets its vote.
 MAX_LEARNER_LAG: Final = 10
 
@@ -217,6 +221,7 @@ class RaftCore(SyncObjAdapter):
         self._may_campaign = False
         self._votes: set[RaftPeer] = set()
         self._transfer_term = -1
+        self._lease_revoked_in = -1
         self._successor_until = 0.0
         self._timeout_now_sent_at = NEVER
         self._resend = False
@@ -842,7 +847,7 @@ class RaftCore(SyncObjAdapter):
         self._machine.load(snapshot.state)
         self._sessions.load(snapshot.sessions)
 
-    # -- reads, by ReadIndex
+    # -- reads, by ReadIndex or by lease
 
     @property
     def may_read(self) -> bool:
@@ -851,6 +856,18 @@ class RaftCore(SyncObjAdapter):
             self.role == LEADER
             and self.no_op_index is not None
             and self.applied_index >= self.no_op_index
+        )
+
+    def has_lease(self, now: float) -> bool:
+        """Whether this leader has applied every write, and nobody else can have been elected yet.
+
+        Members give no vote for ``election_min`` after they heard it. This relies on its clock.
+        """
+        return (
+            self.may_read
+            and self.applied_index >= self.commit
+            and self._lease_revoked_in != self.term
+            and now < self.last_quorum_contact() + LEASE_PART * self.settings.election_min
         )
 
     def request_quorum_check(self) -> None:
@@ -1141,6 +1158,7 @@ class RaftCore(SyncObjAdapter):
             and self.now - self._timeout_now_sent_at > self.settings.heartbeat
         ):
             self._timeout_now_sent_at = self.now
+            self._lease_revoked_in = self.term  # the successor gets votes at once, however late
             self._emit(successor, TimeoutNow(self.term))
 
     def _on_timeout_now(self, peer: RaftPeer, m: TimeoutNow) -> None:
