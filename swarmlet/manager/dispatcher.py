@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Seconds, WallClock
 from swarmlet.control import lost_nodes, roles
+from swarmlet.control.traffic import TrafficTable
 from swarmlet.errors import IdentityInUse, Unavailable
 from swarmlet.manager.core import agent_input, assignments
 from swarmlet.manager.fanout import Fanout
@@ -44,6 +45,7 @@ from swarmlet.rpc.core.messages import (
     SessionSettings,
     StatusAck,
     StatusReport,
+    TrafficReport,
     UsageResponse,
     Welcome,
 )
@@ -113,6 +115,7 @@ class Dispatcher:
         self._is_reachable = is_reachable
         self._liveness = liveness
         self._fanout = Fanout(replica)
+        self.traffic = TrafficTable()
         #: Where the daemons of nodes that said hello listen.
         self.ports: dict[str, int] = {}
         #: Where other nodes reach them. The state may not have it yet.
@@ -195,6 +198,7 @@ class Dispatcher:
             finally:
                 if self.sessions.get(node_id) is session:
                     del self.sessions[node_id]
+                    self.traffic.forget(node_id)
                     self._liveness.on_session_end(node_id, session.goodbye)
                     if session.goodbye is GoodbyeReason.LEAVE:
                         self._forget_credentials(node_id)
@@ -263,6 +267,9 @@ class Dispatcher:
     async def _serve_session(self, session: DispatcherSession, hello: Hello, host: str) -> None:
         self._liveness.on_heartbeat(session.node_id)
         self.ports[session.node_id] = hello.listen_port
+        self.traffic.forget(session.node_id)
+        if hello.reads == formats.FIRST:
+            self.traffic.old_nodes.add(session.node_id)
         host = self.hosts[session.node_id] = await self._host_of(session.node_id, hello, host)
         await self._register(session.node_id, hello, host)
         view = self._replica.view
@@ -372,7 +379,7 @@ class Dispatcher:
             change = NodeChange(id=node_id, description=description)
             self._committer.submit(ChangeNodes(changes=(change,)))
 
-    async def _read(self, session: DispatcherSession, nursery: trio.Nursery) -> None:  # noqa: C901 - one case for each message
+    async def _read(self, session: DispatcherSession, nursery: trio.Nursery) -> None:  # noqa: C901, PLR0912 - one case for each message
         """Take what the agent says until it says goodbye. Raises ConnectionLost."""
         open_reports: set[int] = set()
         while True:
@@ -399,6 +406,9 @@ class Dispatcher:
                     self.usage.on_response(session.node_id, message)
                 case ForwardingAck():
                     self._fanout.confirm(session, message.seq)
+                case TrafficReport(tasks=tasks, waiting=waiting):
+                    view, now = self._replica.view, trio.current_time()
+                    self.traffic.record(view, session.node_id, tasks, waiting, now)
                 case Hello():
                     return
 

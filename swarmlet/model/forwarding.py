@@ -95,6 +95,8 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     """A service. ``attachments`` are its networks: with a virtual address, or "" for dnsrr.
 
     ``publish_address`` limits published ports to one address of a host; "" means all.
+    ``metered``: nodes report the traffic of its tasks. ``on_demand``: it may sleep, so nodes meter
+    it too, and let its clients wait instead of refusing them.
     """
 
     name: str
@@ -102,6 +104,8 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     ports: tuple[PublishedPort, ...] = ()
     sticky: bool = False
     publish_address: str = ""
+    metered: bool = False
+    on_demand: bool = False
 
 
 class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):

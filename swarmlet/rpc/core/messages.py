@@ -24,6 +24,7 @@ from swarmlet.model.forwarding import (
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.objects import Credentials, NodeDescription, TaskState, TaskStatus, slot_number
 from swarmlet.model.specs import GenericResource, PortConfig, Role, TaskSpec
+from swarmlet.model.traffic import TaskTraffic
 from swarmlet.state.formats import FIRST
 
 #: Reports that an agent may have sent without an acknowledgement; newer statuses coalesce.
@@ -96,6 +97,16 @@ class ForwardingAck(SessionMessage, frozen=True, kw_only=True, tag="Forwarded"):
     """The node's kernel forwards by what :class:`ForwardingUpdate` said, up to ``seq``."""
 
     seq: int
+
+
+class TrafficReport(SessionMessage, frozen=True, kw_only=True, tag="Traffic"):
+    """The figures of all metered tasks that serve on this node. It replaces the report before.
+
+    ``waiting`` has the address of one client for each service that has clients and no task.
+    """
+
+    tasks: dict[str, TaskTraffic] = {}
+    waiting: dict[str, str] = {}
 
 
 # What a manager says.
@@ -282,6 +293,7 @@ AgentMessage = (
     | ProbeResponse
     | UsageResponse
     | ForwardingAck
+    | TrafficReport
 )
 ManagerMessage = (
     Redirect

@@ -1,0 +1,81 @@
+"""What the leader knows of the traffic of services. Times are seconds of a monotonic clock.
+
+Nothing here is replicated: each node repeats its report in every new session. A node reports only
+when its figures change, so they are valid for as long as its session lasts.
+"""
+
+import math
+from collections.abc import Callable, Mapping
+
+from swarmlet.model.networks import is_address
+from swarmlet.model.objects import Task, TaskState
+from swarmlet.model.traffic import TaskTraffic
+from swarmlet.state.store import StoreView
+
+
+class TrafficTable:
+    """The latest report of each connected node, for services whose record is ``metered``."""
+
+    def __init__(self) -> None:
+        #: Called with the identifier of a service when a node reports a client that waits for it.
+        self.on_waiting: Callable[[str], None] = lambda _service_id: None
+        #: Connected nodes of a release that refuses the clients of a sleeping service.
+        self.old_nodes: set[str] = set()
+        self._tasks: dict[str, Mapping[str, TaskTraffic]] = {}
+        self._awaited: dict[str, list[str]] = {}
+        #: By service: a waiting client of each node, and the time of the last traffic.
+        self._clients: dict[str, dict[str, str]] = {}
+        self._active_at: dict[str, float] = {}
+        self._prune_above = 0
+
+    def of_task(self, task: Task) -> TaskTraffic | None:
+        """The figures of a serving task; None if its node has not reported them."""
+        return self._tasks.get(task.node_id, {}).get(task.id)
+
+    def waiting_client(self, service_id: str) -> str:
+        """The address of a client that waits for the service to get a task, or ""."""
+        return next(iter(self._clients.get(service_id, {}).values()), "")
+
+    def idle_for(self, view: StoreView, service_id: str, now: float) -> float | None:
+        """Seconds without traffic; None if that is unknown, or if a node could not wake it."""
+        tasks = [t for t in view.tasks_of_service(service_id) if t.desired <= TaskState.RUNNING]
+        figures = [traffic for task in tasks if (traffic := self.of_task(task)) is not None]
+        if self.waiting_client(service_id) or any(traffic.open for traffic in figures):
+            return 0.0
+        if self.old_nodes or not tasks or len(figures) < len(tasks):
+            return None
+        return now - self._active_at.get(service_id, now)
+
+    def record(
+        self,
+        view: StoreView,
+        node_id: str,
+        tasks: Mapping[str, TaskTraffic],
+        waiting: Mapping[str, str],
+        now: float,
+    ) -> None:
+        """Replace the report of a node. Figures of other nodes' tasks are ignored."""
+        self.forget(node_id)
+        own = [task for task in map(view.task, tasks) if task and task.node_id == node_id]
+        self._tasks[node_id] = {task.id: tasks[task.id] for task in own}
+        for task in own:
+            known = self._active_at.get(task.service_id, -math.inf)
+            self._active_at[task.service_id] = max(known, now - tasks[task.id].idle)
+        if len(self._active_at) > self._prune_above:
+            self._active_at = {s: at for s, at in self._active_at.items() if view.service(s)}
+            self._prune_above = 2 * len(self._active_at)
+        self._awaited[node_id] = [
+            s for s, client in waiting.items() if view.service(s) and is_address(client)
+        ]
+        for service_id in self._awaited[node_id]:
+            self._clients.setdefault(service_id, {})[node_id] = waiting[service_id]
+            self.on_waiting(service_id)
+
+    def forget(self, node_id: str) -> None:
+        """Drop all that is known of a node."""
+        self.old_nodes.discard(node_id)
+        self._tasks.pop(node_id, None)
+        for service_id in self._awaited.pop(node_id, ()):
+            del self._clients[service_id][node_id]
+            if not self._clients[service_id]:
+                del self._clients[service_id]
