@@ -40,6 +40,7 @@ from swarmlet.rpc.core.messages import (
     SessionSettings,
     StatusAck,
     StatusReport,
+    TrafficReport,
     UsageRequest,
     UsageResponse,
     Welcome,
@@ -231,6 +232,8 @@ class AgentSession:
         self._dial_scope = trio.CancelScope()
         self._rng = rng
         self._reporter = StatusReporter()
+        self._traffic = TrafficReport()
+        self._traffic_changed = trio.Event()
         self._channel: Channel[ManagerMessage] | None = None
         self._hint: str | None = None
         self._period = HEARTBEAT
@@ -285,6 +288,12 @@ class AgentSession:
     def report(self, task_id: str, status: TaskStatus) -> None:
         """Report a task's status, now or as soon as there is a session."""
         self._reporter.put(task_id, status)
+
+    def report_traffic(self, report: TrafficReport, *, changed: bool) -> None:
+        """Keep a report for the next session, and send it now if it has ``changed``."""
+        self._traffic = report
+        if changed:
+            self._traffic_changed.set()
 
     async def send_goodbye(self, reason: GoodbyeReason) -> None:
         """Tell the leader why the session ends, for good; silent when no leader is found.
@@ -478,6 +487,7 @@ class AgentSession:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._beat, channel)
             nursery.start_soon(self._send_reports, channel)
+            nursery.start_soon(self._send_traffic, channel)
             nursery.start_soon(self._send_descriptions, channel, description)
             nursery.start_soon(self._end_without_engine)
             nursery.start_soon(self._end_on_address_change)
@@ -549,6 +559,14 @@ class AgentSession:
     async def _send_reports(self, channel: Channel[ManagerMessage]) -> None:
         while True:
             await channel.send(await self._reporter.next())
+
+    async def _send_traffic(self, channel: Channel[ManagerMessage]) -> None:
+        if self._traffic.tasks or self._traffic.waiting:
+            self._traffic_changed.set()
+        while True:
+            await self._traffic_changed.wait()
+            self._traffic_changed = trio.Event()
+            await channel.send(self._traffic)
 
     async def _send_descriptions(
         self, channel: Channel[ManagerMessage], last_sent: NodeDescription

@@ -24,7 +24,7 @@ from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net import encryption
 from swarmlet.net.encryption import OverlayEncryption
 from swarmlet.net.forwarder_log import ForwardingLogger
-from swarmlet.net.kernel import conntrack, firewall, rtnetlink, stale_flows
+from swarmlet.net.kernel import conntrack, firewall, rtnetlink, stale_flows, traffic
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import ConnectionCounts, delete_flows
 from swarmlet.net.kernel.firewall import required_packets
@@ -52,7 +52,9 @@ from swarmlet.net.plan.ruleset import (
     replace_script,
     update_script,
 )
+from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
+from swarmlet.net.plan.traffic import PacketCounts
 
 log = structlog.get_logger()
 
@@ -111,6 +113,8 @@ class Forwarder:
         #: Other ports, or other owners, than before.
         self._ports_changed = trio.Event()
         self._journal = ForwardingLogger()
+        #: Called after each change with the services in the kernel, and the number of nodes.
+        self.on_applied: Callable[[ServicePlan, int], None] = lambda _services, _nodes: None
 
     @property
     def plan(self) -> ForwardingPlan:
@@ -333,6 +337,19 @@ class Forwarder:
         """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
         return await conntrack.count_connections(self._commands, addresses)
 
+    async def counters(self) -> dict[str, PacketCounts]:
+        """The counters of each metered address. Raises ForwardingFailed."""
+        return await traffic.read_counters(self._commands)
+
+    async def watch_held_packets(self, notify: Callable[[str, str], None]) -> None:
+        """Pass on the service and the client of held packets. Raises ForwardingFailed."""
+
+        async def after_change(service_id: str, client: str) -> None:
+            async with self._lock:  # a new rule logs before ``on_applied`` tells of it
+                notify(service_id, client)
+
+        await traffic.watch_held_packets(after_change)
+
     async def clear(self) -> None:
         """Take everything away and put the host's own settings back: the node leaves.
 
@@ -536,6 +553,7 @@ class Forwarder:
 
     def _mark_applied(self, number: int) -> None:
         self._applied = number
+        self.on_applied(self._plan.parts.whole, len(self._plan.tables.peers))
         self._progress.set()
         self._progress = trio.Event()
 

@@ -12,6 +12,7 @@ from swarmlet.agent.description import describe_node
 from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.networks.peer_health import PeerMonitor
+from swarmlet.agent.networks.traffic import TrafficMonitor
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.agent.session import AgentSession
 from swarmlet.agent.tasks.secrets import PayloadStore
@@ -92,6 +93,8 @@ class Agent:
             self, managers=notes.file.managers, saved_addrs=notes.manager_addrs, rng=rng
         )
         self.forwarder = forwarder = Forwarder(state.forwarding)
+        self._traffic = TrafficMonitor(forwarder, self.session)
+        forwarder.on_applied = self._traffic.set_plan
         self.networking = NetworkManager(
             engine,
             forwarder,
@@ -133,6 +136,7 @@ class Agent:
             await nursery.start(self._worker.run)
             nursery.start_soon(self.attachments.run)
             nursery.start_soon(self._peer_monitor.run)
+            nursery.start_soon(self._traffic.run)
             nursery.start_soon(self.usage_collector.run)
             task_status.started()
 

@@ -55,6 +55,13 @@ async def identify(forwarder: Forwarder, guests: list[dict[str, Any]]) -> None:
         await forwarder.set_port_owners(met)
 
 
+async def next_held(forwarder):
+    held = []
+    with trio.fail_after(PATIENCE), trio.CancelScope() as scope:
+        await forwarder.watch_held_packets(lambda *packet: (held.append(packet), scope.cancel()))
+    return held[0]
+
+
 async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C901, PLR0911, PLR0912  # a table of orders
     match order:
         case {"tables": records}:
@@ -81,6 +88,10 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
             return len(forwarder.plan.rules["bridge"].sets["owned"].items)
         case {"connections": addresses}:
             return await forwarder.connections(addresses)
+        case {"counters": _}:
+            return await forwarder.counters()
+        case {"held": _}:
+            return await next_held(forwarder)
         case {"statistics": _}:
             return forwarder.statistics()
         case {"clear": _}:

@@ -10,6 +10,7 @@ from swarmlet.clock import SECOND, Seconds
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model import defaults
 from swarmlet.model.forwarding import ForwardingTables, Reachability
+from swarmlet.model.objects import TaskState
 from swarmlet.net.kernel.conntrack import ConnectionCounts
 from swarmlet.rpc.core.messages import Assignment
 
@@ -27,15 +28,16 @@ async def drain_connections(
 ) -> None:
     """Return when they went elsewhere, or cannot; ``tables`` are those of any moment."""
     addresses = [attachment.address for attachment in task.attachments if attachment.address]
+    sleeps = falls_asleep(tables(), task)
     with trio.move_on_after(drain_timeout(task)):
-        while addresses and has_other_backends(tables(), task):
+        while addresses and (sleeps or has_other_backends(tables(), task)):
             started_at = trio.current_time()
             try:
                 counts = await count(addresses)
             except ForwardingFailed as exc:
                 log.warning("connections-not-known", task=task.name, reason=exc.message)
                 return
-            if not any(connections.busy for connections in counts.values()):
+            if not any(c.open if sleeps else c.busy for c in counts.values()):
                 return
             await trio.sleep(poll_delay(Seconds(trio.current_time() - started_at)))
 
@@ -63,6 +65,14 @@ def drain_timeout(task: Assignment) -> Seconds:
 def poll_delay(elapsed: Seconds) -> Seconds:
     """How long to wait after a look that took so long."""
     return Seconds(max(LOOK_EVERY, REST * elapsed))
+
+
+def falls_asleep(tables: ForwardingTables, task: Assignment) -> bool:
+    """Whether a task goes because its service was idle: any connection has only just arrived."""
+    service = tables.services.get(task.service_id)
+    if service is None or not service.on_demand or task.desired is not TaskState.REMOVE:
+        return False
+    return not has_other_backends(tables, task)
 
 
 def has_other_backends(tables: ForwardingTables, task: Assignment) -> bool:

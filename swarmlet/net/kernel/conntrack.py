@@ -50,11 +50,11 @@ _PROTOCOL_NUMBER: Final = 1
 _SOURCE_PORT: Final = 2
 _DESTINATION_PORT: Final = 3
 
-#: struct nfgenmsg: IPv4.
-_IPV4: Final = struct.pack("=BBH", socket.AF_INET, 0, 0)
+#: struct nfgenmsg: family, version, resource.
+_GENERAL: Final = struct.Struct("!BBH")
 
 #: An element of a set of nftables (linux/netfilter/nf_tables.h), and the set where it is sought.
-_GET_ELEMENT: Final = 10 << 8 | 13
+GET_ELEMENT: Final = 10 << 8 | 13
 _DATAGRAMS: Final = encode_attribute(1, TABLE.encode() + b"\0") + encode_attribute(
     2, b"datagrams\0"
 )
@@ -96,14 +96,14 @@ async def delete_flows(commands: CommandRunner, stale: Callable[[Flow], bool]) -
 
 
 @contextmanager
-def conntrack_socket() -> Iterator[socket.socket]:
-    """A socket to the kernel's connection tracking; what fails there is a ForwardingFailed."""
+def conntrack_socket(purpose: str = "connection tracking") -> Iterator[socket.socket]:
+    """A socket to the kernel's netfilter; what fails there is a ForwardingFailed."""
     try:
         with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_NETFILTER) as sock:
             sock.settimeout(_SOCKET_TIMEOUT)
             yield sock
     except OSError as exc:
-        raise ForwardingFailed("connection tracking", str(exc)) from exc
+        raise ForwardingFailed(purpose, str(exc)) from exc
 
 
 async def udp_destinations(commands: CommandRunner, addresses: Collection[str]) -> set[str]:
@@ -120,7 +120,7 @@ def _is_in_set(sock: socket.socket, address: str) -> bool:
     """Whether the rules' set has it: to list that takes the kernel longer, however empty it is."""
     key = encode_attribute(1, encode_attribute(1, socket.inet_aton(address)), nested=True)
     elements = encode_attribute(3, encode_attribute(1, key, nested=True), nested=True)
-    _send_request(sock, _GET_ELEMENT, _REQUEST, _DATAGRAMS + elements)
+    _send_request(sock, GET_ELEMENT, _REQUEST, _DATAGRAMS + elements)
     (answer,) = parse_messages(sock.recv(65_536))
     if answer.kind != _ERROR:
         return True
@@ -128,9 +128,14 @@ def _is_in_set(sock: socket.socket, address: str) -> bool:
     return False
 
 
-def dump_flows(sock: socket.socket) -> Iterator[dict[int, bytes]]:
-    """The attributes of each IPv4 flow. Raises OSError."""
-    _send_request(sock, _GET, _REQUEST | _DUMP)
+def dump_flows(sock: socket.socket, containing: bytes = b"") -> Iterator[dict[int, bytes]]:
+    """The attributes of each IPv4 flow whose message has these bytes. Raises OSError."""
+    return (dict(parse_attributes(body)) for body in dump(sock, _GET) if containing in body)
+
+
+def dump(sock: socket.socket, kind: int, subject: bytes = b"") -> Iterator[bytes]:
+    """The encoded attributes of each message of a dump. Raises OSError."""
+    _send_request(sock, kind, _REQUEST | _DUMP, subject)
     while True:
         for message in parse_messages(sock.recv(65_536)):
             if message.kind == _DONE:
@@ -138,7 +143,7 @@ def dump_flows(sock: socket.socket) -> Iterator[dict[int, bytes]]:
             if message.kind == _ERROR:
                 code = -int.from_bytes(message.body[:4], "little", signed=True)
                 raise OSError(code, os.strerror(code))
-            yield dict(parse_attributes(message.body[len(_IPV4) :]))
+            yield message.body[_GENERAL.size :]
 
 
 def reply_source(entry: dict[int, bytes]) -> bytes:
@@ -163,17 +168,20 @@ def _forget(stale: Callable[[Flow], bool]) -> int:
     with conntrack_socket() as sock:
         stale_flows = [flow for flow in filter(None, map(_flow, dump_flows(sock))) if stale(flow)]
         for flow in stale_flows:
-            _send_request(sock, _DELETE, _REQUEST | _ACK, flow.key)
-            _read_ack(sock)
+            request(sock, _DELETE, flow.key)
         return len(stale_flows)
 
 
-def _send_request(sock: socket.socket, kind: int, flags: int, body: bytes = b"") -> None:
-    length = HEADER.size + len(_IPV4) + len(body)
-    sock.send(HEADER.pack(length, kind, flags, 0, 0) + _IPV4 + body)
+def _send_request(
+    sock: socket.socket, kind: int, flags: int, body: bytes, resource: int = 0
+) -> None:
+    body = _GENERAL.pack(socket.AF_INET, 0, resource) + body
+    sock.send(HEADER.pack(HEADER.size + len(body), kind, flags, 0, 0) + body)
 
 
-def _read_ack(sock: socket.socket) -> None:
+def request(sock: socket.socket, kind: int, body: bytes, *, resource: int = 0) -> None:
+    """Send a request and read its acknowledgement. Raises OSError."""
+    _send_request(sock, kind, _REQUEST | _ACK, body, resource)
     for message in parse_messages(sock.recv(65_536)):
         if message.kind == _ERROR:
             # It may have ended by itself meanwhile.
@@ -260,7 +268,8 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
     with conntrack_socket() as sock:
         # In whole seconds, rounded down: within the first of them it is one less.
         fresh = {int(path.read_bytes()) - 1 - n for path in _REMEMBERED for n in range(QUIET)}
-        for entry in dump_flows(sock):
+        # Most flows of a busy host are closed, and to parse one costs more than to search it.
+        for entry in dump_flows(sock, encode_attribute(_STATE, bytes([_ESTABLISHED]))):
             address = by_packed.get(reply_source(entry))
             if address is not None and is_established(entry):
                 is_active = int.from_bytes(entry.get(_TIMEOUT, b""), "big") in fresh

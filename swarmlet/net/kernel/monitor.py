@@ -96,7 +96,7 @@ async def watch_rules(
     reader = RuleChangeDecoder(is_own_pid)
     with _subscribe(_NETLINK_NETFILTER, _GROUP_NFTABLES) as sock:
         while True:
-            for datagram in await _datagrams(sock):
+            for datagram in await read_datagrams(sock):
                 notify(
                     reader.read(datagram) if datagram else KernelChange.RULES | KernelChange.LINKS
                 )
@@ -119,7 +119,7 @@ async def watch_links(
     with _subscribe(_NETLINK_ROUTE, *_ROUTE_GROUPS) as sock:
         _ignore(sock, port)
         while True:
-            for datagram in await _datagrams(sock):
+            for datagram in await read_datagrams(sock):
                 if not datagram or reader.read(datagram):
                     notify(KernelChange.LINKS)
 
@@ -149,7 +149,7 @@ def _ignore(sock: socket.socket, port: int) -> None:
     sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, program)
 
 
-async def _datagrams(sock: socket.socket) -> list[bytes]:
+async def read_datagrams(sock: socket.socket) -> list[bytes]:
     """What the kernel said since; an empty one where it had to leave something out.
 
     All at once: a thousand new routes are a thousand datagrams.

@@ -46,6 +46,9 @@ FIRST_ENCRYPTED_TABLE: Final = 12_000
 #: nft tables ``ip swarmlet`` and ``bridge swarmlet``.
 TABLE: Final = "swarmlet"
 
+#: The netfilter log group by which the kernel tells of clients of sleeping services.
+LOG_GROUP: Final = 7001
+
 #: Bits of packet marks and connection marks.
 #: Connection: let through by us (iptables rules accept by it).
 ACCEPTED: Final = 0x1000_0000

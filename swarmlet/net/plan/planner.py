@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.plan import filtering, sets, tunnels
+from swarmlet.net.plan import filtering, sets, traffic, tunnels
 from swarmlet.net.plan.constants import TABLE
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.links import LinkState
@@ -89,6 +89,7 @@ def build_plan(
     frame = before.frame if before.frame.basis == basis else _frame(basis)
     clients = tasks.frontends
     same_routes = frame is before.frame and tasks.routes is before.parts.whole.routes
+    ip = traffic.with_meters(frame.ip, tasks.metered.values())
     return ForwardingPlan(
         links=(
             before.links
@@ -97,9 +98,9 @@ def build_plan(
         ),
         rules={
             "ip": replace(
-                frame.ip,
-                sets=frame.ip.sets | sets.live_set(tasks.live) | sets.frontend_maps(clients),
-                chains=frame.ip.chains | clients.chains,
+                ip,
+                sets=ip.sets | sets.live_set(tasks.live) | sets.frontend_maps(clients),
+                chains=ip.chains | clients.chains,
             ),
             "bridge": frame.bridge,
         },

@@ -25,6 +25,7 @@ from swarmlet.net.plan.constants import EMPTY, PUBLISHED
 from swarmlet.net.plan.routing import next_hops
 from swarmlet.net.plan.ruleset import NftChain
 from swarmlet.net.plan.topology import Topology
+from swarmlet.net.plan.traffic import MeteredService, holding_chain
 
 V = TypeVar("V")
 
@@ -142,7 +143,8 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
 
     ``balanced`` are the backends of each virtual address and port. ``vips``, ``ports`` and (at one
     address of a host) ``ports_at`` say which of the ``chains`` each goes to. ``udp_targets`` has,
-    of published ports for UDP, the backends' port.
+    of published ports for UDP, the backends' port. ``held`` has, as keys, the services whose
+    clients wait for a backend.
     """
 
     balanced: dict[str, Backends] = msgspec.field(default_factory=dict[str, Backends])
@@ -151,6 +153,7 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
     ports: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     ports_at: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     udp_targets: dict[str, int] = msgspec.field(default_factory=dict[str, int])
+    held: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     problems: list[str] = msgspec.field(default_factory=list[str])
 
 
@@ -174,6 +177,8 @@ def build_frontends(
             service_frontends.vips[vip] = f"goto {name}"
             service_frontends.balanced[vip] = backends
             service_frontends.chains[name] = _vip_chain(backends, sticky=service.sticky)
+            if service.on_demand and not backends:
+                _hold(service_frontends, service, name, published=False)
     outlet = _published_backends(topology, service, serving) if service.ports else ()
     for port in service.ports:
         _publish(service_frontends, service, port, outlet)
@@ -201,8 +206,15 @@ def _publish(
     port_map[frontend] = f"goto {name}"
     service_frontends.balanced[frontend] = backends
     service_frontends.chains[name] = _port_chain(port, backends, sticky=service.sticky)
+    if service.on_demand and not backends:
+        _hold(service_frontends, service, name, published=True)
     if port.protocol == "udp":
         service_frontends.udp_targets[frontend] = port.target
+
+
+def _hold(frontends: Frontends, service: ServiceRecord, chain: str, *, published: bool) -> None:
+    frontends.chains[chain] = holding_chain(service.id, published=published)
+    frontends.held[service.id] = ""
 
 
 def _backends(topology: Topology, serving: Iterable[TaskAddresses], network: str) -> Backends:
@@ -277,6 +289,7 @@ class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
     routes: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     sealed: frozenset[int] = frozenset()
     frontends: Frontends = Frontends()
+    metered: dict[str, MeteredService] = msgspec.field(default_factory=dict[str, MeteredService])
     claims: int = 0
 
     @property
@@ -404,8 +417,10 @@ def _replace_parts(
             ports=maps(lambda part: part.frontends.ports),
             ports_at=maps(lambda part: part.frontends.ports_at),
             udp_targets=maps(lambda part: part.frontends.udp_targets),
+            held=maps(lambda part: part.frontends.held),
             problems=sorted(text for part in all_parts for text in part.frontends.problems),
         ),
+        metered=maps(lambda part: part.metered),
         claims=merged.claims + sum(p.claims for p in added) - sum(p.claims for p in removed),
     )
 
@@ -453,8 +468,20 @@ def _part(
             and (task.node != own_number or is_published)
         ),
         frontends=answering,
+        metered=_metered(service, running, own_number),
         claims=sum(len(addresses) for _, addresses in attached) + len(answering.balanced),
     )
+
+
+def _metered(
+    service: ServiceRecord | None, tasks: Iterable[TaskAddresses], node: int
+) -> dict[str, MeteredService]:
+    if service is None or not (service.metered or service.on_demand):
+        return {}
+    local = [(task, tuple(addresses.values())) for task, addresses in tasks if task.node == node]
+    every = tuple(address for _, addresses in local for address in addresses)
+    serving = {task.id: addresses for task, addresses in local if task.serving}
+    return {service.id: MeteredService(service.on_demand, every, serving)}
 
 
 def _resolve_address_conflicts(

@@ -1,0 +1,42 @@
+"""Turns samples of the kernel's counters into the figures of one task."""
+
+from collections import deque
+from typing import Final
+
+from swarmlet.model.traffic import TaskTraffic
+from swarmlet.net.plan.traffic import PacketCounts
+
+#: Seconds over which the rate of new connections is averaged.
+RATE_WINDOW: Final = 10.0
+
+
+class TaskMeter:
+    """Follows one task from its first sample on. Times are seconds of a monotonic clock."""
+
+    def __init__(self, counts: PacketCounts, now: float) -> None:
+        self.counts = counts
+        self.figures = TaskTraffic(opened=counts.opened, failed=counts.failed)
+        self._active_at = now
+        self._history = deque([(now, counts.opened)])
+
+    def update(self, counts: PacketCounts, established: int, now: float) -> bool:
+        """Take a sample; return whether the leader must hear of it."""
+        new = PacketCounts(*(a - b for a, b in zip(counts, self.counts, strict=True)))
+        if min(new) < 0:  # the rules were loaded again
+            new = counts
+        before, self.counts = self.figures, counts
+        if any(new) or established or before.open:
+            self._active_at = now
+        opened = before.opened + new.opened
+        self._history.append((now, opened))
+        while self._history[1][0] <= now - RATE_WINDOW:
+            self._history.popleft()
+        since, earlier = self._history[0]
+        self.figures = TaskTraffic(
+            open=established,
+            rate=(opened - earlier) / max(now - since, 1.0),
+            opened=opened,
+            failed=before.failed + new.failed,
+            idle=now - self._active_at,
+        )
+        return any(new) or (established, self.figures.rate) != (before.open, before.rate)

@@ -1,0 +1,175 @@
+"""Reports the traffic of this node's metered tasks, and the clients of sleeping services.
+
+It samples only while such a task runs here. The kernel announces waiting clients.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Final, Protocol
+
+import structlog
+import trio
+
+from swarmlet.agent.core.traffic import TaskMeter
+from swarmlet.errors import ForwardingFailed
+from swarmlet.net.kernel.conntrack import ConnectionCounts
+from swarmlet.net.plan.services import ServicePlan
+from swarmlet.net.plan.traffic import PacketCounts
+from swarmlet.rpc.core.messages import TrafficReport
+
+log = structlog.get_logger(__name__)
+
+#: Seconds between two samples, and for each node of a large cluster: the leader gets at most 250
+#: reports a second.
+SAMPLE_INTERVAL: Final = 2.0
+INTERVAL_PER_NODE: Final = 0.004
+
+#: Seconds after its last packet for which a client counts as waiting. TCP pauses for up to 64.
+CLIENT_TIMEOUT: Final = 70.0
+
+#: Seconds until the kernel's log is opened again after a failure.
+LOG_RETRY: Final = 10.0
+
+
+class TrafficSource(Protocol):
+    """The kernel's side (:class:`swarmlet.net.forwarder.Forwarder`)."""
+
+    async def counters(self) -> dict[str, PacketCounts]:
+        """The counters of each metered address. Raises ForwardingFailed."""
+        ...
+
+    async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
+        """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
+        ...
+
+    async def watch_held_packets(self, notify: Callable[[str, str], None]) -> None:
+        """Pass on the service and the client of held packets. Raises ForwardingFailed."""
+        ...
+
+
+class TrafficSink(Protocol):
+    """The leader's side (:class:`swarmlet.agent.session.AgentSession`)."""
+
+    def report_traffic(self, report: TrafficReport, *, changed: bool) -> None:
+        """Keep a report for the next session, and send it now if it has ``changed``."""
+        ...
+
+
+class TrafficMonitor:
+    """Connects the two."""
+
+    def __init__(self, source: TrafficSource, sink: TrafficSink) -> None:
+        self._source = source
+        self._sink = sink
+        self._plan = ServicePlan()
+        self._interval = SAMPLE_INTERVAL
+        #: The addresses of each metered task that serves here.
+        self._tasks: dict[str, tuple[str, ...]] = {}
+        self._meters: dict[str, TaskMeter] = {}
+        #: By service: the first client that waits, and when the last one has given up.
+        self._waiting: dict[str, tuple[str, float]] = {}
+        self._has_work = trio.Event()
+        self._needs_log = trio.Event()
+        self._failure = ""
+
+    def set_plan(self, plan: ServicePlan, node_count: int) -> None:
+        """Follow what the kernel holds now."""
+        before, self._plan = self._plan, plan
+        self._interval = max(SAMPLE_INTERVAL, INTERVAL_PER_NODE * node_count)
+        if plan.metered is not before.metered:
+            services = plan.metered.values()
+            self._tasks = {task: a for s in services for task, a in s.serving.items()}
+            if self._tasks:
+                self._has_work.set()
+            if any(service.on_demand for service in services):
+                self._needs_log.set()
+        if self._expire_clients():
+            self._report(changed=True)
+
+    async def run(self) -> None:
+        """Report until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_clients)
+            while True:
+                await self._has_work.wait()
+                changed = await self._try_sample()
+                self._report(changed=self._expire_clients() or changed)
+                if self._tasks or self._meters or self._waiting:
+                    await trio.sleep(self._interval)
+                else:
+                    self._has_work = trio.Event()
+
+    def _report(self, *, changed: bool) -> None:
+        report = TrafficReport(
+            tasks={task: meter.figures for task, meter in self._meters.items()},
+            waiting={service: client for service, (client, _) in self._waiting.items()},
+        )
+        self._sink.report_traffic(report, changed=changed)
+
+    async def _try_sample(self) -> bool:
+        """Return whether figures changed. After a failure there are none, so nothing sleeps."""
+        known = set(self._meters)
+        try:
+            changed, self._failure = await self._sample(self._tasks), ""
+        except ForwardingFailed as exc:
+            if exc.message != self._failure:
+                log.warning("traffic-not-counted", reason=exc.message)
+            changed, self._failure, self._meters = False, exc.message, {}
+        return changed or known != self._meters.keys()
+
+    async def _sample(self, tasks: Mapping[str, tuple[str, ...]]) -> bool:
+        counters = await self._source.counters() if tasks else {}
+        counts = {
+            task: PacketCounts(*map(sum, zip(*(counters[a] for a in addresses), strict=True)))
+            for task, addresses in tasks.items()
+            if all(address in counters for address in addresses)
+        }
+        # To count open connections, the kernel walks its whole table.
+        active = [
+            a for task in counts if not self._is_quiet(task, counts[task]) for a in tasks[task]
+        ]
+        connections = await self._source.connections(active) if active else {}
+        now, changed = trio.current_time(), False
+        self._meters = {t: self._meters.get(t) or TaskMeter(counts[t], now) for t in counts}
+        for task, meter in self._meters.items():
+            established = sum(connections[a].open for a in tasks[task] if a in connections)
+            changed |= meter.update(counts[task], established, now)
+        return changed
+
+    def _is_quiet(self, task_id: str, counts: PacketCounts) -> bool:
+        """Whether a task cannot have an open connection, not even after a slow handshake."""
+        meter = self._meters.get(task_id)
+        return meter is not None and meter.counts == counts and meter.figures.idle > CLIENT_TIMEOUT
+
+    async def _watch_clients(self) -> None:
+        await self._needs_log.wait()
+        while True:
+            try:
+                await self._source.watch_held_packets(self._on_client)
+            except ForwardingFailed as exc:
+                log.warning(
+                    "clients-not-noticed",
+                    reason=exc.message,
+                    consequence="connections through this node wake no service",
+                )
+            await trio.sleep(LOG_RETRY)
+
+    def _on_client(self, service_id: str, client: str) -> None:
+        if service_id not in self._plan.frontends.held:
+            return
+        known = self._waiting.get(service_id)
+        deadline = trio.current_time() + CLIENT_TIMEOUT
+        self._waiting[service_id] = known[0] if known else client, deadline
+        if known is None:
+            self._report(changed=True)
+            self._has_work.set()
+
+    def _expire_clients(self) -> bool:
+        """Forget clients that have a task now or gave up; return whether there were any."""
+        expired = [
+            service
+            for service, (_, deadline) in self._waiting.items()
+            if service not in self._plan.frontends.held or deadline <= trio.current_time()
+        ]
+        for service in expired:
+            del self._waiting[service]
+        return bool(expired)

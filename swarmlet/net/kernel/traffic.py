@@ -1,0 +1,67 @@
+"""Reads by netlink what the rules of :mod:`swarmlet.net.plan.traffic` count and log."""
+
+import socket
+import struct
+from collections.abc import Awaitable, Callable, Iterator
+from typing import Final
+
+import trio
+
+from swarmlet.net.core.netlink import encode_attribute, parse_attributes, parse_messages
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.conntrack import GET_ELEMENT, conntrack_socket, dump, request
+from swarmlet.net.kernel.monitor import read_datagrams
+from swarmlet.net.plan.constants import LOG_GROUP, TABLE
+from swarmlet.net.plan.traffic import PacketCounts
+
+# linux/netfilter/nf_tables.h: paths of nested attributes.
+_ELEMENTS: Final = 3
+_KEY: Final = (1, 1)
+_PACKETS: Final = (7, 2, 2)
+
+# linux/netfilter/nfnetlink_log.h
+_LOG_CONFIG: Final = 4 << 8 | 1
+_BIND: Final = encode_attribute(1, b"\1")
+_COPY_IP_HEADER: Final = encode_attribute(2, struct.pack("!IBx", 20, 2))
+_PAYLOAD: Final = 9
+_PREFIX: Final = 10
+
+
+async def read_counters(commands: CommandRunner) -> dict[str, PacketCounts]:
+    """The counters of each metered address. Raises ForwardingFailed."""
+    # Under the limiter of changes: a set that changes during its dump may lose elements.
+    return await trio.to_thread.run_sync(_read_counters, limiter=commands.limiter)
+
+
+def _read_counters() -> dict[str, PacketCounts]:
+    with conntrack_socket() as sock:
+        sets = [dict(_packets(sock, name)) for name in PacketCounts._fields]
+    return {address: PacketCounts(*(s.get(address, 0) for s in sets)) for address in sets[0]}
+
+
+def _packets(sock: socket.socket, name: str) -> Iterator[tuple[str, int]]:
+    subject = encode_attribute(1, f"{TABLE}\0".encode()) + encode_attribute(2, f"{name}\0".encode())
+    for body in dump(sock, GET_ELEMENT, subject):
+        for _, element in parse_attributes(_nested(body, _ELEMENTS)):
+            packets = int.from_bytes(_nested(element, *_PACKETS), "big")
+            yield socket.inet_ntoa(_nested(element, *_KEY)), packets
+
+
+def _nested(value: bytes, *path: int) -> bytes:
+    for kind in path:
+        value = dict(parse_attributes(value)).get(kind, b"")
+    return value
+
+
+async def watch_held_packets(notify: Callable[[str, str], Awaitable[None]]) -> None:
+    """Pass on the service and the client of each logged packet. Raises ForwardingFailed."""
+    with conntrack_socket(f"netfilter log group {LOG_GROUP}") as sock:
+        request(sock, _LOG_CONFIG, _BIND + _COPY_IP_HEADER, resource=LOG_GROUP)
+        sock.settimeout(0)
+        while True:
+            for message in parse_messages(b"".join(await read_datagrams(sock))):
+                attributes = dict(parse_attributes(message.body[4:]))
+                prefix = attributes.get(_PREFIX, b"").rstrip(b"\0").decode(errors="replace")
+                source = attributes.get(_PAYLOAD, b"")[12:16]
+                if len(source) == 4:
+                    await notify(prefix, socket.inet_ntoa(source))

@@ -1,0 +1,88 @@
+"""Rules that count the connections of tasks, and let the clients of sleeping services wait.
+
+A node counts for its own tasks, because all their packets pass its IP layer. The counters belong to
+elements of sets, so they come and go with the tasks.
+"""
+
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.net.plan.constants import EMPTY, LOG_GROUP
+from swarmlet.net.plan.ruleset import NftChain, NftSet, NftTable
+
+
+class PacketCounts(NamedTuple):
+    """The counters of one address. Each field is the name of a set."""
+
+    opened: int = 0
+    failed: int = 0
+    #: Packets of UDP and SCTP, whose flows may be in use without being new or open.
+    received: int = 0
+
+
+class MeteredService(NamedTuple):
+    """The addresses of a service's tasks on this node: of all, and by task of those that serve."""
+
+    on_demand: bool
+    addresses: tuple[str, ...]
+    serving: dict[str, tuple[str, ...]]
+
+
+_CHAINS: Final = {
+    "meter_requests": NftChain(
+        (
+            # Only the first packet of a connection is not confirmed.
+            "ct status and confirmed == 0 meta l4proto { tcp, udp, sctp } ip daddr @opened",
+            "meta l4proto { udp, sctp } ct direction original ip daddr @received",
+        ),
+        "type filter hook postrouting priority filter - 5",
+    ),
+    "meter_replies": NftChain(
+        (
+            # Only the reset that answers a SYN has sequence number 0 (RFC 9293, 3.10.7.1).
+            (
+                "tcp flags rst ct direction reply ip saddr @failed "
+                "tcp sequence 0 ip saddr @on_demand drop"
+            ),
+            (
+                "icmp type destination-unreachable ct direction reply ip saddr @failed "
+                "icmp code port-unreachable ip saddr @on_demand drop"
+            ),
+        ),
+        "type filter hook prerouting priority mangle - 4",
+    ),
+}
+
+
+def with_meters(table: NftTable, services: Collection[MeteredService]) -> NftTable:
+    """Add the counters for these services. Refusals by tasks of those on demand are dropped."""
+    if not services:
+        return table
+    addresses = {address: "" for service in services for address in service.addresses}
+    on_demand = {address: "" for s in services if s.on_demand for address in s.addresses}
+    sets = dict.fromkeys(PacketCounts._fields, NftSet("type ipv4_addr; counter", addresses))
+    sets["on_demand"] = NftSet("type ipv4_addr", on_demand)
+    return replace(table, sets=table.sets | sets, chains=table.chains | _CHAINS)
+
+
+def holding_chain(service_id: str, *, published: bool) -> NftChain:
+    """Log and drop first packets. That leaves no flow, so a repeated packet is a first one again.
+
+    A packet that could not open a connection returns, and is refused as by any empty service.
+    """
+    if published:
+        exceptions = (
+            f"ct mark set ct mark or {EMPTY:#x}",
+            "ip saddr @internal ip saddr != @egress return",
+        )
+    else:
+        exceptions = (
+            "meta l4proto != { tcp, udp, sctp } return",
+            "ip saddr . ip daddr != @pairs fib saddr type != local return",
+        )
+    log = f'log prefix "{service_id}" group {LOG_GROUP} snaplen 20 queue-threshold 1'
+    return NftChain(
+        (*exceptions, "tcp flags and syn == 0 return", f"limit rate 2/second {log}", "drop")
+    )

@@ -1,0 +1,82 @@
+"""Counters of tasks, and clients of a service that sleeps."""
+
+import select
+import socket
+from contextlib import ExitStack, closing
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.model.forwarding import Attachment
+
+from tests.netns.rig import PATIENCE, connect, eventually, exchange, tcp
+
+pytestmark = [pytest.mark.netns, pytest.mark.slow]
+
+VIP, TASK = "10.10.9.200", "10.10.9.12"
+
+
+def prepare(lan, **flags):
+    """Only web2 serves. Returns each way to it."""
+    lan.tables.services["web"] = replace(lan.tables.services["web"], **flags)
+    lan.change("web1", serving=False)
+    return [
+        (lan.client, "10.88.0.1", 8080),
+        (lan.client, "10.88.0.2", 8080),
+        (lan.hosts[1].space, "127.0.0.1", 8080),
+        (lan.hosts[2].space, "127.0.0.1", 8080),
+        (lan.containers["web1"].space, VIP, 80),
+        (lan.containers["web2"].space, VIP, 80),
+    ]
+
+
+def counters(lan):
+    return lan.hosts[2].order("counters")[TASK]
+
+
+def test_each_connection_is_counted_once_whichever_way_it_takes(fresh):
+    ways = prepare(fresh, metered=True)
+    for way in ways:
+        tcp(*way)
+    with pytest.raises(ConnectionRefusedError):
+        tcp(fresh.containers["web1"].space, VIP, 81)
+    with fresh.client.socket(socket.SOCK_DGRAM) as flow:
+        flow.connect(("10.88.0.1", 5353))
+        for _ in range(3):
+            exchange(flow)
+    tcp(fresh.containers["web2"].space, "10.10.9.11", 80)
+    fresh.task("web3", 2, Attachment("red", "10.10.9.13"))
+    fresh.give()
+    tcp(fresh.containers["web1"].space, "10.10.9.13", 80)
+    assert fresh.hosts[2].order("counters") == {TASK: [8, 1, 3], "10.10.9.13": [1, 0, 0]}
+    assert fresh.hosts[1].order("counters") == {"10.10.9.11": [1, 0, 0]}
+
+
+def test_clients_wait_for_a_task_and_then_until_it_listens(fresh):
+    fresh.network("blue", 10)
+    fresh.service("other", Attachment("blue", "10.10.10.200"))
+    fresh.task("other1", 1, Attachment("blue", "10.10.10.11"))
+    ways = prepare(fresh, on_demand=True)
+    fresh.change("web2", serving=False)
+    fresh.containers["web2"].server.close()
+    fresh.settle()
+    assert fresh.hosts[2].order("differences") == []
+    with pytest.raises(ConnectionRefusedError):
+        connect(fresh.containers["other1"].space, (VIP, 80))
+    with ExitStack() as stack:
+        clients = [stack.enter_context(place.socket()) for place, _, _ in ways]
+        for sock, (_, address, port) in zip(clients, ways, strict=True):
+            sock.settimeout(0)
+            sock.connect_ex((address, port))
+        service, client = fresh.hosts[1].order("held")
+        assert service == "web"
+        assert client in {"10.88.0.100", "127.0.0.1", "10.10.9.11"}
+        fresh.change("web2", serving=True)
+        flow = stack.enter_context(fresh.client.socket(socket.SOCK_DGRAM))
+        flow.connect(("10.88.0.1", 5353))
+        flow.send(b"x")
+        eventually(lambda: counters(fresh)[1] > len(ways))
+        assert select.select([flow], clients, [], 0) == ([], [], [])
+        stack.enter_context(closing(fresh.serve(fresh.containers["web2"].space, "late", 80)))
+        for sock in (*clients, flow):
+            sock.settimeout(PATIENCE)
+            assert exchange(sock).startswith("late ")
