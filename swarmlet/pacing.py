@@ -4,7 +4,9 @@ trio runs all runnable tasks before it looks at sockets and timers again. A chec
 thousand tasks therefore does not keep the loop responsive: the tasks need one budget between them.
 """
 
+import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from typing import Final, TypeVar
 
 import trio
@@ -57,6 +59,29 @@ class Pacer:
             if now() >= deadline:
                 return True
         return False
+
+
+class ThreadPacer:
+    """Gives a worker thread at most one time slice in each round of the loop.
+
+    The loop drops the interpreter's lock at each system call, and a busy thread then keeps it for
+    5 ms. To release the lock is no cure: on a busy machine the thread has it back before the loop
+    wakes up. So the thread waits for the loop.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.thread_time) -> None:
+        self._clock = clock
+        self._deadline: float | None = None
+
+    def pause(self) -> None:
+        """Call this between short steps. It does nothing outside trio's worker threads."""
+        now = self._clock()
+        if self._deadline is None:
+            self._deadline = now + TIME_SLICE
+        elif now >= self._deadline:
+            self._deadline = None
+            with suppress(RuntimeError):
+                trio.from_thread.run_sync(lambda: None)
 
 
 class RateLimiter:

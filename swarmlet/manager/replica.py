@@ -1,6 +1,5 @@
 """This manager's copy of the cluster state, its watchers, and the log of the latest events."""
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -9,6 +8,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from swarmlet.pacing import ThreadPacer
 from swarmlet.state import commands, events, fsm, snapshot
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import ChangeSet, Store, StoreView
@@ -70,7 +70,7 @@ class Replica:
         batch = commands.decode(command)
         outcomes = fsm.apply(self._store, batch, index)
         if not batch.commands:
-            self._digest_checkpoint = index, snapshot.digest(self._store, _release_gil)
+            self._digest_checkpoint = index, snapshot.digest(self._store, ThreadPacer().pause)
         written, notices = self._store.take_written(), self._store.take_notices()
         for event in events.entry_events(written, notices, batch.at):
             self.event_log.publish(event)
@@ -82,7 +82,7 @@ class Replica:
 
     def snapshot(self) -> Callable[[], bytes]:
         """Freeze the state; the result encodes it."""
-        return snapshot.snapshot_store(self._store, _release_gil)
+        return snapshot.snapshot_store(self._store, ThreadPacer().pause)
 
     def take_checkpoint(self) -> tuple[int, Callable[[], bytes]] | None:
         """The last entry without commands, and what computes a digest of the state there; once."""
@@ -115,11 +115,6 @@ class Replica:
             yield watch
         finally:
             self._watches.discard(watch)
-
-
-def _release_gil() -> None:
-    """Let the event loop run. Otherwise it waits 5 ms for a busy thread after each system call."""
-    time.sleep(0)
 
 
 # --- event log ----------------------------------------------------------------------------------
