@@ -66,7 +66,7 @@ class _Pinger:
         self._replies: dict[str, Connectivity] = {}
         self._requests_seen: dict[str, Connectivity] = {}
         self._full: dict[str, trio.Event] = {}
-        self._limit = trio.CapacityLimiter(AT_ONCE)
+        self._limit = trio.Semaphore(AT_ONCE)
 
     async def ping_all(self, addresses: Sequence[str]) -> PingResults:
         self._replies = dict.fromkeys(addresses, Connectivity.NONE)
@@ -76,18 +76,21 @@ class _Pinger:
             listening.start_soon(self._listen)
             async with trio.open_nursery() as senders:
                 for number, address in enumerate(addresses):
+                    await self._limit.acquire()  # a thousand new tasks at once stall the loop
                     senders.start_soon(self._ping, address, number & 0xFFFF)
             listening.cancel_scope.cancel()
         return PingResults(self._replies, self._requests_seen)
 
     async def _ping(self, address: str, number: int) -> None:
-        async with self._limit:
+        try:
             for _ in range(TRIES):
                 await self._send(address, number, SMALL)
                 await self._send(address, number, self._mtu)
                 with trio.move_on_after(ANSWER_WITHIN):
                     await self._full[address].wait()
                     return
+        finally:
+            self._limit.release()
 
     async def _send(self, address: str, number: int, size: int) -> None:
         packet = icmp.echo_request(self._ident, number, size=size)
