@@ -387,7 +387,7 @@ class Dispatcher:
             self._liveness.on_heartbeat(session.node_id)
             match message:
                 case Heartbeat():
-                    await session.channel.send(HeartbeatResponse(shift=self._beat_shift()))
+                    await session.channel.reply(HeartbeatResponse(shift=self._beat_shift()))
                 case StatusReport():
                     # Agents keep a window far below this: to stop reading here would be to stop
                     # hearing their beats.
@@ -430,7 +430,7 @@ class Dispatcher:
             self._last_report[node_id] = commits[-1]
             await commits[-1].wait()
         open_reports.discard(report.seq)
-        await session.channel.send(StatusAck(seq=report.seq))
+        await session.channel.reply(StatusAck(seq=report.seq))
 
     def _period(self) -> float:
         return self._settings[Role.WORKER].heartbeat / SECOND

@@ -12,6 +12,7 @@ import trio
 
 from swarmlet.errors import Unavailable, first_of
 from swarmlet.rpc.core.frames import MAX_FRAME, FrameDecoder, RemoteProtocolError, encode_frame
+from swarmlet.rpc.tls_stream import TlsStream
 
 log = structlog.get_logger()
 
@@ -141,14 +142,26 @@ class Channel(Generic[_In]):
 
     async def send(self, *messages: msgspec.Struct) -> None:
         """Send messages, in one write. Raises ConnectionLost."""
+        await self.reply(*messages)
+        await trio.lowlevel.cancel_shielded_checkpoint()
+
+    async def reply(self, *messages: msgspec.Struct) -> None:
+        """As :meth:`send`, for a task that waits next: it yields only if the kernel is behind.
+
+        Every heartbeat comes here. A timeout, a lock and a turn of the loop would together take
+        longer than the write.
+        """
+        await trio.lowlevel.checkpoint_if_cancelled()
         data = b"".join([encode_frame(msgspec.msgpack.encode(message)) for message in messages])
-        # Every heartbeat comes here. Generator-based context managers and the turn of the loop
-        # that taking a free lock costs would together take longer than the write.
-        with trio.CancelScope(deadline=trio.current_time() + SEND_TIMEOUT):
+        if isinstance(self.stream, TlsStream) and not self._lock.locked():
+            data = data[self.stream.send_nowait(data) :]
+            if not data:
+                return
+        with trio.move_on_after(SEND_TIMEOUT):
             if self._lock.locked():
                 await self._lock.acquire()
             else:
-                self._lock.acquire_nowait()
+                self._lock.acquire_nowait()  # no other task may come between a write and its rest
             try:
                 return await self.stream.send_all(data)
             except _BROKEN as exc:
