@@ -177,14 +177,13 @@ def _weight(task: Task) -> int:
 
 def networks_on(view: StoreView, node_id: str) -> frozenset[str]:
     """The networks that a node takes part in: those of its containers, and of its living tasks."""
-    tasks = (t.attachments for t in view.tasks_on_node(node_id) if not t.status.state.ended)
-    container_attachments = (c.attachments for c in view.containers_on_node(node_id))
-    return frozenset(
-        attachment.network_id
-        for attachments in (*tasks, *container_attachments)
-        for attachment in attachments
-        if attachment.address
-    )
+    containers = view.containers_on_node(node_id)
+    found = {a.network_id for c in containers for a in c.attachments if a.address}
+    for task in view.tasks_on_node(node_id):
+        for a in task.attachments:
+            if a.network_id not in found and a.address and not task.status.state.ended:
+                found.add(a.network_id)
+    return frozenset(found)
 
 
 def is_published(service: Service | None) -> bool:

@@ -1,7 +1,7 @@
 """The records that nodes forward by: encoded once, and published to the nodes that need them.
 
 Each record belongs to topics (:func:`swarmlet.control.forwarding.topics`). A node's feed subscribes
-to topics and keeps no copy of what it sent, only references to the changes that it has yet to send.
+to topics and keeps no copy of what it sent, only its position in the logs of their changes.
 """
 
 import math
@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import Any, Final, TypeVar
 
+import msgpack
 import msgspec
 from msgspec.structs import replace
 
@@ -43,13 +44,18 @@ _FIELDS: Final[dict[type[ForwardingRecord], str]] = {
 #: Fields of one message. The encoder copies Raw values as they are, so they stand in for records.
 _Page = dict[str, Any]
 
+#: Rows for one field of a message: encoded records, or identifiers for :data:`_GONE`.
+_Rows = tuple[str, list[Any]]
+
+_GONE: Final = "gone"
+
 
 class EncodedRecord(msgspec.Struct, frozen=True, gc=False):
     """A record as it is sent. ``exposure`` is every topic that it has ever been in."""
 
     id: str
     field: str
-    data: msgspec.Raw
+    data: bytes
     topics: tuple[str, ...]
     exposure: tuple[str, ...]
 
@@ -63,15 +69,51 @@ class TopicSnapshot:
     def __init__(self, topic: str, records: list[EncodedRecord]) -> None:
         self.size = len(records)
         self.stale: set[str] = set()
-        self._source = _pages(records, frozenset({topic}))
+        self._source = _pages(_rows(records, frozenset({topic})))
         self._pages: list[_Page] = []
 
     def __iter__(self) -> Iterator[_Page]:
         """Each page is encoded when it is first needed."""
         for number in range(math.ceil(self.size / MAX_RECORDS)):
             if number == len(self._pages):
-                self._pages.append({name: _raw(rows) for name, rows in next(self._source).items()})
+                self._pages.append(next(self._source))
             yield self._pages[number]
+
+
+class ChangeLog:
+    """The changes to one field of a topic that some feed has yet to send.
+
+    It holds only the latest row of each record. So a feed takes a slice, whatever is in it.
+    """
+
+    def __init__(self) -> None:
+        #: The feeds that are behind, each with the position of its next row; the lowest first.
+        self.cursors: dict[ForwardingSync, int] = {}
+        self._first = 0
+        self._rows: list[bytes | str | None] = []
+        self._positions: dict[str, int] = {}
+
+    @property
+    def end(self) -> int:
+        """The position of the next row."""
+        return self._first + len(self._rows)
+
+    def put(self, ident: str, row: bytes | str | None) -> None:
+        """Replace the row of a record; None only removes it."""
+        if (position := self._positions.pop(ident, None)) is not None:
+            self._rows[position - self._first] = None
+        self._positions[ident] = self.end
+        self._rows.append(row)
+
+    def take(self, feed: "ForwardingSync") -> list[Any]:
+        """The rows that a feed has yet to send. Those that all feeds have sent are dropped."""
+        rows = list(filter(None, self._rows[self.cursors.pop(feed) - self._first :]))
+        oldest = next(iter(self.cursors.values()), self.end)
+        if 2 * (oldest - self._first) > len(self._rows):
+            del self._rows[: oldest - self._first]
+            self._first = oldest
+            self._positions = {i: p for i, p in self._positions.items() if p >= oldest}
+        return rows
 
 
 class RecordTable:
@@ -83,7 +125,9 @@ class RecordTable:
         self.members: dict[str, set[str]] = {}
         self.subscribers: dict[str, set[ForwardingSync]] = {}
         self.lagging: dict[str, set[ForwardingSync]] = {}
-        self._changed: defaultdict[str, list[str]] = defaultdict(list)
+        #: By topic and field: the changes that are published, and those that are not yet.
+        self.logs: dict[tuple[str, str], ChangeLog] = {}
+        self._changed = defaultdict[tuple[str, str], dict[str, bytes | str | None]](dict)
         self._snapshots: dict[str, TopicSnapshot] = {}
         #: Whether a change that is not published yet must not wait.
         self.urgent = False
@@ -101,10 +145,12 @@ class RecordTable:
         else:
             self.records[ident] = new
         for topic in {*before, *after}:
-            self._changed[topic].append(ident)
-            if topic in after:
+            if new and topic in after:
+                self._changed[topic, new.field][ident] = new.data
                 self.members.setdefault(topic, set()).add(ident)
-            else:
+            elif old:
+                self._changed[topic, old.field][ident] = None
+                self._changed[topic, _GONE][ident] = ident
                 _discard(self.members, topic, ident)
             if snapshot := self._snapshots.get(topic):
                 snapshot.stale.add(ident)
@@ -124,14 +170,20 @@ class RecordTable:
         return ident in self.members.get(forwarding.PUBLISHED, ())
 
     def publish(self) -> "set[ForwardingSync]":
-        """Hand the changes since the last call to their subscribers, and return those."""
+        """Log the changes since the last call; return the feeds that fall behind in a log."""
         notified: set[ForwardingSync] = set()
         self.urgent = False
         while self._changed:
-            topic, idents = self._changed.popitem()
-            for feed in self.subscribers.get(topic, ()):
-                feed.enqueue(topic, idents)
+            (topic, field), rows = self._changed.popitem()
+            if topic not in self.subscribers:
+                continue
+            log = self.logs.setdefault((topic, field), ChangeLog())
+            for feed in self.subscribers[topic].difference(log.cursors):
+                log.cursors[feed] = log.end
+                feed.mark_behind(topic, field)
                 notified.add(feed)
+            for ident, row in rows.items():
+                log.put(ident, row)
         return notified
 
     def unconfirmed(self, topics: Collection[str]) -> dict[str, int]:
@@ -151,6 +203,7 @@ class ForwardingSync:
         self._table = table
         self._topics: frozenset[str] = frozenset()
         self._pending: list[Collection[str]] = []
+        self._unread_logs: list[tuple[str, str]] = []
         self._seq = 0
         self._confirmation_seq = 0  # of the latest message that asks for a confirmation
         #: False while the node may still forward by the records of an earlier session.
@@ -158,7 +211,12 @@ class ForwardingSync:
         #: By topic: the number of the message with its latest change, until the node confirms it.
         self.unconfirmed: dict[str, int] = {}
 
-    def enqueue(self, topic: str, idents: Collection[str]) -> None:
+    def mark_behind(self, topic: str, field: str) -> None:
+        """Include the rest of a log in the next message."""
+        self._unread_logs.append((topic, field))
+        self._enqueue(topic, ())
+
+    def _enqueue(self, topic: str, idents: Collection[str]) -> None:
         """Include these records of a topic in the next message."""
         self._pending.append(idents)
         if topic not in self.unconfirmed:
@@ -184,6 +242,7 @@ class ForwardingSync:
 
     def close(self) -> None:
         """Leave the table."""
+        self._read_logs()
         for topic in self._topics:
             _discard(self._table.subscribers, topic, self)
         for topic in self.unconfirmed:
@@ -194,7 +253,9 @@ class ForwardingSync:
         snapshots = self._subscribe(forwarding.subscriptions(view, self.node_id))
         if not self._pending:
             return ()
-        idents = set[str]().union(*self._pending)
+        logged = self._read_logs()
+        # A record that left one topic may be in another one, or be back.
+        idents = set[str]().union(*self._pending, logged.pop(_GONE, ()))
         self._pending = []
         self._seq += 1
         node, cluster = view.node(self.node_id), view.cluster
@@ -205,8 +266,25 @@ class ForwardingSync:
             data_port=cluster.data_port if cluster else DEFAULT_DATA_PORT,
         )
         records = self._table.records
-        changes = [records.get(ident, ident) for ident in idents]
-        return _messages(header, chain(*snapshots, _pages(changes, self._topics)))
+        deleted = idents.difference(records)
+        others = _rows([records[ident] for ident in idents - deleted], self._topics)
+        rows = chain(logged.items(), [(_GONE, list(deleted))], others)
+        return _messages(header, chain(*snapshots, _pages(rows)))
+
+    def _read_logs(self) -> dict[str, list[Any]]:
+        """Catch up with all logs; return the rows that concern the node, by field."""
+        fields: dict[str, list[Any]] = {}
+        merged: set[str] = set()
+        while self._unread_logs:
+            topic, field = key = self._unread_logs.pop()
+            rows = self._table.logs[key].take(self)
+            if not self._table.logs[key].cursors:
+                del self._table.logs[key]
+            if field == _GONE or topic in self._topics:
+                if field in fields:
+                    merged.add(field)
+                fields.setdefault(field, []).extend(rows)
+        return fields | {field: list(dict.fromkeys(fields[field])) for field in merged}
 
     def _subscribe(self, topics: frozenset[str]) -> list[TopicSnapshot]:
         """Enter and leave topics; return the snapshots to send before the pending changes."""
@@ -215,9 +293,9 @@ class ForwardingSync:
             self._confirmation_seq = self._seq + 1  # so that old topics are forgotten
             if topic in topics and (snapshot := self._table.snapshot(topic)):
                 snapshots.append(snapshot)
-                self.enqueue(topic, snapshot.stale)
+                self._enqueue(topic, snapshot.stale)
             else:
-                self.enqueue(topic, self._table.members.get(topic, ()))
+                self._enqueue(topic, self._table.members.get(topic, ()))
             if topic in topics:
                 self._table.subscribers.setdefault(topic, set()).add(self)
             else:
@@ -232,25 +310,44 @@ def _encode(view: StoreView, ident: str, exposure: tuple[str, ...]) -> EncodedRe
         return None
     topics = forwarding.topics(view, record)
     exposure = tuple(dict.fromkeys(exposure + topics)) if exposure else topics
-    return EncodedRecord(ident, _FIELDS[type(record)], _raw(record), topics, exposure)
+    data = msgspec.msgpack.encode(record)
+    return EncodedRecord(ident, _FIELDS[type(record)], data, topics, exposure)
 
 
-def _raw(value: object) -> msgspec.Raw:
-    return msgspec.Raw(msgspec.msgpack.encode(value))
-
-
-def _pages(changes: Sequence[EncodedRecord | str], topics: frozenset[str]) -> Iterator[_Page]:
-    """Cut changes into one page or more. A bare identifier stands for a deleted record."""
-    for start in range(0, max(len(changes), 1), MAX_RECORDS):
-        page: defaultdict[str, list[msgspec.Raw | str]] = defaultdict(list)
-        for change in changes[start : start + MAX_RECORDS]:
-            if isinstance(change, str):
-                page["gone"].append(change)
-            elif topics.isdisjoint(change.topics):
-                page["gone"].append(change.id)
+def _rows(records: Sequence[EncodedRecord], topics: frozenset[str]) -> Iterator[_Rows]:
+    """Sort records into fields, a page at a time. Those outside the topics are gone."""
+    for start in range(0, len(records), MAX_RECORDS):
+        fields: defaultdict[str, list[bytes | str]] = defaultdict(list)
+        for record in records[start : start + MAX_RECORDS]:
+            if topics.isdisjoint(record.topics):
+                fields[_GONE].append(record.id)
             else:
-                page[change.field].append(change.data)
-        yield {name: tuple(rows) for name, rows in page.items()}
+                fields[record.field].append(record.data)
+        yield from fields.items()
+
+
+def _pages(fields: Iterable[_Rows]) -> Iterator[_Page]:
+    """Cut rows into one page or more."""
+    page: dict[str, list[Any]] = {}
+    room = MAX_RECORDS
+    for field, rows in fields:
+        start = 0
+        while start < len(rows):
+            if not room:
+                yield _encode_page(page)
+                page, room = {}, MAX_RECORDS
+            part = rows[start : start + room]
+            page.setdefault(field, []).extend(part)
+            start, room = start + len(part), room - len(part)
+    yield _encode_page(page)
+
+
+def _encode_page(page: dict[str, list[Any]]) -> _Page:
+    header = msgpack.Packer(buf_size=16).pack_array_header
+    return {
+        field: tuple(rows) if field == _GONE else msgspec.Raw(b"".join([header(len(rows)), *rows]))
+        for field, rows in page.items()
+    }
 
 
 def _messages(header: ForwardingUpdate, pages: Iterator[_Page]) -> Iterator[ForwardingUpdate]:

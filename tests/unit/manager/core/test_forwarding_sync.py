@@ -1,8 +1,10 @@
 """What nodes are told to forward by, and that a task stops only when nobody sends it clients."""
 
+from random import Random
+
 import pytest
 import trio
-from swarmlet.manager.core.forwarding_sync import ForwardingSync, RecordTable
+from swarmlet.manager.core.forwarding_sync import ChangeLog, ForwardingSync, RecordTable
 from swarmlet.model.forwarding import TaskRecord
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import (
@@ -293,3 +295,18 @@ async def test_no_node_sends_clients_to_a_task_whose_engine_went_down(rig, autoj
             await runs(rig, "t1", "w1", halted=halted)
             (record,) = (await news(far)).tasks
             assert (record.id, record.serving) == ("t1", not halted)
+
+
+def test_a_log_gives_each_feed_the_latest_rows_since_its_last_read():
+    rng, log = Random(1), ChangeLog()
+    unread = {ForwardingSync(f"w{n}", RecordTable()): dict[str, str | None]() for n in range(4)}
+    for number in range(2000):
+        ident, row = f"t{rng.randrange(12)}", rng.choice((None, f"row {number}"))
+        for feed, rows in unread.items():
+            log.cursors.setdefault(feed, log.end)
+            rows[ident] = row
+        log.put(ident, row)
+        reader = rng.choice(list(unread))
+        assert sorted(log.take(reader)) == sorted(filter(None, unread[reader].values()))
+        unread[reader].clear()
+    assert len(log._rows) < 50
