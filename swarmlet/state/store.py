@@ -100,6 +100,14 @@ class StoreView(Protocol):
         """Identifiers of the nodes that are down."""
         ...
 
+    def manager_addrs(self) -> Mapping[str, str]:
+        """The addresses of managers, by node."""
+        ...
+
+    def tunnel_key_owners(self, key: str) -> Collection[str]:
+        """Identifiers of the nodes that have announced this public key."""
+        ...
+
     def service(self, service_id: str) -> Service | None:
         """The service of that identifier."""
         ...
@@ -298,6 +306,8 @@ class Store:
         self._containers_by_node: dict[str, dict[str, AttachedContainer]] = {}
         self._nodes: dict[str, Node] = {}
         self._down: set[str] = set()
+        self._manager_addrs: dict[str, str] = {}
+        self._nodes_by_key: dict[str, dict[str, None]] = {}
         self._services: dict[str, Service] = {}
         #: Labels of removed services; an entry goes with the last task of its service.
         self.tombstones: dict[str, Labels] = {}
@@ -335,6 +345,14 @@ class Store:
     def down_nodes(self) -> AbstractSet[str]:
         """See :class:`StoreView`."""
         return self._down
+
+    def manager_addrs(self) -> Mapping[str, str]:
+        """See :class:`StoreView`."""
+        return self._manager_addrs
+
+    def tunnel_key_owners(self, key: str) -> Collection[str]:
+        """See :class:`StoreView`."""
+        return self._nodes_by_key.get(key, ())
 
     def service(self, service_id: str) -> Service | None:
         """See :class:`StoreView`."""
@@ -482,17 +500,28 @@ class Store:
         if tables.is_edit(old, node):
             self._edit_indexes[node.id] = node.version
         self._nodes[node.id] = node
-        self._down.discard(node.id)
+        if old is not None:
+            self._unindex_node(old)
+        if node.manager_addr:
+            self._manager_addrs[node.id] = node.manager_addr
+        for key in _tunnel_keys(node):
+            self._nodes_by_key.setdefault(key, {})[node.id] = None
         if node.status.state is NodeState.DOWN:
             self._down.add(node.id)
         self.change.nodes.add(node.id)
 
     def delete_node(self, node_id: str) -> None:
         """Remove a node; its tasks stay."""
+        self._unindex_node(self._nodes[node_id])
         self._record_write(self._nodes.pop(node_id), None)
         self._edit_indexes.pop(node_id, None)
-        self._down.discard(node_id)
         self.change.nodes.add(node_id)
+
+    def _unindex_node(self, node: Node) -> None:
+        self._down.discard(node.id)
+        self._manager_addrs.pop(node.id, None)
+        for key in _tunnel_keys(node):
+            _discard(self._nodes_by_key, key, node.id)
 
     def put_network(self, network: Network) -> None:
         """Insert a network. Its range of addresses never changes."""
@@ -736,6 +765,11 @@ def ingress_ports(ports: tuple[PortConfig, ...]) -> list[PortKey]:
         for port in ports
         if port.publish_mode != "host" and port.published_port
     ]
+
+
+def _tunnel_keys(node: Node) -> Iterable[str]:
+    tunnel = node.description.tunnel if node.description else None
+    return filter(None, tunnel.lanes) if tunnel else ()
 
 
 def _is_steady(task: Task) -> bool:

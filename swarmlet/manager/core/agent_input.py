@@ -77,15 +77,8 @@ def with_own_keys(view: StoreView, node_id: str, description: NodeDescription) -
     stored = view.node(node_id)
     if stored and stored.description and stored.description.tunnel == tunnel:
         return description
-    own_keys = set(filter(None, tunnel.lanes))
-    for node in view.nodes():
-        other_tunnel = node.description.tunnel if node.description else None
-        if (
-            node.id != node_id
-            and other_tunnel is not None
-            and not own_keys.isdisjoint(other_tunnel.lanes)
-        ):
-            return replace(description, tunnel=None)
+    if any(owner != node_id for key in tunnel.lanes for owner in view.tunnel_key_owners(key)):
+        return replace(description, tunnel=None)
     return description
 
 

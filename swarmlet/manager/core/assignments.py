@@ -22,8 +22,7 @@ MAX_ASSIGNMENTS: Final = 4 << 20
 
 def manager_peers(view: StoreView) -> tuple[Peer, ...]:
     """The managers that agents may turn to."""
-    peers = [Peer(node.id, node.manager_addr) for node in view.nodes() if node.manager_addr]
-    return tuple(sorted(peers, key=lambda peer: peer.id))
+    return tuple(Peer(*entry) for entry in sorted(view.manager_addrs().items()))
 
 
 def session_settings(view: StoreView) -> dict[Role, SessionSettings]:
