@@ -75,6 +75,9 @@ OWN_ANSWER: Final = 0.25
 #: Heartbeats that arrive together in a large cluster: a wake-up costs more than a heartbeat does.
 BEAT_GROUP: Final = 20
 
+#: The part of a heartbeat over which a large cluster is told new settings.
+SETTINGS_SPREAD: Final = 0.1
+
 #: Where a daemon listens unless it says otherwise.
 DEFAULT_PORT: Final = 2377
 
@@ -155,12 +158,15 @@ class Dispatcher:
             before = self._settings
             settings = self._settings = assignments.session_settings(view)
             affected = self.sessions if reset or settings != before else change.nodes
-            for session in filter(None, map(self.sessions.get, affected)):
+            size = settings[Role.WORKER].cluster_size
+            spacing = SETTINGS_SPREAD * self._period() / size if size else 0.0
+            for position, session in enumerate(filter(None, map(self.sessions.get, affected))):
                 node = view.node(session.node_id)
                 if node is None:
                     session.scope.cancel()  # removed: its next connection is told so
                 else:
-                    session.set_settings(settings[roles.effective_role(node)])
+                    role = roles.effective_role(node)
+                    session.set_settings(settings[role], delay=position * spacing)
 
     async def serve(
         self, stream: trio.abc.Stream, node_id: str, host: str, *, caller: str = ""

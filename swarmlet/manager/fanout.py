@@ -40,6 +40,9 @@ JOIN_BURST: Final = 8
 #: Sessions that begin to send in one round of the loop.
 _SENDERS: Final = 16
 
+#: Seconds between the timers of two sessions: hundreds that fire together stall the loop.
+_STAGGER: Final = 0.0003
+
 #: Messages in the first write: the usual update is tasks with their records.
 _FIRST_WRITE: Final = 2
 
@@ -68,7 +71,7 @@ class Fanout:
         self._pacer = Pacer()
         self._readers = trio.Semaphore(_SENDERS)
         self._writers = trio.Semaphore(_SENDERS)
-        self._last_slot = float("-inf")
+        self._last_slot = self._last_timer = float("-inf")
         #: Nodes before their first session, and whether a record of one is not published yet.
         self._joining: set[str] = set()
         self._unannounced = False
@@ -237,7 +240,8 @@ class Fanout:
             now = trio.current_time()
             slot = max(self._last_slot, now - RECORD_BURST * spacing) + spacing
             self._last_slot = min(slot, now + spacing * len(self._sessions))
-            session.flush_records(deadline=self._last_slot)
+            self._last_timer = max(self._last_timer, now) + _STAGGER
+            session.flush_records(deadline=max(self._last_slot, self._last_timer))
 
     # --- withdrawals ----------------------------------------------------------------------------
 

@@ -32,6 +32,7 @@ from swarmlet.manager.loops import (
     STEP_ITEMS,
     LoopSpec,
     ReconcileLoop,
+    debounce_time,
 )
 from swarmlet.manager.membership import MembershipServer, NodeProbe
 from swarmlet.manager.proposer import Committer, Proposer
@@ -84,7 +85,7 @@ class Leader:
         self._reach = reach
         self._now = now
         self._rng = rng
-        self._committer = Committer(proposer)
+        self._committer = Committer(proposer, linger=lambda: debounce_time(replica.view) / 2)
         self._detector = FailureDetector(self._settings(), trio.current_time(), own_id=reach.me)
         self._liveness_due = trio.Event()
         self._warned_members: set[str] = set()

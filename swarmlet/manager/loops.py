@@ -54,6 +54,11 @@ DEBOUNCE_NODES: Final = 50
 DEBOUNCE: Final = 0.1
 
 
+def debounce_time(view: StoreView) -> float:
+    """Seconds for which changes gather in this cluster."""
+    return DEBOUNCE if len(view.nodes()) >= DEBOUNCE_NODES else 0.0
+
+
 class LoopSpec(NamedTuple):
     """What makes one loop: which identifiers a change makes dirty, and what is decided of them.
 
@@ -120,8 +125,8 @@ class ReconcileLoop:
                     pause = min(2 * pause, MAX_CONFLICT_PAUSE)
 
     async def _debounce(self) -> None:
-        if len(self._replica.view.nodes()) >= DEBOUNCE_NODES:
-            await trio.sleep(DEBOUNCE)
+        if pause := debounce_time(self._replica.view):
+            await trio.sleep(pause)
 
     async def _decide(
         self, watch: Watch, dirty: set[DirtyKey], alarms: WakeupTimers

@@ -318,11 +318,18 @@ async def retry_on_conflict(write: Callable[[], Awaitable[T]], *, tries: int = W
 #: that a Raft entry may have, and some hundred statuses, which are applied in one step.
 MAX_BATCH: Final = 64 << 10
 
+#: Commands in one proposal: all who wait for them wake up, and answer, in one round of the loop.
+MAX_COMMANDS: Final = 100
+
 
 class Committer:
-    """Proposes queued commands in order; each waiter is told when its command is committed."""
+    """Proposes queued commands in order; each waiter is told when its command is committed.
 
-    def __init__(self, proposer: Proposer) -> None:
+    ``linger`` gives the seconds for which commands gather after a batch that was not full.
+    """
+
+    def __init__(self, proposer: Proposer, *, linger: Callable[[], float] = lambda: 0.0) -> None:
+        self._linger = linger
         self._proposer = proposer
         self._queue: deque[tuple[AnyCommand, int, trio.Event]] = deque()
         self._wake = trio.Event()
@@ -339,11 +346,13 @@ class Committer:
         while True:
             await self._wake.wait()
             commands, waiting = self._next_batch()
-            if not self._queue:
+            if drained := not self._queue:
                 self._wake = trio.Event()
             await self._commit(commands)
             for done in waiting:
                 done.set()
+            if drained and (linger := self._linger()):
+                await trio.sleep(linger)
 
     def _next_batch(self) -> tuple[list[AnyCommand], list[trio.Event]]:
         """The next batch."""
@@ -355,6 +364,8 @@ class Committer:
             commands.append(command)
             waiting.append(done)
             capacity -= size
+            if len(commands) == MAX_COMMANDS:
+                break
         return commands, waiting
 
     async def _commit(self, commands: list[AnyCommand]) -> None:

@@ -114,11 +114,11 @@ class DispatcherSession:
             size = self._settings.cluster_size if self._settings else 0
             self._wake(self._assigned_at + min(START_SPACING * size, MAX_START_SPACING))
 
-    def set_settings(self, settings: SessionSettings) -> None:
+    def set_settings(self, settings: SessionSettings, *, delay: float = 0.0) -> None:
         """Send these if they differ from what the agent knows."""
         if self._settings != settings:
             self._settings = settings
-            self._wake()
+            self._wake(trio.current_time() + delay)
 
     def _wake(self, earliest: float = -math.inf) -> None:
         due = max(earliest, trio.current_time() + FLUSH_DELAY)

@@ -3,7 +3,7 @@
 from itertools import pairwise
 
 import trio
-from swarmlet.pacing import TIME_SLICE, Pacer, RateLimiter
+from swarmlet.pacing import TIME_SLICE, Pacer, RateLimiter, ThreadPacer
 from trio.testing import assert_no_checkpoints
 
 
@@ -39,3 +39,22 @@ async def test_a_burst_passes_at_once_and_the_rest_at_the_rate(autojump_clock):
         await limiter.wait()
         times.append(trio.current_time())
     assert times == [0, 0, 0, 0.5, 1]
+
+
+async def test_a_thread_gets_one_slice_a_round():
+    steps, seen = [0], [0]
+    pacer = ThreadPacer(clock=lambda: steps[0] * TIME_SLICE * 0.4)
+
+    def work() -> None:
+        for _ in range(100):
+            steps[0] += 1
+            pacer.pause()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(trio.to_thread.run_sync, work)
+        while seen[-1] < 100:
+            await trio.lowlevel.checkpoint()
+            seen.append(steps[0])
+    # A slice has four steps; one may end and the next begin between two looks.
+    assert max(after - before for before, after in pairwise(seen)) <= 8
+    work()  # on the loop itself it must not wait

@@ -2,7 +2,7 @@
 
 import trio
 from swarmlet.consensus.interface import ApplyResult, ProposalId
-from swarmlet.manager.proposer import MAX_BATCH, Committer
+from swarmlet.manager.proposer import MAX_BATCH, MAX_COMMANDS, Committer
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.state.commands import DeleteTasks, ReportTasks, TaskReport
 
@@ -69,3 +69,16 @@ async def test_commit_is_tried_again_until_there_is_a_quorum(autojump_clock, nur
     rig.consensus.gain_leadership()
     await done.wait()
     nursery.cancel_scope.cancel()
+
+
+async def test_commands_gather_only_after_a_batch_that_was_not_full(autojump_clock, nursery):
+    rig = Rig()
+    committer, command = Committer(rig.proposer, linger=lambda: 1.0), DeleteTasks(ids=("a",))
+    events = [committer.submit(command) for _ in range(MAX_COMMANDS + 1)]
+    nursery.start_soon(committer.run)
+    await events[-1].wait()
+    assert (trio.current_time(), rig.consensus.applied) == (0, 2)
+    committer.submit(command)
+    await trio.sleep(0.5)
+    await committer.submit(command).wait()
+    assert (trio.current_time(), rig.consensus.applied) == (1, 3)

@@ -7,6 +7,8 @@ from random import Random
 import pytest
 import trio
 import trustme
+from swarmlet.rpc.channel import Channel, ConnectionLost
+from swarmlet.rpc.core.messages import SessionRefused
 from swarmlet.rpc.tls_stream import TlsStream
 from trio.testing import assert_checkpoints, wait_all_tasks_blocked
 
@@ -119,3 +121,22 @@ async def test_a_certificate_for_another_name_closes_both_sides():
     async with trio.open_nursery() as nursery:
         for stream in ends("another"):
             nursery.start_soon(fails, stream)
+
+
+async def test_a_reply_waits_behind_a_message_that_is_half_sent(pair):
+    near, far = (Channel[SessionRefused](end, SessionRefused, peer="peer") for end in pair)
+    small, large = (SessionRefused(code="", message="x" * size) for size in (1, 2 << 20))
+    await near.reply(small)
+    async with trio.open_nursery() as nursery:
+        for message in (large, small):
+            nursery.start_soon(near.reply, message)
+            await wait_all_tasks_blocked()
+        assert [await far.receive() for _ in range(3)] == [small, large, small]
+
+
+async def test_a_peer_that_reads_nothing_is_lost(pair, mock_clock):
+    mock_clock.autojump_threshold = 0
+    channel = Channel[SessionRefused](pair[0], SessionRefused, peer="peer")
+    for reason in ("timed out", "not sent completely"):
+        with pytest.raises(ConnectionLost, match=reason):
+            await channel.send(SessionRefused(code="", message="x" * (2 << 20)))
