@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from swarmlet.control import images
 from swarmlet.model import service_labels
 from swarmlet.model.objects import Service
 from swarmlet.state.store import StoreView
@@ -15,6 +16,7 @@ def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
 
 #: By topic, a word of at most 8 letters. A source has no lines for a service without its feature.
 _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
+    "image": images.service_notes,
     "label": _invalid_labels,
 }
 

@@ -448,6 +448,41 @@ class AttachedContainer(StoreObject, frozen=True, kw_only=True, gc=False):
     attachments: tuple[Attachment, ...] = ()
 
 
+class StoredImage(StoreObject, frozen=True, kw_only=True, gc=False):
+    """A manifest or an index in the cluster's image store. Its ``id`` is ``repository@digest``.
+
+    ``blobs`` has the size of everything that belongs to it, by digest, manifests included. Each of
+    the ``holders`` has all of them on disk. ``subject`` is the digest of the image that it refers
+    to, as a signature does. ``cached``: it came from a registry. ``unused_for`` is in seconds.
+    """
+
+    blobs: dict[str, int]
+    tags: tuple[str, ...] = ()
+    platforms: tuple[Platform, ...] = ()
+    holders: tuple[str, ...] = ()
+    media_type: str = ""
+    subject: str = ""
+    cached: bool = False
+    unused_for: int = 0
+
+    @property
+    def repository(self) -> str:
+        """Its name without a tag."""
+        return self.id.partition("@")[0]
+
+    @property
+    def digest(self) -> str:
+        """The digest of its manifest."""
+        return self.id.partition("@")[2]
+
+
+class ImageSource(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """A task's image in the store. If it is ``cached``, the engine may also ask its registry."""
+
+    id: str
+    cached: bool = False
+
+
 class ApiClient(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """Who may use the API from elsewhere: the holder of the certificate with this serial number.
 

@@ -25,6 +25,7 @@ from swarmlet.model.objects import (
     NodeStatus,
     Secret,
     Service,
+    StoredImage,
     TaskState,
     TaskStatus,
     UpdateStatus,
@@ -277,6 +278,39 @@ class ReportContainers(Command, frozen=True, kw_only=True, gc=False, tag="Report
     reports: tuple[ContainerReport, ...]
 
 
+class PutImage(Command, frozen=True, kw_only=True, gc=False, tag="PutImage"):
+    """Add an image, or add tags and holders to it. The last push of a tag wins.
+
+    A cached image takes no tag from one that was pushed.
+    """
+
+    image: StoredImage
+
+
+class ImageChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """A change of one image. It is skipped if ``expect`` is given and the image has moved on."""
+
+    id: str
+    expect: int | None = None
+    add_holders: tuple[str, ...] = ()
+    remove_holders: tuple[str, ...] = ()
+    remove_tag: str = ""
+    unused_for: int | None = None
+
+
+class ChangeImages(Command, frozen=True, kw_only=True, gc=False, tag="ChangeImages"):
+    """Record changes of images. An image that is gone is skipped."""
+
+    changes: tuple[ImageChange, ...]
+
+
+class DeleteImages(Command, frozen=True, kw_only=True, gc=False, tag="DeleteImages"):
+    """Forget images, except those that were pushed or deployed after the index ``decided_at``."""
+
+    ids: tuple[str, ...]
+    decided_at: int
+
+
 AnyCommand = (
     PutCluster
     | PutNode
@@ -291,6 +325,9 @@ AnyCommand = (
     | DeleteSecret
     | PutConfig
     | DeleteConfig
+    | PutImage
+    | ChangeImages
+    | DeleteImages
     | CreateTasks
     | ChangeTasks
     | AnnotateTasks

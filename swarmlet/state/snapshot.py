@@ -21,6 +21,7 @@ from swarmlet.model.objects import (
     Revision,
     Secret,
     Service,
+    StoredImage,
     Task,
 )
 from swarmlet.model.specs import Labels
@@ -53,10 +54,11 @@ class Snapshot(msgspec.Struct, Generic[_T], frozen=True, array_like=True, gc=Fal
         default_factory=dict[str, tuple[Revision, ...]]
     )
     tombstones: dict[str, Labels] = msgspec.field(default_factory=dict[str, Labels])
+    images: list[StoredImage] = msgspec.field(default_factory=list[StoredImage])
 
 
 #: Tables that are not in the first release: the format that each came with.
-TABLES_SINCE: Final = {"tombstones": 6}
+TABLES_SINCE: Final = {"tombstones": 6, "images": 6}
 
 #: Tasks are decoded one by one: each comes with a copy of its spec, which is dropped at once.
 _decoder: Final = msgspec.msgpack.Decoder(Snapshot[msgspec.Raw])
@@ -154,6 +156,7 @@ def _from_store(store: Store) -> Snapshot[Task]:
         store.configs.ordered(),
         store.histories(),
         dict(sorted(store.tombstones.items())),
+        store.images.ordered(),
     )
 
 
@@ -206,6 +209,8 @@ def restore_store(data: bytes) -> Store:
         store.secrets.put(secret)
     for config in snapshot.configs:
         store.configs.put(config)
+    for image in snapshot.images:
+        store.images.put(image)
     for service in snapshot.services:
         store.put_service(service)
     store.restore_histories(snapshot.histories)

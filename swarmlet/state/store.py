@@ -28,6 +28,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.specs import Labels, PortConfig
 from swarmlet.state import formats, tables
+from swarmlet.state.images import ImageTable
 from swarmlet.state.ipam import AddressPool, PoolSnapshot
 from swarmlet.state.tables import NamedTable, NameIndex, TableView
 
@@ -194,6 +195,11 @@ class StoreView(Protocol):
         """All configs."""
         ...
 
+    @property
+    def images(self) -> ImageTable:
+        """The catalog of the image store."""
+        ...
+
     def task(self, task_id: str) -> Task | None:
         """The task of that identifier."""
         ...
@@ -296,6 +302,7 @@ class Store:
         self._edit_indexes: dict[str, int] = {}
         self.secrets: NamedTable[Secret] = NamedTable(self._record_write)
         self.configs: NamedTable[Config] = NamedTable(self._record_write)
+        self.images = ImageTable()
         self._networks: dict[str, Network] = {}
         self.network_names = NameIndex()
         self._pools: dict[str, AddressPool] = {}

@@ -18,6 +18,7 @@ from swarmlet.model.objects import (
     NodeState,
     NodeStatus,
     RootCa,
+    StoredImage,
     TaskState,
     TaskStatus,
     UpdateState,
@@ -38,21 +39,25 @@ from swarmlet.state.commands import (
     AnnotateTasks,
     AnyCommand,
     AttachContainer,
+    ChangeImages,
     ChangeNodes,
     ChangeTasks,
     ContainerReport,
     CreateTasks,
     DeleteConfig,
+    DeleteImages,
     DeleteNetwork,
     DeleteNode,
     DeleteSecret,
     DeleteService,
     DeleteTasks,
     DetachContainers,
+    ImageChange,
     NewTask,
     NodeChange,
     PutCluster,
     PutConfig,
+    PutImage,
     PutNetwork,
     PutNode,
     PutSecret,
@@ -295,6 +300,19 @@ _put_services = st.builds(
     expect=expects,
     author=st.sampled_from([None, THE_CLUSTER, Author(user="ann", node_id="n1")]),
 )
+_image_ids = st.sampled_from(["app@sha256:1", "app@sha256:2", "db@sha256:1"])
+_tags = st.sampled_from(["1", "latest"])
+_images = st.builds(
+    StoredImage,
+    id=_image_ids,
+    blobs=st.just({}),
+    tags=_some(_tags),
+    holders=_some(node_ids),
+    cached=st.booleans(),
+)
+_image_changes = st.builds(
+    ImageChange, id=_image_ids, add_holders=_some(node_ids), remove_tag=_tags
+)
 _put_nodes = st.builds(PutNode, node=nodes, expect=expects)
 _create_tasks = st.builds(
     CreateTasks,
@@ -332,6 +350,9 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
     st.builds(DeleteSecret, id=secrets.map(lambda secret: secret.id)),
     st.builds(PutConfig, config=configs, expect=expects),
     st.builds(DeleteConfig, id=configs.map(lambda config: config.id)),
+    st.builds(PutImage, image=_images),
+    st.builds(ChangeImages, changes=_some(_image_changes)),
+    st.builds(DeleteImages, ids=_some(_image_ids), decided_at=st.integers(0, 12)),
     st.builds(DeleteTasks, ids=_some(task_ids)),
     st.builds(AttachContainer, container=containers),
     st.builds(AttachContainer, container=containers),

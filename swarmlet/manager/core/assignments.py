@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.control.images import image_source
 from swarmlet.model import defaults
 from swarmlet.model.objects import Config, Secret, Service, Task, TaskState
 from swarmlet.model.secret_files import payloads_of
@@ -64,6 +65,7 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         attachments=task.attachments,
         generic_resources=task.generic_resources,
         registry_auth=service.registry_auth if service and task.is_active else "",
+        image_source=image_source(view, spec.container.image),
         service_labels=service.spec.labels if service else {},
         job=task.job_iteration is not None,
     )

@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Final
 
 from swarmlet.clock import SECOND
-from swarmlet.model import defaults, host_access, service_labels
+from swarmlet.model import defaults, host_access, images, service_labels
 from swarmlet.model.problems import (
     INT64_MAX,
     NOT_YET,
@@ -265,7 +265,10 @@ _HEARTBEAT_MIN: Final = SECOND // 10
 def cluster_problems(spec: ClusterSpec) -> list[FieldProblem]:
     """Everything that is wrong with the cluster's spec."""
     labels = label_problems("Labels", spec.labels)
-    return list(chain(labels, _allowance(spec), _times(spec), _authority(spec)))
+    of_images = (
+        FieldProblem(f"Labels.{k}", why) for k, why in images.setting_problems(spec.labels)
+    )
+    return list(chain(labels, of_images, _allowance(spec), _times(spec), _authority(spec)))
 
 
 def _allowance(spec: ClusterSpec) -> FieldProblems:

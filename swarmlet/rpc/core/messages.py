@@ -22,7 +22,14 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.model.networks import DEFAULT_DATA_PORT
-from swarmlet.model.objects import Credentials, NodeDescription, TaskState, TaskStatus, slot_number
+from swarmlet.model.objects import (
+    Credentials,
+    ImageSource,
+    NodeDescription,
+    TaskState,
+    TaskStatus,
+    slot_number,
+)
 from swarmlet.model.specs import GenericResource, PortConfig, Role, TaskSpec
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.state.formats import FIRST
@@ -178,6 +185,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     attachments: tuple[Attachment, ...] = ()
     generic_resources: tuple[GenericResource, ...] = ()
     registry_auth: str = ""
+    image_source: ImageSource | None = None
     service_labels: dict[str, str] = {}
     job: bool = False
 

@@ -1,0 +1,136 @@
+"""Decisions of the image store: what a task pulls, which nodes hold an image, and when it goes."""
+
+import hashlib
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from swarmlet.model.images import IMAGES_SINCE, ImageReference, ImageSettings, read_settings
+from swarmlet.model.objects import ImageSource, Node, NodeState, Service, StoredImage
+from swarmlet.model.specs import Availability
+from swarmlet.state.commands import ImageChange
+from swarmlet.state.history import spec_changes
+from swarmlet.state.store import StoreView
+
+
+def settings(view: StoreView) -> ImageSettings:
+    """The cluster's settings for images."""
+    return read_settings(view.cluster.spec.labels if view.cluster else {})
+
+
+def image_source(view: StoreView, image: str) -> ImageSource | None:
+    """What a task pulls from the store; None if its engine finds the image itself."""
+    stored = view.images.resolve(image) if view.images else None
+    if stored is not None and not stored.cached:
+        return ImageSource(stored.id)
+    if "@" in image and view.format >= IMAGES_SINCE and (cache := settings(view).cache):
+        reference = ImageReference.parse(image)
+        if reference.registry in cache and reference.is_valid:
+            return ImageSource(f"{reference.repository}@{reference.digest}", cached=True)
+    return None
+
+
+# --- copies -------------------------------------------------------------------------------------
+
+
+def live_holders(view: StoreView, image: StoredImage) -> list[str]:
+    """The nodes that hold an image and are not down."""
+    return [node for node in image.holders if view.node(node) and node not in view.down_nodes()]
+
+
+def wanted_copies(view: StoreView) -> int:
+    """How many nodes shall hold each image."""
+    return max(1, min(settings(view).copies, len(view.nodes()) - len(view.down_nodes())))
+
+
+def surplus_holders(view: StoreView, image: StoredImage) -> tuple[str, ...]:
+    """Holders to forget. One that is down stays, because it may come back with the last copy."""
+    nodes = {ident: view.node(ident) for ident in image.holders}
+    ready = [node.id for node in nodes.values() if node and node.status.state is NodeState.READY]
+    return (*(ident for ident, node in nodes.items() if not node), *ready[settings(view).copies :])
+
+
+def next_holder(view: StoreView, image: StoredImage, avoid: Collection[str]) -> str | None:
+    """The node that shall copy an image now, if any.
+
+    Nodes are ranked by rendezvous hashing of the repository, so that its images share their layers.
+    """
+    if not 0 < len(live_holders(view, image)) < wanted_copies(view):
+        return None
+
+    def rank(node: Node) -> tuple[bool, bytes]:
+        score = hashlib.sha256(f"{image.repository} {node.id}".encode()).digest()
+        return node.spec.availability is Availability.DRAIN, score
+
+    taken = {*image.holders, *avoid}
+    free = [n for n in view.nodes() if n.status.state is NodeState.READY and n.id not in taken]
+    return min(free, key=rank).id if free else None
+
+
+def service_notes(view: StoreView, service: Service) -> Iterator[str]:
+    """Where a service's image is, if it is in the store."""
+    image = view.images.resolve(service.spec.task_template.container.image) if view.images else None
+    if image is None:
+        return
+    names = [node.hostname for node in map(view.node, live_holders(view, image)) if node]
+    if names:
+        yield f"in the cluster's store, on {', '.join(sorted(names))}"
+    elif not image.cached:
+        yield "no node that holds it is up; start one (swarmlet image ls), or push it again"
+
+
+# --- garbage collection -------------------------------------------------------------------------
+
+
+def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
+    """Identifiers of images, each with a service that runs it or can roll back to it.
+
+    None is a step of work; the state may change there.
+    """
+    for service in list(view.services()) if view.images else ():
+        earlier = (change.before for change in spec_changes(view, service))
+        specs = (service.spec, service.previous_spec, *earlier)
+        names = {spec.task_template.container.image for spec in specs if spec}
+        for task in list(view.active_tasks(service.id)):
+            names.add(task.spec.container.image)
+            yield None
+        for image in map(view.images.resolve, names):
+            yield (image.id, service.spec.name) if image else None
+
+
+def with_parts(images: Collection[StoredImage], ids: Iterable[str]) -> set[str]:
+    """These images, the manifests of those that are indexes, and what refers to any of them."""
+    kept = set(ids)
+    kept |= {f"{i.repository}@{blob}" for i in images if i.id in kept for blob in i.blobs}
+    return {i.id for i in images if i.id in kept or f"{i.repository}@{i.subject}" in kept}
+
+
+def age_images(
+    images: Collection[StoredImage], used: Iterable[str], *, elapsed: int, keep: int
+) -> tuple[list[ImageChange], list[str]]:
+    """Count ``elapsed`` seconds for unused images; returns these changes, and the images to delete.
+
+    The leader counts seconds and compares no dates, so a jump of the clock deletes nothing.
+    """
+    needed = with_parts(images, used)
+    kept = with_parts(images, needed | {i.id for i in images if i.unused_for < keep})
+    ages = {i.id: 0 if i.id in needed else i.unused_for + elapsed for i in images}
+    changes = [
+        ImageChange(id=image.id, expect=image.version, unused_for=ages[image.id])
+        for image in images
+        if image.id in kept and ages[image.id] != image.unused_for
+    ]
+    return changes, [image.id for image in images if image.id not in kept]
+
+
+def prunable(images: Collection[StoredImage], used: Iterable[str], *, tagged: bool) -> list[str]:
+    """The unused images without a tag; with ``tagged``, all unused ones."""
+    kept = with_parts(images, {*used, *(i.id for i in images if i.tags and not tagged)})
+    return [image.id for image in images if image.id not in kept]
+
+
+def held_blobs(images: Iterable[StoredImage], node_id: str) -> Mapping[str, int]:
+    """The sizes of the blobs that a node must keep, by digest."""
+    blobs: dict[str, int] = {}
+    for image in images:
+        if node_id in image.holders:
+            blobs |= image.blobs
+    return blobs

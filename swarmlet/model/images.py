@@ -1,0 +1,150 @@
+"""Names, limits and settings of the cluster's image store (docs/images.md)."""
+
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+from swarmlet.model.naming import familiar_image_name
+from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration
+from swarmlet.model.sizes import quote_input
+
+#: The replicated format that images came with.
+IMAGES_SINCE: Final = 6
+
+#: The store takes the first free one. Only root can bind them, so no local user can pose as it.
+STORE_PORTS: Final = range(377, 387)
+STORE_HOST: Final = "127.0.0.1"
+STORE_USER: Final = "swarmlet"
+STORE_ADDRESSES: Final = frozenset(
+    f"{host}:{port}" for host in (STORE_HOST, "localhost") for port in STORE_PORTS
+)
+
+MAX_IMAGES: Final = 2_000
+MAX_TAGS: Final = 100
+MAX_BLOBS: Final = 512
+MAX_BLOB_BYTES: Final = 32 << 30
+MAX_MANIFEST_BYTES: Final = 4 << 20
+MAX_COPIES: Final = 16
+
+#: Engines allow 255 characters, the store's address included.
+MAX_NAME: Final = 240
+
+DIGEST: Final = re.compile(r"sha256:[0-9a-f]{64}")
+TAG: Final = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
+_REPOSITORY: Final = re.compile(r"[a-z0-9]+(?:(?:[._/]|__|-+)[a-z0-9]+)*")
+_REGISTRY: Final = re.compile(r"(https?://)?([a-z0-9][a-z0-9.-]*(?::[0-9]{1,5})?)/?")
+
+HUB: Final = "docker.io"
+
+
+def is_repository(name: str) -> bool:
+    """Whether the store accepts a repository name."""
+    return len(name) <= MAX_NAME and _REPOSITORY.fullmatch(name) is not None
+
+
+class ImageReference(NamedTuple):
+    """An image's name in parts. ``name`` is as users write it; tag or digest may be ""."""
+
+    name: str
+    tag: str = ""
+    digest: str = ""
+
+    @classmethod
+    def parse(cls, image: str) -> "ImageReference":
+        """Split any text. The address of the store is no part of the name."""
+        first, _, rest = image.partition("/")
+        tagged, _, digest = (rest if first in STORE_ADDRESSES else image).partition("@")
+        name, _, tag = familiar_image_name(tagged).rpartition(":")
+        return cls(name, "" if digest and not tagged.endswith(f":{tag}") else tag, digest)
+
+    @property
+    def repository(self) -> str:
+        """Its name in the store. The colon before a registry's port is not allowed there."""
+        return self.name.replace(":", "__")
+
+    @property
+    def registry(self) -> str:
+        """The registry that an engine would ask for it."""
+        first, slash, _ = self.name.partition("/")
+        return first if slash and ("." in first or ":" in first or first == "localhost") else HUB
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the store could have an image of this name."""
+        return (
+            is_repository(self.repository)
+            and bool(TAG.fullmatch(self.tag) if self.tag else self.digest)
+            and bool(not self.digest or DIGEST.fullmatch(self.digest))
+        )
+
+
+# --- settings -----------------------------------------------------------------------------------
+
+
+class ImageSettings(NamedTuple):
+    """The cluster's labels ``swarmlet.images.…``. ``keep`` is in seconds.
+
+    ``cache`` has the URL of each registry that is cached, by its name.
+    """
+
+    copies: int = 2
+    keep: int = 24 * 3600
+    cache: Mapping[str, str] = {}
+    worker_push: bool = False
+
+
+def _parse_copies(text: str) -> int:
+    if not 1 <= (copies := parse_count(text)) <= MAX_COPIES:
+        raise ValueError(f"a number from 1 to {MAX_COPIES} is wanted, not {quote_input(text)}")
+    return copies
+
+
+def _parse_keep(text: str) -> int:
+    if (seconds := parse_duration(text) // NANOS) < 1:
+        raise ValueError(f"a time of 1s or more is wanted, not {quote_input(text)}")
+    return seconds
+
+
+def _parse_registries(text: str) -> dict[str, str]:
+    urls: dict[str, str] = {}
+    for entry in filter(None, map(str.strip, text.split(","))):
+        match = _REGISTRY.fullmatch(entry)
+        if match is None or ImageReference(f"{match[2]}/x").registry != match[2]:
+            raise ValueError(
+                f"registries such as docker.io,ghcr.io are wanted, not {quote_input(entry)}"
+            )
+        host = f"registry-1.{HUB}" if match[2] == HUB else match[2]
+        urls[match[2]] = (match[1] or "https://") + host
+    return urls
+
+
+_PARSERS: Final[dict[str, Callable[[str], Any]]] = {
+    "copies": _parse_copies,
+    "keep": _parse_keep,
+    "cache": _parse_registries,
+    "worker_push": parse_bool,
+}
+
+#: Labels of the cluster, by the fields of :class:`ImageSettings`.
+SETTING_LABELS: Final = {name: f"swarmlet.images.{name.replace('_', '-')}" for name in _PARSERS}
+
+
+def read_settings(labels: Mapping[str, str]) -> ImageSettings:
+    """The settings; a malformed label counts as its default."""
+    values: dict[str, Any] = {}
+    for name, label in SETTING_LABELS.items():
+        if label in labels:
+            with suppress(ValueError):
+                values[name] = _PARSERS[name](labels[label])
+    return ImageSettings(**values)
+
+
+def setting_problems(labels: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Each malformed label, with the reason."""
+    for name, label in SETTING_LABELS.items():
+        try:
+            if label in labels:
+                _PARSERS[name](labels[label])
+        except ValueError as exc:
+            yield label, str(exc)
