@@ -124,6 +124,17 @@ ROOT: Final[CommandTree] = {
             ),
         },
     ),
+    "job": GroupEntry(
+        "Manage scheduled jobs",
+        {
+            "ls": _entry("job:ls", "List scheduled jobs"),
+            "history": _entry("job:history", "Show the latest runs of a job"),
+            "run": _entry("job:run", "Run a scheduled job now"),
+            "stop": _entry("job:stop", "Stop the current runs of jobs"),
+            "suspend": _entry("job:suspend", "Start no more scheduled runs of jobs"),
+            "resume": _entry("job:resume", "Continue suspended jobs"),
+        },
+    ),
     "task": GroupEntry(
         "Manage tasks",
         {

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from swarmlet.clock import Instant
+from swarmlet.clock import SECOND, Instant
 from swarmlet.model.objects import TaskState
 from swarmlet.state.commands import AnyCommand, ChangeTasks, TaskChange
 from swarmlet.state.store import SlotKey
@@ -39,6 +39,7 @@ class WakeupTimers:
     def __init__(self) -> None:
         self._deadlines: dict[DirtyKey, Instant] = {}
         self._queue: list[tuple[Instant, DirtyKey]] = []
+        self._last_now = Instant(0)
 
     def schedule(self, decided_ids: Iterable[DirtyKey], decision: Decision) -> None:
         """These ids were decided, and the decision says when to look at some of them again."""
@@ -50,7 +51,13 @@ class WakeupTimers:
             insort(self._queue, (deadline, ident))
 
     def due(self, now: Instant, limit: int | None = None) -> set[DirtyKey]:
-        """What must be decided again by now; with a limit, the earliest of it."""
+        """What must be decided again by now; with a limit, the earliest of it.
+
+        After the clock was set back, all deadlines are in doubt.
+        """
+        before, self._last_now = self._last_now, now
+        if now < before - SECOND:
+            return set(self._deadlines)
         return {ident for deadline, ident in self._queue[:limit] if deadline <= now}
 
     @property

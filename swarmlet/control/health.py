@@ -17,11 +17,13 @@ from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes, restart, updater
 from swarmlet.control.filters import FilterReason, TaskRequirements, is_eligible
 from swarmlet.control.nodeset import NodeInfo, load_of
+from swarmlet.control.schedules import is_scheduled_job
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.generic_resources import count_by_kind
+from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.specs import Resources
@@ -48,6 +50,8 @@ _Slots = list[list[Task]]
 class ServiceState(enum.StrEnum):
     """What a service does, in a word; the first that is true of it."""
 
+    #: It is a job with a schedule: nobody waits for its tasks.
+    SCHEDULED = "scheduled"
     PAUSED = "paused"
     UPDATING = "updating"
     FAILED = "failed"
@@ -133,6 +137,8 @@ class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
 
 def count_tasks(view: StoreView, service: Service) -> Steps[TaskCounts]:
     """How many tasks of a service run, and how many shall."""
+    if is_scheduled_job(view, service):
+        return _schedule_health(view, service).counts
     if service.job_status is not None:
         counts, _ = yield from _execution(view, service)
         return counts
@@ -152,6 +158,8 @@ def _count(view: StoreView, service: Service, steady: int, slots: _Slots) -> Ste
 
 def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     """Where a service stands, and why."""
+    if is_scheduled_job(view, service):
+        return _schedule_health(view, service)
     if service.job_status is not None:
         return (yield from _job_health(view, service))
     steady, slots = yield from _slots(view, service)
@@ -385,14 +393,12 @@ def _execution(view: StoreView, service: Service) -> Steps[tuple[TaskCounts, _Sl
 
     Wanted are the tasks at a time; of a global job, the nodes that have yet to complete one.
     """
-    status, job = service.job_status, service.spec.mode.replicated_job
+    job = service.spec.mode.replicated_job
     running = attempted = completed = 0
     open_: _Slots = []
     keys = [*view.steady_slots(service.id), *view.unsteady_slots(service.id)]
     for key in _sort_slots(service, keys):
-        tasks = [
-            t for t in _slot_tasks(view, key) if status and t.job_iteration == status.iteration
-        ]
+        tasks = [t for t in _slot_tasks(view, key) if t.spec_version == service.spec_version]
         running += sum(map(_runs, tasks))
         if any(task.status.state is TaskState.COMPLETE for task in tasks):
             completed += 1
@@ -409,6 +415,28 @@ def total_completions(service: Service, counts: TaskCounts) -> int:
     """How many tasks of a job shall complete."""
     job = service.spec.mode.replicated_job
     return counts.wanted + counts.completed if job is None else job.total_completions or 0
+
+
+def _schedule_health(view: StoreView, service: Service) -> ServiceHealth:
+    """A scheduled job runs as asked unless its last run failed, or a task finds no node."""
+    status, active = view.schedule(service.id) or ScheduleStatus(), view.active_tasks(service.id)
+    reasons = [SlotProblem(SlotProblemCause.NO_PLACE, t) for t in active if is_unschedulable(t)]
+    last = status.last(RunState.COMPLETE, RunState.FAILED)
+    failed = last if last and last.state is RunState.FAILED else None
+    if failed and (task := view.task(failed.task_id)):
+        reasons.append(SlotProblem(SlotProblemCause.FAILED, task))
+    newest = status.last(RunState.RUNNING, RunState.COMPLETE, RunState.FAILED)
+    completed = sum(
+        task.status.state is TaskState.COMPLETE
+        for task in view.tasks_of_service(service.id)
+        if newest and task.job_iteration == newest.number
+    )
+    return ServiceHealth(
+        state=ServiceState.SCHEDULED,
+        converged=not reasons and not failed,
+        counts=TaskCounts(sum(map(_runs, active)), len(active), completed),
+        reasons=reasons,
+    )
 
 
 def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:

@@ -23,16 +23,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant
-from swarmlet.control import dirty
+from swarmlet.control import dirty, schedules
 from swarmlet.control.base_reconciler import BaseReconciler
-from swarmlet.control.decision import Decision, DirtyKey, build_decision
+from swarmlet.control.decision import Decision, DirtyKey, build_decision, earlier
 from swarmlet.control.nodeset import host_ports
 from swarmlet.control.reconciler import ServiceReconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotRank
 from swarmlet.model.objects import Task
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.state.commands import AnyCommand
+from swarmlet.state.commands import AnyCommand, CreateTasks
 from swarmlet.state.placement import JobSlots
 from swarmlet.state.store import ChangeSet, SlotKey, StoreView
 
@@ -83,6 +83,15 @@ class Orchestrator:
                 budget -= self._forget(service_id)
                 deferred |= {service_id} & self._indexes.keys()
                 continue
+            runs = schedules.decide(view, service, now, self._new_id, self._limit)
+            commands += runs.commands
+            if runs.wake_at is not None:
+                wakeups[service_id] = runs.wake_at
+            if runs.commands or schedules.is_scheduled_job(view, service):
+                self._indexes.pop(service_id, None)
+                budget -= 1 + len(view.tasks_of_service(service_id))
+                budget -= sum(len(c.tasks) for c in runs.commands if isinstance(c, CreateTasks))
+                continue
             if service_id not in self._indexes:
                 self._indexes[service_id] = SlotIndex(view, service)
             index = self._indexes[service_id]
@@ -95,8 +104,8 @@ class Orchestrator:
             plan.reconcile()
             commands += plan.commands()
             budget -= plan.size
-            if plan.wake_at is not None:
-                wakeups[service_id] = plan.wake_at
+            if (wake_at := earlier(plan.wake_at, runs.wake_at)) is not None:
+                wakeups[service_id] = wake_at
         return replace(build_decision(commands, wakeups), deferred=frozenset(deferred))
 
     def _forget(self, service_id: str) -> int:

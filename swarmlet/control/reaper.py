@@ -14,6 +14,7 @@ from swarmlet.model.defaults import HISTORY_LIMIT, history_limit, restart_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.state.commands import AnyCommand, ChangeTasks, DeleteTasks, TaskChange
 from swarmlet.state.placement import is_done
+from swarmlet.state.schedules import run_needs
 from swarmlet.state.store import SlotKey, StoreView
 
 
@@ -80,14 +81,17 @@ def _history(
     keep = _retention_limit(service, limit if is_vacant or limit <= 0 else limit - 1)
     needed_by_update = updater.tasks_to_retain(view, service, tasks, now)
     wake_at: Instant | None = None
+    schedule = view.schedule(service.id)
     for index, task in enumerate(ended_tasks):
+        if schedule is not None and run_needs(schedule, task):
+            continue
         orphan = view.node(task.node_id) is None and task.node_id != ""
         if orphan and not task.slot:
             deletable.append(task.id)  # its slot went with its node
             continue
         if index == 0 and is_vacant and restart.ended_by_itself(task):
             continue  # it tells the restart policy whether the slot may be filled again
-        if task.id in needed_by_update or is_done(service, task):
+        if task.id in needed_by_update or (schedule is None and is_done(service, task)):
             continue  # it tells what became of the slot: in an update, in a job
         if (keep is None or index < keep) and not orphan:
             continue

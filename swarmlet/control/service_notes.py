@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from swarmlet.control import images
+from swarmlet.control.schedules import schedule_notes
 from swarmlet.model import service_labels
 from swarmlet.model.objects import Service
 from swarmlet.state.store import StoreView
@@ -18,6 +19,7 @@ def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
 _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "image": images.service_notes,
     "label": _invalid_labels,
+    "schedule": schedule_notes,
 }
 
 

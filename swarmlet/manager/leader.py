@@ -26,6 +26,7 @@ from swarmlet.control.liveness import (
 from swarmlet.control.task_queue import TaskQueue
 from swarmlet.errors import JOIN_ANEW, IdentityInUse, NotAllowed, SwarmletError
 from swarmlet.manager.dispatcher import ANSWER, Dispatcher
+from swarmlet.manager.job_logs import JobLogCollector, LogReader
 from swarmlet.manager.loops import (
     NODES_PER_STEP,
     SERVICES_PER_STEP,
@@ -69,13 +70,14 @@ FOLLOWS_WITHIN: Final = 0.5
 class Leader:
     """The leader's parts, for one leadership."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the manager wires it once
         self,
         replica: Replica,
         proposer: Proposer,
         members: MembershipServer,
         reach: ReachabilityMonitor,
         *,
+        read_log: LogReader,
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -94,6 +96,7 @@ class Leader:
         self._queued_probes: set[str] = set()
         self._probe_limit = trio.CapacityLimiter(PARALLEL_PROBES)
         self._probe_numbers = itertools.count(1)
+        self._job_logs = JobLogCollector(replica, proposer, read_log)
         pacer = Pacer()
         self.loops = [
             ReconcileLoop(rule, replica=replica, proposer=proposer, now=now, pacer=pacer)
@@ -126,6 +129,7 @@ class Leader:
             if previous:
                 nursery.start_soon(self._shorten_grace, previous)
             nursery.start_soon(self._committer.run)
+            nursery.start_soon(self._job_logs.run)
             nursery.start_soon(self.dispatcher.run)
             nursery.start_soon(self._members.reconcile)
             nursery.start_soon(self._members.expire_joins)
@@ -136,8 +140,13 @@ class Leader:
 
     def _rules(self) -> list[LoopSpec]:
         services = orchestrator.Orchestrator(lambda: ids.new_id(self._rng), STEP_ITEMS)
+
+        def note(view: StoreView, change: ChangeSet) -> set[str]:
+            self._job_logs.notify(change.services)
+            return services.update(view, change)
+
         return [
-            LoopSpec("orchestrator", services.update, services.decide, batch=SERVICES_PER_STEP),
+            LoopSpec("orchestrator", note, services.decide, batch=SERVICES_PER_STEP),
             LoopSpec("enforcer", dirty.dirty_nodes, enforcer.decide, batch=NODES_PER_STEP),
             LoopSpec("reaper", dirty.dirty_slots, reaper.decide),
             _succession(self._rng),

@@ -53,6 +53,9 @@ MAX_CONFLICT_PAUSE: Final = 1.28
 DEBOUNCE_NODES: Final = 50
 DEBOUNCE: Final = 0.1
 
+#: Seconds that a loop with a deadline sleeps at most: the wall clock may jump meanwhile.
+CLOCK_CHECK: Final = 10.0
+
 
 def debounce_time(view: StoreView) -> float:
     """Seconds for which changes gather in this cluster."""
@@ -158,7 +161,9 @@ class ReconcileLoop:
                 return outcome
 
     def _until(self, wake_at: Instant | None) -> float:
-        return math.inf if wake_at is None else max(0.0, (wake_at - self._now()) / 1e9)
+        if wake_at is None:
+            return math.inf
+        return min(max(0.0, (wake_at - self._now()) / 1e9), CLOCK_CHECK)
 
     async def _propose(self, commands: Sequence[AnyCommand]) -> bool:
         """Whether all was accepted."""

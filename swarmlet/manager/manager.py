@@ -15,6 +15,7 @@ from swarmlet.manager.attachments import AttachmentHandler
 from swarmlet.manager.consistency import ConsistencyChecker
 from swarmlet.manager.core.assignments import manager_peers
 from swarmlet.manager.dispatcher import DEFAULT_PORT
+from swarmlet.manager.job_logs import LogReader
 from swarmlet.manager.leader import Leader
 from swarmlet.manager.membership import MembershipServer, NodeProbe
 from swarmlet.manager.proposer import ManagerConnectionPool, ManagerDialer, Proposer
@@ -92,6 +93,7 @@ class Manager:
         probe: NodeProbe,
         probe_health: ReadinessProbe,
         has_link: Callable[[], bool],
+        read_log: LogReader,
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -110,6 +112,7 @@ class Manager:
         self.reachability = ReachabilityMonitor(
             node_id, replica, member, probe_health=probe_health, has_link=has_link
         )
+        self._read_log = read_log
         self._now = now
         self._rng = rng
         #: Whether the member has been a voter since it was started.
@@ -269,6 +272,7 @@ class Manager:
             self.proposer,
             self.members,
             self.reachability,
+            read_log=self._read_log,
             now=self._now,
             rng=self._rng,
         )

@@ -43,6 +43,15 @@ class ServiceLabel(NamedTuple, Generic[_T]):
         value = self.read(labels)
         return default if value is None else value
 
+    def problem(self, labels: Mapping[str, str]) -> str:
+        """Why the value is malformed; "" if it is valid or absent."""
+        try:
+            if self.name in labels:
+                self.parse(labels[self.name])
+        except ValueError as exc:
+            return str(exc)
+        return ""
+
 
 class LabelGroup(NamedTuple):
     """The labels of one feature, and its checks of the whole spec.

@@ -7,6 +7,7 @@ Validation at the API, ``deploy.x-swarmlet`` and the options of ``service create
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
+from swarmlet.model import schedules
 from swarmlet.model.labels import LabelGroup
 
 if TYPE_CHECKING:
@@ -16,6 +17,7 @@ PREFIX: Final = "swarmlet."
 
 GROUPS: Final[tuple[LabelGroup, ...]] = (
     # One line for each feature.
+    schedules.GROUP,
 )
 
 LABELS: Final = {label.name: label for group in GROUPS for label in group.labels}
@@ -46,11 +48,8 @@ def _groups_in_use(spec: "ServiceSpec") -> Iterator[LabelGroup]:
 
 def _malformed(group: LabelGroup, spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     for label in group.labels:
-        if label.name in spec.labels:
-            try:
-                label.parse(spec.labels[label.name])
-            except ValueError as exc:
-                yield label.name, str(exc)
+        if reason := label.problem(spec.labels):
+            yield label.name, reason
 
 
 def _similar_label(name: str) -> str:

@@ -14,6 +14,7 @@ from swarmlet.api.backend import ManagerHealth
 from swarmlet.clock import Rng, WallClock, next_tick
 from swarmlet.consensus.driver import SyncObjConsensus
 from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.manager.job_logs import LogReader
 from swarmlet.manager.manager import Manager
 from swarmlet.manager.replica import Replica
 from swarmlet.model.board import RaftStatus
@@ -62,13 +63,14 @@ VERDICT: Final = 3.0
 class RoleManager:
     """Starts and ends the manager part; ``manager`` is the present one."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the node wires it once
         self,
         state: StateDir,
         notes: NodeFileStore,
         identities: CertificateRenewer,
         port: NodeTransport,
         *,
+        read_log: LogReader,
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -79,6 +81,7 @@ class RoleManager:
         self._notes = notes
         self._identities = identities
         self._port = port
+        self._read_log = read_log
         self._now = now
         self._rng = rng
         self._role_changed = trio.Event()
@@ -220,6 +223,7 @@ class RoleManager:
             probe=self._port.probe,
             probe_health=self._finds_fit,
             has_link=lambda: addresses.has_link(self._notes.file.advertise_addr),
+            read_log=self._read_log,
             now=self._now,
             rng=self._rng,
         )

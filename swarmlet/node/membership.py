@@ -12,10 +12,12 @@ import trio
 from swarmlet.agent.host_subnets import own_addresses
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.api.routes.logs import read_log_tail
 from swarmlet.clock import Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.errors import DiskFailed, IdentityInUse
+from swarmlet.model.objects import Task
 from swarmlet.node import addresses, join
 from swarmlet.node.advertise import AddressAdvertiser
 from swarmlet.node.agent import Agent
@@ -96,7 +98,9 @@ class Membership:
         self.advertiser = AddressAdvertiser(
             notes, setting=config.advertise_addr, changed=self._address_changed
         )
-        self.role_manager = RoleManager(state, notes, self._identities, port, now=now, rng=rng)
+        self.role_manager = RoleManager(
+            state, notes, self._identities, port, read_log=self._read_log, now=now, rng=rng
+        )
         self.node_calls = NodeCalls(
             notes,
             port,
@@ -150,6 +154,9 @@ class Membership:
             nursery.start_soon(self.advertiser.run)
             nursery.start_soon(self.node_calls.usage_monitor.run)
             task_status.started()
+
+    async def _read_log(self, task: Task) -> str:
+        return await read_log_tail(await self.node_calls.engine_of(task.node_id), task)
 
     async def _serve_port(self, listeners: list[trio.SocketListener]) -> None:
         """Serve this node's port, at another address once the one that it listened at is gone."""

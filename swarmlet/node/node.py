@@ -26,6 +26,7 @@ from swarmlet.clock import SECOND, Instant, Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.consensus.interface import OutcomeUnknown
 from swarmlet.control import health
+from swarmlet.control.schedules import is_scheduled_job
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.http import EngineHttpClient
@@ -40,6 +41,7 @@ from swarmlet.model import ids
 from swarmlet.model.board import RaftStatus
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
+from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.objects import AttachedContainer
@@ -458,6 +460,13 @@ def _leader_metrics(leader: Leader) -> Iterator[MetricSample]:
     yield MetricSample(metrics.SESSIONS, len(leader.dispatcher.sessions))
 
 
+def _job_metrics(name: str, status: ScheduleStatus) -> Iterator[MetricSample]:
+    for state in sorted(set(RunState) - {RunState.RUNNING, RunState.STOPPING}):
+        yield MetricSample(metrics.JOB_RUNS, status.totals.get(state, 0), (name, state))
+    last = status.last(RunState.COMPLETE)
+    yield MetricSample(metrics.JOB_LAST_SUCCESS, last.ended_at / SECOND if last else 0, (name,))
+
+
 def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
     """Only the leader tells, so that sums over all managers are right. None is a step of work."""
     nodes = Counter(node.status.state.value for node in view.nodes())
@@ -467,7 +476,9 @@ def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
         MetricSample(metrics.TASKS, count, (state.api_name,)) for state, count in tasks.items()
     )
     for service in list(view.services()):
-        if service.spec.is_job:  # it wants to be done, not to run
+        if status := view.schedule(service.id):
+            yield from _job_metrics(service.spec.name, status)
+        if service.spec.is_job or is_scheduled_job(view, service):  # to be done, not to run
             continue
         counts = yield from health.count_tasks(view, service)
         name = (service.spec.name,)

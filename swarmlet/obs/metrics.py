@@ -85,6 +85,15 @@ SERVICE_RUNNING: Final = Metric(
     ("service",),
 )
 
+JOB_RUNS: Final = Metric(
+    "swarmlet_job_runs_total", "Runs of a scheduled job (leader only).", ("service", "state")
+)
+JOB_LAST_SUCCESS: Final = Metric(
+    "swarmlet_job_last_success_timestamp_seconds",
+    "When the last successful run of a scheduled job ended; 0 for never (leader only).",
+    ("service",),
+)
+
 NETWORK_REPAIRS: Final = Metric(
     "swarmlet_network_repairs_total",
     "Changes by other programs to this node's network rules that swarmlet undid.",

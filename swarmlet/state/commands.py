@@ -13,6 +13,7 @@ import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.errors import Damaged
+from swarmlet.model.job_runs import JobRun, ScheduleCursor
 from swarmlet.model.objects import (
     AttachedContainer,
     Author,
@@ -177,6 +178,20 @@ class CreateTasks(Command, frozen=True, kw_only=True, gc=False, tag="CreateTasks
     service_id: str
     spec_version: int
     tasks: tuple[NewTask, ...]
+    #: The run of a scheduled job that they belong to. Only a cluster of format 6 has runs.
+    run: int | None = None
+
+
+class UpdateSchedule(Command, frozen=True, kw_only=True, gc=False, tag="UpdateSchedule"):
+    """Set the cursor of a scheduled job, and add or replace runs. Without a cursor, forget all.
+
+    ``expect`` is the version of its :class:`~swarmlet.model.job_runs.ScheduleStatus`.
+    """
+
+    service_id: str
+    expect: int
+    cursor: ScheduleCursor | None = None
+    runs: tuple[JobRun, ...] = ()
 
 
 class TaskChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -329,6 +344,7 @@ AnyCommand = (
     | ChangeImages
     | DeleteImages
     | CreateTasks
+    | UpdateSchedule
     | ChangeTasks
     | AnnotateTasks
     | ReportTasks

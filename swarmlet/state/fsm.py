@@ -28,7 +28,7 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.specs import Resources, TaskSpec
-from swarmlet.state import allocator, history, ingress, placement, secrets
+from swarmlet.state import allocator, history, ingress, placement, schedules, secrets
 from swarmlet.state import attachments as state_attachments
 from swarmlet.state.commands import (
     AnnotateTasks,
@@ -61,6 +61,7 @@ from swarmlet.state.commands import (
     ReportTasks,
     SetUpdateStatus,
     TaskChange,
+    UpdateSchedule,
 )
 from swarmlet.state.placement import JobSlots
 from swarmlet.state.store import Store
@@ -81,6 +82,8 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
     They mean what they mean in the entry's format, whatever is written by now.
     """
     store.index, store.at, store.effective_format = index, batch.at, batch.format
+    if batch.format > store.format:  # features of services may have waited for it
+        store.change.services.update(service.id for service in store.services())
     store.format = max(store.format, batch.format)
     outcomes = [_HANDLERS[type(command)](store, command, batch.at) for command in batch.commands]
     store.effective_format = store.format
@@ -332,7 +335,11 @@ def _create_tasks(store: Store, command: CreateTasks, now: Instant) -> Outcome:
         if store.task(new.id) is not None or lost:
             continue
         task = _finalize(_task_of(store, service, spec, new, now), now)
-        if slots is not None:
+        if command.run is not None:
+            task = replace(task, job_iteration=command.run)
+            if not schedules.run_accepts(store, task):
+                continue
+        elif slots is not None:
             if not slots.is_available(task.slot_key):
                 continue  # decided on an older state: the slot is taken, or the job is full
             slots.occupy(task.slot_key)
@@ -545,6 +552,7 @@ _HANDLERS: Final[dict[type[AnyCommand], Callable[[Store, Any, Instant], Outcome]
     ChangeImages: lambda store, command, _: store.images.apply_changes(command, store.index),
     DeleteImages: lambda store, command, _: store.images.apply_delete(command, store.services()),
     CreateTasks: _create_tasks,
+    UpdateSchedule: schedules.update_schedule,
     ChangeTasks: _change_tasks,
     AnnotateTasks: _annotate_tasks,
     ReportTasks: _report_tasks,

@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.errors import Damaged
+from swarmlet.model.job_runs import ScheduleStatus
 from swarmlet.model.objects import (
     AttachedContainer,
     Cluster,
@@ -55,10 +56,11 @@ class Snapshot(msgspec.Struct, Generic[_T], frozen=True, array_like=True, gc=Fal
     )
     tombstones: dict[str, Labels] = msgspec.field(default_factory=dict[str, Labels])
     images: list[StoredImage] = msgspec.field(default_factory=list[StoredImage])
+    schedules: dict[str, ScheduleStatus] = {}
 
 
 #: Tables that are not in the first release: the format that each came with.
-TABLES_SINCE: Final = {"tombstones": 6, "images": 6}
+TABLES_SINCE: Final = {"tombstones": 6, "images": 6, "schedules": 6}
 
 #: Tasks are decoded one by one: each comes with a copy of its spec, which is dropped at once.
 _decoder: Final = msgspec.msgpack.Decoder(Snapshot[msgspec.Raw])
@@ -157,6 +159,7 @@ def _from_store(store: Store) -> Snapshot[Task]:
         store.histories(),
         dict(sorted(store.tombstones.items())),
         store.images.ordered(),
+        schedules=dict(sorted(store.schedules.items())),
     )
 
 
@@ -214,6 +217,7 @@ def restore_store(data: bytes) -> Store:
     for service in snapshot.services:
         store.put_service(service)
     store.restore_histories(snapshot.histories)
+    store.schedules.update(snapshot.schedules)
     store.tombstones.update(snapshot.tombstones)
     for task in tasks:
         store.put_task(task)

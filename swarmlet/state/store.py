@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 from swarmlet.clock import Instant
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.job_runs import ScheduleStatus
 from swarmlet.model.objects import (
     AttachedContainer,
     Cluster,
@@ -26,6 +27,7 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
 )
+from swarmlet.model.schedules import CRONJOB_ENABLE, is_cronjob_tool
 from swarmlet.model.specs import Labels, PortConfig
 from swarmlet.state import formats, tables
 from swarmlet.state.images import ImageTable
@@ -127,6 +129,14 @@ class StoreView(Protocol):
 
     def history(self, service_id: str) -> tuple[Revision, ...]:
         """The latest changes of a service's spec, the oldest first; see state.history."""
+        ...
+
+    def schedule(self, service_id: str) -> ScheduleStatus | None:
+        """The cursor and the runs of a scheduled job."""
+        ...
+
+    def cronjob_tool(self) -> Service | None:
+        """A service that runs swarm-cronjob, if there is one."""
         ...
 
     def removed_labels(self, service_id: str) -> Labels | None:
@@ -319,6 +329,8 @@ class Store:
         #: Labels of removed services; an entry goes with the last task of its service.
         self.tombstones: dict[str, Labels] = {}
         self._histories: dict[str, tuple[Revision, ...]] = {}
+        self.schedules: dict[str, ScheduleStatus] = {}
+        self._cronjob_tools: set[str] = set()
         self._tasks: dict[str, Task] = {}
         self.service_names = NameIndex()
         self._tasks_by_service: dict[str, dict[str, Task]] = {}
@@ -381,6 +393,14 @@ class Store:
     def history(self, service_id: str) -> tuple[Revision, ...]:
         """See :class:`StoreView`."""
         return self._histories.get(service_id, ())
+
+    def schedule(self, service_id: str) -> ScheduleStatus | None:
+        """See :class:`StoreView`."""
+        return self.schedules.get(service_id)
+
+    def cronjob_tool(self) -> Service | None:
+        """See :class:`StoreView`."""
+        return self._services[min(self._cronjob_tools)] if self._cronjob_tools else None
 
     def removed_labels(self, service_id: str) -> Labels | None:
         """See :class:`StoreView`."""
@@ -601,11 +621,26 @@ class Store:
         for key in ingress_ports(service.ports):
             self._published[key] = service.id
         self._services[service.id] = service
+        self._index_cronjob_tool(service.id, is_tool=is_cronjob_tool(service.spec))
         self.service_names.reserve(service.spec.name, service.id)
         self._globals.pop(service.id, None)
         if service.spec.is_global:
             self._globals[service.id] = service
         self.change.services.add(service.id)
+
+    def _index_cronjob_tool(self, service_id: str, *, is_tool: bool) -> None:
+        """When the tool comes or goes, the services with its labels change hands."""
+        if is_tool != (service_id in self._cronjob_tools):
+            self._cronjob_tools ^= {service_id}
+            labelled = (s.id for s in self.services() if CRONJOB_ENABLE.name in s.spec.labels)
+            self.change.services.update(labelled)
+
+    def put_schedule(self, service_id: str, status: ScheduleStatus | None) -> None:
+        """Replace or remove the status of a scheduled job."""
+        self.schedules.pop(service_id, None)
+        if status is not None:
+            self.schedules[service_id] = status
+        self.change.services.add(service_id)
 
     def put_history(self, service_id: str, revisions: tuple[Revision, ...]) -> None:
         """Replace what is remembered of a service, as long as that is there."""
@@ -615,6 +650,8 @@ class Store:
         """Remove a service with its history; its tasks stay."""
         old = self._services.pop(service_id)
         self._histories.pop(service_id, None)
+        self.schedules.pop(service_id, None)
+        self._index_cronjob_tool(service_id, is_tool=False)
         self._record_write(old, None)
         self.service_names.release(old.spec.name)
         self._unindex_service(old)

@@ -6,6 +6,7 @@ import msgspec
 from hypothesis import strategies as st
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.forwarding import Attachment
+from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor
 from swarmlet.model.objects import (
     THE_CLUSTER,
     ApiClient,
@@ -68,6 +69,7 @@ from swarmlet.state.commands import (
     TaskAnnotation,
     TaskChange,
     TaskReport,
+    UpdateSchedule,
 )
 from swarmlet.state.store import Store
 
@@ -353,6 +355,20 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
     st.builds(PutImage, image=_images),
     st.builds(ChangeImages, changes=_some(_image_changes)),
     st.builds(DeleteImages, ids=_some(_image_ids), decided_at=st.integers(0, 12)),
+    st.builds(
+        UpdateSchedule,
+        service_id=service_ids,
+        expect=expects,
+        cursor=st.none() | st.builds(ScheduleCursor, handled_until=instants),
+        runs=_some(
+            st.builds(
+                JobRun,
+                number=st.integers(1, 3),
+                state=st.sampled_from(RunState),
+                started_at=instants,
+            )
+        ),
+    ),
     st.builds(DeleteTasks, ids=_some(task_ids)),
     st.builds(AttachContainer, container=containers),
     st.builds(AttachContainer, container=containers),
@@ -394,6 +410,8 @@ def _version(store: Store, command: AnyCommand) -> int:
             found = store.secrets.get(command.secret.id)
         case PutConfig():
             found = store.configs.get(command.config.id)
+        case UpdateSchedule():
+            found = store.schedule(command.service_id)
         case DeleteNode():
             found = store.node(command.id)
         case SetUpdateStatus():

@@ -19,7 +19,9 @@ from swarmlet.api.core import log_lines
 from swarmlet.api.core.log_lines import LogLine
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.clock import Seconds
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError
+from swarmlet.model.job_runs import LOG_BYTES, LOG_LINES
 from swarmlet.model.objects import Task
 from swarmlet.state.lookup import find_service, find_task
 from swarmlet.state.store import StoreView
@@ -260,6 +262,18 @@ class _TaskLog:
             "tail": "all" if self._last else options.tail,
         }
         return f"/containers/{container.container_id}/logs?{urlencode(query)}"
+
+
+async def read_log_tail(engine: EngineHttpClient, task: Task) -> str:
+    """The end of a task's log, for the history of a job. Raises as :meth:`_TaskLog.read` does."""
+    target, tail = f"/containers/{task.container_id}/logs?stdout=1&stderr=1&tail={LOG_LINES}", b""
+    async with (
+        engine.stream(target) as pieces,
+        aclosing(_lines(pieces, tty=task.spec.container.tty)) as lines,
+    ):
+        async for line in lines:
+            tail = (tail + line.text)[-LOG_BYTES:]
+    return tail.decode(errors="ignore")
 
 
 async def _lines(pieces: AsyncIterator[bytes], *, tty: bool) -> AsyncGenerator[LogLine, None]:

@@ -18,6 +18,7 @@ from swarmlet.api.routes.network_lookup import (
     with_changed_networks,
     with_network_ids,
 )
+from swarmlet.control import schedules
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
     previous_spec,
@@ -216,6 +217,7 @@ def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
 
 def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
     """Raise FailedPrecondition for what managers of an older release would leave out."""
+    schedules.require_supported(view, spec)
     if names := formats.dropped_fields(spec, view.format):
         raise FailedPrecondition(
             f"{', '.join(names)}: a manager with an older release of swarmlet cannot store this",

@@ -40,6 +40,9 @@ def wait_unless_detached(
     for status in wait_for_convergence(
         app, ids, timeout=timeout, follow=follow, unchanged=unchanged
     ):
+        if status.scheduled:
+            app.note(f"service {status.name}: runs on its schedule; see swarmlet job ls")
+            continue
         if status.desired == 0 and not status.updating:
             app.note(
                 f"service {status.name}: "

@@ -61,6 +61,8 @@ class ServiceProgress:
     released: bool = False
     rolled_back: str = ""
     job: bool = False
+    #: It is a job that runs on a schedule, and not now.
+    scheduled: bool = False
     #: Its spec wants no task at all.
     idle: bool = False
     #: What a user should know of tasks that run.
@@ -95,6 +97,8 @@ class ServiceProgress:
     @property
     def goal(self) -> str:
         """What its tasks are once all is well."""
+        if self.scheduled:
+            return "scheduled"
         return "updating" if self.updating else "completed" if self.job else "running"
 
     @property
@@ -129,6 +133,8 @@ def _legacy_health(client: Client, service: Json) -> Json:
 def parse_progress(service: Json) -> ServiceProgress:
     """What a manager says of a service that was asked for with its health."""
     health, spec = service["Health"], service["Spec"]
+    if health["State"] == "scheduled":
+        return ServiceProgress(spec["Name"], 0, 0, runs_as_asked=True, idle=True, scheduled=True)
     mode, job = spec.get("Mode") or {}, service.get("JobStatus") is not None
     running, desired = health["RunningTasks"], health["DesiredTasks"]
     if job:

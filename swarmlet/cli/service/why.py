@@ -41,6 +41,8 @@ def explanation_lines(status: ServiceProgress, details: Json) -> list[str]:
 
 def _explain_status(status: ServiceProgress, details: Json) -> list[str]:
     name = status.name
+    if status.scheduled:
+        return [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
     if status.converged and status.desired and not status.endings and not status.released:
         return [f"{name} {'is complete' if status.job else 'runs as asked'}: {status.count}."]
     if status.converged and not status.desired and not status.endings:

@@ -1,6 +1,7 @@
 """Who may speak Raft to a manager."""
 
 from random import Random
+from unittest import mock
 
 import pytest
 import structlog
@@ -91,6 +92,7 @@ class ManagerRig(Rig):
             probe=_silent,
             probe_health=finds_fit,
             has_link=lambda: True,
+            read_log=mock.AsyncMock(return_value=""),
             now=now,
             rng=Random(5),
         )

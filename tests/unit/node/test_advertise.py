@@ -149,7 +149,13 @@ async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_m
     check = NodeCheck(peers=(PeerCheck(id="m1", control=passage),))
     port = mock.Mock(request_check=mock.AsyncMock(return_value=check))
     managing = RoleManager(
-        state, NodeFileStore(state, "m1"), mock.Mock(), port, now=wall_clock, rng=Random(1)
+        state,
+        NodeFileStore(state, "m1"),
+        mock.Mock(),
+        port,
+        read_log=mock.AsyncMock(return_value=""),
+        now=wall_clock,
+        rng=Random(1),
     )
     managing.manager = manager
     with trio.move_on_after(5):

@@ -247,7 +247,15 @@ def managing(member: Member, role: Role) -> RoleManager:
     now = msgspec.structs.replace(member.identity, role=role)
     keeper = mock.Mock(identity=now)
     notes = NodeFileStore(member.state, now.node_id)
-    return RoleManager(member.state, notes, keeper, mock.Mock(), now=wall_clock, rng=Random(1))
+    return RoleManager(
+        member.state,
+        notes,
+        keeper,
+        mock.Mock(),
+        read_log=mock.Mock(),
+        now=wall_clock,
+        rng=Random(1),
+    )
 
 
 async def locked_member(root: Path) -> Member:

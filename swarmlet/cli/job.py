@@ -1,0 +1,200 @@
+"""``job``: scheduled jobs and their runs."""
+
+from typing import Any, Final
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common import ago
+from swarmlet.cli.common.options import DETACH, SERVICE, TIMEOUT, list_options
+from swarmlet.cli.common.polling import POLL, RetryingPoller
+from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.cli.common.times import parse_timeout
+from swarmlet.cli.errors import DidNotConverge, strip_control_chars
+from swarmlet.client import quote_segment
+from swarmlet.errors import NotFound
+from swarmlet.model.cron import parse_zone
+from swarmlet.model.quantities import NANOS, format_duration
+
+Json = Any
+
+_JOB_COLUMNS: Final = (
+    Column("NAME", "Name"),
+    Column("SCHEDULE", "Schedule", 1),
+    Column("STATE", "State"),
+    Column("NEXT RUN", "NextRun"),
+    Column("LAST RUN", "LastRun", 2),
+)
+_RUN_COLUMNS: Final = (
+    Column("RUN", "Run"),
+    Column("TIME", "Time"),
+    Column("STATE", "State"),
+    Column("EXIT", "ExitCode"),
+    Column("DURATION", "Duration"),
+    Column("NODE", "Node", 1),
+    Column("DETAILS", "Details", 2),
+)
+
+_JOB: Final = click.argument("name", metavar="JOB", type=SERVICE)
+_JOBS: Final = click.argument("names", metavar="JOB...", nargs=-1, required=True, type=SERVICE)
+
+
+@click.command(epilog=example("swarmlet job ls"))
+@list_options()
+@pass_app
+def ls(app: App, style: str, *, quiet: bool, no_trunc: bool) -> None:
+    """List scheduled jobs."""
+    jobs = app.client.get("/swarmlet/jobs")
+    ids = [job["ID"] for job in jobs] if quiet or app.quiet else None
+    rows = [_job_row(job) for job in jobs]
+    print_table(app, _JOB_COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+
+
+@click.command(epilog=example("swarmlet job history backup", "swarmlet job history --log 7 backup"))
+@_JOB
+@click.option("--log", type=int, metavar="RUN", help="Show the end of the log of this run.")
+@list_options()
+@pass_app
+def history(
+    app: App, name: str, log: int | None, style: str, *, quiet: bool, no_trunc: bool
+) -> None:
+    """Show the latest runs of a job, with exit status, duration and the end of the log."""
+    job = app.client.get(_path(name))
+    if log is not None:
+        _print_log(app, _find_run(job, log))
+        return
+    rows = [_run_row(record, job["Zone"]) for record in job["Runs"]]
+    ids = [row["Run"] for row in rows] if quiet or app.quiet else None
+    print_table(app, _RUN_COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+
+
+@click.command(epilog=example("swarmlet job run backup"))
+@_JOB
+@DETACH
+@TIMEOUT
+@pass_app
+def run(app: App, name: str, timeout: str, *, detach: bool) -> None:
+    """Run a scheduled job now, wait for its end, and show the end of its log."""
+    limit = parse_timeout(timeout)
+    number = app.client.post(f"{_path(name)}/run")["Number"]
+    if detach:
+        app.out(str(number))
+        return
+    app.note(f"job {name}: run {number} started")
+    record = _wait_for_run(app, name, number, limit)
+    _print_log(app, record)
+    if record["State"] in ("failed", "stopped"):
+        raise DidNotConverge(f"run {number} of {name} {record['State']}", why=record["Message"])
+    app.note(f"job {name}: run {number} {record['State']}")
+
+
+@click.command(epilog=example("swarmlet job stop backup"))
+@_JOBS
+@pass_app
+def stop(app: App, names: tuple[str, ...]) -> None:
+    """Stop the current runs of jobs. Their schedules continue."""
+    _post_each(app, names, "stop")
+
+
+@click.command(epilog=example("swarmlet job suspend backup"))
+@_JOBS
+@pass_app
+def suspend(app: App, names: tuple[str, ...]) -> None:
+    """Start no more scheduled runs of jobs. Current runs continue."""
+    _post_each(app, names, "suspend")
+
+
+@click.command(epilog=example("swarmlet job resume backup"))
+@_JOBS
+@pass_app
+def resume(app: App, names: tuple[str, ...]) -> None:
+    """Continue suspended jobs from their next due time."""
+    _post_each(app, names, "resume")
+
+
+def _path(name: str) -> str:
+    return f"/swarmlet/jobs/{quote_segment(name)}"
+
+
+def _post_each(app: App, names: tuple[str, ...], verb: str) -> None:
+    def post(name: str) -> None:
+        app.client.post(f"{_path(name)}/{verb}")
+        app.out(name)
+
+    for_each_name(app, names, post)
+
+
+def _find_run(job: Json, number: int) -> Json:
+    for record in job["Runs"]:
+        if record["Number"] == number:
+            return record
+    raise NotFound(
+        f"the history of {job['Name']} has no run {number}",
+        advice=f"swarmlet job history {job['Name']} lists the runs that are kept",
+    )
+
+
+def _wait_for_run(app: App, name: str, number: int, limit: float | None) -> Json:
+    poller, start, reasons = RetryingPoller(app, app.note), app.monotonic(), {""}
+    while limit is None or app.monotonic() - start <= limit:
+        if job := poller.poll(lambda: app.client.get(_path(name))):
+            record = _find_run(job, number)
+            if _has_log(record):
+                return record
+            if job["Waiting"] not in reasons:
+                reasons.add(job["Waiting"])
+                app.note(strip_control_chars(f"  a task waits: {job['Waiting']}"))
+        app.sleep(POLL)
+    raise DidNotConverge(
+        f"run {number} of {name} did not end within {limit:g} s",
+        advice=f"it continues; to stop it: swarmlet job stop {name}",
+    )
+
+
+def _has_log(record: Json) -> bool:
+    return record["State"] not in ("running", "stopping") and record["Log"] is not None
+
+
+def _print_log(app: App, record: Json) -> None:
+    if not _has_log(record):
+        app.note("the log is stored when the run has ended; until then use swarmlet service logs")
+    for line in (record["Log"] or "").splitlines():
+        app.out(strip_control_chars(line))
+
+
+def _job_row(job: Json) -> TableRow:
+    last = job["LastRun"]
+    return {
+        **{key: job[key] for key in ("ID", "Name", "Schedule", "Zone", "State")},
+        "NextRun": _format_time(job["NextRun"], job["Zone"]),
+        "LastRun": f"{last['State']} {ago.format_age(last['StartedAt'])}" if last else "",
+    }
+
+
+def _run_row(record: Json, zone: str) -> TableRow:
+    log, times = record["Log"] or "", record["Times"]
+    details = (
+        "" if record["DueAt"] else "started by hand",
+        f"{times} times" if times > 1 else "",
+        "" if record["Message"] == f"non-zero exit ({record['ExitCode']})" else record["Message"],
+        log.strip().rpartition("\n")[2],
+    )
+    return {
+        "Run": str(record["Number"]),
+        "Time": _format_time(record["DueAt" if record["State"] == "missed" else "StartedAt"], zone),
+        "State": record["State"],
+        "ExitCode": "" if record["ExitCode"] is None else str(record["ExitCode"]),
+        "Duration": "" if record["Duration"] is None else _format_duration(record["Duration"]),
+        "Node": record["Node"],
+        "Details": "; ".join(filter(None, details)),
+        "Log": log,
+    }
+
+
+def _format_duration(nanos: int) -> str:
+    return f"{nanos / NANOS:.1f}s" if nanos < 60 * NANOS else format_duration(round(nanos, -9))
+
+
+def _format_time(stamp: str, zone: str) -> str:
+    moment = ago.parse_timestamp(stamp)
+    return f"{moment.astimezone(parse_zone(zone)):%Y-%m-%d %H:%M:%S %Z}" if moment else ""

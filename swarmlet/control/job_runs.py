@@ -1,0 +1,161 @@
+"""Carries out the open runs of a scheduled job: creates and stops their tasks, and ends them.
+
+The progress of a run is read from its tasks, which the reaper keeps while the run is open. Runs
+that overlap share slots, so that ``{{.Task.Slot}}`` means the same in each.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from swarmlet.clock import Instant
+from swarmlet.control import restart
+from swarmlet.control.decision import change_commands, earlier, shut_down
+from swarmlet.control.filters import is_eligible
+from swarmlet.model.defaults import restart_policy
+from swarmlet.model.job_runs import JobRun, RunState
+from swarmlet.model.objects import NodeState, Service, Task, TaskState
+from swarmlet.model.schedules import SchedulePolicy
+from swarmlet.model.specs import Availability
+from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask
+from swarmlet.state.placement import may_run
+from swarmlet.state.store import SlotKey, StoreView
+
+
+class RunReconciler:
+    """Collects the ``commands`` for the tasks of runs, at most ``limit`` new tasks for each."""
+
+    def __init__(
+        self,
+        view: StoreView,
+        service: Service,
+        policy: SchedulePolicy,
+        now: Instant,
+        limit: int,
+    ) -> None:
+        self.commands: list[AnyCommand] = []
+        self.wake_at: Instant | None = None
+        self._view = view
+        self._service = service
+        self._policy = policy
+        self._now = now
+        self._limit = limit
+
+    def reconcile(self, run: JobRun, new_id: Callable[[], str]) -> JobRun:
+        """Take an open run a step further. Returns it as it is then."""
+        view, service = self._view, self._service
+        slots: defaultdict[SlotKey, list[Task]] = defaultdict(list)
+        for task in view.tasks_of_service(service.id):
+            if task.job_iteration == run.number:
+                slots[task.slot_key].append(task)
+        results = [max(tasks, key=_result_rank) for tasks in slots.values()]
+        done = {task.slot_key for task in results if task.status.state is TaskState.COMPLETE}
+        wanted = self._slots() - done if run.state is RunState.RUNNING else set[SlotKey]()
+        live = [t for tasks in slots.values() for t in tasks if t.is_active or may_run(view, t)]
+        self._stop_unwanted(run, live, wanted, done)
+        vacant = sorted(wanted - {task.slot_key for task in live})
+        starts = {key: at for key in vacant if (at := self._next_start(slots[key])) is not None}
+        if not live and not starts:
+            return self._end(run, results)
+        later = (at for at in starts.values() if at > self._now)
+        self.wake_at = earlier(self.wake_at, min(later, default=None))
+        due = [key for key, at in starts.items() if at <= self._now][: self._room(run, len(live))]
+        if due:
+            new = tuple(NewTask(id=new_id(), slot=slot, node_id=node) for _, slot, node in due)
+            self.commands.append(
+                CreateTasks(
+                    service_id=service.id,
+                    spec_version=service.spec_version,
+                    tasks=new,
+                    run=run.number,
+                )
+            )
+        return run
+
+    def _slots(self) -> set[SlotKey]:
+        ident, spec = self._service.id, self._service.spec
+        if not spec.is_global:
+            # Users see the slots of jobs from 0, and expect those of the mode replicated from 1.
+            first = 1 if spec.is_job else 2
+            return {(ident, first + index, "") for index in range(self._policy.tasks)}
+        return {
+            (ident, 0, node.id)
+            for node in self._view.nodes()
+            if node.status.state is not NodeState.DOWN
+            and node.spec.availability is Availability.ACTIVE
+            and is_eligible(spec.task_template, node)
+        }
+
+    def _stop_unwanted(
+        self, run: JobRun, live: Sequence[Task], wanted: set[SlotKey], done: set[SlotKey]
+    ) -> None:
+        """A task that has begun may finish, even if its node was paused or the job has shrunk."""
+        stops = [
+            shut_down(task.id)
+            for task in live
+            if task.is_active and task.slot_key not in wanted
+            if run.state is RunState.STOPPING
+            or task.slot_key in done
+            or task.status.state < TaskState.ASSIGNED
+        ]
+        self.commands += change_commands(stops[: self._limit])
+
+    def _next_start(self, attempts: Sequence[Task]) -> Instant | None:
+        """When a vacant slot gets a task; None if its retries are used up."""
+        failures = [task.ended_at for task in attempts if restart.ended_by_itself(task)]
+        if len(failures) > self._policy.retries:
+            return None
+        if not failures or max(failures) > self._now:  # the latter: the clock was set back
+            return self._now
+        return Instant(max(failures) + restart_policy(self._service.spec.task_template).delay)
+
+    def _room(self, run: JobRun, live: int) -> int:
+        """How many tasks may start. None may until the tasks of a replaced run have stopped."""
+        view, service = self._view, self._service
+        stopping = (task for task in view.stopping_tasks(service.id) if may_run(view, task))
+        earlier_runs = {
+            number
+            for task in (*view.active_tasks(service.id), *stopping)
+            if (number := task.job_iteration or 0) < run.number
+        }
+        if len(earlier_runs) >= max_runs(self._policy):
+            return 0
+        if service.spec.is_global:
+            return self._limit
+        return max(0, min(self._limit, self._policy.parallelism - live))
+
+    def _end(self, run: JobRun, results: Sequence[Task]) -> JobRun:
+        """The ended run, described by its last task that failed, or else by its last task."""
+        stopped = run.state is RunState.STOPPING
+        run = replace(run, state=RunState.STOPPED if stopped else RunState.FAILED)
+        if not results:
+            message = run.message if stopped else "no node can run it"
+            return replace(run, ended_at=self._now, message=message)
+        failed = [task for task in results if task.status.state is not TaskState.COMPLETE]
+        task = max(failed or results, key=lambda task: (task.status.at, task.id))
+        if not stopped and not failed:
+            run = replace(run, state=RunState.COMPLETE)
+        elif not stopped:
+            reason = task.status.err.removeprefix("task: ") or "its node is no longer available"
+            count = f"{len(failed)} of {len(results)} tasks: " if len(results) > 1 else ""
+            run = replace(run, message=f"{count}{reason}")
+        node, container = self._view.node(task.node_id), task.status.container
+        return replace(
+            run,
+            ended_at=max(t.status.at if t.status.state.ended else self._now for t in results),
+            task_id=task.id,
+            node=node.hostname if node else "",
+            exit_code=container.exit_code if container and task.status.state.ended else None,
+            log=None if task.container_id else "",
+        )
+
+
+def max_runs(policy: SchedulePolicy) -> int:
+    """How many runs may go on at the same time."""
+    return 2 if policy.overlap == "allow" else 1
+
+
+def _result_rank(task: Task) -> tuple[bool, bool, int]:
+    """Which attempt stands for its slot: the greatest."""
+    return task.status.state is TaskState.COMPLETE, restart.ended_by_itself(task), task.version

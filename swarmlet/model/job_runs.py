@@ -1,0 +1,90 @@
+"""What the cluster stores about a scheduled job: its place in the schedule, and its runs."""
+
+import enum
+from typing import Final
+
+import msgspec
+
+from swarmlet.clock import Instant
+
+#: Ended runs that are kept of a job, and the end of the log that is kept of each.
+RUNS_KEPT: Final = 20
+LOG_LINES: Final = 20
+LOG_BYTES: Final = 2_048
+
+
+class RunState(enum.StrEnum):
+    """What became of a run."""
+
+    RUNNING = "running"
+    STOPPING = "stopping"
+    COMPLETE = "complete"
+    FAILED = "failed"
+    STOPPED = "stopped"
+    #: An earlier run had not ended.
+    SKIPPED = "skipped"
+    #: No leader saw its due time.
+    MISSED = "missed"
+    #: The service is no job, and was restarted.
+    RESTARTED = "restarted"
+
+
+class JobRun(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """One run. Its tasks have ``number`` as their ``job_iteration``.
+
+    ``due_at`` is 0 if a user started it. ``times`` counts skipped runs in a row, which share one
+    record. ``task_id`` is the task that ``node``, ``exit_code`` and ``log`` come from; ``log`` is
+    None until the leader has read it.
+    """
+
+    number: int
+    state: RunState
+    started_at: Instant
+    due_at: Instant = Instant(0)
+    ended_at: Instant = Instant(0)
+    times: int = 1
+    message: str = ""
+    task_id: str = ""
+    node: str = ""
+    exit_code: int | None = None
+    log: str | None = ""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether it has not ended."""
+        return self.state in {RunState.RUNNING, RunState.STOPPING}
+
+    @property
+    def summary(self) -> str:
+        """``run 7 failed: non-zero exit (1)``."""
+        state = "started" if self.state is RunState.RUNNING else self.state
+        return f"run {self.number} {state}{f': {self.message}' if self.message else ''}"
+
+
+class ScheduleCursor(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """All due times up to ``handled_until`` have been run, skipped or missed.
+
+    ``schedule`` is the expression with its zone that this is true of, and "" while no runs are
+    started. ``suspended`` is set by ``job suspend``.
+    """
+
+    schedule: str = ""
+    handled_until: Instant = Instant(0)
+    suspended: bool = False
+
+
+class ScheduleStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """One scheduled job. ``runs`` are in order; ``totals`` counts all ended runs by state."""
+
+    version: int = 0
+    cursor: ScheduleCursor = ScheduleCursor()
+    runs: tuple[JobRun, ...] = ()
+    totals: dict[RunState, int] = {}
+
+    def run(self, number: int | None) -> JobRun | None:
+        """The run with that number, if it is kept."""
+        return next((run for run in reversed(self.runs) if run.number == number), None)
+
+    def last(self, *states: RunState) -> JobRun | None:
+        """The newest run in one of these states."""
+        return next((run for run in reversed(self.runs) if run.state in states), None)

@@ -1,0 +1,158 @@
+"""The labels of scheduled jobs: swarmlet's own, and those of crazy-max/swarm-cronjob."""
+
+import datetime as dt
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from swarmlet.model.cron import CronSchedule, parse_cron, parse_zone
+from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
+from swarmlet.model.quantities import parse_bool, parse_count
+
+if TYPE_CHECKING:
+    from swarmlet.model.specs import ServiceSpec
+
+#: Tasks of one run of a replicated job. The leader looks at all of them in one step.
+MAX_TASKS: Final = 1_000
+
+#: Retries of a task with the restart condition on-failure and no limit. A run must end.
+DEFAULT_RETRIES: Final = 3
+
+SCHEDULE: Final = ServiceLabel(
+    "swarmlet.schedule", parse_cron, "--schedule", "CRON",
+    "Run the job at these times, such as '30 2 * * *' or @hourly.",
+)  # fmt: skip
+ZONE: Final = ServiceLabel(
+    "swarmlet.schedule.zone", parse_zone, "--schedule-zone", "ZONE",
+    "Time zone of the schedule, such as Europe/Berlin (default: UTC).",
+)  # fmt: skip
+MISSED: Final = ServiceLabel(
+    "swarmlet.schedule.missed", one_of("skip", "catch-up"), "--schedule-missed", "WORD",
+    "Runs missed in an outage: skip (default), or catch-up once.",
+)  # fmt: skip
+OVERLAP: Final = ServiceLabel(
+    "swarmlet.schedule.overlap", one_of("skip", "replace", "allow"), "--schedule-overlap", "WORD",
+    "If the last run has not ended: skip (default), replace, or allow two.",
+)  # fmt: skip
+SUSPEND: Final = ServiceLabel(
+    "swarmlet.schedule.suspend", parse_bool, "--schedule-suspend", "", "Start no scheduled runs."
+)
+_OPTIONS: Final = (ZONE, MISSED, OVERLAP, SUSPEND)
+
+
+def _parse_replicas(text: str) -> int:
+    count = parse_count(text)
+    if not 1 <= count <= MAX_TASKS:
+        raise ValueError(f"a number from 1 to {MAX_TASKS} is wanted")
+    return count
+
+
+CRONJOB_ENABLE: Final = ServiceLabel("swarm.cronjob.enable", parse_bool)
+CRONJOB_REPLICAS: Final = ServiceLabel("swarm.cronjob.replicas", _parse_replicas)
+_CRONJOB_SCHEDULE: Final = ServiceLabel("swarm.cronjob.schedule", parse_cron)
+_SKIP_RUNNING: Final = ServiceLabel("swarm.cronjob.skip-running", parse_bool)
+_REGISTRY_AUTH: Final = ServiceLabel("swarm.cronjob.registry-auth", parse_bool)
+_QUERY_REGISTRY: Final = ServiceLabel("swarm.cronjob.query-registry", parse_bool)
+
+
+class SchedulePolicy(NamedTuple):
+    """What the labels of a service ask for.
+
+    ``is_cronjob``: they are swarm-cronjob's. ``restarts``: the service is no job, and is restarted
+    at the due times, as that tool does. ``tasks`` and ``parallelism`` are for replicated jobs.
+    """
+
+    expression: str
+    times: CronSchedule
+    catch_up: bool
+    overlap: str
+    suspended: bool
+    is_cronjob: bool
+    restarts: bool
+    tasks: int
+    parallelism: int
+    retries: int
+
+
+def schedule_policy(spec: "ServiceSpec") -> SchedulePolicy | None:
+    """The policy of a service; None if it has no valid schedule."""
+    labels = spec.labels
+    is_cronjob = SCHEDULE.name not in labels
+    label = _CRONJOB_SCHEDULE if is_cronjob else SCHEDULE
+    enabled = CRONJOB_ENABLE.read(labels) if is_cronjob else _runs_to_completion(spec)
+    if not enabled or label.read(labels) is None:
+        return None
+    tasks = parallelism = CRONJOB_REPLICAS.get(labels, 1) if is_cronjob else spec.replicas or 1
+    if job := spec.mode.replicated_job:
+        tasks, parallelism = job.total_completions or 1, job.max_concurrent or 1
+    replaces = is_cronjob and not _SKIP_RUNNING.read(labels)
+    return SchedulePolicy(
+        expression=labels[label.name],
+        times=parse_cron(labels[label.name], ZONE.get(labels, dt.UTC)),
+        catch_up=MISSED.read(labels) == "catch-up",
+        overlap=OVERLAP.get(labels, "replace" if replaces else "skip"),
+        suspended=bool(SUSPEND.read(labels)),
+        is_cronjob=is_cronjob,
+        restarts=not _runs_to_completion(spec),
+        tasks=tasks,
+        parallelism=parallelism,
+        retries=_retries(spec),
+    )
+
+
+def is_cronjob_tool(spec: "ServiceSpec") -> bool:
+    """Whether a service runs swarm-cronjob itself."""
+    name = spec.task_template.container.image.partition("@")[0].rpartition("/")[2]
+    return name.partition(":")[0] == "swarm-cronjob" and (spec.is_global or spec.replicas > 0)
+
+
+def _runs_to_completion(spec: "ServiceSpec") -> bool:
+    restart = spec.task_template.restart_policy
+    condition = restart.condition if restart else ""
+    is_idle = not spec.is_global and spec.replicas == 0
+    return spec.is_job or condition == "none" or (condition == "on-failure" and is_idle)
+
+
+def _retries(spec: "ServiceSpec") -> int:
+    restart = spec.task_template.restart_policy
+    if restart is None or restart.condition == "none":
+        return 0
+    return restart.max_attempts or (DEFAULT_RETRIES if restart.condition == "on-failure" else 0)
+
+
+def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    if SCHEDULE.name in spec.labels and not _runs_to_completion(spec):
+        yield SCHEDULE.name, "only a job has a schedule; use the mode replicated-job or global-job"
+    policy = schedule_policy(spec)
+    if policy is None or policy.restarts:
+        return
+    if policy.tasks > MAX_TASKS and not policy.is_cronjob:
+        yield SCHEDULE.name, f"a scheduled job has at most {MAX_TASKS} tasks; use fewer replicas"
+    for name in spec.labels:
+        if name.startswith(("swarmlet.scale.", "swarmlet.update.")):
+            yield name, "a scheduled job is neither scaled nor released in steps; remove this label"
+
+
+def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    if SCHEDULE.name in spec.labels:
+        return
+    if _CRONJOB_SCHEDULE.name not in spec.labels:
+        for label in (*_OPTIONS, CRONJOB_ENABLE):
+            if label.read(spec.labels):
+                yield label.name, "has no effect: the service has no schedule"
+    yield from cronjob_warnings(spec)
+
+
+def cronjob_warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    """Labels of swarm-cronjob that swarmlet does not follow. They never make a spec invalid."""
+    for label in (CRONJOB_ENABLE, _CRONJOB_SCHEDULE, _SKIP_RUNNING, CRONJOB_REPLICAS):
+        if reason := label.problem(spec.labels):
+            yield label.name, f"is ignored: {reason}"
+    if _REGISTRY_AUTH.read(spec.labels):
+        yield _REGISTRY_AUTH.name, "swarmlet pulls with the login that --with-registry-auth stored"
+    if _QUERY_REGISTRY.read(spec.labels):
+        yield _QUERY_REGISTRY.name, "swarmlet runs the deployed image; deploy again for a newer one"
+
+
+GROUP: Final = LabelGroup(
+    (SCHEDULE, *_OPTIONS, ServiceLabel(CRONJOB_ENABLE.name, str)), _problems, _warnings
+)

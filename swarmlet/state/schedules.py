@@ -1,0 +1,63 @@
+"""Applies the commands about scheduled jobs, and says which tasks their runs still need."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.clock import Instant
+from swarmlet.errors import OutOfSequence
+from swarmlet.model.job_runs import RUNS_KEPT, RunState, ScheduleStatus
+from swarmlet.model.objects import Task, TaskState
+from swarmlet.state.commands import Outcome, Refusal, UpdateSchedule
+from swarmlet.state.store import Store, StoreView
+
+_WARNINGS: Final = frozenset({RunState.FAILED, RunState.SKIPPED, RunState.MISSED})
+
+
+def update_schedule(store: Store, command: UpdateSchedule, _now: Instant) -> Outcome:
+    """See :class:`UpdateSchedule`."""
+    service = store.service(command.service_id)
+    old = store.schedule(command.service_id) or ScheduleStatus()
+    if service is None or old.version != command.expect or store.effective_format < 6:
+        return Refusal(OutOfSequence.code, OutOfSequence().message)
+    if command.cursor is None:
+        store.put_schedule(service.id, None)
+        return None
+    if command.cursor.suspended != old.cursor.suspended:
+        store.announce(service, "schedule", "suspended" if command.cursor.suspended else "resumed")
+    runs, totals = {run.number: run for run in old.runs}, dict(old.totals)
+    for run in command.runs:
+        before, runs[run.number] = runs.get(run.number), run
+        if before is None or (before.state, before.times) != (run.state, run.times):
+            store.announce(service, "schedule", run.summary, warning=run.state in _WARNINGS)
+            if not run.is_open:
+                totals[run.state] = totals.get(run.state, 0) + 1
+    status = ScheduleStatus(
+        version=store.index, cursor=command.cursor, runs=tuple(runs.values()), totals=totals
+    )
+    store.put_schedule(service.id, _trim(status))
+    return None
+
+
+def _trim(status: ScheduleStatus) -> ScheduleStatus:
+    """Keep the newest runs, those that are open, the last success and the last failure."""
+    kept = {*status.runs[-RUNS_KEPT:], status.last(RunState.COMPLETE), status.last(RunState.FAILED)}
+    return replace(status, runs=tuple(run for run in status.runs if run.is_open or run in kept))
+
+
+def run_accepts(view: StoreView, task: Task) -> bool:
+    """Whether the run of a new task goes on, and has neither filled nor completed its slot."""
+    run = (view.schedule(task.service_id) or ScheduleStatus()).run(task.job_iteration)
+    if run is None or run.state is not RunState.RUNNING:
+        return False
+    return not any(
+        other.is_active or other.status.state is TaskState.COMPLETE
+        for other in view.tasks_in_slot(task.slot_key)
+        if other.job_iteration == run.number
+    )
+
+
+def run_needs(status: ScheduleStatus, task: Task) -> bool:
+    """Whether an ended task must be kept: its run is open, or its log has not been read."""
+    run = status.run(task.job_iteration)
+    return run is not None and (run.is_open or (run.log is None and run.task_id == task.id))

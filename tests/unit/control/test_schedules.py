@@ -1,0 +1,335 @@
+"""Scheduled jobs run as often as their policy says."""
+
+import datetime as dt
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.clock import SECOND
+from swarmlet.control import health, schedules
+from swarmlet.control.decision import WakeupTimers
+from swarmlet.control.service_notes import service_notes
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.job_runs import RUNS_KEPT
+from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.specs import Placement, RestartPolicy
+from swarmlet.model.validate.specs import service_problems, service_warnings
+from swarmlet.state.commands import DeleteService
+from swarmlet.state.events import entry_events
+from swarmlet.state.snapshot import restore_store, snapshot_store
+
+from tests.fakes.world import World, a_job, a_node, a_service, result_of
+
+HOUR = 3600
+NEVER = RestartPolicy(condition="none")
+CRONJOB = {"swarm.cronjob.enable": "true", "swarm.cronjob.schedule": "0 0 * * * *"}
+
+
+def seconds(text):
+    return int(dt.datetime.fromisoformat(f"2026-{text}Z").timestamp())
+
+
+def labels(expression="@hourly", **options):
+    named = {f"swarmlet.schedule.{key}": value for key, value in options.items()}
+    return {"swarmlet.schedule": expression, **named}
+
+
+def world_with(*services, start="01-01T00:00"):
+    world = World()
+    world.now = seconds(start) * SECOND
+    world.nodes(a_node("n0"), a_node("n1"))
+    for service in services:
+        world.service(service)
+    world.run()
+    return world
+
+
+def hourly(**options):
+    return world_with(a_job(total=1, labels=labels(**options)))
+
+
+def after(world, time):
+    world.pass_time(time)
+    world.run()
+
+
+def end(world, state=TaskState.COMPLETE, err=""):
+    for task in world.running():
+        world.report(task.id, state, err=err)
+    world.run()
+
+
+def states(world):
+    return " ".join(run.state for run in world.store.schedule("web").runs)
+
+
+def notes(world):
+    return [line for _, line in service_notes(world.store, world.found())]
+
+
+def request(world, action, **arguments):
+    policy = schedules.active_policy(world.store, world.found())
+    plan = schedules.SchedulePlan(world.store, world.found(), policy, world.now)
+    getattr(plan, action)(**arguments)
+    world.ok(*plan.commands())
+    world.run()
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("missed", ["skip", "catch-up"])
+@pytest.mark.parametrize("overlap", ["skip", "replace", "allow"])
+def test_runs_match_a_model_over_outages_clock_jumps_and_lost_leaders(overlap, missed, seed):
+    rng, world = Random(seed), hourly(overlap=overlap, missed=missed)
+    now = latest = handled = world.now // SECOND
+    running, expected, started, stale = 0, [], {}, []
+    for _ in range(60):
+        to_due = HOUR - now % HOUR
+        now += rng.choice([to_due] * 3 + [to_due - 1, to_due + 60, to_due + 61, 20_000, -5_000])
+        now = max(now, latest - 3 * HOUR)
+        latest, world.now = max(latest, now), now * SECOND
+        if rng.random() < 0.5:
+            running = 0
+            for task in world.running():
+                world.report(task.id, rng.choice([TaskState.COMPLETE, TaskState.FAILED]))
+        for _ in range(rng.randrange(3)):  # a leader is lost before or after its commit
+            stale.append(world.orchestrate().commands)
+            world.do(*rng.choice([(), stale[-1]]))
+            world.store = restore_store(snapshot_store(world.store)())
+        world.run()
+        for commands in stale[-3:]:
+            world.do(*commands)
+        world.run()
+
+        due, late = now - now % HOUR, now % HOUR > 60
+        blocked = running >= {"skip": 1, "allow": 2, "replace": 9}[overlap]
+        if due > handled and not (late and blocked and missed == "catch-up"):
+            handled = due
+            if not blocked and (not late or missed == "catch-up"):
+                expected.append(due)
+                running = 1 if overlap == "replace" else running + 1
+        for task in world.running():
+            started[task.id] = world.store.schedule("web").run(task.job_iteration).due_at // SECOND
+        assert list(started.values()) == expected
+        assert len(world.running()) == running
+    assert len(expected) > 5
+
+
+@pytest.mark.parametrize(
+    ("start", "times"),
+    [
+        ("03-28T00:00", "03-28T01:30 03-29T01:00 03-30T00:30"),
+        ("10-24T00:00", "10-24T00:30 10-25T00:30 10-26T01:30"),
+    ],
+)
+def test_a_nightly_job_runs_once_a_night_when_summer_time_changes(start, times):
+    world = world_with(
+        a_job(total=1, labels=labels("30 2 * * *", zone="Europe/Berlin")), start=start
+    )
+    for _ in range(3 * 48):
+        after(world, HOUR / 2)
+        end(world)
+    runs = world.store.schedule("web").runs
+    assert [run.started_at // SECOND for run in runs] == list(map(seconds, times.split()))
+
+
+@pytest.mark.parametrize(("years", "history"), [(10, "missed complete "), (-10, "")])
+def test_the_schedule_continues_when_a_wrong_clock_is_corrected(years, history):
+    world, timers = hourly(missed="catch-up"), WakeupTimers()
+    after(world, HOUR)
+    for jump in (years, -years):
+        end(world)
+        timers.schedule(timers.due(world.now), world.orchestrate())
+        after(world, jump * 365 * 24 * HOUR)
+        assert timers.due(world.now) == {"web"}
+    after(world, HOUR)
+    assert states(world) == f"complete {history}running"
+
+
+def test_an_update_neither_starts_nor_stops_a_run():
+    world = hourly()
+    world.update(a_job(total=1, labels=labels(), image="app:2"))
+    world.run()
+    assert not world.store.tasks_of_service("web")
+    assert world.found().update_status.state == "completed"
+    after(world, HOUR)
+    world.update(a_job(total=1, labels=labels(), image="app:3"))
+    world.run()
+    assert [task.spec.container.image for task in world.running()] == ["app:2"]
+    end(world)
+    assert states(world) == "complete"
+
+
+def test_a_run_waits_until_the_one_that_it_replaces_has_stopped():
+    world = hourly(overlap="replace")
+    after(world, HOUR)
+    world.pass_time(HOUR)
+    world.settle()
+    assert (states(world), world.wanted()) == ("stopping running", [])
+    world.run()
+    assert (states(world), len(world.running())) == ("stopped running", 1)
+
+
+def test_a_run_keeps_its_parallelism_and_needs_no_task_history():
+    world = world_with(a_job(total=3, at_a_time=2, labels=labels()))
+    world.history_limit(0)
+    after(world, HOUR)
+    for slots in ([0, 1], [2], []):
+        assert [task.number for task in world.wanted()] == slots
+        end(world)
+    assert states(world) == "complete"
+
+
+def test_a_failed_run_is_retried_as_asked_and_explained():
+    world = world_with(a_job(total=1, labels=labels(), restart=RestartPolicy(max_attempts=1)))
+    after(world, HOUR)
+    end(world, TaskState.FAILED)
+    assert (world.wanted(), world.orchestrate().wake_at) == ([], world.now + 5 * SECOND)
+    after(world, 5)
+    end(world, TaskState.FAILED, "task: non-zero exit (3)")
+    assert notes(world) == [
+        "@hourly, next run at 2026-01-01 02:00:00 UTC",
+        "2026-01-01 01:00:00 UTC run 1 failed: non-zero exit (3)",
+    ]
+    assert (
+        result_of(health.evaluate_health(world.store, world.found())).main_reason.cause == "failed"
+    )
+    events = entry_events((), world.store.take_notices(), world.now)
+    assert [(e.attributes["level"], e.attributes["message"]) for e in events] == [
+        ("info", "run 1 started"),
+        ("warning", "run 1 failed: non-zero exit (3)"),
+    ]
+
+
+@pytest.mark.parametrize(("total", "state"), [(1, "complete"), (None, "failed")])
+def test_the_task_of_a_lost_node_starts_elsewhere_unless_the_job_is_global(total, state):
+    world = world_with(a_job(total=total, labels=labels()))
+    after(world, HOUR)
+    world.node_state(world.running()[0].node_id, NodeState.DOWN)
+    after(world, 15)
+    [task] = world.wanted()
+    world.report(task.id, TaskState.COMPLETE)
+    world.run()
+    assert states(world) == state
+
+
+def test_a_global_run_without_a_node_fails():
+    nowhere = Placement(constraints=("node.labels.a==b",))
+    world = world_with(a_job(total=None, labels=labels(), placement=nowhere))
+    after(world, HOUR)
+    assert notes(world)[-1].endswith("run 1 failed: no node can run it")
+
+
+def test_history_and_tasks_are_bounded_and_the_last_failure_stays():
+    world = hourly()
+    for number in range(30):
+        after(world, HOUR)
+        end(world, TaskState.COMPLETE if number else TaskState.FAILED)
+    assert states(world) == "failed" + " complete" * RUNS_KEPT
+    assert len(world.store.tasks_of_service("web")) == 5
+    for _ in range(4):
+        after(world, HOUR)
+    assert states(world).endswith("running skipped")
+    assert world.store.schedule("web").totals == {"failed": 1, "complete": 29, "skipped": 3}
+    world.ok(DeleteService(id="web"))
+    assert world.store.schedule("web") is None
+
+
+def test_a_suspended_job_runs_only_by_hand_and_does_not_catch_up():
+    world = hourly(missed="catch-up")
+    request(world, "set_suspended", suspended=True)
+    world.update(world.found())
+    after(world, 5 * HOUR)
+    assert world.orchestrate().wake_at is None
+    request(world, "run_now")
+    with pytest.raises(FailedPrecondition, match="still running"):
+        request(world, "run_now")
+    request(world, "stop", reason="")
+    request(world, "set_suspended", suspended=False)
+    assert states(world) == "stopped"
+    after(world, HOUR)
+    assert states(world) == "stopped running"
+    with pytest.raises(FailedPrecondition, match="by its label"):
+        request(hourly(suspend="true"), "set_suspended", suspended=False)
+
+
+@pytest.mark.parametrize(
+    ("replicas", "more", "slots", "history"),
+    [
+        (0, {}, [1], "stopped running"),
+        (0, {"swarm.cronjob.replicas": "2"}, [1, 2], "stopped running"),
+        (None, {"swarm.cronjob.skip-running": "true"}, [0, 0], "running skipped"),
+    ],
+)
+def test_labels_of_swarm_cronjob(replicas, more, slots, history):
+    world = world_with(a_service(replicas=replicas, restart=NEVER, labels=CRONJOB | more))
+    assert world.wanted() == []
+    after(world, HOUR)
+    after(world, HOUR)
+    assert ([task.number for task in world.wanted()], states(world)) == (slots, history)
+
+
+def test_a_lasting_service_with_those_labels_keeps_running_and_is_restarted():
+    world = world_with(a_service(replicas=1, labels=CRONJOB))
+    [before] = world.running()
+    after(world, HOUR)
+    world.finish()
+    [task] = world.running()
+    assert (task.id != before.id, states(world)) == (True, "restarted")
+    assert world.orchestrate().wake_at == seconds("01-01T02:00") * SECOND
+
+
+def test_swarm_cronjob_keeps_its_jobs_until_it_is_removed():
+    tool = a_service("tool", replicas=1, image="ghcr.io/crazy-max/swarm-cronjob:1@sha256:0")
+    template = tool.spec.task_template
+    container = replace(template.container, env=("TZ=Europe/Paris",))
+    spec = replace(tool.spec, task_template=replace(template, container_spec=container))
+    job = a_service(replicas=1, restart=NEVER, labels=CRONJOB | {"swarm.cronjob.skip-running": "1"})
+    world = world_with(replace(tool, spec=spec), job)
+    after(world, HOUR)
+    [task] = world.running()
+    assert world.store.schedule("web") is None
+    assert "swarmlet.schedule.zone=Europe/Paris" in notes(world)[1]
+    world.store.take_change()
+    world.ok(DeleteService(id="tool"))
+    assert "web" in world.store.take_change().services
+    world.run()
+    after(world, HOUR)
+    assert world.running() == [task]
+    end(world)
+    after(world, HOUR)
+    assert states(world) == "skipped running"
+
+
+def test_schedules_wait_for_the_upgrade_of_all_managers():
+    world = world_with()
+    world.service(a_service(replicas=0, restart=NEVER, labels=CRONJOB))
+    world.store.format = 5
+    assert world.orchestrate().commands == ()
+    assert "on all managers" in notes(world)[0]
+    with pytest.raises(FailedPrecondition):
+        schedules.require_supported(world.store, a_job(labels=labels()).spec)
+    world.store.take_change()
+    world.do()
+    assert world.store.take_change().services == {"web"}
+
+
+def test_a_wrong_label_of_swarm_cronjob_is_only_a_warning():
+    service = a_service(replicas=0, restart=NEVER, labels=CRONJOB | {"swarm.cronjob.schedule": "x"})
+    assert service_problems(service.spec) == []
+    assert "is ignored: wrong number of fields" in service_warnings(service.spec)[0]
+    assert "is ignored" in notes(world_with(service))[0]
+
+
+@pytest.mark.parametrize(
+    ("service", "message"),
+    [
+        (a_service(labels=labels()), "only a job has a schedule"),
+        (a_job(labels=labels("* * *")), "wrong number of fields"),
+        (a_job(labels=labels(zone="Mars")), "a time zone"),
+        (a_job(labels=labels(overlap="forbid")), "one of skip, replace, allow"),
+        (a_job(labels=labels(), total=1001), "at most 1000 tasks"),
+    ],
+)
+def test_a_wrong_label_is_refused_and_explained_if_it_is_stored(service, message):
+    assert message in service_problems(service.spec)[0].message
+    assert message in notes(world_with(service))[0]
