@@ -47,3 +47,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A write to the Raft log takes {{ $value }} s on {{ $labels.instance }}, which slows down every change"
+
+      - alert: JobFailed
+        expr: increase(swarmlet_job_runs_total{state="failed"}[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A run of {{ $labels.service }} failed in the last hour"
+          description: "`swarmlet job history {{ $labels.service }}` shows the reason."

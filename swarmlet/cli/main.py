@@ -54,6 +54,7 @@ GROUP_EXAMPLES: Final = {
     ),
     "node": ("swarmlet node ls",),
     "service": ("swarmlet service create --name web --replicas 3 nginx:1.29",),
+    "job": ("swarmlet job ls", "swarmlet job history backup"),
     "task": ("swarmlet task ls --filter service=web",),
     "stack": ("swarmlet stack deploy -c shop.yml shop",),
     "network": ("swarmlet network create backend", "swarmlet network ls"),

@@ -268,6 +268,8 @@ def runs_again(spec: Json) -> bool:
 
 def replaces_tasks(before: Json, after: Json) -> bool:
     """Whether tasks that run are replaced; those of a job are not, it is carried out anew."""
+    if SCHEDULE.name in (after.get("Labels") or {}):
+        return False
     paths = [difference.path for difference in diff_specs(before, after)]
     ports = any(path.startswith("EndpointSpec.Ports") for path in paths)
     return ports or any(
