@@ -178,8 +178,11 @@ class CreateTasks(Command, frozen=True, kw_only=True, gc=False, tag="CreateTasks
     service_id: str
     spec_version: int
     tasks: tuple[NewTask, ...]
-    #: The run of a scheduled job that they belong to. Only a cluster of format 6 has runs.
+    #: The run of a scheduled job that they belong to.
     run: int | None = None
+
+
+formats.SINCE[CreateTasks] = {"run": 6}  # that module cannot import this one
 
 
 class UpdateSchedule(Command, frozen=True, kw_only=True, gc=False, tag="UpdateSchedule"):
