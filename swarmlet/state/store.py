@@ -302,7 +302,7 @@ def full_change_set(view: StoreView, *, tasks: bool = True) -> ChangeSet:
 class Store:
     """The tables. Only :mod:`swarmlet.state.fsm` and snapshots call the writing methods."""
 
-    def __init__(self) -> None:
+    def __init__(self) -> None:  # noqa: PLR0915 - a line for each table and index
         self.index = 0
         self.format = formats.FIRST
         #: Time of the entry that is applied; what is given back rests from then on.
