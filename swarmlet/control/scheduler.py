@@ -20,7 +20,7 @@ from swarmlet.control.updater import scheduling_priority
 from swarmlet.model.constraints import node_attribute
 from swarmlet.model.generic_resources import named_resources
 from swarmlet.model.objects import Task, TaskState, TaskStatus
-from swarmlet.state import ingress
+from swarmlet.state import ingress, volumes
 from swarmlet.state.allocator import network_full_message
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.ipam import REST
@@ -135,8 +135,11 @@ class _SchedulingPass:
         needs = TaskRequirements.from_task(group[0], encrypted=self._is_encrypted(group[0]))
         unpinned = []
         for task in group:
-            if task.node_id:
-                self._schedule_preassigned(task, needs)
+            data_node, wait = volumes.affinity(self._view, task)
+            if wait:
+                self._refuse(task, wait)
+            elif task.node_id or data_node:
+                self._schedule_preassigned(task, needs, task.node_id or data_node)
             else:
                 unpinned.append(task)
         if unpinned:
@@ -165,14 +168,17 @@ class _SchedulingPass:
                 return False
         return True
 
-    def _schedule_preassigned(self, task: Task, needs: TaskRequirements) -> None:
-        """A task of a global service: its node is known, whether it fits there is not."""
+    def _schedule_preassigned(self, task: Task, needs: TaskRequirements, node_id: str) -> None:
+        """A task of a global service, or with local volumes: only one node can take it."""
         if not self._has_addresses(task):
             return
-        load = self._nodes.loads.get(task.node_id)
+        load = self._nodes.loads.get(node_id)
         reason = FilterReason.NOT_READY if load is None else needs.failed_filter(load)
         if load is None or reason is not None:
-            self._refuse(task, explain([] if reason is None else [reason]))
+            text = explain([] if reason is None else [reason])
+            if not task.node_id:
+                text += f": its volumes are on node {volumes.node_name(self._view, node_id)}"
+            self._refuse(task, text)
             return
         load.add_task(task)
         self._assign(task, load)

@@ -55,7 +55,7 @@ class TaskQueue:
     def update(self, view: StoreView, change: ChangeSet) -> None:
         """Follow what an entry touched."""
         self._nodes.update(view, change)
-        self._retry |= bool(change.nodes)
+        self._retry |= bool(change.volumes or change.nodes)
         for task in change.tasks.values():
             was_scheduled = task.id in self._tasks and not _waits(task)
             self._retry |= was_scheduled or not task.is_active or view.task(task.id) is None

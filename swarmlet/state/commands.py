@@ -32,6 +32,7 @@ from swarmlet.model.objects import (
     UpdateStatus,
 )
 from swarmlet.model.specs import Resources, Role
+from swarmlet.model.volumes import VolumeGroup
 from swarmlet.state import formats
 
 #: The newest format of commands and snapshots that this version reads: their form and meaning.
@@ -329,6 +330,18 @@ class DeleteImages(Command, frozen=True, kw_only=True, gc=False, tag="DeleteImag
     decided_at: int
 
 
+class ReplaceVolumeGroups(Command, frozen=True, kw_only=True, gc=False, tag="ReplaceVolumeGroups"):
+    """Replace the groups in ``expect`` (versions by identifier); other names must be free.
+
+    The services that use the volumes get the ``event``.
+    """
+
+    expect: dict[str, int]
+    groups: tuple[VolumeGroup, ...]
+    event: str = ""
+    warning: bool = False
+
+
 AnyCommand = (
     PutCluster
     | PutNode
@@ -346,6 +359,7 @@ AnyCommand = (
     | PutImage
     | ChangeImages
     | DeleteImages
+    | ReplaceVolumeGroups
     | CreateTasks
     | UpdateSchedule
     | ChangeTasks

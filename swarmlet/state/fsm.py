@@ -28,7 +28,7 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.specs import Resources, TaskSpec
-from swarmlet.state import allocator, history, ingress, placement, schedules, secrets
+from swarmlet.state import allocator, history, ingress, placement, schedules, secrets, volumes
 from swarmlet.state import attachments as state_attachments
 from swarmlet.state.commands import (
     AnnotateTasks,
@@ -57,6 +57,7 @@ from swarmlet.state.commands import (
     PutSecret,
     PutService,
     Refusal,
+    ReplaceVolumeGroups,
     ReportContainers,
     ReportTasks,
     SetUpdateStatus,
@@ -388,11 +389,14 @@ def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str
     status = change.status
     if change.node_id is not None:
         claimed = placement.claim_resources(store, task, change.node_id)
-        if claimed is None:
-            return {**fields, "status": allocator.pending_status(store, task, placement.NONE_LEFT)}
+        refusal = "" if task.node_id else volumes.placement_refusal(store, task, change.node_id)
+        if claimed is None or refusal:
+            reason = refusal or placement.NONE_LEFT
+            return {**fields, "status": allocator.pending_status(store, task, reason)}
         attachments = allocator.allocate_task_addresses(store, task)
         if isinstance(attachments, TaskStatus):  # it waits, and says for what
             return {**fields, "status": attachments}
+        volumes.bind(store, task, change.node_id)
         fields |= {
             "node_id": change.node_id,
             "attachments": attachments,
@@ -551,6 +555,7 @@ _HANDLERS: Final[dict[type[AnyCommand], Callable[[Store, Any, Instant], Outcome]
     PutImage: lambda store, command, now: store.images.apply_put(command.image, store.index, now),
     ChangeImages: lambda store, command, _: store.images.apply_changes(command, store.index),
     DeleteImages: lambda store, command, _: store.images.apply_delete(command, store.services()),
+    ReplaceVolumeGroups: volumes.replace_groups,
     CreateTasks: _create_tasks,
     UpdateSchedule: schedules.update_schedule,
     ChangeTasks: _change_tasks,

@@ -26,6 +26,7 @@ from swarmlet.model.objects import (
     Task,
 )
 from swarmlet.model.specs import Labels
+from swarmlet.model.volumes import VolumeGroup
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT
 from swarmlet.state.ipam import PoolSnapshot
@@ -57,10 +58,11 @@ class Snapshot(msgspec.Struct, Generic[_T], frozen=True, array_like=True, gc=Fal
     tombstones: dict[str, Labels] = msgspec.field(default_factory=dict[str, Labels])
     images: list[StoredImage] = msgspec.field(default_factory=list[StoredImage])
     schedules: dict[str, ScheduleStatus] = {}
+    volumes: list[VolumeGroup] = msgspec.field(default_factory=list[VolumeGroup])
 
 
 #: Tables that are not in the first release: the format that each came with.
-TABLES_SINCE: Final = {"tombstones": 6, "images": 6, "schedules": 6}
+TABLES_SINCE: Final = {"tombstones": 6, "images": 6, "schedules": 6, "volumes": 6}
 
 #: Tasks are decoded one by one: each comes with a copy of its spec, which is dropped at once.
 _decoder: Final = msgspec.msgpack.Decoder(Snapshot[msgspec.Raw])
@@ -160,6 +162,7 @@ def _from_store(store: Store) -> Snapshot[Task]:
         dict(sorted(store.tombstones.items())),
         store.images.ordered(),
         schedules=dict(sorted(store.schedules.items())),
+        volumes=store.volumes.ordered(),
     )
 
 
@@ -219,6 +222,7 @@ def restore_store(data: bytes) -> Store:
     store.restore_histories(snapshot.histories)
     store.schedules.update(snapshot.schedules)
     store.tombstones.update(snapshot.tombstones)
+    store.replace_volumes((), snapshot.volumes)
     for task in tasks:
         store.put_task(task)
     for container in snapshot.containers:

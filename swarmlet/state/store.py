@@ -29,10 +29,12 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.schedules import CRONJOB_ENABLE, is_cronjob_tool
 from swarmlet.model.specs import Labels, PortConfig
+from swarmlet.model.volumes import VolumeGroup
 from swarmlet.state import formats, tables
 from swarmlet.state.images import ImageTable
 from swarmlet.state.ipam import AddressPool, PoolSnapshot
 from swarmlet.state.tables import NamedTable, NameIndex, TableView
+from swarmlet.state.volume_table import VolumeTable
 
 _I = TypeVar("_I")
 _K = TypeVar("_K")
@@ -210,6 +212,11 @@ class StoreView(Protocol):
         """The catalog of the image store."""
         ...
 
+    @property
+    def volumes(self) -> VolumeTable:
+        """The local volumes that tasks stay with."""
+        ...
+
     def task(self, task_id: str) -> Task | None:
         """The task of that identifier."""
         ...
@@ -262,7 +269,7 @@ class StoreView(Protocol):
 class ChangeSet:
     """What one applied entry touched: identifiers, by table. Watchers accumulate these."""
 
-    __slots__ = ("cluster", "containers", "networks", "nodes", "services", "tasks")
+    __slots__ = ("cluster", "containers", "networks", "nodes", "services", "tasks", "volumes")
 
     def __init__(self) -> None:
         self.cluster = False
@@ -270,6 +277,7 @@ class ChangeSet:
         self.networks: set[str] = set()
         self.nodes: set[str] = set()
         self.services: set[str] = set()
+        self.volumes: set[str] = set()
         self.tasks: dict[str, Task] = {}  # the task as it is after the change, or was when deleted
 
     def merge(self, other: "ChangeSet") -> None:
@@ -280,6 +288,7 @@ class ChangeSet:
         self.nodes |= other.nodes
         self.services |= other.services
         self.tasks |= other.tasks
+        self.volumes |= other.volumes
 
     def __bool__(self) -> bool:
         return any(getattr(self, table) for table in self.__slots__)
@@ -294,6 +303,7 @@ def full_change_set(view: StoreView, *, tasks: bool = True) -> ChangeSet:
         change.nodes.add(node.id)
         change.containers.update(container.id for container in view.containers_on_node(node.id))
     change.services.update(service.id for service in view.services())
+    change.volumes.update(group.id for group in view.volumes.ordered())
     if tasks:
         change.tasks.update((task.id, task) for task in view.tasks())
     return change
@@ -313,6 +323,7 @@ class Store:
         self.secrets: NamedTable[Secret] = NamedTable(self._record_write)
         self.configs: NamedTable[Config] = NamedTable(self._record_write)
         self.images = ImageTable()
+        self.volumes = VolumeTable()
         self._networks: dict[str, Network] = {}
         self.network_names = NameIndex()
         self._pools: dict[str, AddressPool] = {}
@@ -671,6 +682,8 @@ class Store:
         old = self._tasks.get(task.id)
         if old is not None:
             self._unindex(old, task)
+        else:
+            self.volumes.add_task(task)
         if not task.status.state.ended:
             self._reserve_addresses(task.id, task.attachments)
         elif old is not None and not old.status.state.ended:
@@ -703,6 +716,7 @@ class Store:
         """Remove a task."""
         old = self._tasks.pop(task_id)
         self._unindex(old)
+        self.volumes.remove_task(old)
         self._index_slot(old.slot_key)
         if old.service_id not in self._tasks_by_service:
             self.tombstones.pop(old.service_id, None)
@@ -729,6 +743,13 @@ class Store:
         self.release_addresses(ident, old.attachments)
         _discard(self._containers_by_node, old.node_id, ident)
         self.change.containers.add(ident)
+
+    def replace_volumes(self, old: Iterable[VolumeGroup], new: Iterable[VolumeGroup]) -> None:
+        """Replace groups of volumes."""
+        for groups, write in ((old, self.volumes.remove), (new, self.volumes.add)):
+            for group in groups:
+                write(group)
+                self.change.volumes.update(group.names)
 
     def take_change(self) -> ChangeSet:
         """What was touched since the last call."""

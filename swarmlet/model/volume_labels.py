@@ -1,0 +1,225 @@
+"""The service labels for local volumes and their backups, and which mounts are local."""
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Final
+
+from swarmlet.model.cron import parse_cron
+from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
+from swarmlet.model.quantities import parse_bool, parse_count, parse_duration
+
+if TYPE_CHECKING:
+    from swarmlet.model.specs import Mount, ServiceSpec, TaskSpec
+
+_SECOND: Final = 1_000_000_000
+DEFAULT_EVERY: Final = 600 * _SECOND
+DEFAULT_FAILOVER_AFTER: Final = 300 * _SECOND
+DEFAULT_MAX_PAUSE: Final = 60 * _SECOND
+MAX_COPIES: Final = 5
+
+#: The names that engines accept, with room for the suffix of data that is set aside.
+VOLUME_NAME: Final = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,219}"
+
+#: The templates that give a slot the same name on every node and for every task.
+STABLE_TEMPLATE: Final = r"\{\{ *\.(Service\.ID|Service\.Name|Task\.Slot) *\}\}"
+
+_NETWORK_FILE_SYSTEMS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs"})
+
+
+def _parse_copies(text: str) -> int:
+    if not 1 <= (count := parse_count(text)) <= MAX_COPIES:
+        raise ValueError(f"a number from 1 to {MAX_COPIES} is wanted; the volume itself counts")
+    return count
+
+
+def _parse_period(text: str) -> int:
+    if not _SECOND <= (period := parse_duration(text)) <= 365 * 86_400 * _SECOND:
+        raise ValueError("a duration from 1s to 8760h is wanted")
+    return period
+
+
+def parse_repository(text: str) -> str:
+    """A place for backups. The message does not repeat the text, which may hold a password."""
+    if len(text) > 1000 or not text.isprintable() or not text.startswith(("/", "s3:")):
+        raise ValueError("an absolute path or s3:https://HOST/BUCKET is wanted")
+    if text.startswith("s3:") and "@" in text:
+        raise ValueError("the address must not hold credentials; put them into a secret")
+    return text
+
+
+def is_archive(repository: str) -> bool:
+    """Whether a place for backups is a tar file, and no repository of restic."""
+    return repository.startswith("/") and repository.endswith(".tar")
+
+
+POLICY: Final = ServiceLabel(
+    "swarmlet.volumes.policy",
+    one_of("stay", "move", "none"),
+    "--volume-policy",
+    "POLICY",
+    "Keep tasks with their local volumes (stay), also move these in a drain (move), or not (none).",
+)
+COPIES: Final = ServiceLabel(
+    "swarmlet.volumes.copies",
+    _parse_copies,
+    "--volume-copies",
+    "N",
+    "Keep the data of local volumes on so many nodes.",
+)
+EVERY: Final = ServiceLabel(
+    "swarmlet.volumes.every",
+    _parse_period,
+    "--volume-copy-every",
+    "DURATION",
+    "Refresh the copies so often (default 10m).",
+)
+FAILOVER_AFTER: Final = ServiceLabel(
+    "swarmlet.volumes.failover-after",
+    _parse_period,
+    "--volume-failover-after",
+    "DURATION",
+    "Start from a copy when the node has been down for so long (default 5m).",
+)
+MAX_PAUSE: Final = ServiceLabel(
+    "swarmlet.volumes.max-pause",
+    _parse_period,
+    "--volume-max-pause",
+    "DURATION",
+    "Give up a copy or a backup that pauses tasks for longer (default 1m).",
+)
+REPOSITORY: Final = ServiceLabel(
+    "swarmlet.backup.to",
+    parse_repository,
+    "--backup-to",
+    "PLACE",
+    "Back up local volumes to this folder or s3: address.",
+)
+SCHEDULE: Final = ServiceLabel(
+    "swarmlet.backup.schedule", parse_cron, "--backup-schedule", "CRON", "Back up at these times."
+)
+SECRET: Final = ServiceLabel(
+    "swarmlet.backup.secret",
+    str,
+    "--backup-secret",
+    "SECRET",
+    "The secret with RESTIC_PASSWORD and the keys of the store.",
+)
+COMMAND: Final = ServiceLabel(
+    "swarmlet.backup.command",
+    str,
+    "--backup-command",
+    "COMMAND",
+    "Run this shell command in a task before each backup.",
+)
+PAUSE: Final = ServiceLabel(
+    "swarmlet.backup.pause",
+    parse_bool,
+    "--backup-pause",
+    help="Pause tasks at the end of a backup (default).",
+)
+KEEP: Final = ServiceLabel(
+    "swarmlet.backup.keep", parse_count, "--backup-keep", "N", "Keep only the last N backups."
+)
+
+#: Labels that have no effect without another one.
+_REQUIRES: Final = (
+    (EVERY, COPIES),
+    (FAILOVER_AFTER, COPIES),
+    (SCHEDULE, REPOSITORY),
+    (KEEP, REPOSITORY),
+)
+
+
+def is_opted_out(labels: Mapping[str, str]) -> bool:
+    """Whether a service says that each node may have its own volume."""
+    return labels.get(POLICY.name) == "none"
+
+
+def is_managed(spec: "ServiceSpec") -> bool:
+    """Whether a service asks to stay with its data. Each of the labels implies that."""
+    return not (_NAMES.isdisjoint(spec.labels) or is_opted_out(spec.labels) or spec.is_global)
+
+
+def is_local_volume(mount: "Mount") -> bool:
+    """Whether a mount names a volume that is a plain folder of the engine."""
+    driver = mount.volume_options.driver_config if mount.volume_options else None
+    is_plain = driver is None or (driver.name in {"", "local"} and not driver.options)
+    return mount.type == "volume" and bool(mount.source) and is_plain
+
+
+def has_local_data(spec: "TaskSpec", labels: Mapping[str, str]) -> bool:
+    """Whether a task would leave data behind on its node. ``labels`` are its service's."""
+    return not is_opted_out(labels) and any(map(_holds_local_data, spec.container.mounts))
+
+
+def _holds_local_data(mount: "Mount") -> bool:
+    if mount.type in {"", "bind"}:
+        return not mount.read_only and not mount.source.endswith(".sock")
+    driver = mount.volume_options.driver_config if mount.volume_options else None
+    if driver is None:
+        return mount.type == "volume"
+    kind = driver.options.get("type")
+    return driver.name in {"", "local"} and kind != "tmpfs" and kind not in _NETWORK_FILE_SYSTEMS
+
+
+def _local_sources(spec: "ServiceSpec") -> list[str]:
+    return [m.source for m in spec.task_template.container.mounts if is_local_volume(m)]
+
+
+def _is_stable(source: str) -> bool:
+    return bool(re.fullmatch(VOLUME_NAME, re.sub(STABLE_TEMPLATE, "x", source)))
+
+
+def unmanaged_warnings(spec: "ServiceSpec") -> Iterator[str]:
+    """Warn if a task may start on another node with an empty volume."""
+    rules = (rule.replace(" ", "") for rule in spec.task_template.effective_placement.constraints)
+    is_pinned = any(rule.startswith(("node.hostname==", "node.id==")) for rule in rules)
+    sources = dict.fromkeys(filter(_is_stable, _local_sources(spec)))
+    if sources and not is_pinned and not spec.is_global and _NAMES.isdisjoint(spec.labels):
+        yield (
+            f"a task that starts on another node finds local volume {', '.join(sources)} empty; "
+            f"set the service label {POLICY.name} to stay, or to none if that is fine"
+        )
+
+
+def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    labels = spec.labels
+    given = [label.name for label in GROUP.labels if label.name in labels]
+    if is_opted_out(labels):
+        yield from ((name, f"conflicts with {POLICY.name}=none") for name in given[1:])
+        return
+    if spec.is_global:
+        yield given[0], "a global service has a volume on each node; use a replicated service"
+    for source in _local_sources(spec):
+        if not _is_stable(source):
+            templates = "{{.Service.Name}}, {{.Service.ID}} and {{.Task.Slot}}"
+            yield given[0], f"volume {source} needs a name with no other templates than {templates}"
+    for label, required in _REQUIRES:
+        if label.name in labels and required.name not in labels:
+            yield label.name, f"needs {required.name}"
+    repository = REPOSITORY.get(labels, "")
+    if is_archive(repository):
+        yield REPOSITORY.name, "a tar file holds one backup; name a folder or an s3: address"
+    elif repository and not labels.get(SECRET.name):
+        yield REPOSITORY.name, f"needs {SECRET.name}, a secret with a line RESTIC_PASSWORD=…"
+
+
+def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    first = next(label.name for label in GROUP.labels if label.name in spec.labels)
+    if not is_managed(spec):
+        return
+    if not _local_sources(spec):
+        yield first, "has no effect: the service has no named local volume"
+    elif spec.update_config and spec.update_config.order == "start-first":
+        yield first, "start-first runs two tasks on one volume, which damages a database"
+
+
+GROUP: Final = LabelGroup(
+    (
+        *(POLICY, COPIES, EVERY, FAILOVER_AFTER, MAX_PAUSE),
+        *(REPOSITORY, SCHEDULE, SECRET, COMMAND, PAUSE, KEEP),
+    ),
+    _problems,
+    _warnings,
+)
+_NAMES: Final = frozenset(label.name for label in GROUP.labels)

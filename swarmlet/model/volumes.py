@@ -1,0 +1,162 @@
+"""What the cluster stores of local volumes (docs/design/volumes.md)."""
+
+import enum
+import re
+
+import msgspec
+
+from swarmlet.clock import Instant
+from swarmlet.model.objects import Task
+from swarmlet.model.specs import TaskSpec
+from swarmlet.model.volume_labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
+
+
+class OperationKind(enum.StrEnum):
+    """What is done with a group of volumes."""
+
+    MOVE = "move"
+    COPY = "copy"
+    FAILOVER = "failover"
+    BACKUP = "backup"
+    RESTORE = "restore"
+    #: Tells the primary that prunes must spare the volumes.
+    PROTECT = "protect"
+    #: Removes or sets aside what a node no longer needs.
+    CLEANUP = "cleanup"
+
+
+class OperationPhase(enum.StrEnum):
+    """How far an operation is."""
+
+    #: Tasks run.
+    PREPARE = "prepare"
+    #: Tasks are paused or stopped, and the last changes complete a snapshot on the target.
+    SNAPSHOT = "snapshot"
+    #: The snapshot becomes the volumes of the target.
+    INSTALL = "install"
+
+
+class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Where a backup is and how it is made. ``command`` runs in a task of ``service_id``."""
+
+    repository: str
+    secret_id: str = ""
+    service_id: str = ""
+    command: str = ""
+    pause: bool = True
+    keep: int = 0
+    #: The backup to restore; "" is the latest.
+    backup_id: str = ""
+
+
+class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """One operation. ``request_id`` is "" unless a user asked for it."""
+
+    kind: OperationKind
+    target: str
+    names: tuple[str, ...]
+    request_id: str = ""
+    phase: OperationPhase = OperationPhase.PREPARE
+    #: A fencing token: it grows with each try of a phase, and nodes refuse lower ones.
+    attempt: int = 0
+    #: A try of the install has failed.
+    failed: bool = False
+    #: The snapshot to install, by the attempt that made it, and the time of its data.
+    snapshot: int = 0
+    data_at: Instant = Instant(0)
+    backup: BackupSpec | None = None
+
+    @property
+    def blocks_tasks(self) -> bool:
+        """Whether no task may start on the volumes."""
+        is_last_pass = self.kind is OperationKind.MOVE and self.phase is OperationPhase.SNAPSHOT
+        return is_last_pass or self.phase is OperationPhase.INSTALL
+
+
+class OperationResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How the last operation of a kind ended. ``failures`` counts those in a row."""
+
+    kind: OperationKind
+    target: str
+    at: Instant
+    message: str
+    request_id: str = ""
+    failures: int = 0
+
+
+class VolumeCopy(msgspec.Struct, frozen=True):
+    """A complete snapshot that is on the disk of another node."""
+
+    node_id: str
+    names: tuple[str, ...]
+    snapshot: int
+    data_at: Instant
+
+
+class StaleData(msgspec.Struct, frozen=True):
+    """A node with snapshots that are not needed, and with outdated ``volumes``.
+
+    ``moved_as`` is the snapshot in which these volumes moved away. Without it they are set aside.
+    """
+
+    node_id: str
+    volumes: tuple[str, ...] = ()
+    moved_as: int = 0
+
+
+class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Volumes that tasks mount together. They are on one node, and are copied at one instant."""
+
+    names: tuple[str, ...]
+    version: int = 0
+    #: The node with the data. It is "" until a task is placed, or a user picks a candidate.
+    primary: str = ""
+    candidates: tuple[str, ...] = ()
+    #: The engines have it on shared storage, so it is left alone.
+    shared: bool = False
+    #: A restore has begun to replace the primary's data.
+    incomplete: bool = False
+    protected: bool = False
+    #: The services whose labels apply, each with a slot number that mounts the volumes.
+    owners: tuple[tuple[str, int], ...] = ()
+    requested: VolumeOperation | None = None
+    operation: VolumeOperation | None = None
+    copies: tuple[VolumeCopy, ...] = ()
+    #: The snapshot of the last restore. Older copies are refreshed at once.
+    restored_as: int = 0
+    stale: tuple[StaleData, ...] = ()
+    results: tuple[OperationResult, ...] = ()
+    #: The next scheduled backup is the first one after this time.
+    scheduled_at: Instant = Instant(0)
+
+    @property
+    def id(self) -> str:
+        """Its first name."""
+        return self.names[0]
+
+    @property
+    def title(self) -> str:
+        """What messages call it."""
+        return f"volume {' + '.join(self.names)}"
+
+    def result(self, kind: OperationKind) -> OperationResult | None:
+        """How the last operation of a kind ended."""
+        return next((result for result in self.results if result.kind is kind), None)
+
+
+def slot_volumes(spec: TaskSpec, service_id: str, service_name: str, number: int) -> list[str]:
+    """The names of a slot's local volumes. Those that depend on node or task are left out."""
+    values = {"Service.ID": service_id, "Service.Name": service_name, "Task.Slot": str(number)}
+    names = {
+        re.sub(STABLE_TEMPLATE, lambda match: values[match[1]], mount.source)
+        for mount in spec.container.mounts
+        if is_local_volume(mount)
+    }
+    return sorted(name for name in names if re.fullmatch(VOLUME_NAME, name))
+
+
+def task_volumes(task: Task) -> list[str]:
+    """The same for a task. One of a global service has none: its volumes belong to its node."""
+    if not task.slot or not task.spec.container.mounts:
+        return []
+    return slot_volumes(task.spec, task.service_id, task.service_name, task.number)

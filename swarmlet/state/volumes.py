@@ -1,0 +1,167 @@
+"""Where a task with local volumes may run, and how volume groups are written.
+
+The state machine checks each placement, so a late decision cannot start a task without its data.
+"""
+
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.clock import Instant
+from swarmlet.errors import OutOfSequence
+from swarmlet.model import volume_labels
+from swarmlet.model.objects import NodeState, Task, TaskState
+from swarmlet.model.specs import Availability
+from swarmlet.model.volumes import VolumeGroup, task_volumes
+from swarmlet.state.commands import Outcome, Refusal, ReplaceVolumeGroups
+from swarmlet.state.store import Store, StoreView
+
+
+class VolumeAffinity(NamedTuple):
+    """The node that a task needs ("" for any), or why it must wait."""
+
+    node_id: str = ""
+    wait: str = ""
+
+
+def node_name(view: StoreView, node_id: str) -> str:
+    """What messages call a node."""
+    node = view.node(node_id)
+    return (node.hostname if node else "") or node_id
+
+
+def follows_volumes(view: StoreView, task: Task) -> bool:
+    """Whether a task goes where the groups of its volumes are."""
+    service = view.service(task.service_id)
+    return service is None or not volume_labels.is_opted_out(service.spec.labels)
+
+
+def groups_of(view: StoreView, task: Task) -> list[VolumeGroup]:
+    """The groups that decide where a task runs."""
+    if not view.volumes or not follows_volumes(view, task):
+        return []
+    groups = map(view.volumes.get, task_volumes(task))
+    return list({group.id: group for group in groups if group and not group.shared}.values())
+
+
+def tasks_of(view: StoreView, *names: str) -> list[Task]:
+    """The tasks that follow these volumes, ended ones included."""
+    idents = sorted({ident for name in names for ident in view.volumes.task_ids(name)})
+    return [task for task in map(view.task, idents) if task and follows_volumes(view, task)]
+
+
+def group_labels(view: StoreView, group: VolumeGroup) -> dict[str, str]:
+    """The labels of a group's owners. If they differ, the first service by name counts."""
+    services = filter(None, (view.service(service_id) for service_id, _ in group.owners))
+    specs = sorted((service.spec for service in services), key=lambda spec: spec.name, reverse=True)
+    return {name: value for spec in specs for name, value in spec.labels.items()}
+
+
+def moves_with_drain(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a group must leave its node. Its tasks run on until most of the data is copied."""
+    node = view.node(group.primary)
+    return (
+        node is not None
+        and node.spec.availability is Availability.DRAIN
+        and node.status.state is not NodeState.DOWN
+        and volume_labels.POLICY.read(group_labels(view, group)) == "move"
+    )
+
+
+def awaits_move(view: StoreView, task: Task) -> bool:
+    """Whether a drain leaves a task to the move of its volumes."""
+    return any(moves_with_drain(view, group) for group in groups_of(view, task))
+
+
+def unlocated(view: StoreView, task: Task) -> list[str]:
+    """The volumes of a task that need a group and have none yet."""
+    service = view.service(task.service_id)
+    if view.effective_format < 6 or service is None or not volume_labels.is_managed(service.spec):
+        return []
+    return [name for name in task_volumes(task) if view.volumes.get(name) is None]
+
+
+def affinity(view: StoreView, task: Task) -> VolumeAffinity:
+    """What the volumes of a task ask of its placement."""
+    if not task.spec.container.mounts:
+        return VolumeAffinity()
+    if names := unlocated(view, task):
+        return VolumeAffinity(wait=f"waiting for all nodes to say who has volume {names[0]}")
+    groups = groups_of(view, task)
+    for group in groups:
+        if reason := unavailable_reason(view, group):
+            return VolumeAffinity(wait=reason)
+    bound = {group.primary: group for group in groups if group.primary}
+    if len(bound) > 1:
+        places = " and ".join(f"{g.title} is on {node_name(view, n)}" for n, g in bound.items())
+        return VolumeAffinity(wait=f"{places}; bring them together with swarmlet volume move")
+    if bound and any(_is_original(other, task) for other in view.tasks_in_slot(task.slot_key)):
+        return VolumeAffinity(wait=f"another task of the slot still uses {groups[0].title}")
+    return VolumeAffinity(next(iter(bound), ""))
+
+
+def _is_original(other: Task, task: Task) -> bool:
+    """Whether ``task`` was to replace ``other``, which goes on because its node is back."""
+    is_placed = other.is_active and other.status.state >= TaskState.ASSIGNED
+    return is_placed and other.id != task.id and other.spec_version == task.spec_version
+
+
+def unavailable_reason(view: StoreView, group: VolumeGroup) -> str:
+    """Why no task can start on a group now; "" if one can."""
+    if group.candidates:
+        nodes = ", ".join(sorted(node_name(view, ident) for ident in group.candidates))
+        return (
+            f"{group.title} exists on several nodes ({nodes}); choose the data that counts: "
+            f"swarmlet volume move {group.id} NODE --from NODE"
+        )
+    if (operation := group.operation) and operation.blocks_tasks:
+        target = node_name(view, operation.target)
+        return f"waiting for the {operation.kind} of {group.title} to node {target}"
+    if group.incomplete:
+        return f"the restore of {group.title} did not finish; run swarmlet volume restore again"
+    node = view.node(group.primary)
+    if not group.primary or (node and node.schedulable):
+        return ""
+    if node is None:
+        state = "was removed"
+    elif node.status.state is NodeState.READY:
+        state = f"has availability {node.spec.availability}"
+    else:
+        state = f"is {node.status.state}"
+    return f"{group.title} is on node {node_name(view, group.primary)}, which {state}"
+
+
+def placement_refusal(view: StoreView, task: Task, node_id: str) -> str:
+    """Why the volumes of a task forbid a node; "" if they do not."""
+    required, wait = affinity(view, task)
+    if required and required != node_id:
+        return f"its volumes are on node {node_name(view, required)}"
+    return wait
+
+
+def bind(store: Store, task: Task, node_id: str) -> None:
+    """A task is placed: its new volumes belong to that node."""
+    for group in groups_of(store, task):
+        if not group.primary:
+            store.replace_volumes([group], [replace(group, primary=node_id, version=store.index)])
+
+
+def replace_groups(store: Store, command: ReplaceVolumeGroups, now: Instant) -> Outcome:
+    """Apply the command."""
+    del now
+    old = [group for group in map(store.volumes.get, command.expect) if group]
+    names = [name for group in command.groups for name in group.names]
+    if (
+        {group.id: group.version for group in old} != command.expect
+        or not all(group.names for group in command.groups)
+        or len(set(names)) != len(names)
+        or any(store.volumes.get(name) not in (None, *old) for name in names)
+    ):
+        return Refusal(OutOfSequence.code, OutOfSequence().message)
+    store.replace_volumes(old, [replace(group, version=store.index) for group in command.groups])
+    if command.event:
+        owners = {service_id for group in command.groups for service_id, _ in group.owners}
+        users = {task.service_id for task in tasks_of(store, *names) if task.is_active}
+        for service in filter(None, map(store.service, sorted(owners | users))):
+            store.announce(service, "volume", command.event, warning=command.warning)
+    return None
