@@ -18,7 +18,8 @@ from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import AttachedContainer
-from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
+from swarmlet.model.scaling_report import ScalingReport
+from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role, ServiceSpec
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
@@ -184,6 +185,10 @@ class Backend(Protocol):
 
     def usage(self) -> AbstractContextManager[ClusterUsage]:
         """Inside, nodes are asked what they and their tasks use. Raises Unavailable."""
+        ...
+
+    async def scaling_report(self, service_id: str, trial: ServiceSpec | None) -> ScalingReport:
+        """The autoscaler's figures of a service, or a dry run of ``trial``. Raises Unavailable."""
         ...
 
     def raft_status(self) -> RaftStatus:

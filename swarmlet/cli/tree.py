@@ -118,6 +118,7 @@ ROOT: Final[CommandTree] = {
             "endpoints": _entry(
                 "service.endpoints:endpoints", "Show the addresses of a service and of its tasks"
             ),
+            "autoscale": _entry("service.autoscale:autoscale", "Let a service follow its load"),
             "why": _entry("service.why:service", "Explain why a service does not run as asked"),
             "history": _entry(
                 "service.history:history", "Show the changes of a service, and who made them"

@@ -30,6 +30,7 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
 )
+from swarmlet.model.scaling import is_load_balanced, scaling_policy
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text
 from swarmlet.model.templates import BadTemplate, TemplateScope, is_template
@@ -81,6 +82,7 @@ def service_record(service: Service) -> ServiceRecord | None:
         for port in service.ports
         if port.publish_mode != "host"
     )
+    scaling = scaling_policy(service.spec)
     return ServiceRecord(
         id=service.id,
         name=service.spec.name,
@@ -88,6 +90,8 @@ def service_record(service: Service) -> ServiceRecord | None:
         ports=ports,
         sticky=service.spec.labels.get(STICKY_LABEL) == "client-ip",
         publish_address=service.spec.labels.get(PUBLISH_ADDRESS_LABEL, ""),
+        metered=scaling is not None and scaling.needs_traffic,
+        on_demand=scaling is not None and scaling.sleeps and is_load_balanced(service.spec),
     )
 
 

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from swarmlet.control import images
+from swarmlet.control.autoscaler import scaling_notes
 from swarmlet.control.schedules import schedule_notes
 from swarmlet.model import service_labels
 from swarmlet.model.objects import Service
@@ -20,6 +21,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "image": images.service_notes,
     "label": _invalid_labels,
     "schedule": schedule_notes,
+    "scaling": scaling_notes,
 }
 
 

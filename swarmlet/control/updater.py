@@ -19,6 +19,7 @@ from swarmlet.control import restart
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.nodeset import load_without
+from swarmlet.control.scaling_edits import keep_replicas
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.defaults import UpdatePolicy, progress_timeout, restart_policy, update_policy
@@ -108,7 +109,7 @@ def with_previous_spec(
     status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message=message)
     return replace(
         service,
-        spec=spec or previous_spec(service),
+        spec=keep_replicas(service.spec, spec or previous_spec(service)),
         previous_spec=service.spec,
         registry_auth=service.registry_auth if spec else service.previous_registry_auth,
         previous_registry_auth=service.registry_auth,

@@ -25,6 +25,7 @@ from swarmlet.control.liveness import (
 )
 from swarmlet.control.task_queue import TaskQueue
 from swarmlet.errors import JOIN_ANEW, IdentityInUse, NotAllowed, SwarmletError
+from swarmlet.manager.autoscaler import Autoscaler
 from swarmlet.manager.dispatcher import ANSWER, Dispatcher
 from swarmlet.manager.job_logs import JobLogCollector, LogReader
 from swarmlet.manager.loops import (
@@ -110,6 +111,9 @@ class Leader:
             is_reachable=members.probe,
             liveness=self,
         )
+        self.autoscaler = Autoscaler(
+            replica, self._committer, self.dispatcher.usage, self.dispatcher.traffic, now=now
+        )
 
     async def _shorten_grace(self, previous: str) -> None:
         """Give the previous leader no more time than any node that falls silent.
@@ -131,6 +135,7 @@ class Leader:
             nursery.start_soon(self._committer.run)
             nursery.start_soon(self._job_logs.run)
             nursery.start_soon(self.dispatcher.run)
+            nursery.start_soon(self.autoscaler.run)
             nursery.start_soon(self._members.reconcile)
             nursery.start_soon(self._members.expire_joins)
             nursery.start_soon(self._detect_failures)

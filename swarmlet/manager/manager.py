@@ -24,7 +24,8 @@ from swarmlet.manager.replica import Replica
 from swarmlet.manager.split_cluster import SplitClusterDetector, SplitClusterSource
 from swarmlet.model import defaults
 from swarmlet.model.objects import Node, NodeState
-from swarmlet.model.specs import Role
+from swarmlet.model.scaling_report import ScalingReport
+from swarmlet.model.specs import Role, ServiceSpec
 from swarmlet.rpc.calls import (
     MAX_OPEN_CALLS,
     AddressesRequest,
@@ -38,6 +39,8 @@ from swarmlet.rpc.calls import (
     ResetStateRequest,
     RpcRequest,
     RpcResponse,
+    ScalingRequest,
+    ScalingResponse,
     TransferLeadershipRequest,
     serve_calls,
 )
@@ -173,6 +176,22 @@ class Manager:
                 assert isinstance(answer, AddressesResponse)
                 return list(answer.peers)
         return self._node_addresses()
+
+    async def scaling_report(self, service_id: str, trial: ServiceSpec | None) -> ScalingReport:
+        """The autoscaler's figures of a service, or a dry run of ``trial``. Raises Unavailable."""
+        if self._leader is not None:
+            return await self._leader.autoscaler.report(service_id, trial)
+        leader = self.member.leadership.leader
+        if leader is None:
+            raise self.proposer.no_quorum_error()
+        try:
+            answer = await self._links.call(
+                leader, ScalingRequest(service_id=service_id, trial=trial)
+            )
+        except CallRefused as exc:
+            raise Unavailable(exc.message, advice=exc.advice) from exc
+        assert isinstance(answer, ScalingResponse)
+        return answer.report
 
     def _node_addresses(self) -> list[Peer]:
         nodes = sorted(self.replica.view.nodes(), key=lambda n: n.id)
@@ -351,6 +370,13 @@ class Manager:
         if isinstance(request, AddressesRequest):
             self.members.require_manager(caller)
             return AddressesResponse(peers=tuple(self._node_addresses()))
+        if isinstance(request, ScalingRequest):
+            self.members.require_manager(caller)
+            if self._leader is None:
+                raise NotLeader(self.member.leadership.leader)
+            return ScalingResponse(
+                report=await self.scaling_report(request.service_id, request.trial)
+            )
         if isinstance(request, DigestRequest):
             self.members.require_manager(caller)
             return DigestResponse(digest=await self._digest(request.index))

@@ -1,19 +1,28 @@
 """Asks a Prometheus server, from the leader's host. Each query has its own connection."""
 
+import math
 import ssl
 from functools import cache
-from typing import Final
+from typing import Final, TypeVar
 from urllib.parse import urlencode
 
 import h11
+import msgspec
 import trio
 
-from swarmlet.model.prometheus import PrometheusServer, QueryFailed, instant_value, range_values
+from swarmlet.model.prometheus import PrometheusServer, QueryFailed
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
 
 #: Seconds for a whole query, and bytes of its answer.
 QUERY_TIMEOUT: Final = 5.0
 MAX_ANSWER: Final = 1 << 20
+
+#: Characters that are shown of a server's error.
+_MAX_ERROR: Final = 200
+
+_UNREADABLE: Final = "the answer of Prometheus cannot be read"
+
+_T = TypeVar("_T")
 
 _tls_context: Final = cache(ssl.create_default_context)
 
@@ -70,3 +79,78 @@ async def _exchange(stream: trio.abc.Stream, host: str, target: str) -> tuple[in
         elif event is h11.NEED_DATA:
             connection.receive_data(bytes(await stream.receive_some()))
     return status, bytes(body)
+
+
+# --- answers --------------------------------------------------------------------------------------
+
+
+class _Series(msgspec.Struct):
+    value: tuple[float, str] | None = None
+    values: tuple[tuple[float, str], ...] = ()
+
+
+class _Data(msgspec.Struct, rename="camel"):
+    result_type: str
+    result: msgspec.Raw
+
+
+class _Answer(msgspec.Struct):
+    data: _Data | None = None
+    error: str = ""
+
+
+def instant_value(status: int, body: bytes) -> float:
+    """The one finite number in the answer to an instant query. Raises QueryFailed."""
+    data = _data(status, body)
+    if data.result_type == "scalar":
+        point = _decode(data.result, tuple[float, str])
+    elif data.result_type == "vector" and (value := _only_series(data).value):
+        point = value
+    else:
+        raise QueryFailed("the query does not return a single number")
+    number = _number(point[1])
+    if not math.isfinite(number):
+        raise QueryFailed(f"the query returns {'NaN' if math.isnan(number) else 'infinity'}")
+    return number
+
+
+def range_values(status: int, body: bytes) -> dict[float, float]:
+    """The finite numbers in the answer to a range query, by Unix time. Raises QueryFailed."""
+    points = ((at, _number(text)) for at, text in _only_series(_data(status, body)).values)
+    return {timestamp: value for timestamp, value in points if math.isfinite(value)}
+
+
+def _data(status: int, body: bytes) -> _Data:
+    try:
+        answer = _decode(body, _Answer)
+    except QueryFailed:
+        answer = _Answer()
+    if answer.error:
+        reason = "".join(c if c.isprintable() else " " for c in answer.error[:_MAX_ERROR])
+        raise QueryFailed(f"Prometheus refuses the query: {reason}")
+    if answer.data is None:
+        raise QueryFailed(f"the server's answer (HTTP {status}) is not one of Prometheus")
+    return answer.data
+
+
+def _only_series(data: _Data) -> _Series:
+    series = _decode(data.result, list[_Series])
+    if not series:
+        raise QueryFailed("the query returns no series; if that means 0, append 'or vector(0)'")
+    if len(series) > 1:
+        raise QueryFailed(f"the query returns {len(series)} series; combine them with sum()")
+    return series[0]
+
+
+def _number(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError as exc:
+        raise QueryFailed(_UNREADABLE) from exc
+
+
+def _decode(raw: bytes | msgspec.Raw, kind: type[_T]) -> _T:
+    try:
+        return msgspec.json.decode(raw, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
+        raise QueryFailed(_UNREADABLE) from exc

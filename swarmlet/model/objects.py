@@ -260,6 +260,20 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaul
     began_at: Instant
 
 
+class ScalingStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """The last change of an autoscaled service, and the autoscaler's present ``problem``.
+
+    ``manual`` is 1 or -1 while the autoscaler must not undo a change up or down, made by hand at
+    ``manual_at``.
+    """
+
+    at: Instant = Instant(0)
+    message: str = ""
+    problem: str = ""
+    manual: int = 0
+    manual_at: Instant = Instant(0)
+
+
 class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
     """A service.
 
@@ -284,6 +298,7 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
     job_status: JobStatus | None = None
     registry_auth: str = ""
     previous_registry_auth: str = ""
+    scaling: ScalingStatus | None = None
 
     def __hash__(self) -> int:
         """So that it can be a key of what is kept while it is there; labels have no hash."""
@@ -559,3 +574,5 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
     author: Author
     reason: str = ""
     before: bytes | None = b""
+    #: The replicas that this change left, if the autoscaler has changed them since.
+    replicas: int | None = None

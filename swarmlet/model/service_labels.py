@@ -7,7 +7,7 @@ Validation at the API, ``deploy.x-swarmlet`` and the options of ``service create
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from swarmlet.model import schedules
+from swarmlet.model import prometheus, scaling, schedules
 from swarmlet.model.labels import LabelGroup
 
 if TYPE_CHECKING:
@@ -18,9 +18,12 @@ PREFIX: Final = "swarmlet."
 GROUPS: Final[tuple[LabelGroup, ...]] = (
     # One line for each feature.
     schedules.GROUP,
+    prometheus.GROUP,
+    scaling.GROUP,
 )
 
 LABELS: Final = {label.name: label for group in GROUPS for label in group.labels}
+_KNOWN: Final = {*LABELS, scaling.CURRENT_LABEL}
 
 
 def problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
@@ -38,7 +41,7 @@ def warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
         if name in LABELS and name not in spec.labels:
             yield name, "has no effect on containers; set it on the service (deploy.labels)"
     for name in spec.labels:
-        if name.startswith(PREFIX) and name not in LABELS and (similar := _similar_label(name)):
+        if name.startswith(PREFIX) and name not in _KNOWN and (similar := _similar_label(name)):
             yield name, f"swarmlet has no such label; did you mean {similar}?"
 
 

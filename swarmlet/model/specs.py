@@ -459,6 +459,11 @@ class ServiceSpec(Spec, frozen=True):
         count = None if replicated is None else replicated.replicas
         return 1 if count is None else count
 
+    def with_replicas(self, replicas: int) -> "ServiceSpec":
+        """The spec of a replicated service with another number of tasks."""
+        mode = ServiceMode(replicated=Replicated(replicas=replicas))
+        return msgspec.structs.replace(self, mode=mode)
+
     @property
     def ports(self) -> tuple[PortConfig, ...]:
         """Its published ports."""

@@ -45,7 +45,8 @@ from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.objects import AttachedContainer
-from swarmlet.model.specs import NodeSpec, Role
+from swarmlet.model.scaling_report import ScalingReport
+from swarmlet.model.specs import NodeSpec, Role, ServiceSpec
 from swarmlet.net.plan import report
 from swarmlet.node import addresses
 from swarmlet.node.agent import Agent
@@ -200,6 +201,10 @@ class LocalNode:
     def usage(self) -> AbstractContextManager[ClusterUsage]:
         """What nodes and their tasks use. Raises Unavailable."""
         return self._membership_state.member().node_calls.usage_monitor.subscribe()
+
+    async def scaling_report(self, service_id: str, trial: ServiceSpec | None) -> ScalingReport:
+        """The autoscaler's figures of a service, or a dry run of ``trial``. Raises Unavailable."""
+        return await self._membership_state.manager().scaling_report(service_id, trial)
 
     def raft_status(self) -> RaftStatus:
         """Consensus as this manager sees it. Raises NotASwarmManager."""
@@ -457,6 +462,7 @@ def _leader_metrics(leader: Leader) -> Iterator[MetricSample]:
         yield MetricSample(metrics.LOOP_DECISIONS, loop.decisions, (loop.name,))
         yield MetricSample(metrics.LOOP_REFUSALS, loop.refusals, (loop.name,))
         yield MetricSample(metrics.LOOP_SECONDS, loop.seconds, (loop.name,))
+    yield from leader.autoscaler.metric_samples()
     yield MetricSample(metrics.SESSIONS, len(leader.dispatcher.sessions))
 
 

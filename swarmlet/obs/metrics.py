@@ -72,6 +72,23 @@ SESSIONS: Final = Metric(
     "swarmlet_dispatcher_sessions", "Nodes that have a session with the leader."
 )
 
+SCALE_MIN: Final = Metric(
+    "swarmlet_autoscaler_min_replicas", "Fewest replicas (leader only).", ("service",)
+)
+SCALE_MAX: Final = Metric(
+    "swarmlet_autoscaler_max_replicas", "Most replicas (leader only).", ("service",)
+)
+SCALE_LOAD: Final = Metric(
+    "swarmlet_autoscaler_load_ratio",
+    "Load per task, divided by its target (leader only).",
+    ("service", "metric"),
+)
+SCALE_PROBLEM: Final = Metric(
+    "swarmlet_autoscaler_problem",
+    "1 while figures are missing or the maximum is too low (leader only).",
+    ("service",),
+)
+
 NODES: Final = Metric("swarmlet_nodes", "Nodes by state (leader only).", ("state",))
 TASKS: Final = Metric("swarmlet_tasks", "Tasks by state (leader only).", ("state",))
 SERVICE_WANTED: Final = Metric(

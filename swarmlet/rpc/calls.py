@@ -11,7 +11,8 @@ from swarmlet.errors import NotSupported, SwarmletError
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.model.objects import AttachedContainer
-from swarmlet.model.specs import Availability, Role
+from swarmlet.model.scaling_report import ScalingReport
+from swarmlet.model.specs import Availability, Role, ServiceSpec
 from swarmlet.rpc.channel import MAX_REASON, UNREADABLE, Channel, ConnectionLost
 from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
@@ -199,6 +200,19 @@ class AddressesResponse(RpcBody, frozen=True, kw_only=True, tag="AddressesAre"):
     peers: tuple[Peer, ...] = ()
 
 
+class ScalingRequest(RpcBody, frozen=True, kw_only=True, tag="AskScaling"):
+    """Asks the leader for the figures of a service, or for a dry run of ``trial`` (managers)."""
+
+    service_id: str
+    trial: ServiceSpec | None = None
+
+
+class ScalingResponse(RpcBody, frozen=True, kw_only=True, tag="ScalingIs"):
+    """The autoscaler's report."""
+
+    report: ScalingReport
+
+
 class JoinRaftRequest(RpcBody, frozen=True, kw_only=True, tag="BecomeMember"):
     """My Raft member listens on ``addr``: make it a voter (managers, for themselves).
 
@@ -294,6 +308,7 @@ RpcRequest = (
     | ResetStateRequest
     | LeaveRaftRequest
     | AddressesRequest
+    | ScalingRequest
     | JoinRaftRequest
     | RemoveMemberRequest
     | TransferLeadershipRequest
@@ -312,6 +327,7 @@ RpcResponse = (
     | ReadIndexResponse
     | DigestResponse
     | AddressesResponse
+    | ScalingResponse
     | CheckResponse
     | ConnectionsResponse
     | AnnounceAddressResponse

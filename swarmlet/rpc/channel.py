@@ -156,7 +156,7 @@ class Channel(Generic[_In]):
         if isinstance(self.stream, TlsStream) and not self._lock.locked():
             data = data[self.stream.send_nowait(data) :]
             if not data:
-                return
+                return None
         with trio.move_on_after(SEND_TIMEOUT):
             if self._lock.locked():
                 await self._lock.acquire()

@@ -24,6 +24,7 @@ from swarmlet.model.objects import (
     Node,
     NodeDescription,
     NodeStatus,
+    ScalingStatus,
     Secret,
     Service,
     StoredImage,
@@ -112,6 +113,18 @@ class SetUpdateStatus(Command, frozen=True, kw_only=True, gc=False, tag="SetUpda
     id: str
     expect: int
     update_status: UpdateStatus
+
+
+class ScaleService(Command, frozen=True, kw_only=True, gc=False, tag="ScaleService"):
+    """Record a decision of the autoscaler (format 6); refused when the service changed meanwhile.
+
+    It is no update: the previous spec and the version that clients see stay, and it is no revision.
+    """
+
+    id: str
+    expect: int
+    replicas: int
+    status: ScalingStatus
 
 
 class DeleteService(Command, frozen=True, kw_only=True, gc=False, tag="DeleteService"):
@@ -349,6 +362,7 @@ AnyCommand = (
     | DeleteNode
     | PutService
     | SetUpdateStatus
+    | ScaleService
     | DeleteService
     | PutNetwork
     | DeleteNetwork

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from swarmlet.model.objects import Node, Task
+from swarmlet.model.objects import Node, Revision, Service, Task
 from swarmlet.model.problems import api_name
 from swarmlet.model.specs import ResourceRequirements, Role
 
@@ -19,6 +19,8 @@ FIRST: Final = 5
 
 #: Fields of stored objects that are not in the first release: the format that each came with.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
+    Revision: {"replicas": 6},
+    Service: {"scaling": 6},
     ResourceRequirements: {"swap_bytes": 6, "memory_swappiness": 6},
     Task: {"eviction": 6, "nominated_node": 6, "usage": 6},
 }

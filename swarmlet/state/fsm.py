@@ -60,6 +60,7 @@ from swarmlet.state.commands import (
     ReplaceVolumeGroups,
     ReportContainers,
     ReportTasks,
+    ScaleService,
     SetUpdateStatus,
     TaskChange,
     UpdateSchedule,
@@ -234,6 +235,22 @@ def _set_update_status(store: Store, command: SetUpdateStatus, now: Instant) -> 
     store.put_service(
         replace(old, update_status=command.update_status, version=store.index, updated_at=now)
     )
+    return None
+
+
+def _scale_service(store: Store, command: ScaleService, now: Instant) -> Outcome:
+    old, status = store.service(command.id), command.status
+    if old is None or not _fits(old, command.expect) or old.spec.is_global or old.spec.is_job:
+        return _STALE
+    spec = old.spec.with_replicas(command.replicas)
+    new = replace(old, spec=spec, scaling=status, version=store.index, updated_at=now)
+    store.put_service(new)
+    if spec.replicas != old.spec.replicas:
+        history.pin_replicas(store, old)
+        store.announce(new, "scaling", f"scaled {status.message}")
+    if status.problem != (old.scaling.problem if old.scaling else ""):
+        message = f"autoscaler: {status.problem or 'the problem is over'}"
+        store.announce(new, "scaling", message, warning=bool(status.problem))
     return None
 
 
@@ -545,6 +562,7 @@ _HANDLERS: Final[dict[type[AnyCommand], Callable[[Store, Any, Instant], Outcome]
     DeleteNode: _delete_node,
     PutService: _put_service,
     SetUpdateStatus: _set_update_status,
+    ScaleService: _scale_service,
     DeleteService: _delete_service,
     PutNetwork: _put_network,
     DeleteNetwork: _delete_network,

@@ -38,6 +38,14 @@ def record_revision(
     store.put_history(new.id, _trim((*store.history(new.id), revision)))
 
 
+def pin_replicas(store: Store, service: Service) -> None:
+    """Keep the number of the last change, so that the autoscaler's is not shown as its author's."""
+    revisions = store.history(service.id)
+    if revisions and revisions[-1].replicas is None:
+        last = replace(revisions[-1], replicas=service.spec.replicas)
+        store.put_history(service.id, (*revisions[:-1], last))
+
+
 def _trim(revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:
     """The newest, and of those the newest specs."""
     retained = revisions[-KEPT:]
@@ -71,5 +79,7 @@ def spec_changes(view: StoreView, service: Service) -> Iterator[SpecChange]:
     revisions: Sequence[Revision] = view.history(service.id)
     for revision in reversed(revisions):
         before = _decoder.decode(revision.before) if revision.before else None
+        if after is not None and revision.replicas is not None:
+            after = after.with_replicas(revision.replicas)
         yield SpecChange(revision, before, after)
         after = before

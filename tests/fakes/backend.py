@@ -67,7 +67,8 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
-from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role
+from swarmlet.model.scaling_report import ScalingReport
+from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role, ServiceSpec
 from swarmlet.node.lifecycle import refuse_manager
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for
@@ -292,6 +293,10 @@ class FakeBackend:
             yield self.used
         finally:
             self.used.watchers -= 1
+
+    async def scaling_report(self, service_id: str, trial: ServiceSpec | None) -> ScalingReport:
+        """The autoscaler's figures of a service, or a dry run of ``trial``. Raises Unavailable."""
+        return ScalingReport(notes=(f"{service_id}: {trial and trial.labels}",))
 
     def raft_status(self) -> RaftStatus:
         self.view()

@@ -19,6 +19,7 @@ from swarmlet.model.objects import (
     NodeState,
     NodeStatus,
     RootCa,
+    ScalingStatus,
     StoredImage,
     TaskState,
     TaskStatus,
@@ -65,6 +66,7 @@ from swarmlet.state.commands import (
     PutService,
     ReportContainers,
     ReportTasks,
+    ScaleService,
     SetUpdateStatus,
     TaskAnnotation,
     TaskChange,
@@ -343,6 +345,13 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
     st.builds(ChangeNodes, changes=_some(node_changes)),
     st.builds(DeleteNode, id=node_ids, expect=expects),
     st.builds(SetUpdateStatus, id=service_ids, expect=expects, update_status=update_statuses),
+    st.builds(
+        ScaleService,
+        id=service_ids,
+        expect=expects,
+        replicas=st.integers(0, 3),
+        status=st.just(ScalingStatus(message="busy")),
+    ),
     st.builds(DeleteService, id=service_ids),
     st.builds(PutNetwork, network=networks),
     st.builds(PutNetwork, network=networks),
@@ -414,7 +423,7 @@ def _version(store: Store, command: AnyCommand) -> int:
             found = store.schedule(command.service_id)
         case DeleteNode():
             found = store.node(command.id)
-        case SetUpdateStatus():
+        case SetUpdateStatus() | ScaleService():
             found = store.service(command.id)
         case _:
             found = None

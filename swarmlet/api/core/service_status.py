@@ -25,7 +25,13 @@ def task_counts_to_json(service: Service, view: StoreView) -> health.Steps[Json]
     }
 
 
-def health_to_json(service: Service, view: StoreView, *, detailed: bool) -> Fragments:
+def health_to_json(
+    service: Service,
+    view: StoreView,
+    *,
+    detailed: bool,
+    live_notes: tuple[tuple[str, str], ...] = (),
+) -> Fragments:
     """Where a service stands, and why (``health=true``, which is not Docker's).
 
     ``detailed`` (``health=why``) looks at all nodes for those tasks that have no place.
@@ -48,7 +54,7 @@ def health_to_json(service: Service, view: StoreView, *, detailed: bool) -> Frag
         ),
         "UnheardNodes": Counter(_host(task, view) for task in status.unheard),
     }
-    if detailed and (notes := service_notes(view, service)):
+    if detailed and (notes := service_notes(view, service) + live_notes):
         fields["Notes"] = [{"Topic": topic, "Message": line} for topic, line in notes]
     yield from json_object(fields)
 

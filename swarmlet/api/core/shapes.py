@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from swarmlet.api.backend import LocalState, ManagerHealth
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import lost_nodes
+from swarmlet.control.scaling_edits import shown_spec
 from swarmlet.model import defaults
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import DEFAULT_SUBNET_SIZE
@@ -180,7 +181,7 @@ def service_to_json(service: Service, view: StoreView, *, with_defaults: bool = 
     """A service; ``with_defaults`` fills what its spec leaves open (``insertDefaults``)."""
     document = {
         **_head(service),
-        "Spec": service_spec_to_json(service.spec, with_defaults=with_defaults),
+        "Spec": service_spec_to_json(shown_spec(service.spec), with_defaults=with_defaults),
     }
     document["Version"] = {"Index": service.written or service.version}
     if service.previous_spec is not None:

@@ -1,11 +1,13 @@
 """``/services``."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from operator import attrgetter
 from typing import Final
 from weakref import WeakKeyDictionary
 
 import msgspec
+import trio
 from msgspec.structs import replace
 
 from swarmlet.api import streaming
@@ -18,18 +20,19 @@ from swarmlet.api.routes.network_lookup import (
     with_changed_networks,
     with_network_ids,
 )
-from swarmlet.control import schedules
+from swarmlet.control import scaling_edits, schedules
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
     previous_spec,
     with_new_spec,
     with_previous_spec,
 )
-from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence, Unavailable
 from swarmlet.manager.proposer import retry_on_conflict
-from swarmlet.model import constraints, host_access
+from swarmlet.model import constraints, host_access, service_labels
 from swarmlet.model.ids import generate_name
 from swarmlet.model.objects import Author, Service
+from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate.specs import (
     FieldProblem,
@@ -45,6 +48,10 @@ from swarmlet.state.store import StoreView
 
 #: Tries of an update: another one may make progress at that moment.
 _TRIES: Final = 3
+
+#: Seconds for the leader to tell the autoscaler's figures, and to make a dry run.
+_FIGURES_TIMEOUT: Final = 1.0
+_DRY_RUN_TIMEOUT: Final = 20.0
 
 #: The word of the Engine API for the spec before the present one.
 _PREVIOUS: Final = "previous"
@@ -95,9 +102,33 @@ async def inspect_service(call: ApiCall) -> ApiResponse:
     )
     if call.flag("health"):
         detailed = call.query["health"] == "why"
-        response["Health"] = service_status.health_to_json(service, view, detailed=detailed)
+        notes = await _scaling_figures(call, service) if detailed else ()
+        response["Health"] = service_status.health_to_json(
+            service, call.backend.view(), detailed=detailed, live_notes=notes
+        )
         return await streaming.respond_json(call, json_stream.json_object(response))
     return ApiResponse(response)
+
+
+async def _scaling_figures(call: ApiCall, service: Service) -> tuple[tuple[str, str], ...]:
+    """Only the leader has the present figures. An explanation must also work without it."""
+    if scaling_policy(service.spec) is not None:
+        with trio.move_on_after(_FIGURES_TIMEOUT), suppress(Unavailable):
+            report = await call.backend.scaling_report(service.id, None)
+            return tuple(("scaling", note) for note in report.notes)
+    return ()
+
+
+async def autoscale_dry_run(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/services/{id}/autoscale/dry-run``: the body is the spec to try."""
+    service = find_service(await fresh_view(call), call.params["id"])
+    trial = await call.body(ServiceSpec)
+    raise_problems(spec_problems(trial))
+    warnings = [f"{name}: {reason}" for name, reason in service_labels.warnings(trial)]
+    with trio.move_on_after(_DRY_RUN_TIMEOUT):
+        report = await call.backend.scaling_report(service.id, trial)
+        return ApiResponse(msgspec.to_builtins(replace(report, notes=(*warnings, *report.notes))))
+    raise Unavailable("the leader did not finish the dry run in time", advice="try again")
 
 
 async def create_service(call: ApiCall) -> ApiResponse:
@@ -112,14 +143,16 @@ async def create_service(call: ApiCall) -> ApiResponse:
     network_fields = await call.body(RequestedNetworks)
     spec = with_changed_networks(spec, network_fields, ServiceSpec(), backend.view())
     spec = await with_network_ids(call, spec)
-    spec, port_warnings = await port_conflicts.resolve_port_conflicts(backend, spec)
+    spec, notices = await port_conflicts.resolve_port_conflicts(backend, spec)
+    asked, spec = spec, scaling_edits.initial_spec(spec)
+    notices += scaling_edits.edit_warnings(backend.view(), asked, spec)
     service = Service(
         id=ident, spec=shapes.strip_client_defaults(spec), registry_auth=_registry_auth(call)
     )
     await backend.propose(
         PutService(service=service, expect=0, author=await service_history.identify_author(call))
     )
-    warnings = [*_warnings(spec, await call.raw_body()), *port_warnings]
+    warnings = [*_warnings(spec, await call.raw_body()), *notices]
     extra = {"Warnings": warnings} if warnings else {}
     return ApiResponse({"ID": service.id, **extra}, 201)
 
@@ -150,10 +183,8 @@ async def _write(
 ) -> ApiResponse:
     """Raises OutOfSequence, also when only the progress of an update is news."""
     view = await fresh_view(call)
-    service = find_service(view, call.params["id"])
-    if (service.written or service.version) != version:
-        raise OutOfSequence(f"service {service.spec.name}")
-    reason, port_warnings = "", list[str]()
+    service = _unedited_service(view, call.params["id"], version)
+    reason, notices = "", list[str]()
     if rollback:
         reason = (
             MANUAL_ROLLBACK if rollback == _PREVIOUS else f"{MANUAL_ROLLBACK} to version {rollback}"
@@ -181,23 +212,33 @@ async def _write(
             requested, network_fields, service.spec, call.backend.view()
         )
         requested = await with_network_ids(call, requested)
-        requested, port_warnings = await port_conflicts.resolve_port_conflicts(
+        requested, notices = await port_conflicts.resolve_port_conflicts(
             call.backend, requested, service
         )
         view = call.backend.view()
+        service = _unedited_service(view, service.id, version)  # it may have been autoscaled since
+        asked = requested
+        requested, scaling = scaling_edits.edited_spec(service, asked, call.backend.now())
+        notices += scaling_edits.edit_warnings(view, asked, requested)
         spec, changed = (
             requested,
             with_new_spec(
                 service, shapes.strip_client_defaults(requested), view, call.backend.now()
             ),
         )
-        changed = replace(changed, registry_auth=_auth_of_update(call, service))
+        changed = replace(changed, registry_auth=_auth_of_update(call, service), scaling=scaling)
     await call.backend.propose(
         PutService(service=changed, expect=service.version, author=author, reason=reason)
     )
-    return ApiResponse(
-        {"Warnings": [*_warnings(spec, await call.raw_body()), *port_warnings] or None}
-    )
+    return ApiResponse({"Warnings": [*_warnings(spec, await call.raw_body()), *notices] or None})
+
+
+def _unedited_service(view: StoreView, name: str, version: int) -> Service:
+    """Raises OutOfSequence if somebody has changed the service since a client read it."""
+    service = find_service(view, name)
+    if (service.written or service.version) != version:
+        raise OutOfSequence(f"service {service.spec.name}")
+    return service
 
 
 def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:

@@ -131,6 +131,7 @@ ROUTES: Final = tuple(
         ("POST", "/swarmlet/nodes/{id}/lead", nodes.transfer_leadership),
         ("POST", "/swarmlet/tasks/{id}/restart", tasks.restart_task),
         ("GET", "/swarmlet/services/{id}/connections", connections.service_connections),
+        ("POST", "/swarmlet/services/{id}/autoscale/dry-run", services.autoscale_dry_run),
         ("GET", "/swarmlet/services/{id}/history", service_history.service_history),
         ("DELETE", "/swarmlet/stacks/{name}/volumes", volumes.remove_stack_volumes),
         ("GET", "/swarmlet/jobs", jobs.list_jobs),

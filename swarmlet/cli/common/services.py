@@ -7,6 +7,7 @@ from typing import Any, Final, NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client import RemoteError, quote_segment
+from swarmlet.model import scaling
 
 Json = Any
 
@@ -93,9 +94,20 @@ def format_replicas(service: Json) -> str:
         done = status.get("CompletedTasks", 0)
         job = service["Spec"]["Mode"].get("ReplicatedJob") or {}
         return f"{text} ({done}/{job.get('TotalCompletions', desired + done)} completed)"
+    text += _format_autoscaling(service["Spec"].get("Labels") or {})
     placement = (service["Spec"].get("TaskTemplate") or {}).get("Placement") or {}
     limit = placement.get("MaxReplicas")
     return f"{text} (max {limit} per node)" if limit else text
+
+
+def _format_autoscaling(labels: Mapping[str, str]) -> str:
+    current, bounds = labels.get(scaling.CURRENT_LABEL), scaling.replica_range(labels)
+    if current is None or bounds is None:
+        return ""
+    state = ", paused" if scaling.PAUSED.read(labels) else ""
+    if current == "0":
+        state = ", stopped" if bounds[0] else ", asleep"
+    return f" (auto {bounds[0]}-{bounds[1]}{state})"
 
 
 def format_ports(service: Json) -> str:

@@ -249,14 +249,15 @@ def _scalar_options() -> list[click.Option]:
         for flag, _, help_ in SWITCHES
     ]
     options += [
-        _label_option(flag, metavar, help_, multiple=bool(metavar))
+        label_option(flag, metavar, help_, multiple=bool(metavar))
         for flag, _, metavar, help_ in LABELS
     ]
-    options += [_label_option(label.flag, label.metavar, label.help) for label in SERVICE_LABELS]
+    options += [label_option(label.flag, label.metavar, label.help) for label in SERVICE_LABELS]
     return [*options, *_common_options()]
 
 
-def _label_option(flag: str, metavar: str, help_: str, *, multiple: bool = False) -> click.Option:
+def label_option(flag: str, metavar: str, help_: str, *, multiple: bool = False) -> click.Option:
+    """The option that sets a label. Without a ``metavar`` it is a switch."""
     names = [flag if metavar else f"{flag}/--no-{flag.strip('-')}", param_name(flag)]
     return click.Option(names, metavar=metavar or None, help=help_, multiple=multiple, default=None)
 

@@ -18,6 +18,7 @@ from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.client import RemoteError, quote_segment
 from swarmlet.model.defaults import ON_CHANGE, RERUN_LABEL
 from swarmlet.model.naming import IMAGE_LABEL
+from swarmlet.model.scaling import CURRENT_LABEL, replica_range
 from swarmlet.model.schedules import SCHEDULE
 from swarmlet.model.spec_diff import comparable, diff_specs
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
@@ -294,6 +295,10 @@ def preserve_unmanaged_fields(
         registry.pin_image(desired, registry.PinnedImage(image_of(before), platforms))
     if old.get("ForceUpdate"):
         template["ForceUpdate"] = old["ForceUpdate"]
+    current = (before.get("Labels") or {}).get(CURRENT_LABEL)
+    if current and replica_range(desired["Labels"]):  # the autoscaler's number stays
+        desired["Labels"] = desired["Labels"] | {CURRENT_LABEL: current}
+        desired["Mode"] = comparable(before["Mode"])
     return desired
 
 

@@ -24,6 +24,7 @@ from swarmlet.model.problems import (
     problem_if,
     raise_problems,
 )
+from swarmlet.model.scaling import MAX_REPLICAS
 from swarmlet.model.specs import (
     ClusterSpec,
     Labels,
@@ -48,9 +49,6 @@ __all__ = [
     "service_problems",
     "service_warnings",
 ]
-
-#: Tasks of one service: ten times what a large cluster runs; a typing error asks for more.
-_REPLICAS_MAX: Final = 100_000
 
 
 def service_problems(spec: ServiceSpec) -> list[FieldProblem]:
@@ -99,8 +97,8 @@ def _mode(mode: ServiceMode) -> FieldProblems:
         counts["ReplicatedJob.MaxConcurrent"] = mode.replicated_job.max_concurrent
         counts["ReplicatedJob.TotalCompletions"] = mode.replicated_job.total_completions
     for path, count in counts.items():
-        if count is not None and not 0 <= count <= _REPLICAS_MAX:
-            yield FieldProblem(f"Mode.{path}", f"must be between 0 and {_REPLICAS_MAX}")
+        if count is not None and not 0 <= count <= MAX_REPLICAS:
+            yield FieldProblem(f"Mode.{path}", f"must be between 0 and {MAX_REPLICAS}")
 
 
 def _modes(mode: ServiceMode) -> set[str]:

@@ -54,6 +54,7 @@ from swarmlet.state.commands import (
     PutService,
     TaskChange,
 )
+from swarmlet.state.formats import FIRST
 from trio.testing import memory_stream_pair
 
 from tests.fakes.consensus import MemoryConsensus
@@ -182,6 +183,7 @@ class Rig:
         instance: str = "",
         resumed: bool = False,
         runs: tuple[str, ...] = (),
+        reads: int = FIRST,
     ) -> "Agent":
         """Connect an agent and let it say hello."""
         ours, theirs = memory_stream_pair()
@@ -195,6 +197,7 @@ class Rig:
                 instance=instance or host,
                 resumed=resumed,
                 running=runs,
+                reads=reads,
             )
         )
         return agent

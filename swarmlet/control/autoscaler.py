@@ -1,0 +1,329 @@
+"""How many replicas an autoscaled service needs, by the rules of Kubernetes' autoscaler.
+
+All windows count in seconds of the leader's monotonic clock. They are not replicated: a new leader
+fills them with the present number, so it shrinks a service later than the last one, never earlier.
+"""
+
+import datetime as dt
+import math
+from collections import deque
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.clock import SECOND, Instant
+from swarmlet.control import updater
+from swarmlet.control.traffic import TrafficTable
+from swarmlet.model.objects import ScalingStatus, Service, Task, TaskState
+from swarmlet.model.quantities import format_duration
+from swarmlet.model.scaling import (
+    MAX_REPLICAS,
+    SCALING_FORMAT,
+    ScalingLimit,
+    ScalingPolicy,
+    ScalingTarget,
+    is_load_balanced,
+    scaling_policy,
+)
+from swarmlet.model.sizes import format_bytes
+from swarmlet.state.commands import ScaleService
+from swarmlet.state.store import StoreView
+
+#: A problem, or its end, is recorded after so many decisions in a row. The next problem of the
+#: service is recorded so many seconds later at the earliest.
+PROBLEM_DECISIONS: Final = 3
+PROBLEM_SPACING: Final = 60.0
+
+#: If a decision is so many seconds late, the leader stood still, and the windows begin anew.
+_MAX_GAP: Final = 15.0
+
+#: Rounding errors must not add a task.
+_EPSILON: Final = 1e-9
+
+
+# --- one metric ---------------------------------------------------------------------------------
+
+
+class MetricReading(NamedTuple):
+    """The ``total`` of a metric over so many ``tasks``.
+
+    ``starting`` tasks take load, but do not count yet. ``error`` says which figures are missing.
+    """
+
+    total: float = 0
+    tasks: int = 0
+    starting: int = 0
+    error: str = ""
+
+    def add(self, task: Task, value: float | None, warmup: float, now: Instant) -> "MetricReading":
+        """The reading with one more task, and its figure if there is one."""
+        total, tasks, starting, error = self
+        if task.status.state is not TaskState.RUNNING:
+            return self
+        if abs(now - task.running_at) < warmup * SECOND:  # the clock may have jumped back
+            return MetricReading(total, tasks, starting + 1, error)
+        if value is None:
+            return MetricReading(total, tasks, starting, "some tasks have no figures")
+        return MetricReading(total + value, tasks + 1, starting, error)
+
+
+def needed_replicas(
+    target: ScalingTarget, reading: MetricReading, replicas: int, tolerance: float
+) -> int:
+    """What one metric asks for. To grow, tasks that do not count are assumed to be idle."""
+    if not reading.tasks:
+        return replicas
+    ratio = reading.total / reading.tasks / target.value
+    # The extra tasks of an update share the load, but each adds its own memory.
+    tasks = min(reading.tasks, replicas) if target.metric == "memory" else reading.tasks
+    load = min(ratio * tasks, 2 * MAX_REPLICAS) - _EPSILON
+    if load > replicas * (1 + tolerance):
+        return math.ceil(load)
+    if ratio + _EPSILON < 1 - tolerance and not reading.starting and not reading.error:
+        return min(replicas, math.ceil(load))
+    return replicas
+
+
+def format_figure(metric: str, value: float, base: float = 0) -> str:
+    """A value of a metric, as its label spells it."""
+    if base:
+        return f"{value / base:.0%}"
+    if metric == "memory":
+        return format_bytes(value)
+    number = round(value / SECOND, 3) if metric == "cpu" else value
+    return f"{number:.0f}" if 100 <= number < 1e12 else f"{number:.3g}"
+
+
+def _describe(target: ScalingTarget, reading: MetricReading) -> str:
+    metric, value, base = target
+    if not reading.tasks:
+        return f"{metric} unknown"
+    average = format_figure(metric, reading.total / reading.tasks, base)
+    starting = f", {reading.starting} starting" if reading.starting else ""
+    return f"{metric} {average} per task (target {format_figure(metric, value, base)}{starting})"
+
+
+# --- one service --------------------------------------------------------------------------------
+
+
+class ServiceLoad(NamedTuple):
+    """Readings by metric, and the seconds without traffic (None: unknown)."""
+
+    readings: Mapping[str, MetricReading]
+    idle: float | None = None
+
+
+class Recommendation(NamedTuple):
+    """A number of replicas, its reason, and what keeps the autoscaler from doing its job."""
+
+    replicas: int
+    reason: str
+    problem: str = ""
+
+
+class _SlidingMaximum:
+    """The highest value of the last ``length`` seconds."""
+
+    def __init__(self, length: float) -> None:
+        self._length = length
+        self._values: deque[tuple[float, int]] = deque()
+
+    def add(self, value: int, now: float) -> int:
+        """Add a value, and return the highest."""
+        while self._values and self._values[0][0] <= now - self._length:
+            self._values.popleft()
+        while self._values and self._values[-1][1] <= value:
+            self._values.pop()
+        self._values.append((now, value))
+        return self._values[0][1]
+
+
+class ServiceScaler:
+    """Decides for one service, for as long as its policy and the leader stay the same."""
+
+    def __init__(self, policy: ScalingPolicy) -> None:
+        self.policy = policy
+        #: The last load, and what followed from it.
+        self.load = ServiceLoad({})
+        self.latest: Recommendation | None = None
+        self._highest = _SlidingMaximum(policy.down_window)
+        self._negated_lowest = _SlidingMaximum(policy.up_window)
+        #: The time of each change, and the replicas before it.
+        self._changes: deque[tuple[float, int]] = deque()
+        self._started_at = self._decided_at = self._busy_at = self._problem_at = -math.inf
+        self._hold: tuple[Instant, float] | None = None
+        self._unrecorded = 0
+
+    def decide(
+        self, service: Service, load: ServiceLoad, now: float, timestamp: Instant
+    ) -> ScaleService | None:
+        """The command for a service under this load; None if there is nothing to record."""
+        replicas, before = service.spec.replicas, service.scaling or ScalingStatus()
+        manual = self._manual(before, now)
+        updating = updater.in_progress(service)
+        result = self.recommend(replicas, load, now, manual=manual, updating=updating)
+        status = replace(before, manual=manual, problem=self._problem(before, result, now))
+        if result.replicas != replicas and not self.policy.paused:
+            return _scale_command(replace(service, scaling=status), result, timestamp)
+        if status == before:
+            return None
+        return ScaleService(id=service.id, expect=service.version, replicas=replicas, status=status)
+
+    def recommend(
+        self,
+        replicas: int,
+        load: ServiceLoad,
+        now: float,
+        *,
+        manual: int = 0,
+        updating: bool = False,
+    ) -> Recommendation:
+        """The next number of replicas. ``manual``: see :class:`ScalingStatus`."""
+        policy = self.policy
+        if now - self._decided_at > policy.interval + _MAX_GAP or not replicas:
+            self._highest.add(replicas, now)
+            self._negated_lowest.add(-replicas, now)
+            self._started_at = self._busy_at = now
+        self._decided_at, self.load = now, load
+        needs = (
+            needed_replicas(target, load.readings[target.metric], replicas, policy.tolerance)
+            for target in policy.targets
+        )
+        needed = max(needs, default=policy.maximum)
+        wanted, remark = self._stabilize(replicas, needed, now)
+        query = load.readings.get("query", MetricReading())
+        if query.total > 0 or query.error:
+            self._busy_at = now
+        figures = [_describe(target, load.readings[target.metric]) for target in policy.targets]
+        if not replicas:
+            wanted, remark = (wanted, "") if policy.sleeps and query.total > 0 else (0, "")
+        elif self._is_idle(load, now):
+            wanted, figures, remark = 0, [], f"idle for {_duration(policy.idle)}"
+        if (wanted - replicas) * manual < 0:
+            wanted, remark = replicas, "held, because it was scaled by hand"
+        elif wanted < replicas and updating:
+            wanted, remark = replicas, "held until the update ends"
+        if wanted != replicas:
+            self._changes.append((now, replicas))
+        problems = [f"{metric}: {r.error}" for metric, r in load.readings.items() if r.error]
+        if needed > policy.maximum == replicas:
+            problems.append(f"the load needs more than the maximum of {replicas} replicas")
+        reason = "; ".join(filter(None, (*figures, remark)))
+        self.latest = Recommendation(wanted, reason, "; ".join(problems))
+        return self.latest
+
+    def _is_idle(self, load: ServiceLoad, now: float) -> bool:
+        quiet = now - self._busy_at if self.policy.query else math.inf
+        return self.policy.sleeps and min(load.idle or 0, quiet) >= self.policy.idle
+
+    def _stabilize(self, replicas: int, needed: int, now: float) -> tuple[int, str]:
+        """Apply the range, the windows and the limits. The text says which of them mattered."""
+        policy = self.policy
+        needed = policy.clamp(needed)
+        lowest, highest = -self._negated_lowest.add(-needed, now), self._highest.add(needed, now)
+        stable = min(max(replicas, lowest), highest)
+        periods = [limit.period for limit in policy.up_limits + policy.down_limits]
+        while self._changes and self._changes[0][0] <= now - max(periods):
+            self._changes.popleft()
+        direction = "up" if needed > replicas else "down"
+        limits = policy.up_limits if needed > replicas else policy.down_limits
+        sign = 1 if needed > replicas else -1
+        step = abs(stable - replicas)
+        allowed = max((self._allowance(x, replicas, sign, now) for x in limits), default=step)
+        wanted = policy.clamp(replicas + sign * min(step, allowed))
+        rule = f"{direction}-{'limit' if allowed < step else 'window'}"
+        return wanted, "" if wanted == needed else f"needs {needed}, but waits for the {rule}"
+
+    def _allowance(self, limit: ScalingLimit, replicas: int, sign: int, now: float) -> int:
+        """How many tasks one limit allows to add (``sign`` 1) or to remove (-1) now."""
+        since = now - limit.period
+        if sign < 0 and self._started_at > since:  # the previous leader may have used it up
+            return 0
+        earlier = [replicas, *(before for at, before in self._changes if at > since)]
+        start = min(earlier) if sign > 0 else max(earlier)
+        step = limit.tasks or max(1, math.ceil(start * limit.share - _EPSILON))
+        return max(0, step - abs(replicas - start))
+
+    def _manual(self, status: ScalingStatus, now: float) -> int:
+        """The direction of a manual change that still holds."""
+        if not status.manual:
+            self._hold = None
+            return 0
+        if self._hold is None or self._hold[0] != status.manual_at:
+            self._hold = status.manual_at, now + self.policy.hold
+        return status.manual if now < self._hold[1] else 0
+
+    def _problem(self, status: ScalingStatus, result: Recommendation, now: float) -> str:
+        """The problem to record. One that comes and goes must not fill the log."""
+        self._unrecorded = self._unrecorded + 1 if result.problem != status.problem else 0
+        is_early = result.problem and now < self._problem_at + PROBLEM_SPACING
+        if self._unrecorded < PROBLEM_DECISIONS or is_early:
+            return status.problem
+        self._unrecorded = 0
+        if result.problem:
+            self._problem_at = now
+        return result.problem
+
+
+def wake_command(
+    service: Service, traffic: TrafficTable, timestamp: Instant
+) -> ScaleService | None:
+    """The command that wakes a sleeping service, if it must wake. A paused one wakes too."""
+    policy = None if service.spec.replicas else scaling_policy(service.spec)
+    if policy is None or not policy.sleeps:
+        return None
+    if client := traffic.waiting_client(service.id):
+        reason = f"a client at {client} waits"
+    elif traffic.old_nodes and is_load_balanced(service.spec):
+        reason = "a node with an older release of swarmlet would refuse its clients"
+    else:
+        return None
+    return _scale_command(service, Recommendation(policy.clamp(1), reason), timestamp)
+
+
+def _scale_command(service: Service, result: Recommendation, timestamp: Instant) -> ScaleService:
+    """The command that carries out a recommendation, and records its reason."""
+    message = f"{service.spec.replicas} -> {result.replicas}: {result.reason}"
+    status = replace(service.scaling or ScalingStatus(), at=timestamp, message=message)
+    return ScaleService(
+        id=service.id, expect=service.version, replicas=result.replicas, status=status
+    )
+
+
+# --- explanation --------------------------------------------------------------------------------
+
+
+def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The lines of ``service why`` that follow from the replicated state."""
+    policy, status = scaling_policy(service.spec), service.scaling or ScalingStatus()
+    if policy is None:
+        return
+    targets = (f"{t.metric} {format_figure(*t)} per task" for t in policy.targets)
+    sleep = [f"sleeps after {_duration(policy.idle)} idle"] if policy.sleeps else []
+    yield ", ".join((f"{policy.minimum} to {policy.maximum} replicas", *targets, *sleep))
+    if view.format < SCALING_FORMAT:
+        yield "autoscaling waits until all managers run this release of swarmlet"
+    elif not service.spec.replicas and policy.sleeps:
+        yield "asleep until it is needed"
+    elif not service.spec.replicas:
+        command = f"swarmlet service scale {service.spec.name}={policy.minimum}"
+        yield f"stopped by hand; to resume: {command}"
+    elif policy.paused:
+        yield f"paused; to resume: swarmlet service update --no-scale-paused {service.spec.name}"
+    elif status.manual:
+        verb = "shrink" if status.manual > 0 else "grow"
+        since, hold = _time(status.manual_at), _duration(policy.hold)
+        yield f"scaled by hand at {since}, so it does not {verb} for {hold}"
+    if status.message:
+        yield f"last change at {_time(status.at)}, {status.message}"
+    if status.problem:
+        yield f"problem: {status.problem}"
+
+
+def _time(timestamp: Instant) -> str:
+    return f"{dt.datetime.fromtimestamp(timestamp // SECOND, dt.UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+def _duration(seconds: float) -> str:
+    return format_duration(round(seconds * SECOND))

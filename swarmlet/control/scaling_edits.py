@@ -1,0 +1,93 @@
+"""The number of replicas of an autoscaled service when somebody writes its spec.
+
+Clients send whole specs, so the number alone does not say what they mean. The API therefore shows
+the number a second time, in ``CURRENT_LABEL``. A spec without that label comes from a file. A spec
+in which both agree was edited elsewhere. Only if they differ has somebody scaled by hand.
+"""
+
+from msgspec.structs import replace
+
+from swarmlet.clock import Instant
+from swarmlet.errors import InvalidInput
+from swarmlet.model.objects import ScalingStatus, Service
+from swarmlet.model.scaling import (
+    CURRENT_LABEL,
+    MAX,
+    MIN,
+    SCALING_FORMAT,
+    ScalingPolicy,
+    scaling_policy,
+)
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.state.store import StoreView
+
+
+def shown_spec(spec: ServiceSpec) -> ServiceSpec:
+    """The spec as clients read it."""
+    if scaling_policy(spec) is None:
+        return spec
+    return replace(spec, labels=spec.labels | {CURRENT_LABEL: str(spec.replicas)})
+
+
+def initial_spec(requested: ServiceSpec) -> ServiceSpec:
+    """The spec of a new service. It begins within its range, or asleep."""
+    spec = _without_current(requested)
+    policy = scaling_policy(spec)
+    return spec.with_replicas(_allowed(policy, spec.replicas)) if policy else spec
+
+
+def keep_replicas(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
+    """The new spec with the present number of replicas, if it is autoscaled."""
+    policy = scaling_policy(new)
+    if policy is None:
+        return new
+    before = scaling_policy(old)
+    if before is None:  # a file that has just lost its "replicas" must not shrink the service
+        return new.with_replicas(_allowed(policy, max(old.replicas, new.replicas)))
+    if not old.replicas:  # asleep or stopped
+        return new.with_replicas(policy.clamp(0) if before.sleeps and not policy.sleeps else 0)
+    return new.with_replicas(_allowed(policy, old.replicas))
+
+
+def edited_spec(
+    service: Service, requested: ServiceSpec, now: Instant
+) -> tuple[ServiceSpec, ScalingStatus | None]:
+    """The spec and the status after a client's update. Raises InvalidInput."""
+    seen, spec = requested.labels.get(CURRENT_LABEL), _without_current(requested)
+    policy, before, wanted = scaling_policy(spec), service.spec.replicas, spec.replicas
+    is_untouched = seen == str(wanted)
+    was_autoscaled = scaling_policy(service.spec) is not None
+    if policy is None:
+        return spec.with_replicas(before) if is_untouched and was_autoscaled else spec, None
+    if seen is None or is_untouched:
+        return keep_replicas(service.spec, spec), service.scaling if was_autoscaled else None
+    if wanted and _allowed(policy, wanted) != wanted:
+        bound = MIN if wanted < policy.minimum else MAX
+        raise InvalidInput(
+            f"service {spec.name} is autoscaled, and its labels do not allow {wanted} replicas; "
+            f"set {bound.name}={wanted} first"
+        )
+    # A start after a stop is no wish for a minimum, and a stop needs no hold.
+    manual = (1 if wanted >= before else -1) if wanted and before else 0
+    return spec, ScalingStatus(
+        at=now, message=f"{before} -> {wanted}: by hand", manual=manual, manual_at=now
+    )
+
+
+def edit_warnings(view: StoreView, requested: ServiceSpec, stored: ServiceSpec) -> list[str]:
+    """Why the autoscaler will not act on a spec that was just written."""
+    policy = scaling_policy(stored)
+    if policy is not None and view.format < SCALING_FORMAT:
+        return ["autoscaling waits until all managers run this release of swarmlet"]
+    if policy is not None and not policy.sleeps and requested.replicas and not stored.replicas:
+        return [f"{stored.name} was scaled to 0 by hand, and stays so until you scale it up"]
+    return []
+
+
+def _allowed(policy: ScalingPolicy, replicas: int) -> int:
+    is_free = (policy.paused and policy.targets) or (policy.sleeps and not replicas)
+    return replicas if is_free else policy.clamp(replicas)
+
+
+def _without_current(spec: ServiceSpec) -> ServiceSpec:
+    return replace(spec, labels={k: v for k, v in spec.labels.items() if k != CURRENT_LABEL})

@@ -1,0 +1,273 @@
+"""The leader's autoscaler: it gathers figures, and commits what :mod:`.control.autoscaler` decides.
+
+Without an autoscaled service it has no timer. Services with the same interval are measured
+together, so each node gets one request for all of them.
+"""
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+import trio
+
+from swarmlet.clock import SECOND, Instant, WallClock, next_tick
+from swarmlet.control import scaling_replay
+from swarmlet.control.autoscaler import (
+    MetricReading,
+    ServiceLoad,
+    ServiceScaler,
+    wake_command,
+)
+from swarmlet.control.traffic import TrafficTable
+from swarmlet.manager import prometheus
+from swarmlet.manager.proposer import Committer
+from swarmlet.manager.replica import Replica
+from swarmlet.manager.usage import UsagePoller
+from swarmlet.model.board import HOUR_SAMPLES, PAST_STEP, TaskUsage
+from swarmlet.model.prometheus import QueryFailed
+from swarmlet.model.scaling import SCALING_FORMAT, ScalingPolicy, is_load_balanced, scaling_policy
+from swarmlet.model.scaling_report import ScalingReport
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.obs import metrics
+from swarmlet.obs.metrics import MetricSample
+from swarmlet.pacing import Pacer, RateLimiter
+from swarmlet.state.commands import ScaleService
+
+#: Queries that begin in a second, and at once.
+QUERY_RATE: Final = 200
+QUERY_BURST: Final = 8
+
+#: Seconds before a wake-up that was refused is proposed again.
+WAKE_RETRY: Final = 0.05
+
+
+class Autoscaler:
+    """All autoscaled services, for one leadership."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        committer: Committer,
+        usage: UsagePoller,
+        traffic: TrafficTable,
+        *,
+        now: WallClock,
+    ) -> None:
+        self._replica = replica
+        self._committer = committer
+        self._usage = usage
+        self._traffic = traffic
+        self._now = now
+        self._scalers: dict[str, ServiceScaler] = {}
+        #: The services of each interval that has a timer.
+        self._by_interval: dict[float, set[str]] = {}
+        self._measuring: set[str] = set()
+        self._waking: set[str] = set()
+        #: For dry runs, by service: the time, open connections, their rate, and idle seconds.
+        self._past_traffic: dict[str, deque[tuple[Instant, float, float, float]]] = {}
+        self._queries = RateLimiter(rate=QUERY_RATE, burst=QUERY_BURST)
+        self._pacer = Pacer()
+
+    async def run(self) -> None:
+        """Follow the services and their waiting clients, until cancelled."""
+        dirty: set[str] = set()
+        async with trio.open_nursery() as nursery:
+            with self._replica.watch() as watch:
+
+                def on_waiting(service_id: str) -> None:
+                    dirty.add(service_id)
+                    watch.wake()
+
+                self._traffic.on_waiting = on_waiting
+                while True:
+                    await watch.wait()
+                    change, reset = watch.take()
+                    dirty.update(change.services)
+                    if reset:
+                        dirty.update(self._scalers, (s.id for s in self._replica.view.services()))
+                    while dirty:
+                        await self._pacer.call(lambda: self._follow(dirty.pop(), nursery))
+
+    def _follow(self, service_id: str, nursery: trio.Nursery) -> None:
+        service, scaler = self._replica.view.service(service_id), self._scalers.get(service_id)
+        policy = scaling_policy(service.spec) if service else None
+        if scaler is not None and scaler.policy != policy:
+            self._by_interval[scaler.policy.interval].remove(service_id)
+            del self._scalers[service_id]
+        if policy is None:
+            self._past_traffic.pop(service_id, None)
+            return
+        if service_id not in self._scalers:
+            self._scalers[service_id] = ServiceScaler(policy)
+            if policy.interval not in self._by_interval:
+                nursery.start_soon(self._tick, policy.interval, nursery)
+            self._by_interval.setdefault(policy.interval, set()).add(service_id)
+        if service_id not in self._waking and self._wake_command(service_id):
+            self._waking.add(service_id)
+            nursery.start_soon(self._wake, service_id)
+
+    def _wake_command(self, service_id: str) -> ScaleService | None:
+        view = self._replica.view
+        service = view.service(service_id)
+        if service is None or view.format < SCALING_FORMAT:
+            return None
+        return wake_command(service, self._traffic, self._now())
+
+    async def _wake(self, service_id: str) -> None:
+        """A waiting client waits for no interval and no figures."""
+        while command := self._wake_command(service_id):
+            await self._committer.submit(command).wait()
+            await trio.sleep(WAKE_RETRY)
+        self._waking.remove(service_id)
+
+    async def _tick(self, interval: float, nursery: trio.Nursery) -> None:
+        while service_ids := self._by_interval[interval]:
+            tick = next_tick(trio.current_time(), interval)
+            await trio.sleep_until(tick)
+            if self._replica.view.format < SCALING_FORMAT:
+                continue
+            due = {ident: self._scalers[ident] for ident in service_ids - self._measuring}
+            usage = await self._usage.tasks([i for i, s in due.items() if s.policy.needs_usage])
+            for ident, scaler in due.items():
+                if scaler.policy.query:  # a server that hangs must delay no other service
+                    self._measuring.add(ident)
+                    nursery.start_soon(self._evaluate, ident, scaler, usage, tick)
+                    await trio.lowlevel.checkpoint()
+                else:
+                    await self._evaluate(ident, scaler, usage, tick)
+        del self._by_interval[interval]
+
+    async def _evaluate(
+        self, service_id: str, scaler: ServiceScaler, usage: Mapping[str, TaskUsage], tick: float
+    ) -> None:
+        policy = scaler.policy
+        readings = {t.metric: MetricReading() for t in policy.targets if t.metric != "query"}
+        query = await self._query(policy)
+        await self._pacer.collect(self._read_tasks(service_id, policy, usage, readings))
+
+        def decide() -> None:
+            view = self._replica.view
+            service = view.service(service_id)
+            if service is None or scaling_policy(service.spec) != policy:
+                return
+            if query is not None:
+                readings["query"] = query._replace(tasks=query.tasks * (service.spec.replicas or 1))
+            idle: float | None = math.inf
+            if policy.needs_traffic and is_load_balanced(service.spec):
+                idle = self._traffic.idle_for(view, service_id, trio.current_time())
+                self._record_traffic(service_id, (idle or 0) if service.spec.replicas else math.inf)
+            command = scaler.decide(service, ServiceLoad(readings, idle), tick, self._now())
+            if command := self._wake_command(service_id) or command:
+                self._committer.submit(command)
+
+        await self._pacer.call(decide)
+        self._measuring.discard(service_id)
+
+    async def _query(self, policy: ScalingPolicy) -> MetricReading | None:
+        if policy.query is None:
+            return None
+        await self._queries.wait()
+        try:
+            value = await prometheus.query(*policy.query)
+        except QueryFailed as exc:
+            return MetricReading(error=exc.message)
+        return (
+            MetricReading(value, 1)
+            if value >= 0
+            else MetricReading(error="the query returns a negative number")
+        )
+
+    def _read_tasks(
+        self,
+        service_id: str,
+        policy: ScalingPolicy,
+        usage: Mapping[str, TaskUsage],
+        readings: dict[str, MetricReading],
+    ) -> Iterator[None]:
+        """Add the tasks to ``readings``, one in each step."""
+        now = self._now()
+        for task in list(self._replica.view.active_tasks(service_id)) if readings else ():
+            figures: dict[str, float] = {}
+            if used := usage.get(task.id):
+                figures |= {"cpu": used.cpu, "memory": used.memory}
+            if traffic := self._traffic.of_task(task):
+                figures |= {"connections": traffic.open, "rate": traffic.rate}
+            for metric, reading in readings.items():
+                # A start costs CPU and memory, but it causes no connections.
+                warmup = 0 if traffic and metric in {"connections", "rate"} else policy.warmup
+                readings[metric] = reading.add(task, figures.get(metric), warmup, now)
+            yield
+
+    def _record_traffic(self, service_id: str, idle: float) -> None:
+        past = self._past_traffic.setdefault(service_id, deque(maxlen=HOUR_SAMPLES))
+        step = Instant(self._now() // PAST_STEP * PAST_STEP)
+        if not past or past[-1][0] != step:
+            tasks = self._replica.view.active_tasks(service_id)
+            figures = list(filter(None, map(self._traffic.of_task, tasks)))
+            past.append((step, sum(f.open for f in figures), sum(f.rate for f in figures), idle))
+
+    # --- reports --------------------------------------------------------------------------------
+
+    async def report(self, service_id: str, trial: ServiceSpec | None) -> ScalingReport:
+        """The present figures of a service, or a dry run with the labels of ``trial``."""
+        if trial is not None:
+            return await self._dry_run(service_id, trial)
+        scaler = self._scalers.get(service_id)
+        if scaler is None or scaler.latest is None or not scaler.latest.reason:
+            return ScalingReport()
+        return ScalingReport(notes=(f"now: {scaler.latest.reason}",))
+
+    async def _dry_run(self, service_id: str, spec: ServiceSpec) -> ScalingReport:
+        policy, notes = scaling_policy(spec), list[str]()
+        end = self._now() // PAST_STEP * PAST_STEP
+        start = end - (HOUR_SAMPLES - 1) * PAST_STEP
+        history = defaultdict[str, dict[Instant, float]](dict)
+
+        def add(at: int, **totals: float) -> None:
+            for metric, total in totals.items() if start <= at <= end else ():
+                history[metric][Instant(at)] = total
+
+        for at, used in (await self._usage.history(service_id)).items():
+            add(at, cpu=used.cpu, memory=used.memory, tasks=used.tasks)
+        for at, connections, rate, idle in self._past_traffic.get(service_id, ()):
+            add(at, connections=connections, rate=rate, idle=idle)
+        if not is_load_balanced(spec):
+            history["idle"] = dict.fromkeys(
+                map(Instant, range(start, end + 1, PAST_STEP)), math.inf
+            )
+        elif policy and policy.needs_traffic and not history["rate"]:
+            notes.append(
+                "connections are counted only after the labels are set; to collect figures "
+                "without scaling, set them with --scale-paused"
+            )
+        if policy and policy.query:
+            try:
+                values = await prometheus.query_range(
+                    *policy.query,
+                    start=start // SECOND,
+                    end=end // SECOND,
+                    step=PAST_STEP // SECOND,
+                )
+                for seconds, value in values.items():
+                    add(round(seconds) * SECOND, query=value)
+            except QueryFailed as exc:
+                notes.append(exc.message)
+        steps = await self._pacer.collect(scaling_replay.replay(policy, history) if policy else ())
+        summaries = tuple(scaling_replay.summarize(history))
+        return ScalingReport(notes=tuple(notes), metrics=summaries, steps=tuple(steps))
+
+    def metric_samples(self) -> Iterator[MetricSample]:
+        """The range and the load of each autoscaled service."""
+        for service_id, scaler in self._scalers.items():
+            if (service := self._replica.view.service(service_id)) is None:
+                continue
+            name, policy = service.spec.name, scaler.policy
+            has_problem = bool(service.scaling and service.scaling.problem)
+            yield MetricSample(metrics.SCALE_MIN, policy.minimum, (name,))
+            yield MetricSample(metrics.SCALE_MAX, policy.maximum, (name,))
+            yield MetricSample(metrics.SCALE_PROBLEM, has_problem, (name,))
+            for metric, target, _ in policy.targets:
+                if (reading := scaler.load.readings.get(metric)) and reading.tasks:
+                    ratio = reading.total / reading.tasks / target
+                    yield MetricSample(metrics.SCALE_LOAD, ratio, (name, metric))
