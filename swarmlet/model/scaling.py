@@ -142,39 +142,69 @@ def _limits(text: str) -> tuple[ScalingLimit, ...]:
 _T = TypeVar("_T")
 
 
-def _label(key: str, parse: Callable[[str], _T], metavar: str, text: str) -> ServiceLabel[_T]:
-    return ServiceLabel(f"swarmlet.scale.{key}", parse, f"--scale-{key}", metavar, text)
+def _label(name: str, parse: Callable[[str], _T], metavar: str, text: str) -> ServiceLabel[_T]:
+    return ServiceLabel(name, parse, name.replace("swarmlet.scale.", "--scale-"), metavar, text)
 
 
-MIN: Final = _label("min", _replicas, "N", "Fewest replicas; with 0, it sleeps while idle.")
-MAX: Final = _label("max", partial(_replicas, lowest=1), "N", "Most replicas when autoscaling.")
-CPU: Final = _label("cpu", partial(_amount, parse_cpus), "TARGET", "CPU per task: 60% or 0.5.")
+MIN: Final = _label(
+    "swarmlet.scale.min", _replicas, "N", "Fewest replicas; with 0, it sleeps while idle."
+)
+MAX: Final = _label(
+    "swarmlet.scale.max", partial(_replicas, lowest=1), "N", "Most replicas when autoscaling."
+)
+CPU: Final = _label(
+    "swarmlet.scale.cpu", partial(_amount, parse_cpus), "TARGET", "CPU per task: 60% or 0.5."
+)
 MEMORY: Final = _label(
-    "memory", partial(_amount, parse_size), "TARGET", "Memory per task: 80% or 256M."
+    "swarmlet.scale.memory", partial(_amount, parse_size), "TARGET", "Memory per task: 80% or 256M."
 )
-CONNECTIONS: Final = _label("connections", _number, "N", "Open connections per task.")
-RATE: Final = _label("rate", _number, "N", "New connections a second per task.")
-QUERY: Final = _label("query", parse_query, "PROMQL", "Query for the load of the whole service.")
-QUERY_TARGET: Final = _label("query-target", _number, "N", "That load per task (default 1).")
-TOLERANCE: Final = _label("tolerance", _tolerance, "PERCENT", "Deviation to ignore (default 10%).")
+CONNECTIONS: Final = _label(
+    "swarmlet.scale.connections", _number, "N", "Open connections per task."
+)
+RATE: Final = _label("swarmlet.scale.rate", _number, "N", "New connections a second per task.")
+QUERY: Final = _label(
+    "swarmlet.scale.query", parse_query, "PROMQL", "Query for the load of the whole service."
+)
+QUERY_TARGET: Final = _label(
+    "swarmlet.scale.query-target", _number, "N", "That load per task (default 1)."
+)
+TOLERANCE: Final = _label(
+    "swarmlet.scale.tolerance", _tolerance, "PERCENT", "Deviation to ignore (default 10%)."
+)
 INTERVAL: Final = _label(
-    "interval", partial(_seconds, shortest="1s"), "TIME", "Time between decisions (default 10s)."
+    "swarmlet.scale.interval",
+    partial(_seconds, shortest="1s"),
+    "TIME",
+    "Time between decisions (default 10s).",
 )
-WARMUP: Final = _label("warmup", _seconds, "TIME", "Time until a new task counts (default 30s).")
-UP_WINDOW: Final = _label("up-window", _seconds, "TIME", "Wait before growing (default 0s).")
-DOWN_WINDOW: Final = _label("down-window", _seconds, "TIME", "Wait before shrinking (default 5m).")
-UP_LIMIT: Final = _label("up-limit", _limits, "N/TIME", "Fastest growth: 2/1m or 50%/1m.")
-DOWN_LIMIT: Final = _label("down-limit", _limits, "N/TIME", "Fastest shrinking: 2/1m or 50%/1m.")
+WARMUP: Final = _label(
+    "swarmlet.scale.warmup", _seconds, "TIME", "Time until a new task counts (default 30s)."
+)
+UP_WINDOW: Final = _label(
+    "swarmlet.scale.up-window", _seconds, "TIME", "Wait before growing (default 0s)."
+)
+DOWN_WINDOW: Final = _label(
+    "swarmlet.scale.down-window", _seconds, "TIME", "Wait before shrinking (default 5m)."
+)
+UP_LIMIT: Final = _label(
+    "swarmlet.scale.up-limit", _limits, "N/TIME", "Fastest growth: 2/1m or 50%/1m."
+)
+DOWN_LIMIT: Final = _label(
+    "swarmlet.scale.down-limit", _limits, "N/TIME", "Fastest shrinking: 2/1m or 50%/1m."
+)
 HOLD: Final = _label(
-    "hold", partial(_seconds, longest="1w"), "TIME", "Keep manual scaling so long (default 15m)."
+    "swarmlet.scale.hold",
+    partial(_seconds, longest="1w"),
+    "TIME",
+    "Keep manual scaling so long (default 15m).",
 )
 IDLE: Final = _label(
-    "idle",
+    "swarmlet.scale.idle",
     partial(_seconds, shortest="5s", longest="4w"),
     "TIME",
     "Idle time before it sleeps (default 10m).",
 )
-PAUSED: Final = _label("paused", parse_bool, "", "Measure, but do not autoscale.")
+PAUSED: Final = _label("swarmlet.scale.paused", parse_bool, "", "Measure, but do not autoscale.")
 
 _LABELS: Final[tuple[ServiceLabel[Any], ...]] = (
     MIN, MAX, CPU, MEMORY, CONNECTIONS, RATE, QUERY, QUERY_TARGET, TOLERANCE, INTERVAL, WARMUP,

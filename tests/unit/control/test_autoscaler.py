@@ -1,0 +1,172 @@
+"""The rules of autoscaling, one at a time."""
+
+import math
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.clock import SECOND
+from swarmlet.control.autoscaler import (
+    MetricReading,
+    ServiceLoad,
+    ServiceScaler,
+    needed_replicas,
+    scaling_notes,
+)
+from swarmlet.control.scaling_replay import replay
+from swarmlet.model.objects import ScalingStatus, UpdateState, UpdateStatus
+from swarmlet.model.scaling import ScalingTarget, scaling_policy
+
+from tests.fakes.scaling import autoscaled
+from tests.fakes.world import START, World, a_node, a_service
+
+
+@pytest.mark.parametrize(
+    ("reading", "needed"),
+    [
+        (MetricReading(2000, 10), 20),
+        (MetricReading(500, 10), 5),
+        (MetricReading(1100, 10), 10),
+        (MetricReading(1101, 10), 12),
+        (MetricReading(900, 10), 10),
+        (MetricReading(899, 10), 9),
+        (MetricReading(1000, 5, starting=5), 10),
+        (MetricReading(1500, 5, error="missing"), 15),
+        (MetricReading(0, 9, error="missing"), 10),
+        (MetricReading(0, 9, starting=1), 10),
+        (MetricReading(300, 2), 10),  # the others are pending, and needed
+        (MetricReading(50, 2), 1),
+        (MetricReading(), 10),
+    ],
+)
+def test_ten_replicas_with_a_target_of_100(reading, needed):
+    assert needed_replicas(ScalingTarget("cpu", 100), reading, 10, 0.1) == needed
+
+
+def test_the_extra_tasks_of_an_update_do_not_add_to_the_memory():
+    assert needed_replicas(ScalingTarget("memory", 100), MetricReading(400, 4), 2, 0.1) == 2
+
+
+@pytest.mark.parametrize(("age", "counted"), [(29, 0), (30, 1), (-3600, 1)])
+def test_a_task_counts_after_its_warmup_also_if_the_clock_went_back(age, counted):
+    world = World()
+    world.nodes(a_node("n1"))
+    world.service(a_service(replicas=1))
+    world.run()
+    [task] = world.running()
+    assert MetricReading().add(task, 5, 30, task.running_at + age * SECOND).tasks == counted
+
+
+class Run:
+    """Decisions every ten seconds, while the wall clock jumps."""
+
+    def __init__(self, replicas, **labels):
+        self.service = autoscaled(replicas, query="jobs", **labels)
+        self.now = self.writes = 0
+        self.elect()
+
+    def elect(self):
+        self.scaler = ServiceScaler(scaling_policy(self.service.spec))
+
+    def under(self, *totals, idle=None, **others):
+        seen = []
+        for total in totals:
+            self.now += 10
+            spec = self.service.spec
+            query = (
+                MetricReading(error="down")
+                if total is None
+                else MetricReading(total, spec.replicas or 1)
+            )
+            load = ServiceLoad({"query": query, **others}, idle)
+            wall = START + (self.now % 30 - 10) * 1000 * SECOND
+            if command := self.scaler.decide(self.service, load, self.now, wall):
+                self.writes += 1
+                self.service = replace(
+                    self.service, spec=spec.with_replicas(command.replicas), scaling=command.status
+                )
+            seen.append(self.service.spec.replicas)
+        return seen
+
+
+def test_by_default_it_grows_by_four_or_doubles_in_fifteen_seconds():
+    assert Run(1, max=30).under(*[1e308] * 7) == [5, 5, 10, 10, 20, 20, 30]
+
+
+def test_the_highest_answer_counts():
+    assert Run(2, rate=1).under(1, rate=MetricReading(4, 2)) == [4]
+
+
+def test_it_shrinks_to_the_highest_answer_of_the_window():
+    assert Run(8, down_window="30s").under(2, 5, 2, 2, 2) == [8, 8, 8, 5, 2]
+
+
+def test_an_up_window_ignores_a_spike():
+    assert Run(2, up_window="20s").under(6, 2, 6, 2, 5, 6, 6) == [2, 2, 2, 2, 2, 5, 6]
+
+
+def test_a_down_limit_spreads_the_steps():
+    run = Run(80, max=80, down_window="0s", down_limit="4/20s,10%/20s")
+    assert run.under(*[1] * 5) == [80, 80, 72, 72, 64]
+
+
+@pytest.mark.parametrize("interruption", ["election", "standstill"])
+def test_the_window_begins_anew_after(interruption):
+    run = Run(8, down_window="30s")
+    run.under(1, 1, 1)
+    if interruption == "election":
+        run.elect()
+    else:
+        run.now += 600
+    assert run.under(1, 1, 1, 1) == [8, 8, 8, 1]
+
+
+@pytest.mark.parametrize(
+    ("manual", "loads", "replicas"),
+    [(1, (1, 7, 1, 1), [5, 7, 7, 1]), (-1, (8, 3, 6, 6), [5, 3, 3, 6])],
+)
+def test_a_manual_change_is_not_reversed_during_the_hold(manual, loads, replicas):
+    run = Run(5, hold="30s", down_window="0s")
+    run.service = replace(run.service, scaling=ScalingStatus(manual=manual, manual_at=START))
+    assert run.under(*loads) == replicas
+    assert run.service.scaling.manual == 0
+
+
+def test_during_an_update_it_only_grows():
+    run = Run(3, min=0, idle="5s", down_window="0s")
+    status = UpdateStatus(state=UpdateState.UPDATING, started_at=START)
+    run.service = replace(run.service, update_status=status)
+    assert run.under(1, 0, 0, 5, idle=math.inf) == [3, 3, 3, 5]
+
+
+def test_a_stopped_or_paused_service_is_left_alone():
+    assert Run(0).under(9) == [0]
+    assert Run(30, paused="true", down_window="0s").under(9) == [30]
+
+
+def test_a_query_wakes_a_service_and_keeps_it_awake():
+    run = Run(1, min=0, idle="20s")
+    assert run.under(0, None, 0, 0, None, 3, 0, idle=math.inf) == [1, 1, 1, 0, 0, 3, 3]
+
+
+def test_unknown_traffic_is_not_idleness():
+    assert Run(1, min=0, idle="5s").under(0, 0, 0, idle=None) == [1, 1, 1]
+
+
+def test_only_a_lasting_problem_is_recorded_and_only_once():
+    run = Run(2, max=2)
+    run.under(*[None, 2] * 10)
+    assert run.writes == 0
+    run.under(*range(5, 30))
+    assert run.writes == 1
+    *_, note = scaling_notes(World().store, run.service)
+    assert note == "problem: the load needs more than the maximum of 2 replicas"
+    run.under(2, 2, 2)
+    assert run.service.scaling.problem == ""
+
+
+def test_a_replay_follows_the_same_rules_and_holds_over_gaps():
+    policy = scaling_policy(autoscaled(rate=10, max=4, down_window="20s").spec)
+    rates = {at * SECOND: rate for at, rate in {0: 10, 10: 90, 40: 10, 50: 10}.items()}
+    steps = list(replay(policy, {"rate": rates}))
+    assert [step.replicas for step in steps] == [1, 4, 4, 4, 4, 1]
+    assert [step.time for step in steps if step.overloaded] == [10]
