@@ -1,24 +1,23 @@
-# A canary update. For an hour, version 2 runs in one of four tasks and gets few of the connections:
-#   VERSION=2 WEIGHT=5 PAUSE=1h swarmlet stack deploy --detach -c examples/canary.yml canary
-# If it fails, the update is rolled back to version 1. If it works, update all tasks:
+# A release in steps (docs/releases.md). Deploy version 1, then version 2:
+#   swarmlet stack deploy -c examples/canary.yml canary
 #   VERSION=2 swarmlet stack deploy -c examples/canary.yml canary
+# Version 2 gets 10% of the connections for 30 s, then 50% until you decide:
+#   swarmlet service promote canary_web
+# Version 3 passes its health check but listens on the wrong port. Under load it is rolled back:
+#   VERSION=3 LISTEN=81 swarmlet stack deploy -c examples/canary.yml canary
 services:
   web:
     image: ${IMAGE:-busybox:1.37}
     init: true
-    command: httpd -f -h /www
+    command: httpd -f -h /www -p ${LISTEN:-80}
     ports: ["8082:80"]
     configs: [{source: page, target: /www/index.html}]
-    healthcheck: {test: wget -qO /dev/null http://localhost/, interval: 2s}
+    healthcheck: {test: "wget -qO /dev/null http://localhost:${LISTEN:-80}/", interval: 2s}
     deploy:
-      replicas: 4
+      replicas: 2
       x-swarmlet:
-        lb: {weight: "${WEIGHT:-100}"}  # the first new task gets 5 of 305 connections
-      update_config:
-        order: start-first        # an old task stops when the new one is healthy
-        delay: ${PAUSE:-2s}
-        monitor: ${PAUSE:-5s}     # if a new task fails within this time …
-        failure_action: rollback  # … the update is rolled back
+        update:
+          steps: 10%:30s,50%:manual,100%
 
 configs:
   page: {content: "version ${VERSION:-1}\n"}

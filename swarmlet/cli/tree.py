@@ -109,6 +109,7 @@ ROOT: Final[CommandTree] = {
             "create": _entry("service.change:create", "Create a service"),
             "update": _entry("service.change:update", "Change a service"),
             "scale": _entry("service.change:scale", "Set the number of replicas"),
+            "promote": _entry("service.change:promote", "Take a release to its next step"),
             "rollback": _entry(
                 "service.change:rollback", "Return to an earlier version of a service"
             ),

@@ -41,6 +41,7 @@ class BaseReconciler:
         self._new_id = new_id
         self._changes: list[TaskChange] = []
         self._new: list[NewTask] = []
+        self._canaries: list[NewTask] = []
 
     def reconcile(self) -> None:
         """Decide."""
@@ -49,20 +50,17 @@ class BaseReconciler:
     def commands(self) -> list[AnyCommand]:
         """The decision. Stops come first: a slot must never have two wanted tasks."""
         commands = list(change_commands(self._changes))
-        if self._new:
-            commands.append(
-                CreateTasks(
-                    service_id=self.service.id,
-                    spec_version=self.service.spec_version,
-                    tasks=tuple(self._new),
-                )
-            )
+        commands += (
+            CreateTasks(service_id=owner.id, spec_version=owner.spec_version, tasks=tuple(tasks))
+            for owner, tasks in ((self.service.stable, self._new), (self.service, self._canaries))
+            if tasks
+        )
         return commands
 
     @property
     def size(self) -> int:
         """How many tasks the decision changes or creates."""
-        return len(self._changes) + len(self._new)
+        return len(self._changes) + len(self._new) + len(self._canaries)
 
     def first_slots(self, condition: SlotCondition) -> list[SlotStatus]:
         """The slots with a condition, up to the limit."""
@@ -88,6 +86,10 @@ class BaseReconciler:
                 not_before=not_before,
             )
         )
+
+    def add_canary(self, key: SlotKey) -> None:
+        """Make a task of a release's new version, beside the stable task of a slot."""
+        self._canaries.append(NewTask(id=self._new_id(), slot=key[1], node_id=key[2]))
 
     def requeue_at(self, deadline: Instant | None) -> None:
         """Something is due then; None is never."""

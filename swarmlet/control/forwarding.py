@@ -90,8 +90,10 @@ def service_record(service: Service) -> ServiceRecord | None:
         ports=ports,
         sticky=service.spec.labels.get(STICKY_LABEL) == "client-ip",
         publish_address=service.spec.labels.get(PUBLISH_ADDRESS_LABEL, ""),
-        metered=scaling is not None and scaling.needs_traffic,
+        metered=bool(service.release or (scaling and scaling.needs_traffic)),
         on_demand=scaling is not None and scaling.sleeps and is_load_balanced(service.spec),
+        release=service.release.canary_version if service.release else 0,
+        canary_share=service.release.share if service.release else 0,
     )
 
 
@@ -100,6 +102,8 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
     host = view.node(task.node_id)
     if host is None or task.status.state.ended or not any(a.address for a in task.attachments):
         return None
+    service = view.service(task.service_id)
+    is_canary = service is not None and service.is_canary(task)
     return TaskRecord(
         id=task.id,
         service_id=task.service_id,
@@ -109,7 +113,8 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         hostname=_hostname(view, task, host) or _default_hostname(task),
         attachments=task.attachments,
         serving=is_serving(task),
-        weight=_weight(task),
+        weight=0 if is_canary else _weight(task),
+        canary_weight=_weight(task) if is_canary else 0,
     )
 
 

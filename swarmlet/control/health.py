@@ -149,8 +149,9 @@ def count_tasks(view: StoreView, service: Service) -> Steps[TaskCounts]:
 def _count(view: StoreView, service: Service, steady: int, slots: _Slots) -> Steps[TaskCounts]:
     running, is_global = steady, service.spec.is_global
     desired = steady if is_global else service.spec.replicas
+    switched = service.release is None or service.release.share == 100
     for tasks in slots:
-        running += any(map(_runs, tasks))
+        running += any(_runs(t) and (switched or not service.is_canary(t)) for t in tasks)
         desired += is_global and _should_have_task(view, service, tasks)
         yield
     return TaskCounts(running, desired)

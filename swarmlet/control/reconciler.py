@@ -9,7 +9,7 @@ from itertools import chain, islice
 from typing import Final
 
 from swarmlet.clock import Instant
-from swarmlet.control import updater
+from swarmlet.control import canaries, updater
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import (
@@ -17,7 +17,6 @@ from swarmlet.control.slot_status import (
     SlotEvaluator,
     SlotRank,
     SlotStatus,
-    is_occupied,
 )
 from swarmlet.control.updater import fits_instead
 from swarmlet.model.objects import Service, Task
@@ -66,6 +65,9 @@ class ServiceReconciler(BaseReconciler):
 
     def reconcile(self) -> None:
         """Decide. An update waits until all that must stop anyway is asked to."""
+        if self.service.release and (rollback := canaries.check_failures(self)):
+            self._update_command = rollback
+            return
         is_scaled = self.scale()
         actionable = self.first_slots(SlotCondition.ACTIONABLE)
         self._changes += [change for slot in actionable for change in slot.stops]
@@ -96,7 +98,7 @@ class ServiceReconciler(BaseReconciler):
         is_delayed = start > self.now
         if is_delayed:
             self.requeue_at(start)
-        on_hold = is_delayed or is_occupied(self.view, key, predecessor)
+        on_hold = is_delayed or self._evaluator.is_occupied(key, predecessor)
         self.add(key, on_hold=on_hold, not_before=start if is_delayed else AT_ONCE)
 
     def _count(self, condition: SlotCondition) -> int:
@@ -105,6 +107,9 @@ class ServiceReconciler(BaseReconciler):
     def _update(self) -> None:
         """Replace what is not up to date, as far as the update goes by now."""
         if updater.is_paused(self.service):
+            return
+        if self.service.release:
+            self._update_command = canaries.reconcile(self, self.cutoff, self.new_slots)
             return
         self._skip_feasible()
         if not updater.in_progress(self.service):

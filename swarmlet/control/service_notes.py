@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from swarmlet.control import images
+from swarmlet.control import images, release
 from swarmlet.control.autoscaler import scaling_notes
 from swarmlet.control.schedules import schedule_notes
 from swarmlet.model import service_labels
@@ -22,6 +22,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "label": _invalid_labels,
     "schedule": schedule_notes,
     "scaling": scaling_notes,
+    "release": release.notes,
 }
 
 

@@ -154,5 +154,5 @@ def _inputs(service: Service) -> object:
     """All that a :class:`SlotEvaluator` reads of a service, but for the number of replicas."""
     spec = service.spec
     template = (service.spec_version, spec.template, service.ports, service.attachments)
-    update = (updater.active_policy(service), updater.in_progress(service))
+    update = (updater.active_policy(service), updater.in_progress(service), not service.release)
     return template, update, spec.is_global, spec.is_job

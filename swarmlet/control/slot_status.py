@@ -15,6 +15,7 @@ from swarmlet.control import lost_nodes, restart, updater
 from swarmlet.control.decision import earlier, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
+from swarmlet.control.forwarding import is_serving
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
 from swarmlet.model.defaults import PROGRESS_GRACE, restart_policy
@@ -76,6 +77,15 @@ class SlotCondition(enum.IntEnum):
     SKIPPED = enum.auto()
     SKIPPED_IF_FEASIBLE = enum.auto()
 
+    #: During a release: it has a canary; it could take one; its canary has failed.
+    CANARY = enum.auto()
+    CANARY_VACANT = enum.auto()
+    CANARY_FAILED = enum.auto()
+    #: Its canary can take connections; its canary has no place; its stable task has no place.
+    CANARY_SERVING = enum.auto()
+    CANARY_PENDING = enum.auto()
+    STABLE_PENDING = enum.auto()
+
 
 class SlotStatus(msgspec.Struct, gc=False):
     """The result of :meth:`SlotEvaluator.evaluate`."""
@@ -86,6 +96,8 @@ class SlotStatus(msgspec.Struct, gc=False):
     #: The task that fills the slot, and its replacement that starts while it still runs.
     task: Task | None = None
     beside: Task | None = None
+    #: The task of a release's new version. All other fields are about the stable version.
+    canary: Task | None = None
     #: The node of ``task``, if that runs.
     runs_on: str = ""
     #: The proof of the update (:mod:`.updater`), and when it came up or failed.
@@ -103,7 +115,8 @@ class SlotEvaluator:
 
     def __init__(self, view: StoreView, service: Service, now: Instant) -> None:
         self._view = view
-        self._service = service
+        self._releasing = service if service.release else None
+        self._service = service = service.stable
         self._now = now
         self._down = view.down_nodes()
         self._global = service.spec.is_global
@@ -117,14 +130,16 @@ class SlotEvaluator:
 
         ``feasible``: the version of its task is known to fit on some node.
         """
-        tasks = list(self._view.tasks_in_slot(key))
-        if not tasks and not (self._global and self._takes_tasks(key)):
+        tasks = self._stable_tasks(key)
+        if not self._view.tasks_in_slot(key) and not (self._global and self._takes_tasks(key)):
             return None
         slot = SlotStatus(key)
         if self._service.spec.is_job:
             conditions = set(self._job_conditions(slot, tasks))
         else:
             conditions = set(self._service_conditions(slot, tasks, feasible=feasible))
+        if self._releasing is not None:
+            conditions.update(self._canary_conditions(slot, self._releasing))
         if slot.stops or slot.followups:
             conditions.add(SlotCondition.ACTIONABLE)
         slot.conditions = _intern(frozenset(conditions))
@@ -136,6 +151,47 @@ class SlotEvaluator:
         return restart.next_start(
             self._policy, tasks, spec_version=version, now=self._now, from_end=from_end
         )
+
+    def is_occupied(self, key: SlotKey, *retained: Task | None) -> bool:
+        """Whether another task than these may still run in a slot. A dead node does not block."""
+        return any(t not in retained and may_run(self._view, t) for t in self._stable_tasks(key))
+
+    def _stable_tasks(self, key: SlotKey) -> list[Task]:
+        """The tasks of a slot without canaries, also those of an abandoned release."""
+        tasks = self._view.tasks_in_slot(key)
+        if self._releasing is None:
+            return list(tasks)
+        return [task for task in tasks if task.spec_version <= self._service.spec_version]
+
+    def _canary_conditions(self, slot: SlotStatus, service: Service) -> Iterator[SlotCondition]:
+        if slot.task is not None and is_unschedulable(slot.task):
+            yield SlotCondition.STABLE_PENDING
+        tasks = filter(service.is_canary, self._view.tasks_in_slot(slot.key))
+        for task in sorted(tasks, key=lost_nodes.age_rank):
+            if task.desired >= TaskState.REMOVE:
+                continue
+            if restart.ended_by_itself(task) or self._is_due(slot, task.late_at or None):
+                slot.canary = task
+                yield SlotCondition.CANARY_FAILED
+                return
+            if slot.canary is None and task.is_active and task.node_id not in self._down:
+                slot.canary = task
+            else:  # it leaves no history: the rolling update would take it for the slot's proof
+                slot.stops += (TaskChange(id=task.id, desired=TaskState.REMOVE),)
+        if slot.canary is not None:
+            yield SlotCondition.CANARY
+            self._watch_progress(slot, service, slot.canary)
+            if is_serving(slot.canary):
+                yield SlotCondition.CANARY_SERVING
+            elif is_unschedulable(slot.canary):
+                yield SlotCondition.CANARY_PENDING
+        elif self._takes_canary(slot.key, service):
+            yield SlotCondition.CANARY_VACANT
+
+    def _takes_canary(self, key: SlotKey, service: Service) -> bool:
+        node = self._view.node(key[2])
+        fits = node is None or is_eligible(service.spec.task_template, node)
+        return fits and self._takes_tasks(key)
 
     def _is_due(self, slot: SlotStatus, deadline: int | None) -> bool:
         """Whether a time has come. If it is yet to come, the status expires then."""
@@ -225,7 +281,7 @@ class SlotEvaluator:
             if (
                 candidate.desired is TaskState.READY
                 and self._is_due(slot, candidate.not_before)
-                and not is_occupied(self._view, slot.key, task, slot.beside)
+                and not self.is_occupied(slot.key, task, slot.beside)
             ):
                 yield TaskChange(id=candidate.id, desired=TaskState.RUNNING)
         for predecessor in lost:
@@ -304,13 +360,16 @@ class SlotEvaluator:
             slot.stops += (shut_down(starting.id),)
             slot.beside = None
             return False
+        self._watch_progress(slot, self._service, starting)
+        return True
+
+    def _watch_progress(self, slot: SlotStatus, service: Service, starting: Task) -> None:
         if not starting.late_at and self._is_due(
-            slot, updater.progress_deadline(self._service, starting)
+            slot, updater.progress_deadline(service, starting)
         ):
             late_at = Instant(self._now + PROGRESS_GRACE)
             slot.stops += (TaskChange(id=starting.id, late_at=late_at),)
             slot.expires_at = earlier(slot.expires_at, late_at)
-        return True
 
     def _progress(
         self, slot: SlotStatus, attempts: list[Task], *, required: bool, down: bool, skipped: bool
@@ -349,11 +408,6 @@ class SlotEvaluator:
             yield SlotCondition.QUEUED
         elif self._is_due(slot, self.next_start(slot.key, from_end=True)):
             yield SlotCondition.RETRY
-
-
-def is_occupied(view: StoreView, key: SlotKey, *retained: Task | None) -> bool:
-    """Whether another task than these may still run in a slot. A dead node does not block."""
-    return any(task not in retained and may_run(view, task) for task in view.tasks_in_slot(key))
 
 
 def is_running(task: Task) -> bool:

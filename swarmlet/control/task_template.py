@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from swarmlet.control.filters import is_eligible
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.objects import Service, Task
-from swarmlet.model.specs import DnsConfig, TaskSpec
+from swarmlet.model.specs import DnsConfig, ServiceSpec, TaskSpec
 from swarmlet.model.validate.container import is_name_server
 from swarmlet.state.store import StoreView
 
@@ -95,6 +95,12 @@ class TaskTemplate:
             ("" if network and network.spec.ingress else attachment.network_id, attachment.aliases)
             for network, attachment in pairs
         }
+
+
+def is_same_version(first: ServiceSpec, second: ServiceSpec) -> bool:
+    """Whether two specs make the same containers, wherever these run and however reached."""
+    one, other = (_without_placement(replace(s.template, networks=())) for s in (first, second))
+    return one == other
 
 
 def _without_placement(spec: TaskSpec) -> object:

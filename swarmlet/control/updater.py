@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant
-from swarmlet.control import restart
+from swarmlet.control import release, restart
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.nodeset import load_without
@@ -40,6 +40,8 @@ _MAX_NAMES: Final = 3
 _NO_VERSION: Final = -1
 #: Docker's words for a rollback that nobody but a user began.
 MANUAL_ROLLBACK: Final = "manually requested rollback"
+#: Docker's words before the reason of an automatic one.
+_ROLLED_BACK: Final = "update rolled back"
 
 #: How an update ends well, and Docker's words for it.
 _ENDS: Final = {
@@ -54,14 +56,15 @@ _PAUSES: Final = {
 
 
 def with_new_spec(service: Service, spec: ServiceSpec, view: StoreView, now: Instant) -> Service:
-    """The service with a new spec."""
-    return replace(
+    """The service with a new spec. Raises FailedPrecondition if a release cannot take it."""
+    updated = replace(
         service,
         spec=spec,
         previous_spec=service.spec,
         update_status=_status_of_update(service, spec, view, now),
         previous_registry_auth=service.registry_auth,
     )
+    return release.follow_update(service, updated, view, now)
 
 
 def _status_of_update(
@@ -85,9 +88,7 @@ def _status_of_update(
     )
     running = service.update_status if in_progress(service) else None
     if outdated and (changed or running is None):
-        return UpdateStatus(
-            state=UpdateState.UPDATING, started_at=now, message="update in progress"
-        )
+        return UpdateStatus(state=UpdateState.UPDATING, started_at=now, message=release.IN_PROGRESS)
     return running
 
 
@@ -106,10 +107,19 @@ def with_previous_spec(
     A ``spec`` from further back takes that place; its login for pulls is not known, so the present
     one stays.
     """
-    status = UpdateStatus(state=UpdateState.ROLLBACK_STARTED, started_at=now, message=message)
+    if spec is None and service.update_status and service.update_status.aborted:
+        raise FailedPrecondition(
+            f"the release of service {service.spec.name} was rolled back already",
+            advice="update the service to try the new version again",
+        )
+    aborted = service.release is not None
+    target = spec or (service.stable.spec if aborted else previous_spec(service))
+    status = UpdateStatus(
+        state=UpdateState.ROLLBACK_STARTED, started_at=now, message=message, aborted=aborted
+    )
     return replace(
         service,
-        spec=keep_replicas(service.spec, spec or previous_spec(service)),
+        spec=keep_replicas(service.spec, target),
         previous_spec=service.spec,
         registry_auth=service.registry_auth if spec else service.previous_registry_auth,
         previous_registry_auth=service.registry_auth,
@@ -138,6 +148,8 @@ def is_paused(service: Service) -> bool:
 def final_status(status: UpdateStatus, now: Instant) -> UpdateStatus:
     """How an update or a rollback that is in progress looks when it has ended well."""
     state, message = _ENDS[status.state]
+    if status.aborted and status.message.startswith(_ROLLED_BACK):
+        message = status.message.partition(_WAITING)[0]  # it ends too soon for clients to see why
     return replace(status, state=state, completed_at=now, message=message)
 
 
@@ -146,7 +158,8 @@ def active_policy(service: Service) -> UpdatePolicy:
     status = service.update_status
     if status is not None and status.state in _ROLLBACK_STATES:
         return update_policy(service.spec.rollback_config)
-    return update_policy(service.spec.update_config)
+    policy = update_policy(service.spec.update_config)
+    return replace(policy, failure_action="rollback") if release.steps_of(service.spec) else policy
 
 
 _ROLLBACK_STATES: Final = frozenset(
@@ -223,7 +236,7 @@ class UpdateStep:
         reason = f"due to failure or early termination of task {last.id}{self._error_suffix(last)}"
         status = self._status
         if action == "rollback" and status.state is UpdateState.UPDATING and self._can_roll_back():
-            rollback = self._rollback_command(f"update rolled back {reason}")
+            rollback = _rollback_command(self.service, f"{_ROLLED_BACK} {reason}")
             refusal = allocator.allocation_refusal(
                 self._view, rollback.service, self.service, self._now
             )
@@ -287,17 +300,18 @@ class UpdateStep:
         version = self.service.version
         return SetUpdateStatus(id=self.service.id, expect=version, update_status=status)
 
-    def _rollback_command(self, message: str) -> PutService:
-        """The previous spec in the place of this one, which cannot be returned to."""
-        before = self.service
-        status = replace(self._status, state=UpdateState.ROLLBACK_STARTED, message=message)
-        after = replace(
-            with_previous_spec(before, status.started_at),
-            previous_spec=None,
-            previous_registry_auth="",
-            update_status=status,
-        )
-        return PutService(service=after, expect=before.version, author=THE_CLUSTER, reason=message)
+
+def abort_release(service: Service, reason: str) -> PutService:
+    """Roll back a release that has failed in its present step."""
+    return _rollback_command(service, f"{_ROLLED_BACK} in {release.step_name(service)}: {reason}")
+
+
+def _rollback_command(service: Service, message: str) -> PutService:
+    """The previous spec in the place of this one, which cannot be returned to."""
+    assert service.update_status is not None
+    restored = with_previous_spec(service, service.update_status.started_at, message=message)
+    after = replace(restored, previous_spec=None, previous_registry_auth="")
+    return PutService(service=after, expect=service.version, author=THE_CLUSTER, reason=message)
 
 
 def tasks_to_retain(
@@ -308,6 +322,10 @@ def tasks_to_retain(
     if in_progress(service):
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
         needed_tasks.append(deciding_attempt(current_tasks, now))
+    if service.release:  # the failure of a canary, or the end that the restart policy asks about
+        ended = [task for task in tasks if restart.ended_by_itself(task)]
+        needed_tasks += [task for task in ended if service.is_canary(task)]
+        needed_tasks.append(restart.newest_attempt(ended))
     return {task.id for task in needed_tasks if task is not None}
 
 
@@ -351,8 +369,12 @@ def replaced_task(view: StoreView, attempts: Iterable[Task]) -> Task | None:
 def scheduling_priority(view: StoreView, task: Task) -> tuple[bool, int]:
     """Who is placed first, the lower the sooner: who replaces what an update stops, the last first.
 
-    So the room that a task frees is its successor's, not that of others who wait for any.
+    So the room that a task frees is its successor's, not that of others who wait for any. A
+    canary is an extra task, and comes last.
     """
+    service = view.service(task.service_id)
+    if service is not None and service.is_canary(task):
+        return (True, 1)
     last = replaced_task(view, view.tasks_in_slot(task.slot_key))
     return (True, 0) if last is None else (False, -last.version)
 

@@ -207,7 +207,7 @@ class Fanout:
         if not self._table.refresh(view, ident, urgent=not joins):
             return
         self._unannounced |= joins
-        if was_published != self._table.is_published(ident):
+        if view.service(ident) or was_published:  # its ports and its release concern its tasks
             self._task_backlog.update({task.id: task for task in view.tasks_of_service(ident)})
         self._task_backlog.update({t.id: t for t in view.tasks_on_node(ident) if t.attachments})
         self._other_backlog.update(container.id for container in view.containers_on_node(ident))

@@ -39,6 +39,7 @@ from swarmlet.manager.loops import (
 from swarmlet.manager.membership import MembershipServer, NodeProbe
 from swarmlet.manager.proposer import Committer, Proposer
 from swarmlet.manager.reachability import ReachabilityMonitor
+from swarmlet.manager.releases import ReleaseMonitor
 from swarmlet.manager.replica import Replica
 from swarmlet.model import defaults, ids
 from swarmlet.model.objects import NodeState, NodeStatus
@@ -98,6 +99,7 @@ class Leader:
         self._probe_limit = trio.CapacityLimiter(PARALLEL_PROBES)
         self._probe_numbers = itertools.count(1)
         self._job_logs = JobLogCollector(replica, proposer, read_log)
+        self._releases = ReleaseMonitor(replica, proposer)
         pacer = Pacer()
         self.loops = [
             ReconcileLoop(rule, replica=replica, proposer=proposer, now=now, pacer=pacer)
@@ -138,6 +140,7 @@ class Leader:
             nursery.start_soon(self.autoscaler.run)
             nursery.start_soon(self._members.reconcile)
             nursery.start_soon(self._members.expire_joins)
+            nursery.start_soon(self._releases.run, self.dispatcher.traffic.of_task)
             nursery.start_soon(self._detect_failures)
             nursery.start_soon(self._raise_format)
             for loop in self.loops:
@@ -148,6 +151,7 @@ class Leader:
 
         def note(view: StoreView, change: ChangeSet) -> set[str]:
             self._job_logs.notify(change.services)
+            self._releases.update(view, change)
             return services.update(view, change)
 
         return [

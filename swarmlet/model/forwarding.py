@@ -106,6 +106,9 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     publish_address: str = ""
     metered: bool = False
     on_demand: bool = False
+    #: Identifies the release in progress, if any; and its canaries' percentage of new connections.
+    release: int = 0
+    canary_share: int = 0
 
 
 class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
@@ -124,6 +127,8 @@ class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     serving: bool = False
     weight: int = 1
     container_id: str = ""
+    #: The weight of a canary. Its ``weight`` is 0, so older nodes send it no connections.
+    canary_weight: int = 0
 
     @property
     def is_plain(self) -> bool:

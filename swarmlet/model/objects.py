@@ -244,6 +244,25 @@ class UpdateState(enum.StrEnum):
         return self in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
 
 
+class Release(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """An update that is in its steps. The service's previous spec is the stable version."""
+
+    #: The spec version that new stable tasks get.
+    stable_version: int
+    #: Tasks of this spec version and later ones are canaries. The state machine sets it.
+    canary_version: int = 0
+    #: The present step, counted from 0, and the nanoseconds of it that are known to have passed.
+    step: int = 0
+    elapsed: int = 0
+    #: The canaries' percentage of new connections. It rises when those of a step run.
+    share: int = 0
+    #: What the step waits for; its time counts only while this is "".
+    waiting: str = ""
+    #: The latest figures of the analysis, and why it cannot pass the step.
+    figures: str = ""
+    inconclusive: str = ""
+
+
 class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """The latest update of a service."""
 
@@ -251,6 +270,9 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     started_at: Instant
     completed_at: Instant = Instant(0)
     message: str = ""
+    release: Release | None = None
+    #: This rollback ended a release.
+    aborted: bool = False
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -303,6 +325,29 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
     def __hash__(self) -> int:
         """So that it can be a key of what is kept while it is there; labels have no hash."""
         return hash(self.id)
+
+    @property
+    def release(self) -> Release | None:
+        """The release that is in its steps, if any."""
+        return self.update_status.release if self.update_status else None
+
+    def is_canary(self, task: Task) -> bool:
+        """Whether a task runs the new version of a release, beside the stable task of its slot."""
+        release = self.release
+        return release is not None and task.spec_version >= release.canary_version
+
+    @property
+    def stable(self) -> "Service":
+        """The service that all tasks but canaries are made of."""
+        if self.release is None or self.previous_spec is None:
+            return self
+        return msgspec.structs.replace(
+            self,
+            spec=msgspec.structs.replace(self.previous_spec, mode=self.spec.mode),
+            spec_version=self.release.stable_version,
+            registry_auth=self.previous_registry_auth,
+            update_status=None,
+        )
 
 
 #: Why a node is down that peers heard in the leader's place.

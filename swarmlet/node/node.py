@@ -488,5 +488,9 @@ def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
             continue
         counts = yield from health.count_tasks(view, service)
         name = (service.spec.name,)
+        if service.release:
+            yield MetricSample(metrics.RELEASE_SHARE, service.release.share / 100, name)
+        elif service.update_status and service.update_status.aborted:
+            yield MetricSample(metrics.RELEASE_ROLLED_BACK, 1, name)
         yield MetricSample(metrics.SERVICE_WANTED, counts.wanted, name)
         yield MetricSample(metrics.SERVICE_RUNNING, counts.running, name)

@@ -96,6 +96,16 @@ SERVICE_WANTED: Final = Metric(
     "Tasks that should run, without those of jobs (leader only).",
     ("service",),
 )
+RELEASE_SHARE: Final = Metric(
+    "swarmlet_release_share",
+    "Share of new connections for the new version of a release, 0 to 1 (leader only).",
+    ("service",),
+)
+RELEASE_ROLLED_BACK: Final = Metric(
+    "swarmlet_release_rolled_back",
+    "1 from the rollback of a release until the next change of its service (leader only).",
+    ("service",),
+)
 SERVICE_RUNNING: Final = Metric(
     "swarmlet_service_tasks_running",
     "Tasks that run, without those of jobs (leader only).",

@@ -187,7 +187,10 @@ class NewTask(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults
 
 
 class CreateTasks(Command, frozen=True, kw_only=True, gc=False, tag="CreateTasks"):
-    """Create tasks of one service; refused as a whole when its template is not ``spec_version``."""
+    """Create tasks of one service; refused as a whole when its template is not ``spec_version``.
+
+    During a release, that may also be the stable version.
+    """
 
     service_id: str
     spec_version: int

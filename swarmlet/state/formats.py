@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from swarmlet.model.objects import Node, Revision, Service, Task
+from swarmlet.model.objects import Node, Revision, Service, Task, UpdateStatus
 from swarmlet.model.problems import api_name
 from swarmlet.model.specs import ResourceRequirements, Role
 
@@ -21,6 +21,7 @@ FIRST: Final = 5
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     Revision: {"replicas": 6},
     Service: {"scaling": 6},
+    UpdateStatus: {"release": 6, "aborted": 6},
     ResourceRequirements: {"swap_bytes": 6, "memory_swappiness": 6},
     Task: {"eviction": 6, "nominated_node": 6, "usage": 6},
 }

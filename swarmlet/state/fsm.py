@@ -190,10 +190,30 @@ def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
     fields["job_status"] = _execution(
         new, old, now, starts_update=fields["spec_version"] == store.index
     )
+    if new.update_status and new.release and not new.release.canary_version:
+        release = replace(new.release, canary_version=store.index)
+        fields["update_status"] = replace(new.update_status, release=release)
+        fields["spec_version"] = store.index
     store.put_service(replace(new, **fields))
+    if old is not None:
+        _stop_abandoned_canaries(store, old, new, now)
+        _announce_release(store, old, new)
     if command.author is not None:
         history.record_revision(store, new, old, command.author, command.reason)
     return None
+
+
+def _stop_abandoned_canaries(store: Store, old: Service, new: Service, now: Instant) -> None:
+    """They stop with their release: as ordinary tasks they would get a full share of traffic."""
+    if old.release and not (new.release and new.release.canary_version):
+        for task in _replay_order(store, filter(old.is_canary, store.active_tasks(old.id))):
+            _set(store, task, now, desired=TaskState.SHUTDOWN)
+
+
+def _announce_release(store: Store, old: Service, new: Service) -> None:
+    before, after = old.update_status, new.update_status
+    if (old.release or new.release) and after and (not before or before.message != after.message):
+        store.announce(new, "release", after.message, warning=after.aborted)
 
 
 def _execution(
@@ -232,9 +252,9 @@ def _set_update_status(store: Store, command: SetUpdateStatus, now: Instant) -> 
     old = store.service(command.id)
     if old is None or not _fits(old, command.expect):
         return _STALE
-    store.put_service(
-        replace(old, update_status=command.update_status, version=store.index, updated_at=now)
-    )
+    new = replace(old, update_status=command.update_status, version=store.index, updated_at=now)
+    store.put_service(new)
+    _announce_release(store, old, new)
     return None
 
 
@@ -344,6 +364,8 @@ def _delete_named(store: Store, kind: str, table: NamedTable[_N], ident: str) ->
 
 def _create_tasks(store: Store, command: CreateTasks, now: Instant) -> Outcome:
     service = store.service(command.service_id)
+    if service is not None and service.spec_version != command.spec_version:
+        service = service.stable
     if service is None or service.spec_version != command.spec_version:
         return _STALE
     spec = service.spec.template  # one object for all tasks

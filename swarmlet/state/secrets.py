@@ -41,7 +41,7 @@ def referencing_services(view: StoreView, kind: str, ident: str) -> list[str]:
     return sorted(
         service.spec.name
         for service in view.services()
-        if any(ident == used_id for used_id, _ in references_of(service.spec))
+        if ident in dict(references_of(service.spec) + references_of(service.stable.spec))
     )
 
 

@@ -228,16 +228,11 @@ def test_a_canary_that_fails_is_taken_back_and_a_good_one_gets_few_clients(
     assert "non-zero exit (1)" in said.stderr
     assert page(examples, "w1", 8082) == ["version 1"]
 
-    monkeypatch.setenv("WEIGHT", "5")
-    monkeypatch.setenv("PAUSE", "1h")
     deploy_example(examples, "canary", "--detach")
-
-    def weights() -> list[int]:
-        said = examples.swarmlet("m1", "--format=json", "service", "endpoints", "canary_web").stdout
-        rows = map(json.loads, said.splitlines())
-        return sorted(int(row["Weight"]) for row in rows if row["State"] == "serving")
-
-    eventually(lambda: weights() == [5, 100, 100, 100], "one task of four is a canary")
+    eventually(
+        lambda: "gets 10% of" in examples.swarmlet("m1", "service", "why", "canary_web").stdout,
+        "the new version has its first share",
+    )
 
 
 def test_removed_examples_leave_nothing(examples):

@@ -186,7 +186,9 @@ def _fits_service(
     ):
         return False
     template = templates(task.service_id)
-    is_current = "true" if template and template.is_up_to_date(task) else "false"
+    # The stock client ends its wait when enough current tasks run, even if steps are left.
+    is_final = service is not None and service.release is None
+    is_current = "true" if is_final and template and template.is_up_to_date(task) else "false"
     return not current or is_current in {_normalize_bool(value) for value in current}
 
 

@@ -8,6 +8,7 @@ from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import health
 from swarmlet.control.health import SlotProblem, SlotProblemCause, unmet_requirements
+from swarmlet.control.release import STARTING, awaits_promotion
 from swarmlet.control.service_notes import service_notes
 from swarmlet.model.objects import Service, Task
 from swarmlet.state.store import StoreView
@@ -54,6 +55,13 @@ def health_to_json(
         ),
         "UnheardNodes": Counter(_host(task, view) for task in status.unheard),
     }
+    if release := service.release:
+        fields["Release"] = {
+            "Step": release.step + 1,
+            "Share": release.share,
+            "Blocked": release.waiting not in {"", STARTING} or bool(release.inconclusive),
+            "AwaitsPromotion": awaits_promotion(service),
+        }
     if detailed and (notes := service_notes(view, service) + live_notes):
         fields["Notes"] = [{"Topic": topic, "Message": line} for topic, line in notes]
     yield from json_object(fields)

@@ -21,6 +21,7 @@ from swarmlet.api.routes.network_lookup import (
     with_network_ids,
 )
 from swarmlet.control import scaling_edits, schedules
+from swarmlet.control.release import without_promotion
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
     previous_spec,
@@ -142,7 +143,7 @@ async def create_service(call: ApiCall) -> ApiResponse:
     await _require_privileges_allowed(call, spec)
     network_fields = await call.body(RequestedNetworks)
     spec = with_changed_networks(spec, network_fields, ServiceSpec(), backend.view())
-    spec = await with_network_ids(call, spec)
+    spec = await with_network_ids(call, without_promotion(spec))
     spec, notices = await port_conflicts.resolve_port_conflicts(backend, spec)
     asked, spec = spec, scaling_edits.initial_spec(spec)
     notices += scaling_edits.edit_warnings(backend.view(), asked, spec)

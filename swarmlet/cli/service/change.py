@@ -1,4 +1,4 @@
-"""``service create``, ``update``, ``scale``, ``rollback``, ``rm``."""
+"""``service create``, ``update``, ``scale``, ``promote``, ``rollback``, ``rm``."""
 
 from collections.abc import Callable, Container
 from typing import Any, Final
@@ -14,13 +14,15 @@ from swarmlet.cli.errors import BadValue, UsageError, strip_control_chars
 from swarmlet.cli.node.change import is_out_of_sequence
 from swarmlet.cli.service import edit, flags
 from swarmlet.client import RemoteError, quote_segment
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.release import PROMOTE
 
 Json = Any
 #: The manager itself changes services too (the state of an update): then the change is repeated.
 ATTEMPTS: Final = 5
 
 
-def wait_unless_detached(
+def wait_unless_detached(  # noqa: PLR0913 - options by keyword
     app: App,
     ids: list[str],
     *,
@@ -28,6 +30,7 @@ def wait_unless_detached(
     timeout: float | None,
     follow: str,
     unchanged: Container[str] = (),
+    scaling: bool = False,
 ) -> None:
     """Wait for services, unless ``-d`` was given.
 
@@ -38,11 +41,13 @@ def wait_unless_detached(
     from swarmlet.cli.service.wait import wait_for_convergence
 
     for status in wait_for_convergence(
-        app, ids, timeout=timeout, follow=follow, unchanged=unchanged
+        app, ids, timeout=timeout, follow=follow, unchanged=unchanged, scaling=scaling
     ):
         if status.scheduled:
             app.note(f"service {status.name}: runs on its schedule; see swarmlet job ls")
             continue
+        if status.step:
+            continue  # the wait has said where the release stands
         if status.desired == 0 and not status.updating:
             app.note(
                 f"service {status.name}: "
@@ -228,7 +233,36 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
         done.append(str(services.get_service(app, name)["ID"]))
 
     for_each_name(app, list(replicas), scale_service)
-    wait_unless_detached(app, done, detach=detach, timeout=limit, follow="swarmlet service ls")
+    wait_unless_detached(
+        app, done, detach=detach, timeout=limit, follow="swarmlet service ls", scaling=True
+    )
+
+
+@click.command(
+    epilog=example("swarmlet service promote web", "swarmlet service promote --full web")
+)
+@click.argument("service", type=SERVICE)
+@click.option("--full", is_flag=True, help="Skip all remaining steps.")
+@HUSH
+@DETACH
+@TIMEOUT
+@pass_app
+def promote(app: App, service: str, timeout: str, *, full: bool, detach: bool) -> None:
+    """Take the release of a service to its next step, and wait for the outcome."""
+    limit = parse_timeout(timeout)
+    details = app.client.get(f"/services/{quote_segment(service)}", {"health": "true"})
+    if "Release" not in details.get("Health", {}):
+        raise FailedPrecondition(
+            f"service {service} has no release in progress",
+            advice=f"swarmlet service why {service}",
+        )
+    spec = details["Spec"]
+    spec["Labels"] = {**spec.get("Labels", {}), PROMOTE.name: "full" if full else "next"}
+    # Not repeated after a conflict: the other change may be a promotion, or another version.
+    query = {"version": str(details["Version"]["Index"])}
+    app.client.post(f"/services/{quote_segment(details['ID'])}/update", spec, query)
+    app.out(service)
+    _wait_for_service(app, service, detach=detach, timeout=limit)
 
 
 @click.command(

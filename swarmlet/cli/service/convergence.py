@@ -71,28 +71,31 @@ class ServiceProgress:
     unheard: Mapping[str, int] = field(default_factory=dict)
     #: Since when all of its tasks are as they are, by the clocks of their nodes; None if unknown.
     since: dt.datetime | None = None
+    #: Where its release stands, if it has one; and whether the command leaves it there.
+    step: str = ""
+    ends_in_step: bool = False
 
     @property
     def converged(self) -> bool:
         """Whether a command has nothing left to wait for."""
-        return not self.failed and (self.runs_as_asked or self.released)
+        return not self.failed and (self.runs_as_asked or self.released or self.ends_in_step)
 
     @property
     def started(self) -> bool:
         """Whether the container of each task has started; it may not be healthy yet."""
         up = self.running + len(self.endings) + self.others.get("starting", 0)
-        return not self.failed and not self.updating and up >= self.desired
+        return not self.failed and (self.ends_in_step or not self.updating) and up >= self.desired
 
     @property
     def line(self) -> str:
         """``2/4  1 preparing · 1 starting``: no times in it, so that equal lines mean no change."""
         others = " · ".join(f"{n} {state}" for state, n in self.others.items())
-        return f"{self.progress}/{self.desired}  {others or self.goal}".rstrip()
+        return f"{self.progress}/{self.desired}  {self.step or others or self.goal}".rstrip()
 
     @property
     def progress(self) -> int:
         """How many tasks are as they shall be in the end."""
-        return self.updated if self.updating else self.running
+        return self.updated if self.updating and not self.step else self.running
 
     @property
     def goal(self) -> str:
@@ -163,6 +166,8 @@ def parse_progress(service: Json) -> ServiceProgress:
         remarks=_group_warnings(str(spec["Name"]), health["Remarks"]),
         unheard=health["UnheardNodes"],
         since=ago.parse_timestamp(health["Since"]),
+        step=service["UpdateStatus"]["Message"] if "Release" in health else "",
+        ends_in_step=health.get("Release", {}).get("AwaitsPromotion", False),
     )
 
 
@@ -206,6 +211,8 @@ def _rollback_message(service: Json) -> str:
     if not service["Health"]["RolledBackByItself"]:
         return ""
     status = service["UpdateStatus"]
+    if status.get("Message", "").startswith("update rolled back in "):
+        return "the update was " + str(status["Message"]).removeprefix("update ")
     suffix = f": {status.get('Message', '')}" if status["State"] == "rollback_started" else ""
     return f"the update was rolled back{suffix}"
 

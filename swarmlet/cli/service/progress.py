@@ -74,7 +74,7 @@ def render_progress(
         style = "red" if status.failed else ("green" if status.converged else "blue")
         text.append(f"service {strip_control_chars(status.name):<{name}}  ")
         text.append(full * done + empty * (BAR - done), style=style)
-        text.append(f" {status.line}\n")
+        text.append(f" {strip_control_chars(status.line)}\n")
         for problem in status.problems[:SHOWN_TROUBLES]:
             text.append(f"  {strip_control_chars(str(problem))}\n", style="yellow")
     if len(visible) < len(statuses):

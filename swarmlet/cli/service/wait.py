@@ -106,7 +106,7 @@ class PlainProgress:
         self._app.note(strip_control_chars(text))
 
 
-def wait_for_convergence(
+def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     app: App,
     ids: Sequence[str],
     *,
@@ -114,19 +114,21 @@ def wait_for_convergence(
     follow: str,
     until: Callable[[ServiceProgress], bool] | None = None,
     unchanged: Container[str] = (),
+    scaling: bool = False,
 ) -> list[ServiceProgress]:
     """Wait until all services have converged and stayed so. Raises DidNotConverge.
 
     ``follow`` is the command that shows the progress to somebody who interrupts the wait. With
     ``until`` the wait ends as soon as it is true of each. Services that are ``unchanged`` have
     stayed up already if their tasks are old enough; what is undone there was another's.
+    A release is followed to its end or to a manual step, unless the command is only ``scaling``.
     """
     if not ids:
         return []
-    watch = _ConvergenceWatcher(app, ids, until, unchanged)
+    watch = _ConvergenceWatcher(app, ids, until, unchanged, scaling=scaling)
     with _view(app) as view:
         try:
-            return watch.run(view, timeout)
+            statuses = watch.run(view, timeout)
         except KeyboardInterrupt:
             view.print_line(f"the change continues; follow it with: {follow}")
             raise
@@ -134,6 +136,10 @@ def wait_for_convergence(
             for line in failure_log_tail(app, watch.problems()):
                 view.print_line(line)
             raise
+    for status in statuses:
+        if status.step and until is None and not scaling:
+            app.note(f"to go on with the release: swarmlet service promote {status.name}")
+    return statuses
 
 
 def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:
@@ -177,6 +183,9 @@ class _ProgressDeadline:
 
     def observe(self, service: Json, status: ServiceProgress, now: float) -> None:
         """Take one answer of the manager."""
+        if status.step:
+            self._observe_release(service["Health"]["Release"], status, now)
+            return
         if status.progress > self._best:
             self._best, self._failing_since = status.progress, None
             self._ended_tasks.clear()
@@ -191,6 +200,13 @@ class _ProgressDeadline:
         limit = _update_deadline(service["Spec"]) if status.updating else PROGRESS_DEADLINE
         if stuck and now - self._failing_since > limit:
             self.exceeded = now - self._failing_since
+
+    def _observe_release(self, release: Json, status: ServiceProgress, now: float) -> None:
+        """A step may be long, and its tasks may start slowly; but it may also be blocked."""
+        if self._failing_since is None or not release["Blocked"] or status.converged:
+            self._failing_since = now
+        blocked = now - self._failing_since
+        self.exceeded = blocked if blocked > UPDATE_DEADLINE else 0.0
 
     def _is_crash_looping(self, service: Json) -> bool:
         """Whether a crash loop without a limit has made another round."""
@@ -221,11 +237,14 @@ class _ConvergenceWatcher:
         ids: Sequence[str],
         until: Callable[[ServiceProgress], bool] | None,
         unchanged: Container[str],
+        *,
+        scaling: bool,
     ) -> None:
+        self._scaling = scaling
         self.app = app
         self.ids = ids
         self._until = until
-        self._unchanged_ids = unchanged
+        self._unchanged_ids = {ident for ident in ids if ident in unchanged}
         self.monitor = MONITOR
         self._problems: dict[str, TaskProblem] = {}
         self._started = app.monotonic()
@@ -260,7 +279,7 @@ class _ConvergenceWatcher:
             if seconds := self._deadlines[status.name].exceeded:
                 raise DidNotConverge(
                     f"{status.name} made no progress for {seconds:.0f} s: {status.count}",
-                    why=str(status.problems[0]),
+                    why=status.step or str(status.problems[0]),
                     advice=f"swarmlet service why {status.name}; the cluster keeps trying, "
                     "and --timeout waits longer",
                 )
@@ -324,11 +343,15 @@ class _ConvergenceWatcher:
         for service_id in self.ids:
             service, status = fetch_progress(self.app.client, service_id)
             status = self._with_shortages(service_id, status)
+            if status.step:  # whoever began the release, its outcome decides what runs
+                self._unchanged_ids.discard(service_id)
             if service_id in self._unchanged_ids:
                 # What was rolled back was another's; and more room is not asked for.
                 problems = () if status.rolled_back else status.problems
                 released = status.short
                 status = replace(status, rolled_back="", problems=problems, released=released)
+            if self._scaling and status.step:
+                status = replace(status, ends_in_step=status.running == status.desired)
             statuses.append(status)
             self._deadlines[status.name].observe(service, status, self.app.monotonic())
             monitors.append((service["Spec"].get("UpdateConfig") or {}).get("Monitor") or 0)

@@ -1,6 +1,7 @@
 """``service why`` and ``task why``: the reasons that lists hide, in sentences."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 import click
@@ -43,6 +44,7 @@ def _explain_status(status: ServiceProgress, details: Json) -> list[str]:
     name = status.name
     if status.scheduled:
         return [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
+    status = replace(status, ends_in_step=False)
     if status.converged and status.desired and not status.endings and not status.released:
         return [f"{name} {'is complete' if status.job else 'runs as asked'}: {status.count}."]
     if status.converged and not status.desired and not status.endings:
@@ -64,7 +66,7 @@ def _explain_status(status: ServiceProgress, details: Json) -> list[str]:
     lines += [
         f"  {completion.task} {_explain_completion(details)}" for completion in status.endings
     ]
-    if not status.problems and not status.endings:
+    if not (status.problems or status.endings or status.step):
         lines.append("There is no error so far: the change is in progress.")
     return [*lines, *_advice(status, details)]
 
@@ -91,7 +93,7 @@ def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
     if constraints and unmet:
         yield f"Its constraints: {', '.join(constraints)}."
     order = (details["Spec"].get("UpdateConfig") or {}).get("Order")
-    starts_first = status.updating and status.running >= status.desired
+    starts_first = status.updating and not status.step and status.running >= status.desired
     if (
         starts_first
         and order == "start-first"

@@ -49,6 +49,8 @@ def is_dispatchable(task: Task) -> bool:
 def build_assignment(view: StoreView, task: Task) -> Assignment:
     """What an agent needs to know of a task."""
     service = view.service(task.service_id)
+    if service is not None and not service.is_canary(task):
+        service = service.stable
     spec = (
         task.spec if task.is_active or service is None else _with_time_to_stop(task.spec, service)
     )

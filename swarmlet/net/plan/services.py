@@ -42,12 +42,16 @@ FEW_BACKENDS: Final = 50
 #: The same on all nodes: a client meets the same backend whichever node it comes in by.
 SEED: Final = 0x5A5A
 
+#: The most weight that stands for one percent: the kernel draws numbers of 32 bits.
+_PERCENT: Final = 10_000_000
+
 
 class WeightedBackend(NamedTuple):
     """A task's address and its share of new connections."""
 
     address: str
     weight: int
+    canary: bool = False
 
 
 @functools.lru_cache(maxsize=4096)
@@ -59,7 +63,7 @@ def dnat_statement(backends: tuple[WeightedBackend, ...], *, sticky: bool, port:
     if len(backends) == 1:
         return f"dnat to {backends[0].address}" + (f":{port}" if port else "")
     if sticky:
-        slots = rendezvous(backends)
+        slots = sticky_slots(backends)
         choice = f"jhash ip saddr mod {len(slots)} seed {SEED:#x}"
         ranges = slot_ranges(slots)
     else:
@@ -91,12 +95,45 @@ def weight_ranges(backends: Sequence[WeightedBackend]) -> Iterator[tuple[int, in
         start += backend.weight
 
 
-def rendezvous(backends: Sequence[WeightedBackend]) -> list[str]:
+def split_traffic(backends: tuple[WeightedBackend, ...], share: int) -> tuple[WeightedBackend, ...]:
+    """Weigh backends so that the canaries together get ``share`` percent, and never more.
+
+    Stable tasks stand in for missing canaries, but not the other way round.
+    """
+    canaries = tuple(b for b in backends if b.canary)
+    stable = tuple(b for b in backends if not b.canary) if canaries else backends
+    if canaries and share >= 100:
+        return canaries
+    if not canaries or not stable or share <= 0:
+        return stable
+    old, new = sum(b.weight for b in stable), sum(b.weight for b in canaries)
+    unit = min(math.lcm(old, new), _PERCENT)
+    weighted = (
+        *(b._replace(weight=math.ceil(b.weight * (100 - share) * unit / old)) for b in stable),
+        *(b._replace(weight=b.weight * share * unit // new) for b in canaries),
+    )
+    return tuple(b for b in weighted if b.weight)
+
+
+def sticky_slots(backends: Sequence[WeightedBackend]) -> list[str]:
+    """Which address each slot has.
+
+    Canaries take the first slots, so a client of the new version stays with it as its share grows.
+    """
+    canaries = [b for b in backends if b.canary]
+    if len(canaries) in {0, len(backends)}:
+        return rendezvous(backends)
+    slots = rendezvous([b for b in backends if not b.canary])
+    taken = len(slots) * sum(b.weight for b in canaries) // sum(b.weight for b in backends)
+    return rendezvous(canaries, len(slots))[:taken] + slots[taken:]
+
+
+def rendezvous(backends: Sequence[WeightedBackend], count: int = 0) -> list[str]:
     """Which address each slot has, by weighted rendezvous hashing.
 
     When one of ten leaves, only its slots move.
     """
-    count = SLOTS if len(backends) <= FEW_BACKENDS else MANY_SLOTS
+    count = count or (SLOTS if len(backends) <= FEW_BACKENDS else MANY_SLOTS)
     best = [math.inf] * count
     slots = [""] * count
     for backend in backends:
@@ -167,19 +204,20 @@ def build_frontends(
     serving = [
         (task, addresses)
         for task, addresses in tasks
-        if task.serving and task.weight > 0 and task.node in topology.ready
+        if task.serving and (task.weight or task.canary_weight) > 0 and task.node in topology.ready
     ]
     for attachment in service.attachments:
         vip, network = attachment.address, attachment.network_id
         if network in topology.networks and is_address(vip):
             name = f"v_{service.id}_{network}"
-            backends = _backends(topology, serving, network)
+            backends = split_traffic(_backends(topology, serving, network), service.canary_share)
             service_frontends.vips[vip] = f"goto {name}"
             service_frontends.balanced[vip] = backends
             service_frontends.chains[name] = _vip_chain(backends, sticky=service.sticky)
             if service.on_demand and not backends:
                 _hold(service_frontends, service, name, published=False)
     outlet = _published_backends(topology, service, serving) if service.ports else ()
+    outlet = split_traffic(outlet, service.canary_share)
     for port in service.ports:
         _publish(service_frontends, service, port, outlet)
     return service_frontends
@@ -219,7 +257,7 @@ def _hold(frontends: Frontends, service: ServiceRecord, chain: str, *, published
 
 def _backends(topology: Topology, serving: Iterable[TaskAddresses], network: str) -> Backends:
     return tuple(
-        WeightedBackend(address, task.weight)
+        WeightedBackend(address, task.weight or task.canary_weight, not task.weight)
         for task, addresses in serving
         if (address := addresses.get(network)) and topology.can_reach(task.node, network)
     )
@@ -245,7 +283,7 @@ def _published_backends(
 
     preferred = min(order, key=rank, default="")
     return tuple(
-        WeightedBackend(addresses[network], task.weight)
+        WeightedBackend(addresses[network], task.weight or task.canary_weight, not task.weight)
         for task, addresses in serving
         for network in (preferred if preferred in addresses else min(addresses, key=rank),)
         if topology.can_reach(task.node, network)

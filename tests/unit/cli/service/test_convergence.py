@@ -222,6 +222,21 @@ def test_a_task_without_a_node_ends_the_wait_and_names_the_constraint(create):
     assert "web.1: no suitable node; no node meets a==b" in result.err
 
 
+@pytest.mark.parametrize(("blocked", "status"), [(False, 0), (True, 9)])
+def test_a_long_step_of_a_release_is_waited_for_unless_it_is_blocked(
+    api, cli, monkeypatch, blocked, status
+):
+    monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 200.0)
+    step = swarm.health(WEB, "updating", Release={"Blocked": blocked})
+    step["UpdateStatus"] = {"State": "updating", "Message": "step 2 of 2"}
+    api.on("GET /services/web", step)
+    api.on(f"POST /services/{WEB['ID']}/update", {})
+    api.on(f"GET /services/{WEB['ID']}", lambda _: step if cli.now < 1800 else RUNNING)
+    result = cli("service", "promote", "web")
+    assert result.status == status
+    assert "step 2 of 2" in result.err
+
+
 def test_a_timeout_replaces_the_progress_deadline(create):
     assert create(no_place, "pending", "--timeout=1h").status == 0
 

@@ -1,0 +1,213 @@
+"""Judges the steps of a release by their time, failed connections and the service's query.
+
+Times are seconds of a monotonic clock, so a jump of the wall clock shortens no step. The time of a
+step is recorded now and then; a new leader continues from there and measures all else anew.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.clock import SECOND
+from swarmlet.control import release, updater
+from swarmlet.control.forwarding import is_serving
+from swarmlet.model.objects import Release, Service, Task
+from swarmlet.model.release import (
+    DEFAULT_MAX_ERRORS,
+    MAX_ERRORS,
+    NEW_TASKS,
+    OLD_TASKS,
+    QUERY,
+    QUERY_MAX,
+)
+from swarmlet.model.traffic import TaskTraffic
+from swarmlet.state.commands import AnyCommand
+from swarmlet.state.store import StoreView
+
+#: Seconds between two observations, and between two queries.
+INTERVAL: Final = 1.0
+QUERY_INTERVAL: Final = 5.0
+#: A longer pause between observations counts only so much: the leader stood still.
+MAX_GAP: Final = 10.0
+#: Seconds between two records of a step's progress: a tenth of its time so far, within these.
+MIN_CHECKPOINT: Final = 10.0
+MAX_CHECKPOINT: Final = 60.0
+
+#: Connections of a version are counted over so many observations in which it had any.
+WINDOW: Final = 60
+#: Fewer failed connections than this, beyond the old version's rate, may be chance.
+MIN_ERRORS: Final = 5
+#: So many results in a row above the maximum fail a release.
+FAILURE_LIMIT: Final = 3
+#: Tasks of each version that are measured, and that a query names.
+MAX_TASKS: Final = 500
+
+
+class _Connections(NamedTuple):
+    opened: int
+    failed: int
+
+    @property
+    def error_rate(self) -> float:
+        return min(1.0, self.failed / max(1, self.opened))
+
+
+def _total(parts: Iterable[_Connections]) -> _Connections:
+    return _Connections(*map(sum, zip((0, 0), *parts, strict=True)))
+
+
+class _ConnectionWindow:
+    """The latest connections of one version."""
+
+    def __init__(self) -> None:
+        self.samples: deque[_Connections] = deque(maxlen=WINDOW)
+        self._last: dict[str, TaskTraffic] = {}
+
+    def add(self, totals: dict[str, TaskTraffic]) -> None:
+        """Take the totals by task. Those that are new, or have fallen, count from now on."""
+        growth = _total(
+            _Connections(now.opened - last.opened, now.failed - last.failed)
+            for ident, now in totals.items()
+            if (last := self._last.get(ident))
+            and now.opened >= last.opened
+            and now.failed >= last.failed
+        )
+        self._last = totals
+        if any(growth):
+            self.samples.append(growth)
+
+
+class ReleaseAnalysis:
+    """What one leader has measured of one release."""
+
+    def __init__(self, traffic: Callable[[Task], TaskTraffic | None]) -> None:
+        self._traffic = traffic
+        self._old, self._new = _ConnectionWindow(), _ConnectionWindow()
+        self._step: object = None
+        self._elapsed = self._recorded = 0.0
+        self._observed_at: float | None = None
+        self._queried_at = float("-inf")
+        self._result: float | str = ""
+        self._failures = 0
+
+    def due_query(self, view: StoreView, service: Service, now: float) -> str:
+        """The query whose result the next observation needs; "" for none."""
+        query = _query_of(service)
+        if not query or now < self._queried_at + QUERY_INTERVAL:
+            return ""
+        self._queried_at = now
+        old, new = _serving_tasks(view, service)
+        return query.replace(NEW_TASKS, _pattern(new)).replace(OLD_TASKS, _pattern(old))
+
+    def observe(
+        self, view: StoreView, service: Service, now: float, result: float | str | None
+    ) -> AnyCommand | None:
+        """Measure and decide. ``result`` is that of the due query, or why it has none."""
+        state, step = service.release, release.current_step(service)
+        if state is None or step is None:
+            return None
+        self._count_time(service, state, now)
+        unmeasured = self._count_connections(view, service)
+        if failure := self._connection_failure(service) or self._query_failure(service, result):
+            return updater.abort_release(service, failure)
+        if state.waiting:
+            return None
+        elapsed, inconclusive = min(int(self._elapsed * SECOND), step.duration or 0), ""
+        if elapsed == step.duration:
+            has_query = bool(_query_of(service))
+            inconclusive = unmeasured
+            if has_query and isinstance(self._result, str):
+                inconclusive = self._result
+            is_good = isinstance(result, float) and not self._failures
+            if not inconclusive and (is_good or not has_query):
+                return release.status_command(service, release.at_step(state, state.step + 1))
+        pause = min(max(self._elapsed / 10, MIN_CHECKPOINT), MAX_CHECKPOINT)
+        if inconclusive == state.inconclusive and self._elapsed < self._recorded + pause:
+            return None
+        self._recorded = self._elapsed
+        figures = self._figures(service)
+        return release.status_command(
+            service, replace(state, elapsed=elapsed, inconclusive=inconclusive, figures=figures)
+        )
+
+    def _count_time(self, service: Service, state: Release, now: float) -> None:
+        step = (state.step, release.steps_of(service.spec))
+        if step != self._step:
+            self._step = step
+            self._elapsed = self._recorded = state.elapsed / SECOND
+        elif self._observed_at is not None and not state.waiting:
+            self._elapsed += min(now - self._observed_at, MAX_GAP)
+        self._observed_at = None if state.waiting else now
+
+    def _count_connections(self, view: StoreView, service: Service) -> str:
+        """Returns why the connections of the canaries are unknown, if they are."""
+        old, new = (
+            {task.id: totals for task in tasks if (totals := self._traffic(task))}
+            for tasks in _serving_tasks(view, service)
+        )
+        self._old.add(old)
+        self._new.add(new)
+        if new or not service.attachments or _max_errors(service) >= 1:
+            return ""
+        return "no node reports the connections of the new tasks"
+
+    def _connection_failure(self, service: Service) -> str:
+        old, new = _total(self._old.samples), _total(self._new.samples)
+        excess = new.failed - old.error_rate * new.opened
+        if excess >= MIN_ERRORS and new.error_rate - old.error_rate > _max_errors(service):
+            return self._connection_figures()
+        return ""
+
+    def _query_failure(self, service: Service, result: float | str | None) -> str:
+        if result is None:
+            return ""
+        self._result, limit = result, QUERY_MAX.get(service.spec.labels, 0.0)
+        if isinstance(result, str):
+            return ""
+        self._failures = self._failures + 1 if result > limit else 0
+        if self._failures < FAILURE_LIMIT:
+            return ""
+        return f"the query returned {result:.4g}, above the maximum of {limit:g}"
+
+    def _connection_figures(self) -> str:
+        old, new = _total(self._old.samples), _total(self._new.samples)
+        return (
+            f"the new version refused or reset {new.failed} of {new.opened} connections, "
+            f"the old one {old.failed} of {old.opened}"
+        )
+
+    def _figures(self, service: Service) -> str:
+        parts = [self._connection_figures()] if service.attachments else []
+        if _query_of(service):
+            result = self._result
+            parts.append(result if isinstance(result, str) else f"the query returned {result:.4g}")
+        return "; ".join(filter(None, parts))
+
+
+def _max_errors(service: Service) -> float:
+    return MAX_ERRORS.get(service.spec.labels, DEFAULT_MAX_ERRORS)
+
+
+def _query_of(service: Service) -> str:
+    """A version without traffic has nothing to compare."""
+    return QUERY.get(service.spec.labels, "") if service.release and service.release.share else ""
+
+
+def _serving_tasks(view: StoreView, service: Service) -> tuple[list[Task], list[Task]]:
+    """Stable tasks and canaries."""
+    first = service.release.canary_version if service.release else 0
+    groups: tuple[list[Task], list[Task]] = ([], [])
+    for task in view.active_tasks(service.id):
+        group = groups[task.spec_version >= first]
+        if len(group) < MAX_TASKS and is_serving(task):
+            group.append(task)
+    return groups
+
+
+def _pattern(tasks: list[Task]) -> str:
+    """A regular expression for these tasks: an identifier, a name, or an address with any port."""
+    idents = "|".join(task.id for task in tasks) or "none"
+    addresses = "|".join(a.address for task in tasks for a in task.attachments if a.address)
+    return f"(.*[.])?({idents})|({addresses.replace('.', '[.]') or 'none'})(:[0-9]+)?"

@@ -1,0 +1,141 @@
+"""The labels of a release in steps (docs/releases.md)."""
+
+import math
+import re
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
+from swarmlet.model.prometheus import PROMETHEUS, parse_query
+from swarmlet.model.quantities import NANOS, parse_duration, parse_percent, quote_input
+from swarmlet.model.volume_labels import POLICY, is_local_volume, is_opted_out
+
+if TYPE_CHECKING:
+    from swarmlet.model.specs import ServiceSpec
+
+MAX_STEPS: Final = 20
+DEFAULT_MAX_ERRORS: Final = 0.05
+
+#: In a query, these stand for the tasks of each version.
+NEW_TASKS: Final = "{{new}}"
+OLD_TASKS: Final = "{{old}}"
+
+
+class ReleaseStep(NamedTuple):
+    """A percentage of new connections, and nanoseconds to keep it; None is until a promotion."""
+
+    share: int
+    duration: int | None
+
+
+def parse_steps(text: str) -> tuple[ReleaseStep, ...]:
+    """Read ``10%:5m,50%:manual,100%``. A last ``100%`` without a time is not in the result."""
+    parts = [part.strip() for part in text.split(",", MAX_STEPS)]
+    if len(parts) > MAX_STEPS:
+        raise ValueError(f"at most {MAX_STEPS} steps are allowed")
+    has_end = parts[-1] == "100%"
+    steps = tuple(map(_parse_step, parts[:-1] if has_end else parts))
+    if not steps:
+        raise ValueError("a step with a time is missing; for example 10%:5m,100% or 100%:1h")
+    if any(first.share > second.share for first, second in pairwise(steps)):
+        raise ValueError("a step cannot have a smaller share than the one before it")
+    if not has_end and steps[-1].share != 100:
+        raise ValueError("the last step must be 100%")
+    return steps
+
+
+def _parse_step(text: str) -> ReleaseStep:
+    match = re.fullmatch(r"(\d{1,2}|100)%: ?(.{1,40})", text, re.ASCII)
+    if match is None:
+        raise ValueError(
+            "a step such as 10%:5m or 10%:manual is wanted, with a whole percentage up to 100, "
+            f"not {quote_input(text)}"
+        )
+    duration = None if match[2] == "manual" else parse_duration(match[2])
+    if duration is not None and duration < NANOS:
+        raise ValueError(f"a step takes at least 1s, not {quote_input(match[2])}")
+    return ReleaseStep(int(match[1]), duration)
+
+
+def _parse_number(text: str) -> float:
+    try:
+        number = float(text)
+    except ValueError:
+        number = math.nan
+    if not math.isfinite(number):
+        raise ValueError(f"a number such as 0.01 is wanted, not {quote_input(text)}")
+    return number
+
+
+STEPS: Final = ServiceLabel(
+    "swarmlet.update.steps",
+    parse_steps,
+    "--update-steps",
+    "STEPS",
+    "Shares of traffic for a new version, such as 10%:5m,50%:manual,100%.",
+)
+MAX_ERRORS: Final = ServiceLabel(
+    "swarmlet.update.max-errors",
+    parse_percent,
+    "--update-max-errors",
+    "PERCENT",
+    "Refused or reset connections that a new version may have beyond the old one's (5%).",
+)
+QUERY: Final = ServiceLabel(
+    "swarmlet.update.query",
+    parse_query,
+    "--update-query",
+    "PROMQL",
+    "Query that judges a new version; {{new}} and {{old}} match the tasks.",
+)
+QUERY_MAX: Final = ServiceLabel(
+    "swarmlet.update.query-max",
+    _parse_number,
+    "--update-query-max",
+    "NUMBER",
+    "Highest result of --update-query that passes.",
+)
+#: An order that comes with one update. It is never stored.
+PROMOTE: Final = ServiceLabel("swarmlet.update.promote", one_of("next", "full"))
+
+
+def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    if STEPS.name not in spec.labels:
+        return
+    for reason in _obstacles(spec):
+        yield STEPS.name, reason
+    for label, needed in ((QUERY, PROMETHEUS), (QUERY, QUERY_MAX), (QUERY_MAX, QUERY)):
+        if label.name in spec.labels and needed.name not in spec.labels:
+            yield label.name, f"needs the label {needed.name}"
+    for placeholder in re.findall(r"\{\{[ .\w]*\}\}", QUERY.get(spec.labels, "")):
+        if placeholder not in {NEW_TASKS, OLD_TASKS}:
+            yield QUERY.name, f"{NEW_TASKS} or {OLD_TASKS} is wanted, not {placeholder}"
+
+
+def _obstacles(spec: "ServiceSpec") -> Iterator[str]:
+    """Why the service cannot run two versions with a fixed share each."""
+    bypass = "bypass the load balancer, which sets the shares"
+    if spec.is_job:
+        yield "a job has no updates; remove the label"
+    if spec.endpoint_spec and spec.endpoint_spec.mode == "dnsrr":
+        yield f"clients of endpoint mode dnsrr {bypass}; use mode vip"
+    if any(port.publish_mode == "host" for port in spec.ports):
+        yield f"ports in mode host {bypass}; use mode ingress"
+    if any(network.target == "host" for network in spec.effective_networks):
+        yield f"clients of network host {bypass}; use an overlay network"
+    for mount in spec.task_template.container.mounts:
+        if is_local_volume(mount) and not mount.read_only and not is_opted_out(spec.labels):
+            yield (
+                f"the new version would write to volume {mount.source} together with the old one, "
+                f"or get an empty one on another node; if that does no harm, set {POLICY.name}=none"
+            )
+
+
+def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    for label in (MAX_ERRORS, QUERY, QUERY_MAX):
+        if label.name in spec.labels and STEPS.name not in spec.labels:
+            yield label.name, f"has no effect without {STEPS.name}"
+
+
+GROUP: Final = LabelGroup((STEPS, MAX_ERRORS, QUERY, QUERY_MAX, PROMOTE), _problems, _warnings)

@@ -1,0 +1,81 @@
+"""Releases in steps on real hosts, counted at a published port."""
+
+import json
+import urllib.request
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.e2e.cluster import eventually
+
+HOSTS = (1, 1)
+SERVER = ("sh", "-c", "mkdir /w; echo -n $VERSION >/w/index.html; exec httpd -f -h /w -p $PORT")
+
+
+@pytest.fixture
+def web(cluster):
+    options = ("--init", "-p=8080:80", "-e=VERSION=1", "-e=PORT=80", "--restart-delay=0s")
+    cluster.create("web", *options, "--update-monitor=1s", command=SERVER)
+    eventually(lambda: visit(cluster) == {"1": 20}, "the old version answers")
+    return cluster
+
+
+def visit(cluster, times=10):
+    answers = Counter()
+    for host in cluster.hosts * times:
+        try:
+            with urllib.request.urlopen(f"http://{cluster.address(host)}:8080", timeout=2) as page:
+                answers[page.read().decode()] += 1
+        except OSError:
+            answers["failed"] += 1
+    return answers
+
+
+def release(cluster, steps, *words):
+    argv = ("service", "update", f"--update-steps={steps}", "--env-add=VERSION=2", *words, "web")
+    return cluster.swarmlet("m1", *argv, check=False)
+
+
+def test_one_replica_keeps_its_share_through_failures_and_the_stock_client_promotes(web):
+    (old,) = web.containers("web")
+    said = release(web, "5%:1s,20%:manual,100%")
+    assert said.returncode == 0, said
+    assert "step 2 of 2 (20%) waits for promotion" in said.stderr
+    filters = json.dumps({"service": ["web"], "_up-to-date": ["true"]})
+    assert web.client("m1").get("/tasks", {"filters": filters}) == [], "the stock client waits"
+
+    web.playground.stop_daemon("m1", kill=True)
+    web.engine(old["Host"], "kill", old["Id"])
+    assert visit(web, 20)["2"] < 25
+    web.playground.start_daemon("m1")
+    eventually(lambda: visit(web).keys() == {"1", "2"}, "the old version is back")
+    assert 35 < visit(web, 200)["2"] < 125  # 80, and over five standard deviations
+
+    web.docker("m1", "service", "update", "--label-add=swarmlet.update.promote=next", "web")
+    web.wait_containers("web", 1)
+    assert visit(web) == {"2": 20}
+
+
+def test_a_version_that_refuses_connections_is_rolled_back_with_the_reason(web):
+    with ThreadPoolExecutor() as pool:
+        command = pool.submit(release, web, "20%:1h,100%", "--env-add=PORT=81")
+        eventually(lambda: visit(web, 3) and command.done(), "the command ends")
+    assert command.result().returncode == 9
+    reason = "rolled back in step 1 of 1 (20%): the new version refused or reset"
+    assert reason in command.result().stderr
+    assert reason in web.docker("m1", "service", "inspect", "--pretty", "web").stdout
+    eventually(lambda: visit(web) == {"1": 20}, "only the old version answers")
+
+
+def test_blue_green_goes_back_to_the_same_container(web):
+    before = web.started("web")
+    release(web, "0%:manual,100%:1h")
+    assert visit(web) == {"1": 20}
+    web.swarmlet("m1", "service", "promote", "--detach", "web")
+    eventually(lambda: visit(web) == {"2": 20}, "all connections are switched")
+    web.swarmlet("m1", "service", "scale", "web=1")  # it does not wait for the hour
+    assert "gets 100% of new connections" in web.swarmlet("m1", "service", "why", "web").stdout
+    web.swarmlet("m1", "service", "rollback", "web")
+    web.wait_containers("web", 1)
+    assert (visit(web), web.started("web")) == ({"1": 20}, before)

@@ -1,0 +1,260 @@
+"""Releases in steps: shares, judgement, promotion, and changes on the way."""
+
+import re
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import forwarding, release
+from swarmlet.errors import FailedPrecondition
+from swarmlet.manager.core.assignments import build_assignment
+from swarmlet.model import service_labels
+from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.release import MAX_ERRORS, PROMOTE, QUERY, QUERY_MAX, STEPS
+from swarmlet.model.specs import Mount, Placement, PortConfig, RestartPolicy
+from swarmlet.model.traffic import TaskTraffic
+from swarmlet.net.plan.services import WeightedBackend, split_traffic, sticky_slots
+from swarmlet.state.commands import DeleteSecret, PutService
+
+from tests.fakes.releasing import NEW, OLD, Releasing
+from tests.fakes.world import a_job, a_secret, a_service
+
+AT_ONCE = RestartPolicy(delay=0)
+ASKS = {QUERY.name: "{{new}} {{old}}", QUERY_MAX.name: "0.01"}
+
+
+@pytest.mark.parametrize(("replicas", "old", "half"), [(1, 1, 1), (7, 7, 4), (None, 3, 2)])
+def test_steps_give_their_share_whatever_the_number_of_tasks(replicas, old, half):
+    world = Releasing(replicas=replicas).deploy()
+    assert (world.shares(), world.images()) == ({OLD: 90, NEW: 10}, {OLD: old, NEW: 1})
+    world.tick(20)
+    assert (world.shares(), world.images()) == ({OLD: 50, NEW: 50}, {OLD: old, NEW: half})
+    canary = world.task_of(NEW)
+    world.promote()
+    assert world.finish().state is UpdateState.COMPLETED
+    assert world.images() == {NEW: old}
+    assert canary in world.running()
+    assert PROMOTE.name not in world.found().spec.labels
+    assert world.found().previous_spec.task_template.container.image == OLD
+    assert [notice.message for notice in world.store.take_notices()] == [
+        "step 1 of 2 (10%) waits for the new tasks to start",
+        "step 1 of 2 (10%) runs for 5s",
+        "step 2 of 2 (50%) waits for the new tasks to start",
+        "step 2 of 2 (50%) waits for promotion",
+        "update in progress",
+    ]
+
+
+def test_blue_green_goes_back_with_one_write_and_only_once():
+    world = Releasing("0%:manual,100%:1h")
+    before = world.wanted()
+    assert world.deploy().shares() == {OLD: 100}
+    world.promote()
+    world.run()
+    assert (world.shares(), world.images()) == ({NEW: 100}, {OLD: 3, NEW: 3})
+    world.roll_back()
+    assert (world.shares(), world.wanted()) == ({OLD: 100}, before)
+    assert world.finish().message == "rollback completed"
+    with pytest.raises(FailedPrecondition, match="rolled back already"):
+        world.roll_back()
+
+
+@pytest.mark.parametrize("end", [TaskState.FAILED, TaskState.COMPLETE])
+def test_a_canary_that_ends_is_rolled_back_however_late_and_the_scale_stays(end):
+    world = Releasing().deploy().deploy(replicas=5)
+    world.history_limit(0)
+    world.pass_time(600)
+    task = world.task_of(NEW)
+    world.report(task.id, end, err="unhealthy")
+    world.do(*world.reap().commands)
+    world.run()
+    reason = f"update rolled back in step 1 of 2 (10%): task {task.id} failed: unhealthy"
+    assert list(release.notes(world.store, world.found())) == [reason]
+    assert world.images() == {OLD: 5}
+
+
+def test_a_canary_that_never_starts_gets_nothing_and_is_given_up():
+    world = Releasing()
+    world.fates[NEW] = TaskState.STARTING
+    world.deploy().tick(10)
+    with pytest.raises(FailedPrecondition, match=r"step 1 .* waits for the new tasks"):
+        world.promote()
+    assert world.finish().message.endswith("it did not start in time")
+
+
+def test_a_failure_after_the_steps_is_rolled_back_too():
+    world = Releasing().deploy()
+    world.promote("full")
+    world.settle()
+    world.fates[NEW] = TaskState.FAILED
+    world.change(replicas=4)
+    assert world.finish().state is UpdateState.ROLLBACK_COMPLETED
+    assert world.images() == {OLD: 4}
+
+
+def test_a_lost_node_is_no_failure_and_each_version_replaces_its_own():
+    world = Releasing().deploy()
+    world.node_state(world.task_of(NEW).node_id, NodeState.DOWN)
+    world.run()
+    assert world.shares() == {OLD: 90, NEW: 10}
+
+
+def test_without_the_old_version_the_new_one_gets_nothing_and_no_time_counts():
+    world = Releasing(replicas=1, restart=RestartPolicy(condition="none")).deploy()
+    world.report(world.task_of(OLD).id, TaskState.FAILED)
+    world.tick(10)
+    assert world.shares() == {}
+    assert world.message == "step 1 of 2 (10%) waits for a task of the old version to run"
+
+
+@pytest.mark.parametrize("replicas", [1, None])
+def test_a_canary_waits_for_room_and_gives_back_that_of_a_stable_task(replicas):
+    world = Releasing(nodes=1, replicas=replicas, cpus=8, restart=AT_ONCE).deploy()
+    world.report(world.task_of(OLD).id, TaskState.FAILED)
+    world.ok(*world.schedule().commands)
+    assert world.task_of(NEW).status.state is TaskState.ASSIGNED
+    world.run()
+    assert world.images() == {OLD: 1}
+    assert "waits for room for an extra task: no suitable node" in world.message
+    world.promote("full")
+    world.finish()
+    assert world.images() == {NEW: 1}
+
+
+def test_a_new_leader_continues_the_time_of_a_step_whatever_its_clock_says():
+    world = Releasing("10%:30s,50%:manual,100%").deploy()
+    world.tick(25)
+    world.new_leader()
+    world.pass_time(86_400)
+    world.tick(10)
+    assert world.shares()[NEW] == 10
+    world.tick(1)
+    assert world.shares()[NEW] == 50
+
+
+def test_only_a_new_version_or_new_steps_start_again():
+    world = Releasing().deploy()
+    world.tick(6)
+    tasks = world.wanted()
+    world.deploy(placement=Placement())
+    assert (world.shares()[NEW], world.wanted()) == (50, tasks)
+    world.labels[STEPS.name] = "5%:1m,100%"
+    world.change()
+    assert world.shares()[NEW] == 5
+    assert world.deploy("app:3").shares() == {OLD: 95, "app:3": 5}
+    assert world.deploy(OLD).images() == {OLD: 3}
+    assert world.finish().state is UpdateState.COMPLETED
+
+
+def test_what_a_release_cannot_do_is_refused_unless_the_steps_are_skipped():
+    world = Releasing()
+    with pytest.raises(FailedPrecondition, match="no release"):
+        world.promote()
+    with pytest.raises(FailedPrecondition, match="same ports and networks"):
+        world.deploy(networks=())
+    world.store.format = 5
+    with pytest.raises(FailedPrecondition, match="older release"):
+        world.deploy()
+    world.labels[PROMOTE.name] = "full"
+    assert world.deploy().images() == {NEW: 3}
+
+
+def test_the_old_version_keeps_its_secrets_and_login_and_all_traffic_of_older_nodes():
+    world = Releasing()
+    world.secrets(a_secret())
+    world.deploy(OLD, secrets=("key",)).promote("full")
+    world.finish()
+    service = world.deploy(secrets=()).found()
+    logins = replace(service, registry_auth=NEW, previous_registry_auth=OLD)
+    world.ok(PutService(service=logins, expect=service.version))
+    assert "in use" in world.do(DeleteSecret(id="id-key"))[0].message
+    for image, weight in ((OLD, 1), (NEW, 0)):
+        assert build_assignment(world.store, world.task_of(image)).registry_auth == image
+        assert forwarding.task_record(world.store, world.task_of(image)).weight == weight
+
+
+@pytest.mark.parametrize(
+    ("opened", "old", "new", "limit", "passes"),
+    [
+        (100, 0, 10, "5%", False),
+        (100, 0, 10, "20%", True),
+        (100, 30, 33, "5%", True),
+        (1, 0, 1, "5%", False),
+    ],
+)
+def test_failed_connections_are_compared_with_the_old_version(opened, old, new, limit, passes):
+    world = Releasing(labels={MAX_ERRORS.name: limit}).deploy()
+    for second in range(7):
+        for image, failed in ((OLD, old), (NEW, new)):
+            world.traffic[image] = TaskTraffic(opened=opened * second, failed=failed * second)
+        world.tick(1)
+    assert ("waits for promotion" if passes else "(10%): the new version refused") in world.message
+
+
+def test_a_step_without_figures_does_not_pass():
+    world = Releasing(labels=ASKS).deploy()
+    world.answer = "no series"
+    world.tick(20)
+    assert world.message == "step 1 of 2 (10%) cannot be judged: no series"
+    world.answer, world.traffic[NEW] = 0.01, None
+    world.tick(5)
+    assert "no node reports the connections" in world.message
+    world.traffic.clear()
+    world.tick(5)
+    assert world.shares()[NEW] == 50
+
+
+def test_a_query_names_each_version_and_fails_at_its_third_bad_result():
+    world = Releasing(labels=ASKS).deploy()
+    world.answer = 0.2
+    world.tick(10)
+    assert world.shares()[NEW] == 10
+    for image, pattern in zip((NEW, OLD), world.queries[0].split(), strict=True):
+        for task in world.running():
+            for text in (task.id, task.name, f"{task.attachments[0].address}:80"):
+                assert bool(re.fullmatch(pattern, text)) == (task.spec.container.image == image)
+    world.tick(1)
+    assert world.message.endswith("the query returned 0.2, above the maximum of 0.01")
+
+
+def test_sticky_clients_only_move_to_the_new_version():
+    stable = tuple(WeightedBackend(f"old{n}", 1) for n in range(3))
+    before = sticky_slots(stable)
+    for count, share, slots in ((1, 10, 25), (2, 50, 125), (3, 100, 251)):
+        canaries = tuple(WeightedBackend(f"new{n}", 1, canary=True) for n in range(count))
+        after = sticky_slots(split_traffic(stable + canaries, share))
+        assert sum("new" in address for address in after) == slots
+        assert all(b == a or "new" in b for a, b in zip(before, after, strict=True))
+        before = after
+
+
+def with_volume():
+    service = a_service()
+    template = service.spec.task_template
+    container = replace(template.container, mounts=(Mount(type="volume", source="db"),))
+    template = replace(template, container_spec=container)
+    return replace(service, spec=replace(service.spec, task_template=template))
+
+
+@pytest.mark.parametrize(
+    ("steps", "service", "reason"),
+    [
+        ("10%,100%", a_service(), "such as 10%:5m"),
+        ("101%:1m", a_service(), "up to 100"),
+        ("100%", a_service(), "with a time is missing"),
+        ("10%:5,100%", a_service(), "length of time"),
+        ("10%:0,100%", a_service(), "at least 1s"),
+        ("10%:5m", a_service(), "last step must be 100%"),
+        ("50%:1m,10%:1m,100%", a_service(), "smaller share"),
+        ("1%:1s," * 20 + "100%", a_service(), "at most 20"),
+        ("100%:1m", a_job(), "a job"),
+        ("100%:1m", a_service(endpoint="dnsrr"), "dnsrr"),
+        ("100%:1m", a_service(networks=("host",)), "network host"),
+        ("100%:1m", a_service(ports=(PortConfig(publish_mode="host"),)), "mode host"),
+        ("100%:1m", a_service(labels=ASKS), "needs the label swarmlet.prometheus"),
+        ("100%:1m", with_volume(), "volume db"),
+    ],
+)
+def test_steps_that_cannot_hold_are_refused(steps, service, reason):
+    spec = replace(service.spec, labels=service.spec.labels | {STEPS.name: steps})
+    ((_, message),) = service_labels.problems(spec)
+    assert reason in message
