@@ -53,8 +53,9 @@ DESCRIPTORS: Final = 65_536
 COLLECTORS: Final = 16
 
 #: New objects after which Python looks for garbage in circles. Its own 700 are a few requests, and
-#: the daemon leaves little that reference counts do not take away.
-GARBAGE_AFTER: Final = 10_000
+#: the daemon leaves little that reference counts do not take away. Each thousand adds 1 to 2 ms to
+#: the pause.
+GARBAGE_AFTER: Final = 2_000
 
 #: A full collection stops the daemon, for some tenths of a second with a thousand sessions. Python
 #: starts one when many objects are new, which is when a leader is busiest. So the daemon decides:

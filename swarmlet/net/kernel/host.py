@@ -83,7 +83,10 @@ class Kernel:
             tunnels = await self.wireguard.read_tunnels(
                 d for d in devices if d.get("ifname") in LANE_DEVICES
             )
+            # With a thousand nodes, each step here and the caller's next one take some 10 ms.
+            await trio.lowlevel.checkpoint()
             observed = _parse_state(tables, documents, chains, sysctls or {})
+            await trio.lowlevel.checkpoint()
             return replace(observed, links=replace(observed.links, tunnels=tunnels))
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
