@@ -56,7 +56,7 @@ SILENCE: Final = 2.2
 RETRY: Final = 0.25
 
 #: Seconds that each node of a large cluster adds to that time. A new session costs the leader
-#: about as much, so agents arrive at the rate at which it can take them.
+#: about twice as much, so agents that lose their leader arrive over twice that time.
 SPREAD_PER_NODE: Final = 0.004
 
 #: The longest spread in heartbeats: the last agent must be back before a new leader misses it.
@@ -369,7 +369,7 @@ class AgentSession:
             await self._sleep_until(trio.current_time() + self._spread() * self._rng.random() / 2)
             if self._stopped or not await self._attempt(addr):
                 break
-        await self._back_off(self._disconnected_since)
+        await self._back_off(self._disconnected_since, width=2)
 
     def _spread(self) -> float:
         """Seconds over which agents spread their tries. Managers are few, and do not wait."""
@@ -377,8 +377,9 @@ class AgentSession:
             return 0.0
         return min(SPREAD_PER_NODE * self._cluster_size, MAX_SPREAD * _seconds(self._period))
 
-    async def _back_off(self, since: float) -> None:
-        await self._sleep_until(since + max(RETRY, self._spread()) * (0.5 + self._rng.random()))
+    async def _back_off(self, since: float, *, width: int = 1) -> None:
+        factor = 0.5 + width * self._rng.random()
+        await self._sleep_until(since + max(RETRY, self._spread()) * factor)
 
     async def _sleep_until(self, deadline: float) -> None:
         with trio.move_on_at(deadline) as self._backoff_timer:

@@ -4,6 +4,7 @@ Anybody may connect, and nothing is known of a caller before its handshake. A TL
 60 KB, a socket that waits for its first bytes next to nothing.
 """
 
+import select
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -39,6 +40,13 @@ async def wait_client_hello(sock: trio.socket.SocketType) -> None:
         await _peek(sock, _HEAD + size)
     finally:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+
+
+def has_hung_up(sock: trio.socket.SocketType) -> bool:
+    """Whether the caller has closed its side, even if its bytes are still unread."""
+    poller = select.poll()
+    poller.register(sock, select.POLLRDHUP)
+    return bool(poller.poll(0))
 
 
 async def _peek(sock: trio.socket.SocketType, size: int) -> bytes:

@@ -14,7 +14,7 @@ import trio
 from swarmlet.clock import Instant, wall_clock
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.specs import Role
-from swarmlet.rpc.admission import HandshakeLimiter, wait_client_hello
+from swarmlet.rpc.admission import HandshakeLimiter, has_hung_up, wait_client_hello
 from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted, stream_errors
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.ca import not_after, subject_of
@@ -73,10 +73,11 @@ async def serve(
     """
     limit = trio.CapacityLimiter(MAX_CONNECTIONS)
     handshakes = HandshakeLimiter()
+    steps = trio.Semaphore(2 * ACCEPT_BATCH)  # a handshake has two
 
     def secured(raw: trio.SocketStream) -> TlsStream:
         _bound_silence(raw)
-        return TlsStream(raw, context())
+        return TlsStream(raw, context(), handshake_steps=steps)
 
     async def handle_connection(raw: trio.SocketStream) -> None:
         async with limit:
@@ -130,6 +131,8 @@ async def handshake(
         host = str(raw.socket.getpeername()[0])
         await wait_client_hello(raw.socket)
         async with handshakes.acquire(host, scope):
+            if has_hung_up(raw.socket):  # an overloaded manager would never get to the living
+                raise ConnectionLost("the caller hung up before its handshake")
             stream = secured(raw)
             await stream.do_handshake()
         return stream, host

@@ -25,10 +25,17 @@ class TlsStream(trio.abc.Stream):
 
     One task may send while another one receives. Closing sends no close_notify, and none is
     expected: all protocols on top have frames, so they notice a message that was cut.
+
+    Streams that share ``handshake_steps`` take so many steps of handshakes in a turn of the loop.
     """
 
     def __init__(
-        self, raw: trio.SocketStream, context: ssl.SSLContext, *, server_name: str | None = None
+        self,
+        raw: trio.SocketStream,
+        context: ssl.SSLContext,
+        *,
+        server_name: str | None = None,
+        handshake_steps: trio.Semaphore | None = None,
     ) -> None:
         raw.socket.getpeername()  # raises for a broken connection, which wrap_socket would leak
         with socket.socket(fileno=raw.socket.detach()) as plain_socket:
@@ -41,6 +48,7 @@ class TlsStream(trio.abc.Stream):
             )
         self._is_sending = False
         self._is_detached = False
+        self._handshake_steps = handshake_steps
         #: Known after the handshake: what ALPN chose, and the peer's certificate (DER), if any.
         self.protocol = ""
         self.peer_certificate = b""
@@ -48,7 +56,7 @@ class TlsStream(trio.abc.Stream):
     async def do_handshake(self) -> None:
         """Shake hands; the stream is closed if that fails. Raises trio.BrokenResourceError."""
         try:
-            await self._retry(self._socket.do_handshake)
+            await self._retry(self._socket.do_handshake, gate=self._handshake_steps)
             self.protocol = self._socket.selected_alpn_protocol() or ""
             self.peer_certificate = self._socket.getpeercert(binary_form=True) or b""
         except BaseException:
@@ -108,8 +116,13 @@ class TlsStream(trio.abc.Stream):
         self._is_detached = True
         return self._socket
 
-    async def _retry(self, operation: Callable[..., T], *arguments: object) -> T:
+    async def _retry(
+        self, operation: Callable[..., T], *arguments: object, gate: trio.Semaphore | None = None
+    ) -> T:
         while True:
+            if gate is not None:
+                await gate.acquire()
+                gate.release()
             self._check_open()
             try:
                 return operation(*arguments)

@@ -365,8 +365,8 @@ async def reconnection(seed: int, size: int, role: Role, *, leader_lives: bool =
 
 
 async def test_workers_of_a_large_cluster_reach_a_new_leader_one_after_the_other(autojump_clock):
-    delays = [await reconnection(seed, 1000, Role.WORKER) for seed in range(20)]
-    assert {int(delay) for delay in delays} == {2, 3, 4, 5}
+    delays = [await reconnection(seed, 1000, Role.WORKER) for seed in range(30)]
+    assert {int(delay) for delay in delays} == set(range(2, 10))
 
 
 async def test_a_broken_connection_is_replaced_before_the_node_is_suspect(autojump_clock):

@@ -10,7 +10,8 @@ import trio.testing
 from swarmlet.rpc import admission
 from swarmlet.rpc.admission import EvictingLimiter, HandshakeLimiter, wait_client_hello
 from swarmlet.rpc.channel import ConnectionLost
-from swarmlet.rpc.listener import RemoteNode, dial, serve
+from swarmlet.rpc.listener import RemoteNode, dial, handshake, serve
+from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security import ca
 from swarmlet.security.tls import AlpnProtocol, joining_context, server_context
 
@@ -157,3 +158,18 @@ async def test_who_refuses_a_connection_is_said_to(tmp_path):
     await listener.aclose()
     with pytest.raises(ConnectionLost, match=f"connection to {addr}: Connection refused"):
         await dial(addr, joining_context(root.cert), name=ca.MANAGER_NAME)
+
+
+async def test_a_caller_that_gave_up_gets_no_handshake():
+    def secured(_raw: trio.SocketStream) -> TlsStream:
+        pytest.fail("a handshake began")
+
+    async with connected() as (near, far):
+        await near.send_all(hello())
+        await wait_client_hello(far.socket)
+        assert not admission.has_hung_up(far.socket)
+        await near.aclose()
+        while not admission.has_hung_up(far.socket):  # noqa: ASYNC110 - the kernel has no event
+            await trio.sleep(0.001)
+        with pytest.raises(ConnectionLost, match="hung up before its handshake"):
+            await handshake(far, secured, HandshakeLimiter())
