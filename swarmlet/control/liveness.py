@@ -16,6 +16,7 @@ only; the judged states are in the store. Rules (docs/design/manager.md):
 * Where most of the others are silent and live all the same, it is the leader that is not reached:
   no node that answers its peers is down then. Nor is any while the leader has no link itself, or
   hears no node at all, not even its own, which works.
+* When most nodes of a large cluster are silent at once, they have a minute more.
 """
 
 import enum
@@ -25,12 +26,15 @@ from typing import Final
 import msgspec
 
 from swarmlet.clock import SECOND, Instant, Seconds
-from swarmlet.model.defaults import HEARTBEAT, failure_timeouts, heartbeat_period
+from swarmlet.model.defaults import HEARTBEAT, cluster_size, failure_timeouts, heartbeat_period
 from swarmlet.model.objects import HEARD_BY_OTHERS, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 
 #: How long a daemon that said that it restarts may take, containers going on meanwhile.
 RESTART_GRACE: Final = Seconds(15.0)
+
+#: Seconds for which no node is down while most nodes of a large cluster are silent.
+MASS_SILENCE_GRACE: Final = 60.0
 
 #: Lateness of a tick above which the leader itself must have stood still, not the nodes.
 STALL_THRESHOLD: Final = 1.0
@@ -124,6 +128,7 @@ class FailureDetector:
         #: Nodes of the first tick that have not been heard since, and when the last one arrived.
         self._awaited_nodes: set[str] | None = None
         self._last_arrival = float("-inf")
+        self._majority_heard_at = started_at
 
     def configure(self, settings: LivenessTimeouts, now: float) -> None:
         """Judge by other times. Agents have kept to the old ones until now."""
@@ -198,7 +203,9 @@ class FailureDetector:
         unreached = self._defer_reachable_suspects(now)
         transitions, probes = [], []
         wake_at, ask_again = now + TICK, ASK_AGAIN * self.settings.stretch
-        for node_id in sorted(self._nodes_to_evaluate(nodes, wake_at)):
+        doubtful = sorted(self._nodes_to_evaluate(nodes, wake_at))
+        self._defer_mass_silence(doubtful, nodes, now)
+        for node_id in doubtful:
             record = self._record(node_id, now)
             state, deadline = self._evaluate(record, now)
             wake_at = min(wake_at, deadline)
@@ -258,6 +265,21 @@ class FailureDetector:
         ]
         self._defer_down(reachable, now)
         return True
+
+    def _defer_mass_silence(
+        self, doubtful: list[str], nodes: Mapping[str, NodeState], now: float
+    ) -> None:
+        """Wait if most nodes of a large cluster are suspect: overload is the likely cause.
+
+        Probes fail then too, and to replace all those tasks would add to the load.
+        """
+        not_down = [node_id for node_id in doubtful if nodes[node_id] is not NodeState.DOWN]
+        living = len(nodes) - len(doubtful) + len(not_down)
+        silent = [self._records[node_id] for node_id in not_down if self.is_unresponsive(node_id)]
+        if not cluster_size(living) or 2 * len(silent) <= living:
+            self._majority_heard_at = now
+        elif now < self._majority_heard_at + MASS_SILENCE_GRACE:
+            self._defer_down(silent, now)
 
     def _defer_down(self, records: Iterable[_NodeLiveness], now: float) -> None:
         """Keep silent nodes from being down now. They are asked about all the while."""

@@ -44,7 +44,7 @@ from swarmlet.manager.replica import Replica
 from swarmlet.model import defaults, ids
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
-from swarmlet.pacing import Pacer
+from swarmlet.pacing import Pacer, RateLimiter
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.security import ca_rotation
 from swarmlet.state import formats
@@ -61,6 +61,10 @@ PROBES: Final = 3
 
 #: Silent nodes that the leader probes itself at the same time: each costs it a handshake.
 PARALLEL_PROBES: Final = 16
+
+#: Such probes a second, which reach all nodes before the first answer expires. At most one begins
+#: in a round of the loop, so an overloaded leader makes fewer.
+PROBE_RATE: Final = 100
 
 #: Seconds for each node that the detector rests between two ticks: a tick looks at all of them.
 TICK_PAUSE_PER_NODE: Final = 0.0001
@@ -97,6 +101,7 @@ class Leader:
         self._probes: dict[int, str] = {}
         self._queued_probes: set[str] = set()
         self._probe_limit = trio.CapacityLimiter(PARALLEL_PROBES)
+        self._probe_rate = RateLimiter(rate=PROBE_RATE, burst=PARALLEL_PROBES)
         self._probe_numbers = itertools.count(1)
         self._job_logs = JobLogCollector(replica, proposer, read_log)
         self._releases = ReleaseMonitor(replica, proposer)
@@ -283,6 +288,7 @@ class Leader:
         async with self._probe_limit:
             self._queued_probes.remove(node_id)
             if self._detector.is_unresponsive(node_id):
+                await self._probe_rate.wait()
                 reachable = await self._reach.is_alive(node_id, self.dispatcher.probe_addr(node_id))
                 self._detector.on_probe_result(node_id, trio.current_time(), reachable=reachable)
 

@@ -26,6 +26,7 @@ from swarmlet.node.autolock import AutolockManager
 from swarmlet.node.certificate import CHECK, CertificateRenewer
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
+from swarmlet.pacing import RateLimiter
 from swarmlet.rpc.calls import CheckRequest, JoinRaftRequest, LeaveRaftRequest, RemoveMemberRequest
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.state.commands import FORMAT, AnyCommand, PutNode
@@ -41,7 +42,7 @@ ANNOUNCE_CHECK: Final = 1.0
 ANNOUNCE_RETRY: Final = 2.0
 
 #: Seconds between two rounds of telling nodes without a leader where this manager is, doubled while
-#: they are the same; for one node to take it; and how many are told at once.
+#: they are the same; for one node to take it; and how many are told at once, and in a second.
 FIRST_FIND: Final = 1.0
 LAST_FIND: Final = 16.0
 FOUND_WITHIN: Final = 2.0
@@ -416,6 +417,7 @@ class RoleManager:
         Managers that have moved, too, may have told them as well.
         """
         limit = trio.CapacityLimiter(FOUND_AT_ONCE)
+        rate = RateLimiter(rate=FOUND_AT_ONCE, burst=FOUND_AT_ONCE)  # each costs a handshake
 
         async def announce(node: Peer) -> None:
             async with limit:
@@ -438,6 +440,7 @@ class RoleManager:
                 continue
             async with trio.open_nursery() as nursery:
                 for node in nodes:
+                    await rate.wait()
                     nursery.start_soon(announce, node)
 
     async def _renew_expired_certificate(self, manager: Manager) -> None:

@@ -426,3 +426,19 @@ def test_shorter_times_count_from_their_change(bench):
 def test_the_documented_times_at_each_size(nodes, suspect, down):
     settings = LivenessTimeouts.for_cluster(ClusterSpec(), nodes)
     assert (settings.suspect_after, settings.down_after) == pytest.approx((suspect, down))
+
+
+@pytest.mark.parametrize(
+    ("size", "silent", "down_at"), [(100, 51, 63.5), (100, 50, 4), (99, 90, 4)]
+)
+def test_most_nodes_of_a_large_cluster_are_down_a_minute_later(size, silent, down_at):
+    detector = FailureDetector(LivenessTimeouts(suspect_after=2, down_after=4), 0)
+    states = {f"n{number}": NodeState.READY for number in range(size)}
+    times: dict[NodeState, list[float]] = {}
+    for now in (half / 2 for half in range(140)):
+        for node_id in list(states)[silent if now else 0 :]:
+            detector.on_heartbeat(node_id, now)
+        for transition in detector.tick(now, states).transitions:
+            states[transition.node_id] = transition.state
+            times.setdefault(transition.state, []).append(now)
+    assert times == {NodeState.DISCONNECTED: [2] * silent, NodeState.DOWN: [down_at] * silent}
