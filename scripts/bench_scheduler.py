@@ -86,12 +86,12 @@ def _node(number: int) -> Node:
 
 
 def measure(nodes: int, tasks: int, template: TaskSpec) -> float:
-    """Decisions a second."""
+    """Decisions in a second of processor time."""
     store = cluster(nodes, tasks, template)
     node_set = NodeSet.from_view(store)
-    start = time.perf_counter()
+    start = time.process_time()
     decision = scheduler.decide(store, NOW, nodes=node_set)
-    seconds = time.perf_counter() - start
+    seconds = time.process_time() - start
     assert len(decision.commands) == 1
     return tasks / seconds
 

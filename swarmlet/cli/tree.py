@@ -201,6 +201,9 @@ ROOT: Final[CommandTree] = {
             "rm": _entry("context:rm", "Remove contexts; their clusters continue"),
         },
     ),
+    "rebalance": _entry(
+        "cluster.rebalance:rebalance", "Move tasks to where a new deployment would put them"
+    ),
     "top": CommandEntry("swarmlet.tui.command:top", "Show the live dashboard"),
     "doctor": _entry("system.doctor:doctor", "Check this machine or all nodes, and fix problems"),
     "events": _entry("system.events:events", "Show events as they happen"),

@@ -4,20 +4,32 @@ A paused node keeps its tasks, and so does a suspect one (DISCONNECTED): it may 
 runs on one that is down goes on there if that comes back in time (:mod:`.lost_nodes`). After a day
 nobody waits for it any more: its tasks are ORPHANED, and what they held (addresses above all) is
 free again.
+
+A drain queues the replicas of services with update settings for the :mod:`.migrator`.
 """
 
 from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.clock import SECOND, Instant, Nanos
-from swarmlet.control import lost_nodes
+from swarmlet.control import evictions, lost_nodes
 from swarmlet.control.decision import Decision, DirtyKey, build_decision, change_commands, shut_down
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate
-from swarmlet.model.objects import Node, NodeState, Task, TaskState, TaskStatus
+from swarmlet.model.objects import (
+    Eviction,
+    EvictionReason,
+    Node,
+    NodeState,
+    Task,
+    TaskState,
+    TaskStatus,
+)
+from swarmlet.model.placement import FORMAT
 from swarmlet.model.specs import Availability, TaskSpec
+from swarmlet.model.volume_labels import is_managed
 from swarmlet.state import placement
-from swarmlet.state.commands import TaskChange
+from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.store import StoreView
 
 #: How long the tasks of a node that is down may still run there (swarmkit's nodeDownPeriod).
@@ -27,10 +39,15 @@ ORPHANED_AFTER: Final = Nanos(24 * 3600 * SECOND)
 def decide(view: StoreView, nodes: Iterable[str], now: Instant) -> Decision:
     """Ask the tasks to stop that must leave these nodes; give up those that cannot be asked."""
     changes: list[TaskChange] = []
+    notes: list[TaskAnnotation] = []
     wakeups: dict[DirtyKey, Instant] = {}
     templates: dict[str, TaskTemplate] = {}
     for node_id in sorted(set(nodes)):
-        changes += [shut_down(task.id) for task in _tasks_to_evict(view, node_id, now, templates)]
+        for task in _tasks_to_evict(view, node_id, now, templates):
+            if not _drains_gradually(view, task):
+                changes.append(shut_down(task.id))
+            elif not task.is_leaving and not evictions.is_queued(task, EvictionReason.DRAIN):
+                notes.append(evictions.record(task, Eviction(reason=EvictionReason.DRAIN)))
         given_up_at = _orphan_deadline(view, node_id)
         if given_up_at is None:
             continue
@@ -44,7 +61,21 @@ def decide(view: StoreView, nodes: Iterable[str], now: Instant) -> Decision:
             changes += [
                 TaskChange(id=task.id, status=orphaned) for task in _active_tasks(view, node_id)
             ]
-    return build_decision(change_commands(changes), wakeups)
+    return build_decision(change_commands(changes) + evictions.annotation_commands(notes), wakeups)
+
+
+def _drains_gradually(view: StoreView, task: Task) -> bool:
+    """Whether a task that must go runs on until its turn comes and its successor is there."""
+    service = view.service(task.service_id)
+    return (
+        service is not None
+        and service.spec.update_config is not None
+        and evictions.is_drained(view, task)
+        and evictions.is_movable(task)
+        and not is_managed(service.spec)
+        and task.node_id not in view.down_nodes()
+        and view.format >= FORMAT
+    )
 
 
 def _orphan_deadline(view: StoreView, node_id: str) -> Instant | None:

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.control.nodeset import NodeInfo, host_ports
+from swarmlet.control.policies import NO_AFFINITIES, Affinities
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.objects import Node, Task
 from swarmlet.model.specs import Platform, Resources, TaskSpec
@@ -28,6 +29,8 @@ class FilterReason(enum.IntEnum):
     HOST_PORT = 5
     MAX_REPLICAS = 6
     ENCRYPTION = 7
+    AFFINITY = 8
+    ANTI_AFFINITY = 9
 
 
 #: Docker's words. Those with {} end in "1 node" or "N nodes".
@@ -40,6 +43,8 @@ _WORDS: Final = {
     FilterReason.HOST_PORT: "host-mode port already in use on {}",
     FilterReason.MAX_REPLICAS: "max replicas per node limit exceed",
     FilterReason.ENCRYPTION: "encrypted networks are not possible on {}",
+    FilterReason.AFFINITY: "affinity with {required} not satisfied on {}",
+    FilterReason.ANTI_AFFINITY: "anti-affinity with {forbidden} not satisfied on {}",
 }
 
 
@@ -54,9 +59,12 @@ class TaskRequirements(msgspec.Struct, frozen=True):
     ports: tuple[tuple[str, int], ...]
     max_replicas: int
     encrypted: bool = False
+    affinities: Affinities = NO_AFFINITIES
 
     @classmethod
-    def from_task(cls, task: Task, *, encrypted: bool = False) -> "TaskRequirements":
+    def from_task(
+        cls, task: Task, *, encrypted: bool = False, affinities: Affinities = NO_AFFINITIES
+    ) -> "TaskRequirements":
         """What this task asks; ``encrypted``: one of its networks is."""
         placement = task.spec.effective_placement
         return cls(
@@ -68,6 +76,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             ports=host_ports(task.ports),
             max_replicas=placement.max_replicas,
             encrypted=encrypted,
+            affinities=affinities,
         )
 
     def failed_filter(self, load: NodeInfo) -> FilterReason | None:
@@ -77,10 +86,10 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.NOT_READY
         if not load.has_capacity(self.reservations):
             return FilterReason.RESOURCES
-        reason = self._mismatch(node)
+        reason = self.mismatch(node)
         return self.failed_colocation_filter(load) if reason is None else reason
 
-    def _mismatch(self, node: Node) -> FilterReason | None:
+    def mismatch(self, node: Node) -> FilterReason | None:
         """What the node is not, however empty it is."""
         if self.plugins and not _has_plugins(self.plugins, node):
             return FilterReason.PLUGIN
@@ -104,14 +113,26 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.HOST_PORT
         if self.max_replicas and load.services.get(self.service_id, 0) >= self.max_replicas:
             return FilterReason.MAX_REPLICAS
+        return None if self.affinities is NO_AFFINITIES else self.failed_affinity_filter(load)
+
+    def failed_affinity_filter(self, load: NodeInfo) -> FilterReason | None:
+        """Whether the node lacks a service that the task needs, or has one that it excludes."""
+        if any(other not in load.services for other in self.affinities.required):
+            return FilterReason.AFFINITY
+        if any(other in load.services for other in self.affinities.forbidden):
+            return FilterReason.ANTI_AFFINITY
         return None
 
 
-def explain(reasons: Iterable[FilterReason]) -> str:
+def explain(reasons: Iterable[FilterReason], affinities: Affinities = NO_AFFINITIES) -> str:
     """Why no node was found, given why each one was refused; the commonest reason first."""
     counts = sorted(Counter(reasons).items(), key=lambda item: (-item[1], item[0]))
+    names = {
+        "required": " and ".join(sorted(affinities.required.values())),
+        "forbidden": " and ".join(sorted(affinities.forbidden.values())),
+    }
     parts = [
-        _WORDS[reason].format("1 node" if count == 1 else f"{count} nodes")
+        _WORDS[reason].format("1 node" if count == 1 else f"{count} nodes", **names)
         for reason, count in counts
     ]
     return f"no suitable node ({'; '.join(parts)})" if parts else "no suitable node"

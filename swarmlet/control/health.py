@@ -484,14 +484,18 @@ def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
     fit = [load for load in loads if node_matches(needs.constraints, load.node)]
     if not fit:
         return tuple(_unmet(needs.constraints, loads))
+    rules = " and ".join(needs.constraints)
+    limited = (
+        (f"only {len(fit)} of {len(loads)} nodes meet {rules}",) if len(fit) < len(loads) else ()
+    )
     if needs.reservations == Resources():
-        return ()
+        return limited
     for index, load in enumerate(fit):
         fit[index] = load_of(view, load.node)
         yield
     if all(needs.failed_filter(load) is FilterReason.RESOURCES for load in fit):
-        return tuple(_missing_resources(needs.reservations, fit))
-    return ()
+        return (*limited, *_missing_resources(needs.reservations, fit))
+    return limited
 
 
 def _unmet(constraints: tuple[str, ...], loads: list[NodeInfo]) -> Iterator[str]:

@@ -4,9 +4,13 @@ A :class:`NodeSet` is a function of the store alone: built from a view or led al
 is the same (tests/property). So it can be thrown away at any time, and a new leader builds its own.
 """
 
+import copy
 from typing import Final, TypeVar
 
+from msgspec.structs import replace
+
 from swarmlet.clock import Instant
+from swarmlet.control.policies import PolicyIndex
 from swarmlet.model.generic_resources import count_by_kind, named_resources
 from swarmlet.model.objects import Node, Task, TaskState
 from swarmlet.model.specs import NamedResource, PortConfig, Resources
@@ -25,10 +29,13 @@ class NodeInfo:
 
     ``tasks`` and ``services`` count the tasks that are wanted there; resources and ports are held
     until a task has ended, wanted or not. ``failures`` are by service and version, then by task.
+    ``stopping`` counts the tasks that are not wanted and have not ended. The excess is what tasks
+    use beyond their reservations. A pending task counts on the node that it is nominated for.
     """
 
     __slots__ = (
-        "cpus", "failures", "generic", "memory", "named", "node", "ports", "services", "tasks"
+        "cpus", "excess_cpus", "excess_memory", "failures", "generic", "memory", "named", "node",
+        "ports", "services", "stopping", "tasks",
     )  # fmt: skip
 
     def __init__(self, node: Node) -> None:
@@ -37,6 +44,9 @@ class NodeInfo:
         self.services: dict[str, int] = {}
         self.cpus = 0
         self.memory = 0
+        self.excess_cpus = 0
+        self.excess_memory = 0
+        self.stopping = 0
         self.generic: dict[str, int] = {}
         self.named: dict[NamedResource, int] = {}
         self.ports: dict[HostPort, int] = {}
@@ -48,6 +58,26 @@ class NodeInfo:
         )
 
     __hash__ = None  # type: ignore[assignment]  # mutable
+
+    def copy(self) -> "NodeInfo":
+        """A load on which tasks can be added and removed without changing this one."""
+        other = copy.copy(self)
+        other.services, other.ports = dict(self.services), dict(self.ports)
+        other.generic, other.named = dict(self.generic), dict(self.named)
+        return other
+
+    @property
+    def capacity(self) -> Resources:
+        """All that the node has."""
+        return self.node.description.resources if self.node.description else _NO_RESOURCES
+
+    def utilization(self, task: Task) -> float:
+        """The share of the scarcer resource that is reserved or used, with one more task."""
+        reserved, used = task.spec.reservations, task.usage or _NO_RESOURCES
+        cpus = self.cpus + self.excess_cpus + max(reserved.nano_cpus, used.nano_cpus)
+        memory = self.memory + self.excess_memory + max(reserved.memory_bytes, used.memory_bytes)
+        capacity = self.capacity
+        return max(cpus / (capacity.nano_cpus or 1), memory / (capacity.memory_bytes or 1))
 
     def has_capacity(self, reservations: Resources) -> bool:
         """Whether these reservations fit beside the present ones. Nothing asked always fits."""
@@ -87,6 +117,9 @@ class NodeInfo:
         reservations = task.spec.reservations
         self.cpus += sign * reservations.nano_cpus
         self.memory += sign * reservations.memory_bytes
+        if task.usage is not None:
+            self.excess_cpus += sign * max(0, task.usage.nano_cpus - reservations.nano_cpus)
+            self.excess_memory += sign * max(0, task.usage.memory_bytes - reservations.memory_bytes)
         if reservations.generic_resources:
             for kind, amount in count_by_kind(reservations.generic_resources).items():
                 _add(self.generic, kind, sign * amount)
@@ -102,11 +135,13 @@ class NodeInfo:
 
 
 class NodeSet:
-    """The load of every node."""
+    """The load of every node, and the placement policy of every service."""
 
     def __init__(self) -> None:
         self.loads: dict[str, NodeInfo] = {}
+        self.policies = PolicyIndex()
         self._counted_tasks: dict[str, Task] = {}
+        self._nominees: dict[str, Task] = {}
 
     @classmethod
     def from_view(cls, view: StoreView) -> "NodeSet":
@@ -119,11 +154,13 @@ class NodeSet:
         """Start anew, when changes may have been missed."""
         self.loads = {node.id: NodeInfo(node) for node in view.nodes()}
         self._counted_tasks = {}
+        self.policies.update(view, (service.id for service in view.services()), cluster=True)
         for task in view.tasks():
             self._add(task)
 
     def update(self, view: StoreView, change: ChangeSet) -> None:
         """Follow what an entry touched. Cost grows with the change."""
+        self.policies.update(view, change.services, cluster=change.cluster)
         for task_id in change.tasks:
             self._remove(task_id)
         for node_id in change.nodes:
@@ -141,16 +178,24 @@ class NodeSet:
             load.node = node
         else:
             self.loads[node_id] = NodeInfo(node)
-            for task in view.tasks_on_node(node_id):
+            nominees = [task for task in self._nominees.values() if task.nominated_node == node_id]
+            for task in (*view.tasks_on_node(node_id), *nominees):
+                self._counted_tasks.pop(task.id, None)
                 self._add(task)
 
     def _add(self, task: Task) -> None:
         self._remove(task.id)  # a new node and a change of its task come together
-        if task.node_id in self.loads and _counts(task):
+        if task.nominated_node and task.is_active and task.status.state <= TaskState.PENDING:
+            self._nominees[task.id] = task
+            if load := self.loads.get(task.nominated_node):
+                self._counted_tasks[task.id] = replace(task, node_id=task.nominated_node)
+                load.add_task(task)
+        elif task.node_id in self.loads and _counts(task):
             self._counted_tasks[task.id] = task
             _apply(self.loads[task.node_id], task, 1)
 
     def _remove(self, task_id: str) -> None:
+        self._nominees.pop(task_id, None)
         task = self._counted_tasks.pop(task_id, None)
         load = self.loads.get(task.node_id) if task is not None else None
         if task is not None and load is not None:
@@ -194,6 +239,8 @@ def _apply(load: NodeInfo, task: Task, sign: int) -> None:
     load.reserve(task, sign)
     if task.is_active:
         load.count_task(task, sign)
+    else:
+        load.stopping += sign
 
 
 def _count_failure(load: NodeInfo, task: Task, sign: int) -> None:

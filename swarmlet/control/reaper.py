@@ -5,6 +5,7 @@ receives its full set of assignments and stops all other tasks.
 """
 
 from collections.abc import Iterable
+from typing import Final
 
 from swarmlet.clock import Instant
 from swarmlet.control import restart, updater
@@ -16,6 +17,9 @@ from swarmlet.state.commands import AnyCommand, ChangeTasks, DeleteTasks, TaskCh
 from swarmlet.state.placement import is_done
 from swarmlet.state.schedules import run_needs
 from swarmlet.state.store import SlotKey, StoreView
+
+#: A slot that moves keeps so many ended tasks: the scheduler avoids nodes where several failed.
+_FAILED_SUCCESSORS: Final = 20
 
 
 def decide(view: StoreView, slots: Iterable[SlotKey], now: Instant) -> Decision:
@@ -80,6 +84,8 @@ def _history(
     is_vacant = not any(t.is_active and not may_resume(view.node(t.node_id), t) for t in tasks)
     keep = _retention_limit(service, limit if is_vacant or limit <= 0 else limit - 1)
     needed_by_update = updater.tasks_to_retain(view, service, tasks, now)
+    if moving := view.open_evictions().get(service.id, {}).keys() & {task.id for task in tasks}:
+        needed_by_update |= moving | {task.id for task in ended_tasks[:_FAILED_SUCCESSORS]}
     wake_at: Instant | None = None
     schedule = view.schedule(service.id)
     for index, task in enumerate(ended_tasks):

@@ -4,6 +4,7 @@ Tasks of one service and version ask the same of a node, so they are placed as a
 checked once, those that fit go into a heap, and each placement costs one step in it. Ranking is
 swarmkit's: nodes where this version failed often lately come last, then the fewest tasks of the
 service, then the fewest tasks in all. Placement preferences make a tree with a heap at each leaf.
+A service with placement labels is ranked by :mod:`.ranking`, and may preempt (:mod:`.preemption`).
 """
 
 import heapq
@@ -11,18 +12,34 @@ import zlib
 from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from swarmlet.clock import SECOND, Instant
-from swarmlet.control.decision import Decision, change_commands
+from swarmlet.control import evictions
+from swarmlet.control.decision import Decision, change_commands, shut_down
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain
 from swarmlet.control.lost_nodes import is_down
+from swarmlet.control.measured_use import expected_usage
 from swarmlet.control.nodeset import NodeInfo, NodeSet
+from swarmlet.control.policies import NO_AFFINITIES, PolicyIndex
+from swarmlet.control.preemption import Preemption, Preemptor, after_stops
+from swarmlet.control.ranking import NodeRank, rank_node, spread_levels
 from swarmlet.control.updater import scheduling_priority
+from swarmlet.model import placement
 from swarmlet.model.constraints import node_attribute
 from swarmlet.model.generic_resources import named_resources
-from swarmlet.model.objects import Task, TaskState, TaskStatus
+from swarmlet.model.objects import (
+    Eviction,
+    EvictionReason,
+    EvictionState,
+    Task,
+    TaskState,
+    TaskStatus,
+)
+from swarmlet.model.placement import DEFAULT_POLICY, PlacementPolicy
 from swarmlet.state import ingress, volumes
 from swarmlet.state.allocator import network_full_message
-from swarmlet.state.commands import TaskChange
+from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.ipam import REST
 from swarmlet.state.store import StoreView
 
@@ -50,15 +67,32 @@ def decide(
     nodes: NodeSet | None = None,
 ) -> Decision:
     """Place these tasks, or all that wait. ``nodes`` must be up to date; it is left as it was."""
-    round_ = _SchedulingPass(view, NodeSet.from_view(view) if nodes is None else nodes, now)
+    nodes = NodeSet.from_view(view) if nodes is None else nodes
+    round_ = _SchedulingPass(view, nodes, now)
     waiting = _pending_tasks(view, tasks)
     round_.discount(_tasks_being_replaced(view, waiting))
-    for group in _groups(waiting):
+    for group in _groups(waiting, nodes.policies):
         round_.resolve(group)
     round_.undo()
     # An address that was given back rests before it is given again: nothing else tells its end.
     wake_at = Instant(now + REST) if round_.full else None
-    return Decision(change_commands(round_.changes), wake_at)
+    commands = evictions.annotation_commands(round_.notes) + change_commands(round_.changes)
+    return Decision(commands, wake_at)
+
+
+def requirements(view: StoreView, policies: PolicyIndex, task: Task) -> TaskRequirements:
+    """All that a task asks of a node."""
+    networks = (view.network(attachment.network_id) for attachment in task.attachments)
+    return TaskRequirements.from_task(
+        task,
+        encrypted=any(network is not None and network.spec.encrypted for network in networks),
+        affinities=policies.affinities(view, task.service_id),
+    )
+
+
+def assigned_status(now: Instant) -> TaskStatus:
+    """The status of a task that gets its node."""
+    return TaskStatus(state=TaskState.ASSIGNED, at=now, message=ASSIGNED_MESSAGE)
 
 
 def _pending_tasks(view: StoreView, tasks: Iterable[str] | None) -> list[Task]:
@@ -91,17 +125,20 @@ def _tasks_being_replaced(view: StoreView, waiting: Iterable[Task]) -> list[Task
     ]
 
 
-def _groups(tasks: Iterable[Task]) -> Iterable[list[Task]]:
+def _groups(tasks: Iterable[Task], policies: PolicyIndex) -> Iterable[list[Task]]:
     """Tasks of one service and version; groups in the order of their first tasks.
 
-    But first those that ask for resources by name: others can do with what is left.
+    But first by priority, then those that ask for resources by name: others can do with the rest.
     """
     groups: dict[tuple[str, int], list[Task]] = {}
     for task in tasks:
         groups.setdefault((task.service_id, task.spec_version), []).append(task)
     return sorted(
         groups.values(),
-        key=lambda group: not named_resources(group[0].spec.reservations.generic_resources),
+        key=lambda group: (
+            -policies.policy(group[0].service_id).priority,
+            not named_resources(group[0].spec.reservations.generic_resources),
+        ),
     )
 
 
@@ -110,6 +147,7 @@ class _SchedulingPass:
 
     def __init__(self, view: StoreView, nodes: NodeSet, now: Instant) -> None:
         self.changes: list[TaskChange] = []
+        self.notes: list[TaskAnnotation] = []
         self.full: set[str] = set()  # networks without a free address for a task
         self._view = view
         self._nodes = nodes
@@ -117,7 +155,9 @@ class _SchedulingPass:
         self._now = now
         self._reservations: list[tuple[NodeInfo, Task]] = []
         self._discounted: list[tuple[NodeInfo, Task]] = []
-        self._assigned = TaskStatus(state=TaskState.ASSIGNED, at=now, message=ASSIGNED_MESSAGE)
+        self._assigned = assigned_status(now)
+        self._evicted: set[str] = set()
+        self._preemptor: Preemptor | None = None  # of the present group
 
     def discount(self, replaced: Iterable[Task]) -> None:
         """Rank, and limit the number of replicas on a node, as it will be without these tasks.
@@ -132,11 +172,37 @@ class _SchedulingPass:
 
     def resolve(self, group: list[Task]) -> None:
         """Place the tasks of one service and version."""
-        needs = TaskRequirements.from_task(group[0], encrypted=self._is_encrypted(group[0]))
+        needs = requirements(self._view, self._nodes.policies, group[0])
+        self._preemptor = None
+        # To affinities and preemption, the replaced tasks of other services are still there.
+        sees_others = needs.affinities is not NO_AFFINITIES or self._may_preempt(needs)
+        others = (
+            [d for d in self._discounted if d[1].service_id != needs.service_id]
+            if sees_others
+            else []
+        )
+        for load, task in others:
+            load.count_task(task, 1)
+        self._place(self._with_expected_usage(group), needs)
+        for load, task in others:
+            load.count_task(task, -1)
+
+    def _with_expected_usage(self, group: list[Task]) -> list[Task]:
+        service_id = group[0].service_id
+        is_measured = self._nodes.policies.policy(service_id).measured
+        usage = expected_usage(self._view, service_id) if is_measured else None
+        if usage is None:
+            return group
+        return [t if t.usage or t.nominated_node else replace(t, usage=usage) for t in group]
+
+    def _place(self, group: list[Task], needs: TaskRequirements) -> None:
         unpinned = []
         for task in group:
             data_node, wait = volumes.affinity(self._view, task)
-            if wait:
+            if task.nominated_node:
+                is_allowed = not wait and (task.node_id or data_node) in {"", task.nominated_node}
+                self._schedule_nominated(task, needs, is_allowed=is_allowed)
+            elif wait:
                 self._refuse(task, wait)
             elif task.node_id or data_node:
                 self._schedule_preassigned(task, needs, task.node_id or data_node)
@@ -144,10 +210,6 @@ class _SchedulingPass:
                 unpinned.append(task)
         if unpinned:
             self._schedule_group(unpinned, needs)
-
-    def _is_encrypted(self, task: Task) -> bool:
-        networks = (self._view.network(a.network_id) for a in task.attachments)
-        return any(network is not None and network.spec.encrypted for network in networks)
 
     def _has_addresses(self, task: Task) -> bool:
         """Whether each network of a task has an address left; else the task is told."""
@@ -174,8 +236,10 @@ class _SchedulingPass:
             return
         load = self._nodes.loads.get(node_id)
         reason = FilterReason.NOT_READY if load is None else needs.failed_filter(load)
+        if load is not None and reason is not None and self._preempt([task], needs, [load]):
+            return
         if load is None or reason is not None:
-            text = explain([] if reason is None else [reason])
+            text = explain([] if reason is None else [reason], needs.affinities)
             if not task.node_id:
                 text += f": its volumes are on node {volumes.node_name(self._view, node_id)}"
             self._refuse(task, text)
@@ -186,33 +250,96 @@ class _SchedulingPass:
     def _schedule_group(self, tasks: list[Task], needs: TaskRequirements) -> None:
         reasons: list[FilterReason] = []
         tree = self._tree(tasks[0], needs, reasons)
-        text = ""
+        unplaced: list[Task] = []
         for task in tasks:
             if not self._has_addresses(task):
                 continue
-            load = None if text else tree.resolve(task)
+            load = None if unplaced else tree.resolve(task)
             if load is not None:
                 self._assign(task, load)
-                continue
-            text = text or explain(reasons)
-            self._refuse(task, text)
+            else:
+                unplaced.append(task)
+        if unplaced:
+            text = explain(reasons, needs.affinities)
+            for task in unplaced[self._preempt(unplaced, needs, self._nodes.loads.values()) :]:
+                self._refuse(task, text)
+
+    def _may_preempt(self, needs: TaskRequirements) -> bool:
+        policies = self._nodes.policies
+        is_higher = policies.policy(needs.service_id).priority > policies.lowest_priority
+        return is_higher and self._view.format >= placement.FORMAT
+
+    def _preempt(
+        self, tasks: list[Task], needs: TaskRequirements, loads: Iterable[NodeInfo]
+    ) -> int:
+        """Make room on these nodes for the first of these tasks; returns for how many."""
+        if not self._may_preempt(needs):
+            return 0
+        preemptor = self._preemptor or Preemptor(
+            self._view, self._nodes.policies, needs, self._evicted
+        )
+        self._preemptor = preemptor
+        candidates = preemptor.candidates(loads)
+        for count, task in enumerate(tasks):
+            preemption = preemptor.choose(candidates)
+            if preemption is None:
+                return count
+            self._nominate(task, preemption)
+        return len(tasks)
+
+    def _nominate(self, task: Task, preemption: Preemption) -> None:
+        load, victims = preemption
+        host = load.node.hostname
+
+        def name(subject: Task) -> str:
+            level = self._nodes.policies.policy(subject.service_id).priority
+            return f"{evictions.slot_name(subject)} (priority {level})"
+
+        for victim in victims:
+            message = f"{name(victim)} is preempted on {host} by {name(task)}"
+            eviction = Eviction(
+                reason=EvictionReason.PREEMPTION, state=EvictionState.DONE, message=message
+            )
+            self.notes.append(evictions.record(victim, eviction))
+            self.changes.append(shut_down(victim.id))
+            self._evicted.add(victim.id)
+        load.add_task(task)
+        self._reservations.append((load, task))
+        self.notes.append(TaskAnnotation(id=task.id, nominated_node=load.node.id))
+        self._refuse(task, f"waiting for other tasks to stop on {host}")
+
+    def _schedule_nominated(self, task: Task, needs: TaskRequirements, *, is_allowed: bool) -> None:
+        """The node counts the task already. It gets the node, waits on, or loses its nomination."""
+        load = self._nodes.loads.get(task.nominated_node)
+        fits = will_fit = False
+        if load is not None and is_allowed:
+            load.add_task(task, -1)
+            fits = needs.failed_filter(load) is None
+            will_fit = (
+                fits or needs.failed_filter(after_stops(self._view, load, self._evicted)) is None
+            )
+            load.add_task(task)
+        if not will_fit:
+            self.notes.append(TaskAnnotation(id=task.id, nominated_node=""))
+        elif load is not None and fits and self._has_addresses(task):
+            self._assign(task, load)
+            self._reservations.pop()
 
     def _tree(
         self, task: Task, needs: TaskRequirements, reasons: list[FilterReason]
     ) -> "_SpreadNode":
-        levels = [
-            preference.spread.spread_descriptor
-            for preference in task.spec.effective_placement.preferences
-            if preference.spread is not None
-        ]
         since = Instant(self._now - FAILURE_PERIOD)
-        leaf = _LeafFactory(task, needs, reasons, since)
-        return _grow(list(self._nodes.loads.values()), levels, leaf)
+        leaf = _LeafFactory(
+            task, needs, self._nodes.policies.policy(task.service_id), reasons, since
+        )
+        return _grow(list(self._nodes.loads.values()), spread_levels(task), leaf)
 
     def _assign(self, task: Task, load: NodeInfo) -> None:
         self._reservations.append((load, task))
         for attachment in task.attachments:
             self._free_addresses[attachment.network_id] -= not attachment.address
+        if task.usage is not None:
+            self.notes.append(TaskAnnotation(id=task.id, usage=task.usage))
         self.changes.append(TaskChange(id=task.id, node_id=load.node.id, status=self._assigned))
 
     def _refuse(self, task: Task, text: str) -> None:
@@ -244,25 +371,41 @@ class _LeafFactory:
     """What all leaves of one group have in common."""
 
     def __init__(
-        self, task: Task, needs: TaskRequirements, reasons: list[FilterReason], since: Instant
+        self,
+        task: Task,
+        needs: TaskRequirements,
+        policy: PlacementPolicy,
+        reasons: list[FilterReason],
+        since: Instant,
     ) -> None:
         self.service = task.service_id
         self.needs = needs
         self.reasons = reasons
         self._spec_version = task.spec_version
         self._since = since
+        self._task = task
+        self._policy = policy
         self._seed = zlib.crc32(task.service_id.encode())
 
-    def __call__(self, loads: Sequence[NodeInfo]) -> "_Leaf":
-        heap = []
+    def __call__(self, loads: Sequence[NodeInfo]) -> _SpreadNode:
+        fitting = []
         for load in loads:
             reason = self.needs.failed_filter(load)
             if reason is None:
-                heap.append((*self.rank(load), load))
+                fitting.append(load)
             else:
                 self.reasons.append(reason)
+        if self._policy != DEFAULT_POLICY or self.needs.affinities is not NO_AFFINITIES:
+            return _PolicyLeaf(fitting, self)
+        heap = [(*self.rank(load), load) for load in fitting]
         heapq.heapify(heap)
         return _Leaf(heap, self)
+
+    def policy_entry(self, load: NodeInfo) -> tuple[bool, NodeRank, int, str, NodeInfo]:
+        """Like :meth:`rank`, for a service with placement labels; followed by the node."""
+        failing, _, _, tie, node_id = self.rank(load)
+        rank = rank_node(load, self._task, self._policy, self.needs.affinities)
+        return failing, rank, tie, node_id, load
 
     def rank(self, load: NodeInfo) -> tuple[bool, int, int, int, str]:
         """The lower the better. Ties fall differently for each service, the same every time."""
@@ -295,6 +438,27 @@ class _Leaf:
         else:
             self._common.reasons.append(full)
             heapq.heappop(self._heap)
+        return load
+
+
+class _PolicyLeaf:
+    """Like :class:`_Leaf`, but it ranks a node anew after each task, which is slower."""
+
+    def __init__(self, loads: Iterable[NodeInfo], common: _LeafFactory) -> None:
+        self._heap = sorted(map(common.policy_entry, loads))
+        self._common = common
+
+    def resolve(self, task: Task) -> NodeInfo | None:
+        """See :class:`_SpreadNode`."""
+        if not self._heap:
+            return None
+        load = heapq.heappop(self._heap)[-1]
+        load.add_task(task)
+        full = self._common.needs.failed_capacity_filter(load)
+        if full is None:
+            heapq.heappush(self._heap, self._common.policy_entry(load))
+        else:
+            self._common.reasons.append(full)
         return load
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from swarmlet.control import images, release
+from swarmlet.control import images, placement_notes, release
 from swarmlet.control.autoscaler import scaling_notes
 from swarmlet.control.schedules import schedule_notes
 from swarmlet.model import service_labels
@@ -23,6 +23,8 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "schedule": schedule_notes,
     "scaling": scaling_notes,
     "release": release.notes,
+    "placing": placement_notes.policy_notes,
+    "eviction": placement_notes.eviction_notes,
 }
 
 

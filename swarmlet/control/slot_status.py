@@ -260,12 +260,12 @@ class SlotEvaluator:
         if len(wanted_tasks) > 1:
             groups: tuple[list[Task], list[Task]] = ([], [])
             for task in wanted_tasks:
-                groups[self._template.is_up_to_date(task)].append(task)
+                groups[self._template.is_up_to_date(task) and not task.is_leaving].append(task)
             old, new = (max(group, key=lost_nodes.survivor_rank, default=None) for group in groups)
             slot.task = new or old
             if old is not None and new is not None and is_running(old) and not is_running(new):
                 slot.task = old  # its turn in the update comes
-                slot.beside = new if self._terms.start_first else None
+                slot.beside = new if self._terms.start_first or old.is_leaving else None
         if self._global and slot.task is not None and not self._is_node_eligible(slot.task.node_id):
             slot.task = slot.beside = None
         if len(wanted_tasks) > 1 or slot.task is None:
@@ -277,7 +277,7 @@ class SlotEvaluator:
         self, slot: SlotStatus, task: Task, lost: Iterable[Task]
     ) -> Iterator[TaskChange]:
         """Release tasks that are held at READY; stop lost ones whose successor has settled."""
-        for candidate in filter(None, (task, slot.beside)):
+        for candidate in filter(None, (task, slot.beside if self._terms.start_first else None)):
             if (
                 candidate.desired is TaskState.READY
                 and self._is_due(slot, candidate.not_before)

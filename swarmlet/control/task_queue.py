@@ -33,7 +33,7 @@ class TaskQueue:
     """The waiting tasks and the load of the nodes, led along by changes."""
 
     def __init__(self) -> None:
-        self._nodes = NodeSet()
+        self.nodes = NodeSet()
         self._tasks: dict[str, tuple[Task, scheduler.Priority]] = {}
         self._groups: dict[_GroupKey, _Group] = {}
         self._changed: set[_GroupKey] = set()
@@ -54,11 +54,15 @@ class TaskQueue:
 
     def update(self, view: StoreView, change: ChangeSet) -> None:
         """Follow what an entry touched."""
-        self._nodes.update(view, change)
         self._retry |= bool(change.volumes or change.nodes)
+        version = self.nodes.policies.version
+        self.nodes.update(view, change)
+        self._retry |= version != self.nodes.policies.version
         for task in change.tasks.values():
             was_scheduled = task.id in self._tasks and not _waits(task)
             self._retry |= was_scheduled or not task.is_active or view.task(task.id) is None
+            # A moved task, or a withdrawn nomination, changes a node without passing this queue.
+            self._retry |= task.is_leaving or self._was_nominated(task)
             self._remove(task.id)
         if not any(view.unassigned()):
             return
@@ -67,6 +71,9 @@ class TaskQueue:
             for task in filter(_waits, view.tasks_in_slot(key)):
                 self._remove(task.id)
                 self._add(task, scheduler.priority(view, task))
+
+    def _was_nominated(self, task: Task) -> bool:
+        return task.id in self._tasks and bool(self._tasks[task.id][0].nominated_node)
 
     def decide(self, view: StoreView, now: Instant, limit: int) -> Decision:
         """Place about ``limit`` tasks, or say why they wait."""
@@ -77,19 +84,22 @@ class TaskQueue:
         tasks: list[str] = []
         examined: set[_GroupKey] = set()
         budget = limit
-        for key in sorted(self._changed | self._pass, key=lambda key: self._groups[key].order[0]):
+        for key in sorted(self._changed | self._pass, key=self._order):
             if budget <= 0:
                 break
             examined.add(key)
             if view.service(key[0]) is not None:  # else the reaper removes its tasks
                 batch = self._next_of(self._groups[key], limit)
-                budget -= len(batch) + len(self._nodes.loads) // _NODES_PER_TASK
+                budget -= len(batch) + len(self.nodes.loads) // _NODES_PER_TASK
                 tasks += batch
-        decision = scheduler.decide(view, now, tasks=tasks, nodes=self._nodes)
+        decision = scheduler.decide(view, now, tasks=tasks, nodes=self.nodes)
         self._pass -= examined
         self._changed -= examined
         self._retry_at = self._retry_at or decision.wake_at
         return Decision(decision.commands, self._retry_at)
+
+    def _order(self, key: _GroupKey) -> tuple[int, scheduler.Priority]:
+        return -self.nodes.policies.policy(key[0]).priority, self._groups[key].order[0]
 
     def _next_of(self, group: _Group, limit: int) -> list[str]:
         """The first tasks of a group; if they had no place, also some that give another reason."""

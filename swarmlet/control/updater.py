@@ -340,7 +340,8 @@ def tasks_to_retain(
 
 def is_unschedulable(task: Task) -> bool:
     """Whether the scheduler looked for a node for a task, and found none."""
-    return task.is_active and task.status.state <= TaskState.PENDING and bool(task.status.err)
+    is_pending = task.is_active and task.status.state <= TaskState.PENDING
+    return is_pending and bool(task.status.err) and not task.nominated_node
 
 
 def replaced_task(view: StoreView, attempts: Iterable[Task]) -> Task | None:

@@ -12,7 +12,6 @@ from typing import Final
 
 import structlog
 import trio
-from msgspec.structs import replace
 
 from swarmlet.clock import Instant, Rng, WallClock
 from swarmlet.control import dirty, enforcer, orchestrator, reaper
@@ -23,7 +22,6 @@ from swarmlet.control.liveness import (
     LivenessTimeouts,
     has_newer_certificate,
 )
-from swarmlet.control.task_queue import TaskQueue
 from swarmlet.errors import JOIN_ANEW, IdentityInUse, NotAllowed, SwarmletError
 from swarmlet.manager.autoscaler import Autoscaler
 from swarmlet.manager.dispatcher import ANSWER, Dispatcher
@@ -37,6 +35,7 @@ from swarmlet.manager.loops import (
     debounce_time,
 )
 from swarmlet.manager.membership import MembershipServer, NodeProbe
+from swarmlet.manager.placement import PlacementRunner
 from swarmlet.manager.proposer import Committer, Proposer
 from swarmlet.manager.reachability import ReachabilityMonitor
 from swarmlet.manager.releases import ReleaseMonitor
@@ -105,6 +104,7 @@ class Leader:
         self._probe_numbers = itertools.count(1)
         self._job_logs = JobLogCollector(replica, proposer, read_log)
         self._releases = ReleaseMonitor(replica, proposer)
+        self._placement = PlacementRunner(replica, proposer, lambda: ids.new_id(rng))
         pacer = Pacer()
         self.loops = [
             ReconcileLoop(rule, replica=replica, proposer=proposer, now=now, pacer=pacer)
@@ -143,6 +143,7 @@ class Leader:
             nursery.start_soon(self._job_logs.run)
             nursery.start_soon(self.dispatcher.run)
             nursery.start_soon(self.autoscaler.run)
+            nursery.start_soon(self._placement.record_usage, self.dispatcher.usage)
             nursery.start_soon(self._members.reconcile)
             nursery.start_soon(self._members.expire_joins)
             nursery.start_soon(self._releases.run, self.dispatcher.traffic.of_task)
@@ -164,7 +165,7 @@ class Leader:
             LoopSpec("enforcer", dirty.dirty_nodes, enforcer.decide, batch=NODES_PER_STEP),
             LoopSpec("reaper", dirty.dirty_slots, reaper.decide),
             _succession(self._rng),
-            _scheduler_rule(TaskQueue()),
+            self._placement.rule,
         ]
 
     async def _raise_format(self) -> None:
@@ -321,24 +322,6 @@ class Leader:
             await self.dispatcher.request_probe(other, number, node_id)
 
 
-def _scheduler_rule(queue: TaskQueue) -> LoopSpec:
-    """The scheduler has a queue of its own, which knows what is next."""
-
-    def note(view: StoreView, change: ChangeSet) -> set[str]:
-        queue.update(view, change)
-        return {_WAITING} if queue.has_work else set()
-
-    def decide(view: StoreView, dirty_ids: AbstractSet[str], now: Instant) -> Decision:
-        decision = queue.decide(view, now, STEP_ITEMS) if dirty_ids else Decision()
-        return replace(
-            decision,
-            again={_WAITING: decision.wake_at} if decision.wake_at else {},
-            deferred=frozenset({_WAITING} if queue.has_work else ()),
-        )
-
-    return LoopSpec("scheduler", note, decide, on_refusal=queue.retry)
-
-
 def _succession(rng: Rng) -> LoopSpec:
     """Takes a rotation of the CA further: one command a step, so that it is done or not done."""
 
@@ -357,5 +340,5 @@ def _succession(rng: Rng) -> LoopSpec:
     return LoopSpec("ca-rotation", note, decide)
 
 
-#: The one thing that can be dirty for the scheduler (the tasks that wait), and for a rotation.
+#: The one thing that can be dirty for a rotation.
 _WAITING: Final = "waiting"

@@ -7,7 +7,7 @@ Validation at the API, ``deploy.x-swarmlet`` and the options of ``service create
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from swarmlet.model import prometheus, release, scaling, schedules
+from swarmlet.model import placement, prometheus, release, scaling, schedules
 from swarmlet.model.labels import LabelGroup
 
 if TYPE_CHECKING:
@@ -21,6 +21,7 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     prometheus.GROUP,
     scaling.GROUP,
     release.GROUP,
+    placement.GROUP,
 )
 
 LABELS: Final = {label.name: label for group in GROUPS for label in group.labels}

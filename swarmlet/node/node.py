@@ -481,6 +481,10 @@ def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
     yield from (
         MetricSample(metrics.TASKS, count, (state.api_name,)) for state, count in tasks.items()
     )
+    yield MetricSample(metrics.TASKS_MOVING, sum(map(len, view.open_evictions().values())))
+    yield MetricSample(
+        metrics.TASKS_PREEMPTING, sum(bool(task.nominated_node) for task in view.unassigned())
+    )
     for service in list(view.services()):
         if status := view.schedule(service.id):
             yield from _job_metrics(service.spec.name, status)

@@ -91,6 +91,12 @@ SCALE_PROBLEM: Final = Metric(
 
 NODES: Final = Metric("swarmlet_nodes", "Nodes by state (leader only).", ("state",))
 TASKS: Final = Metric("swarmlet_tasks", "Tasks by state (leader only).", ("state",))
+TASKS_MOVING: Final = Metric(
+    "swarmlet_tasks_moving", "Tasks that a drain or a rebalance has yet to move (leader only)."
+)
+TASKS_PREEMPTING: Final = Metric(
+    "swarmlet_tasks_preempting", "Tasks that wait for preempted tasks to stop (leader only)."
+)
 SERVICE_WANTED: Final = Metric(
     "swarmlet_service_tasks_wanted",
     "Tasks that should run, without those of jobs (leader only).",

@@ -9,6 +9,8 @@ from swarmlet.clock import SECOND, Instant
 from swarmlet.control import enforcer, orchestrator, reaper, scheduler
 from swarmlet.control.decision import Decision
 from swarmlet.control.health import Steps
+from swarmlet.control.migrator import Migrator
+from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.updater import with_new_spec, with_previous_spec
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import (
@@ -341,6 +343,17 @@ class World:
     def schedule(self) -> Decision:
         return scheduler.decide(self.store, self.now)
 
+    def migrate(self) -> Decision:
+        wakeups = []
+        for service in filter(None, map(self.store.service, self.store.open_evictions())):
+            nodes = NodeSet.from_view(self.store)
+            migrator = Migrator(self.store, service, nodes, self.now, self.new_id)
+            migrator.decide()
+            if migrator.commands():
+                return Decision(migrator.commands())
+            wakeups.append(migrator.wake_at)
+        return Decision(wake_at=min(filter(None, wakeups), default=None))
+
     def enforce(self) -> Decision:
         return enforcer.decide(self.store, self._node_ids(), self.now)
 
@@ -353,7 +366,7 @@ class World:
         return known | {task.node_id for task in self.store.tasks() if task.node_id}
 
     def deciders(self) -> tuple[Callable[[], Decision], ...]:
-        return (self.enforce, self.orchestrate, self.schedule, self.reap)
+        return (self.enforce, self.orchestrate, self.schedule, self.migrate, self.reap)
 
     def settle(self) -> None:
         """All loops until none has anything to do; agents do nothing meanwhile."""

@@ -9,8 +9,8 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
-from swarmlet.cli.errors import UsageError
-from swarmlet.model import host_access, quantities
+from swarmlet.cli.errors import BadValue, UsageError
+from swarmlet.model import host_access, placement, quantities
 
 Json = Any
 
@@ -32,6 +32,7 @@ CERT_EXPIRY: Final = click.option(
     epilog=example(
         "swarmlet update --task-history-limit 3",
         "swarmlet update --suspect-after 3s --down-after 10s",
+        "swarmlet update --placement-strategy pack --rebalance-after 1m",
     )
 )
 @HISTORY
@@ -63,8 +64,9 @@ def update(
 ) -> None:
     """Change settings of the cluster."""
     autolock = False if no_autolock else autolock
+    labels = _take_placement_labels(given)
     changes = _times(given)
-    if not changes and {task_history_limit, autolock, allow_privileged} == {None}:
+    if not changes and not labels and {task_history_limit, autolock, allow_privileged} == {None}:
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     swarm = app.client.get("/swarm")
     spec = swarm["Spec"]
@@ -72,6 +74,9 @@ def update(
     if allow_privileged is not None:
         word = "true" if allow_privileged else "false"
         spec["Labels"] = (spec.get("Labels") or {}) | {host_access.ALLOWED: word}
+    if labels:
+        merged = (spec.get("Labels") or {}) | labels
+        spec["Labels"] = {name: text for name, text in merged.items() if text or name not in labels}
     if autolock is not None:
         spec.setdefault("EncryptionConfig", {})["AutoLockManagers"] = autolock
     for key, value in changes.items():
@@ -82,6 +87,27 @@ def update(
     app.note("The cluster's settings were changed.")
     if autolock:
         app.out(print_unlock_key(app))
+
+
+_PLACEMENT: Final = {
+    click.Option([label.flag], metavar=label.metavar, help=label.help): label
+    for label in placement.CLUSTER_LABELS
+}
+update.params += _PLACEMENT
+
+
+def _take_placement_labels(given: dict[str, str | None]) -> dict[str, str]:
+    """Take the options out that are labels of the cluster. An empty value removes its label."""
+    labels = {}
+    for option, label in _PLACEMENT.items():
+        if (text := given.pop(str(option.name))) is not None:
+            labels[label.name] = text
+        try:
+            if text:
+                label.parse(text)
+        except ValueError as exc:
+            raise BadValue(f"{label.flag}: {exc}") from None
+    return labels
 
 
 def _warn_of_times(app: App, spec: Json) -> None:

@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Final
 
 from swarmlet.clock import SECOND
-from swarmlet.model import defaults, host_access, images, service_labels
+from swarmlet.model import defaults, host_access, images, placement, service_labels
 from swarmlet.model.problems import (
     INT64_MAX,
     NOT_YET,
@@ -266,7 +266,14 @@ def cluster_problems(spec: ClusterSpec) -> list[FieldProblem]:
     of_images = (
         FieldProblem(f"Labels.{k}", why) for k, why in images.setting_problems(spec.labels)
     )
-    return list(chain(labels, of_images, _allowance(spec), _times(spec), _authority(spec)))
+    return list(
+        chain(labels, of_images, _allowance(spec), _placement(spec), _times(spec), _authority(spec))
+    )
+
+
+def _placement(spec: ClusterSpec) -> FieldProblems:
+    for name, reason in placement.cluster_label_problems(spec.labels):
+        yield FieldProblem(f"Labels.{name}", reason)
 
 
 def _allowance(spec: ClusterSpec) -> FieldProblems:

@@ -1,0 +1,87 @@
+"""``rebalance``: move tasks to where a new deployment would put them."""
+
+from typing import Final
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import polling
+from swarmlet.cli.common.options import FORMAT, SERVICE, TIMEOUT
+from swarmlet.cli.common.polling import format_task_count
+from swarmlet.cli.common.table import Column, print_table
+from swarmlet.cli.common.times import parse_timeout
+from swarmlet.cli.errors import DidNotConverge, UsageError, strip_control_chars
+
+_PATH: Final = "/swarmlet/rebalance"
+COLUMNS: Final = (
+    Column("TASK", "Name"),
+    Column("FROM", "From"),
+    Column("TO", "To"),
+    Column("ORDER", "Order"),
+)
+
+
+@click.command(epilog=example("swarmlet rebalance --dry-run", "swarmlet rebalance shop_web"))
+@click.argument("service", nargs=-1, type=SERVICE)
+@click.option("--dry-run", is_flag=True, help="Show the moves, and change nothing.")
+@click.option("--cancel", is_flag=True, help="Drop all moves that have not started.")
+@click.option("-d", "--detach", is_flag=True, help="Do not wait for the moves.")
+@TIMEOUT
+@FORMAT
+@pass_app
+def rebalance(
+    app: App, /, service: tuple[str, ...], timeout: str, style: str, **flags: bool
+) -> None:
+    """Move tasks to where a new deployment would put them.
+
+    Tasks move by the update settings of their service. Tasks with local data stay.
+    """
+    limit = parse_timeout(timeout)
+    if flags["cancel"]:
+        if service or flags["dry_run"]:
+            raise UsageError("--cancel takes no service and no --dry-run")
+        app.note(f"{format_task_count(app.client.delete(_PATH)['Cancelled'])} will not move.")
+        return
+    plan = app.client.post(_PATH, {"Services": service, "DryRun": flags["dry_run"]})
+    for name, reason in plan["Skipped"].items():
+        app.note(strip_control_chars(f"{name} stays: {reason}"))
+    if not plan["Moves"]:
+        app.note("Nothing to move.")
+        return
+    print_table(app, COLUMNS, plan["Moves"], style=style)
+    if plan["Partial"]:
+        app.warn("the plan has reached its limit; rebalance again after these moves")
+    if flags["dry_run"]:
+        app.note(f"{format_task_count(len(plan['Moves']))} would move.")
+    elif not flags["detach"]:
+        _wait(app, {move["ID"] for move in plan["Moves"]}, limit)
+
+
+def _wait(app: App, task_ids: set[str], limit: float | None) -> None:
+    poller, remaining, failures = polling.RetryingPoller(app, app.note), set(task_ids), list[str]()
+
+    def count() -> int:
+        if status := poller.poll(lambda: app.client.get(_PATH)):
+            closed = remaining.difference(status["Open"])
+            failures.extend(text for ident, text in status["Cancelled"].items() if ident in closed)
+            remaining.difference_update(closed)
+        return len(remaining)
+
+    polling.wait_until_gone(
+        app,
+        count,
+        describe=lambda left: f"{format_task_count(left)} left to move",
+        late=lambda left: DidNotConverge(
+            f"the rebalance has {format_task_count(left)} left to move",
+            advice="it continues; swarmlet rebalance --cancel ends it",
+        ),
+        limit=limit,
+    )
+    for failure in sorted(failures):
+        app.warn(strip_control_chars(failure))
+    if failures:
+        raise DidNotConverge(
+            f"{len(failures)} of {format_task_count(len(task_ids))} did not move",
+            advice="remove the cause, then rebalance again",
+        )
+    app.note(f"{format_task_count(len(task_ids))} moved.")

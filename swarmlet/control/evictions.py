@@ -1,0 +1,69 @@
+"""Writes and words the records of evictions, for drains, rebalancing and preemption."""
+
+from collections.abc import Iterator, Sequence
+
+from msgspec.structs import replace
+
+from swarmlet.model.objects import Eviction, EvictionReason, EvictionState, Task, TaskState
+from swarmlet.model.specs import Availability
+from swarmlet.state.commands import AnnotateTasks, AnyCommand, TaskAnnotation
+from swarmlet.state.store import StoreView
+
+
+def record(task: Task, eviction: Eviction) -> TaskAnnotation:
+    """Replace the eviction of a task, unless somebody else does so first."""
+    revision = task.eviction.revision if task.eviction else 0
+    return TaskAnnotation(id=task.id, eviction=replace(eviction, revision=revision))
+
+
+def advance(task: Task, state: EvictionState, message: str = "") -> TaskAnnotation:
+    """Take the eviction of a task to another state. A message becomes an event."""
+    return record(task, replace(eviction_of(task), state=state, message=message))
+
+
+def eviction_of(task: Task) -> Eviction:
+    """The record of a task that is known to have one."""
+    assert task.eviction is not None
+    return task.eviction
+
+
+def is_queued(task: Task, reason: EvictionReason) -> bool:
+    """Whether a task waits for its turn to move for this reason."""
+    eviction = task.eviction
+    return eviction is not None and (eviction.reason, eviction.state) == (
+        reason,
+        EvictionState.QUEUED,
+    )
+
+
+def is_movable(task: Task) -> bool:
+    """Whether a task is a replica that runs: no job, and not tied to its node as a global one."""
+    return bool(task.slot) and task.job_iteration is None and task.status.state is TaskState.RUNNING
+
+
+def is_drained(view: StoreView, task: Task) -> bool:
+    """Whether the node of a task is being drained."""
+    node = view.node(task.node_id)
+    return node is not None and node.spec.availability is Availability.DRAIN
+
+
+def rebalancing_tasks(view: StoreView) -> Iterator[Task]:
+    """The tasks that a rebalance has not finished with."""
+    for tasks in view.open_evictions().values():
+        yield from (t for t in tasks.values() if eviction_of(t).reason is EvictionReason.REBALANCE)
+
+
+def annotation_commands(annotations: Sequence[TaskAnnotation]) -> tuple[AnyCommand, ...]:
+    """One command for these annotations, or none."""
+    return (AnnotateTasks(annotations=tuple(annotations)),) if annotations else ()
+
+
+def slot_name(task: Task) -> str:
+    """``web.3``; only the service for a task of a global one."""
+    return f"{task.service_name}.{task.number}" if task.slot else task.service_name
+
+
+def host_name(view: StoreView, node_id: str) -> str:
+    """The host name of a node, or its identifier."""
+    node = view.node(node_id)
+    return (node.hostname if node else "") or node_id

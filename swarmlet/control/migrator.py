@@ -1,0 +1,242 @@
+"""Moves the tasks that a drain or a rebalance has queued, by the update settings of each service.
+
+A move creates the successor first. The old task stops when the successor runs (start-first) or is
+prepared (stop-first), so a node that cannot get the image costs no replica. The progress of a move
+is in the :class:`~swarmlet.model.objects.Eviction` of the old task.
+"""
+
+from collections.abc import Callable
+from functools import cached_property
+from itertools import islice
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.clock import SECOND, Instant
+from swarmlet.control import evictions, restart, scheduler, updater
+from swarmlet.control.decision import change_commands, earlier, shut_down
+from swarmlet.control.evictions import eviction_of, host_name, slot_name
+from swarmlet.control.filters import explain
+from swarmlet.control.nodeset import NodeSet
+from swarmlet.control.rebalancer import pin_reason
+from swarmlet.control.slot_status import is_running
+from swarmlet.model.defaults import update_policy
+from swarmlet.model.objects import EvictionReason, EvictionState, Service, Task, TaskState
+from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskAnnotation, TaskChange
+from swarmlet.state.store import StoreView
+
+#: A drain tries again so long after a successor failed. It also waits so long for a service that
+#: the successor must run beside.
+RETRY_DELAY: Final = 5 * SECOND
+
+#: Tasks that one decision writes to.
+_STEP: Final = 100
+
+
+class Migrator:
+    """One decision on the moves of one service.
+
+    ``blocked`` are the moves that lack room at their target, with the reason, if nothing else of
+    this service is under way.
+    """
+
+    def __init__(
+        self,
+        view: StoreView,
+        service: Service,
+        nodes: NodeSet,
+        now: Instant,
+        new_id: Callable[[], str],
+    ) -> None:
+        self.wake_at: Instant | None = None
+        self.blocked: list[tuple[Task, str]] = []
+        self._view = view
+        self._service = service
+        self._nodes = nodes
+        self._now = now
+        self._new_id = new_id
+        self._policy = update_policy(service.spec.update_config)
+        self._notes: list[TaskAnnotation] = []
+        self._inherited: list[TaskAnnotation] = []
+        self._changes: list[TaskChange] = []
+        self._new: list[NewTask] = []
+        self._placed: list[tuple[str, Task]] = []
+        self._has_failed = False
+        self._expects_room = False
+
+    def decide(self) -> None:
+        """Follow the moves that have started, then start as many as the parallelism allows."""
+        tasks = self._view.open_evictions().get(self._service.id, {}).values()
+        busy = sum(self._follow(task) for task in tasks if task.is_leaving)
+        queued = [task for task in tasks if not task.is_leaving]
+        if self._has_failed and self._policy.failure_action != "continue":
+            rest = (task for task in queued if evictions.is_queued(task, EvictionReason.REBALANCE))
+            for task in rest:
+                self.cancel(task, "another move of its service failed")
+            return
+        for task in queued:
+            if 0 < self._policy.parallelism <= busy or len(self._notes) >= _STEP:
+                break
+            busy += self._start(task)
+        for node_id, successor in self._placed:
+            self._nodes.loads[node_id].add_task(successor, -1)
+        if busy or self._notes or self._expects_room:
+            self.blocked.clear()
+
+    def commands(self) -> tuple[AnyCommand, ...]:
+        """The decision. A successor without a record would be stopped as one too many."""
+        version, tasks = self._service.spec_version, tuple(self._new)
+        create = CreateTasks(service_id=self._service.id, spec_version=version, tasks=tasks)
+        return (
+            *evictions.annotation_commands(self._notes),
+            *([create] if tasks else []),
+            *change_commands(self._changes),
+            *evictions.annotation_commands(self._inherited),
+        )
+
+    def cancel(self, task: Task, reason: str) -> None:
+        """Give a move up."""
+        target = host_name(self._view, eviction_of(task).target)
+        message = f"{slot_name(task)} did not move to {target}: {reason}"
+        self._notes.append(evictions.advance(task, EvictionState.CANCELLED, message))
+
+    def _finish(self, task: Task, message: str = "") -> None:
+        self._stop(task)
+        self._notes.append(evictions.advance(task, EvictionState.DONE, message))
+
+    def _stop(self, task: Task) -> None:
+        if task.is_active:
+            self._changes.append(shut_down(task.id))
+
+    def _has_passed(self, since: Instant, period: int) -> bool:
+        """Whether a period is over; it also is if the clock was set back to before it."""
+        if since <= self._now < since + period:
+            self.wake_at = earlier(self.wake_at, Instant(since + period))
+            return False
+        return True
+
+    # Moves that have started.
+
+    def _follow(self, task: Task) -> bool:
+        """Take a move further. Returns whether it counts for the parallelism."""
+        successor = self._view.task(eviction_of(task).successor)
+        if successor is not None and restart.ended_by_itself(successor):
+            self._fail(task, successor.status.err or "its successor ended")
+        elif successor is None or not successor.is_active:
+            if task.is_active:
+                self._fail(task, "its successor was stopped")
+            else:
+                self._finish(task)
+        elif successor.node_id in self._view.down_nodes():
+            self._stop(successor)
+            self._fail(task, "the node of its successor is down")
+        elif is_running(successor):
+            if self._has_passed(
+                successor.running_at, max(self._policy.delay, self._policy.monitor)
+            ):
+                self._finish(task)
+            return not self._has_passed(successor.running_at, self._policy.delay)
+        else:
+            self._await_start(task, successor)
+        return True
+
+    def _await_start(self, task: Task, successor: Task) -> None:
+        deadline = updater.progress_deadline(self._service, successor)
+        if updater.is_unschedulable(successor):
+            patience = RETRY_DELAY if self._nodes.policies.policy(task.service_id).affinity else 0
+            if not evictions.is_drained(self._view, task):
+                self._stop(successor)
+                self._fail(task, successor.status.err)
+            elif self._has_passed(successor.created_at, patience):
+                self._finish(
+                    task, f"{slot_name(task)} stops without a successor: {successor.status.err}"
+                )
+        elif deadline is not None and deadline <= self._now:
+            self._stop(successor)
+            self._fail(task, "its successor did not start in time")
+        else:
+            self.wake_at = earlier(self.wake_at, deadline)
+            if not self._policy.start_first and successor.status.state >= TaskState.READY:
+                self._stop(task)
+
+    def _fail(self, task: Task, reason: str) -> None:
+        if eviction_of(task).reason is EvictionReason.REBALANCE:
+            self._has_failed = True
+            self.cancel(task, reason)
+        elif task.is_active:
+            host = host_name(self._view, task.node_id)
+            message = f"{slot_name(task)} stays on {host} until a successor starts: {reason}"
+            self._notes.append(evictions.advance(task, EvictionState.QUEUED, message))
+        else:
+            self._finish(task)  # the restart policy has the slot now
+
+    # Moves that wait for their turn.
+
+    def _start(self, task: Task) -> bool:
+        """Start a move if that is possible now. Returns whether it counts for the parallelism."""
+        eviction = eviction_of(task)
+        if not task.is_active:
+            self._finish(task)
+            return False
+        others = (t for t in self._view.tasks_in_slot(task.slot_key) if t.id != task.id)
+        if eviction.reason is EvictionReason.REBALANCE:
+            return self._start_at_target(task, eviction.target)
+        if not evictions.is_drained(self._view, task):
+            self._notes.append(evictions.advance(task, EvictionState.CANCELLED))
+        elif not eviction.message or self._has_passed(eviction.at, RETRY_DELAY):
+            # An update may have started a successor already.
+            starting = next((t.id for t in others if t.is_active and not is_running(t)), "")
+            self._begin(task, starting or self._create(task), "another node")
+        return True
+
+    def _start_at_target(self, task: Task, target: str) -> bool:
+        load, source = self._nodes.loads.get(target), self._view.node(task.node_id)
+        is_available = load and load.node.schedulable and source and source.schedulable
+        if load is None or not is_available or self._obstacle:
+            self.cancel(task, self._obstacle or "one of the two nodes is not available")
+            return False
+        if not self._policy.start_first and self._starting:
+            return True
+        successor = replace(task, spec=self._service.spec.template, generic_resources=())
+        needs = scheduler.requirements(self._view, self._nodes.policies, successor)
+        if (reason := needs.failed_filter(load)) is not None:
+            self.blocked.append((task, explain([reason], needs.affinities)))
+            self._expects_room |= load.stopping > 0
+            self.wake_at = earlier(self.wake_at, Instant(self._now + SECOND))
+            return False
+        load.add_task(successor)
+        self._placed.append((target, successor))
+        ident, status = self._create(task), scheduler.assigned_status(self._now)
+        self._changes.append(TaskChange(id=ident, node_id=target, status=status))
+        self._begin(task, ident, load.node.hostname)
+        return True
+
+    @cached_property
+    def _starting(self) -> list[Task]:
+        """Some replicas that have a node and are down for another reason than a move."""
+        slots = map(self._view.tasks_in_slot, self._view.unsteady_slots(self._service.id))
+        tasks = (t for slot in slots if not any(other.is_leaving for other in slot) for t in slot)
+        return list(
+            islice((t for t in tasks if t.is_active and t.node_id and not is_running(t)), _STEP)
+        )
+
+    @cached_property
+    def _obstacle(self) -> str:
+        """Why the rebalance of this service cannot go on, or ""."""
+        if not self._policy.start_first and any(task.not_before for task in self._starting):
+            return "another task of its service has failed"
+        return pin_reason(self._service)
+
+    def _create(self, task: Task) -> str:
+        desired = TaskState.RUNNING if self._policy.start_first else TaskState.READY
+        self._new.append(NewTask(id=self._new_id(), slot=task.slot, desired=desired))
+        if task.usage is not None:
+            self._inherited.append(TaskAnnotation(id=self._new[-1].id, usage=task.usage))
+        return self._new[-1].id
+
+    def _begin(self, task: Task, successor: str, target: str) -> None:
+        message = f"{slot_name(task)} moves from {host_name(self._view, task.node_id)} to {target}"
+        started = replace(
+            eviction_of(task), state=EvictionState.STARTED, successor=successor, message=message
+        )
+        self._notes.append(evictions.record(task, started))

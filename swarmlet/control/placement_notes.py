@@ -1,0 +1,57 @@
+"""What ``service why`` and the dashboard say about the placement of a service."""
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from swarmlet.control.evictions import eviction_of
+from swarmlet.control.measured_use import expected_usage
+from swarmlet.control.policies import find_partner
+from swarmlet.control.restart import newest_attempt
+from swarmlet.model import placement
+from swarmlet.model.objects import EvictionReason, Service
+from swarmlet.model.sizes import format_bytes
+from swarmlet.state.store import StoreView
+
+_MAX_LINES: Final = 3
+_MAX_SLOTS: Final = 50
+
+
+def policy_notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The settings that count for a service, and those that cannot work."""
+    own, cluster = service.spec.labels, view.cluster.spec.labels if view.cluster else {}
+    settings = [
+        f"{label.name.removeprefix(placement.PREFIX)} "
+        + (own[label.name] if label.name in own else f"{cluster[label.name]} (cluster)")
+        for label in placement.GROUP.labels
+        if label.name in own or (label.name in cluster and label in placement.CLUSTER_LABELS)
+    ]
+    if not settings:
+        return
+    yield "; ".join(settings)
+    for label in placement.AFFINITY_LABELS:
+        for name in label.get(own, ()):
+            if find_partner(view, service, name) is None:
+                yield f"{label.name} names {name}, and there is no such service"
+    policy = placement.placement_policy(own, cluster)
+    if view.format < placement.FORMAT and (policy.measured or policy.priority):
+        yield placement.NEEDS_UPGRADE
+    elif policy.measured and (usage := expected_usage(view, service.id)):
+        cpus, memory = usage.nano_cpus / 1e9, format_bytes(usage.memory_bytes)
+        yield f"a task uses about {cpus:.2f} processors and {memory} of memory"
+
+
+def eviction_notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The moves under way, and the preemptions whose slots do not run again yet."""
+    tasks = view.open_evictions().get(service.id, {}).values()
+    yield from islice(filter(None, (eviction_of(task).message for task in tasks)), _MAX_LINES)
+    if queued := sum(not task.is_leaving for task in tasks):
+        yield f"{queued} of its tasks {'waits' if queued == 1 else 'wait'} to move"
+    yield from islice(_preemptions(view, service), _MAX_LINES)
+
+
+def _preemptions(view: StoreView, service: Service) -> Iterator[str]:
+    for key in islice(view.unsteady_slots(service.id), _MAX_SLOTS):
+        last = newest_attempt(task for task in view.tasks_in_slot(key) if task.node_id)
+        if last and last.eviction and last.eviction.reason is EvictionReason.PREEMPTION:
+            yield last.eviction.message

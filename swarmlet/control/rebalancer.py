@@ -1,0 +1,277 @@
+"""Plans the moves that bring running tasks to where a new deployment would put them.
+
+The planner moves tasks on a copy of the nodes' loads until no single move is an improvement. So a
+second plan is empty. The search ends because each move lowers a sum over the whole cluster, and
+raises none that counts more (docs/design/control.md).
+"""
+
+from collections import Counter, defaultdict
+from collections.abc import Generator, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.control import evictions, scheduler, updater
+from swarmlet.control.lost_nodes import is_down
+from swarmlet.control.nodeset import NodeInfo
+from swarmlet.control.policies import PolicyIndex
+from swarmlet.control.ranking import FULL, NodeRank, pack_order, rank_node, spread_levels
+from swarmlet.model import placement
+from swarmlet.model.constraints import node_attribute
+from swarmlet.model.objects import Eviction, EvictionReason, Service, Task, TaskState
+from swarmlet.model.specs import Resources
+from swarmlet.model.volume_labels import has_local_data
+from swarmlet.state.commands import AnyCommand
+from swarmlet.state.store import StoreView
+
+#: A plan fits into one proposal.
+MAX_MOVES: Final = 1_000
+
+#: The values that a node has for the spread preferences of a service.
+_Zone = tuple[str, ...]
+
+
+class PlannedMove(NamedTuple):
+    """A task, and the node for its successor."""
+
+    task: Task
+    target: str
+
+
+def pin_reason(service: Service) -> str:
+    """Why a rebalance leaves the tasks of a replicated service where they are, or ""."""
+    if not placement.REBALANCE.get(service.spec.labels, default=True):
+        return f"{placement.REBALANCE.name} is false"
+    if has_local_data(service.spec.task_template, service.spec.labels):
+        return "its data is local"
+    return "its update has not finished" if _is_updating(service) else ""
+
+
+def _is_updating(service: Service) -> bool:
+    return updater.in_progress(service) or updater.is_paused(service)
+
+
+def is_unsettled(view: StoreView, service: Service) -> bool:
+    """Whether a service is being updated, or has tasks that start or move."""
+    moving = view.open_evictions().get(service.id, {}).values()
+    if _is_updating(service) or any(task.is_active for task in moving):
+        return True
+    tasks = view.active_tasks(service.id) if view.unsteady_slots(service.id) else ()
+    return any(TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING for task in tasks)
+
+
+class RebalancePlan:
+    """A plan for some services; it is complete when :meth:`compute` is exhausted.
+
+    The state may change between its steps. The migrator checks each move again when it starts.
+    """
+
+    def __init__(self, view: StoreView, services: Iterable[Service]) -> None:
+        self.moves: list[PlannedMove] = []
+        #: Services that are left alone, with the reason; those of them that are so only for now.
+        self.skipped: dict[str, str] = {}
+        self.postponed: set[str] = set()
+        self.is_partial = False
+        self._view = view
+        self._services = [s for s in services if s.spec.replicas]
+
+    def compute(self) -> Iterator[None]:
+        """Plan in short steps."""
+        cluster = _ClusterModel(self._view)
+        yield from cluster.build()
+        searches = []
+        policy = cluster.policies.policy
+        for service in sorted(self._services, key=lambda s: (-policy(s.id).priority, s.spec.name)):
+            if tasks := self._movable_tasks(service, cluster):
+                searches.append(_ServiceSearch(self._view, cluster, service, tasks))
+            yield
+        count, before = 0, -1
+        while before < count < MAX_MOVES:
+            before = count
+            for search in searches:
+                while count < MAX_MOVES and (yield from search.improve()):
+                    count += 1
+        self.is_partial = count == MAX_MOVES
+        self.moves = [move for search in searches for move in search.net_moves()]
+
+    def _movable_tasks(self, service: Service, cluster: "_ClusterModel") -> list[Task]:
+        reason = pin_reason(service)
+        if is_unsettled(self._view, service):
+            self.postponed.add(service.id)
+            reason = reason or "some of its tasks are starting"
+        if reason:
+            self.skipped[service.spec.name] = reason
+            return []
+        return cluster.running[service.id]
+
+    def commands(self) -> tuple[AnyCommand, ...]:
+        """Queue the moves."""
+        reason = EvictionReason.REBALANCE
+        return evictions.annotation_commands(
+            [
+                evictions.record(task, Eviction(reason=reason, target=target))
+                for task, target in self.moves
+            ]
+        )
+
+
+class _ClusterModel:
+    """The nodes as they will be after the moves so far, and after all stops."""
+
+    def __init__(self, view: StoreView) -> None:
+        self.policies = PolicyIndex()
+        self.loads = {node.id: NodeInfo(node) for node in view.nodes() if not is_down(node)}
+        #: Tasks that run on active nodes, by service.
+        self.running = defaultdict[str, list[Task]](list)
+        #: By node: tasks that are spread, and tasks that are placed by measured use.
+        self.spread = Counter[str]()
+        self.measured = Counter[str]()
+        self._view = view
+
+    def build(self) -> Iterator[None]:
+        """Read the state in short steps."""
+        self.policies.update(self._view, (s.id for s in self._view.services()), cluster=True)
+        for load in self.loads.values():
+            yield
+            for task in self._view.tasks_on_node(load.node.id):
+                if task.is_active and task.status.state >= TaskState.ASSIGNED:
+                    self.add(load, task, 1)
+                    if load.node.schedulable and evictions.is_movable(task):
+                        self.running[task.service_id].append(task)
+
+    def add(self, load: NodeInfo, task: Task, sign: int) -> None:
+        """Put a task on a node, or with -1 take it off."""
+        policy = self.policies.policy(task.service_id)
+        load.add_task(task, sign)
+        self.spread[load.node.id] += sign * (not policy.pack)
+        self.measured[load.node.id] += sign * policy.measured
+
+
+class _Position(NamedTuple):
+    """How good a node is for a task; the lower the better."""
+
+    violates_affinity: bool
+    zone_counts: tuple[int, ...]
+    rank: NodeRank
+    node_id: str
+
+
+class _ServiceSearch:
+    """Finds the moves of one service."""
+
+    def __init__(
+        self, view: StoreView, cluster: _ClusterModel, service: Service, tasks: list[Task]
+    ) -> None:
+        self._cluster = cluster
+        self._policy = cluster.policies.policy(service.id)
+        used = [task.usage for task in tasks if task.usage]
+        peak = Resources(
+            nano_cpus=max((usage.nano_cpus for usage in used), default=0),
+            memory_bytes=max((usage.memory_bytes for usage in used), default=0),
+        )
+        #: What a target must have room for.
+        self._probe = replace(tasks[0], spec=service.spec.template, usage=peak)
+        self._needs = scheduler.requirements(view, cluster.policies, self._probe)
+        self._levels = spread_levels(self._probe)
+        self._tasks = defaultdict[str, list[Task]](list)
+        for task in tasks:
+            self._tasks[task.node_id].append(task)
+        self._moved: dict[str, PlannedMove] = {}
+        self._zone_counts = Counter[_Zone]()
+
+    def improve(self) -> Generator[None, None, bool]:
+        """Move the worst placed task that has a better node. Returns whether there was one."""
+        yield
+        targets = self._best_targets()
+        yield
+        sources = [self._source(node_id) for node_id, tasks in self._tasks.items() if tasks]
+        for source, task in sorted(filter(None, sources), reverse=True):
+            origin = self._zone(source.node_id)
+            options = (
+                _Position(
+                    violates_affinity=False,
+                    zone_counts=self._counts(zone, origin),
+                    rank=rank,
+                    node_id=node_id,
+                )
+                for zone, (rank, node_id) in targets.items()
+            )
+            if target := min((o for o in options if self._is_better(o, source)), default=None):
+                self._move(task, source.node_id, target.node_id)
+                return True
+            if len(targets) > 1:
+                yield
+        return False
+
+    def _best_targets(self) -> dict[_Zone, tuple[NodeRank, str]]:
+        """The best node with room in each zone. Also counts the tasks of the zones."""
+        best: dict[_Zone, tuple[NodeRank, str]] = {}
+        self._zone_counts.clear()
+        for node_id, load in self._cluster.loads.items():
+            zone = self._zone(node_id)
+            for depth in range(len(zone)):
+                self._zone_counts[zone[: depth + 1]] += load.services.get(self._probe.service_id, 0)
+            is_measured = self._policy.measured or self._cluster.measured[node_id]
+            if is_measured and load.utilization(self._probe) > FULL:
+                continue
+            if self._needs.failed_filter(load) is None:
+                option = rank_node(load, self._probe, self._policy, self._needs.affinities), node_id
+                best[zone] = min(option, best.get(zone, option))
+        return best
+
+    def _source(self, node_id: str) -> tuple[_Position, Task] | None:
+        """The task that would leave a node, unless others there depend on it."""
+        load, zone = self._cluster.loads[node_id], self._zone(node_id)
+        task = max(self._tasks[node_id], key=lambda t: (_size(t), t.id in self._moved, t.slot))
+        load.add_task(task, -1)
+        violates = self._needs.failed_affinity_filter(load) is not None
+        rank = rank_node(load, task, self._policy, self._needs.affinities)
+        load.add_task(task)
+        if rank.affinity[0] < 0:
+            return None
+        if self._policy.pack:  # a move to a node that is emptier now frees nothing
+            rank = rank._replace(load=pack_order(load))
+        return _Position(violates, self._counts(zone, zone), rank, node_id), task
+
+    def _is_better(self, target: _Position, source: _Position) -> bool:
+        if target.node_id == source.node_id or target[:-1] >= source[:-1]:
+            return False
+        if self._policy.pack or (target[:2], target.rank[:-1]) != (source[:2], source.rank[:-1]):
+            return True
+        # Only the load differs. If packed tasks counted here, they would chase this one for ever.
+        return self._cluster.spread[target.node_id] < self._cluster.spread[source.node_id] - 1
+
+    def _zone(self, node_id: str) -> _Zone:
+        if not self._levels:
+            return ()
+        return tuple(node_attribute(key, self._cluster.loads[node_id].node) for key in self._levels)
+
+    def _counts(self, zone: _Zone, origin: _Zone) -> tuple[int, ...]:
+        """The tasks in a zone at each level, after one has left ``origin``."""
+        depths = range(1, len(zone) + 1)
+        return tuple(self._zone_counts[zone[:n]] - (zone[:n] == origin[:n]) for n in depths)
+
+    def _move(self, task: Task, source: str, target: str) -> None:
+        self._cluster.add(self._cluster.loads[source], task, -1)
+        self._cluster.add(self._cluster.loads[target], task, 1)
+        self._tasks[source].remove(task)
+        self._tasks[target].append(task)
+        self._moved[task.id] = PlannedMove(task, target)
+
+    def net_moves(self) -> Iterator[PlannedMove]:
+        """The moves without detours: no task leaves a node to which an equal one comes."""
+        by_size = defaultdict[tuple[int, int], list[PlannedMove]](list)
+        for move in self._moved.values():
+            by_size[_size(move.task)].append(move)
+        for moves in by_size.values():
+            targets, leaving = [move.target for move in moves], list[Task]()
+            for task, _ in moves:
+                if task.node_id in targets:
+                    targets.remove(task.node_id)
+                else:
+                    leaving.append(task)
+            yield from map(PlannedMove, leaving, targets)
+
+
+def _size(task: Task) -> tuple[int, int]:
+    return (task.usage.nano_cpus, task.usage.memory_bytes) if task.usage else (0, 0)

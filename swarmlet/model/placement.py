@@ -1,0 +1,196 @@
+"""The labels of services and of the cluster that decide where tasks run (docs/placement.md)."""
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.quantities import parse_bool, parse_duration
+from swarmlet.model.sizes import quote_input
+
+if TYPE_CHECKING:
+    from swarmlet.model.specs import ServiceSpec
+
+PREFIX: Final = "swarmlet.placement."
+MAX_ITEMS: Final = 8
+MAX_PRIORITY: Final = 1_000_000
+
+#: The replicated format that moves, preemption and measured use need.
+FORMAT: Final = 6
+NEEDS_UPGRADE: Final = (
+    "rebalancing, preemption and measured use wait until all managers are upgraded"
+)
+
+
+def _parse_list(text: str) -> tuple[str, ...]:
+    if text.count(",") >= MAX_ITEMS:
+        raise ValueError(f"at most {MAX_ITEMS} items are allowed")
+    return tuple(dict.fromkeys(item.strip() for item in text.split(",")))
+
+
+def _parse_services(text: str) -> tuple[str, ...]:
+    names = _parse_list(text)
+    if not all(re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", name) for name in names):
+        raise ValueError(f"service names such as db,cache are wanted, not {quote_input(text)}")
+    return names
+
+
+def _parse_preferences(text: str) -> tuple[str, ...]:
+    from swarmlet.model.constraints import constraint_problems  # noqa: PLC0415 - loads msgspec
+
+    expressions = () if text == "none" else _parse_list(text)
+    for expression in expressions:
+        if constraint_problems([expression]):
+            raise ValueError(
+                f"a constraint such as node.labels.speed==fast is wanted, "
+                f"not {quote_input(expression)}"
+            )
+    return expressions
+
+
+def _parse_priority(text: str) -> int:
+    if not re.fullmatch(r"[-+]?[0-9]{1,7}", text) or abs(int(text)) > MAX_PRIORITY:
+        raise ValueError(
+            f"a whole number from -{MAX_PRIORITY} to {MAX_PRIORITY} is wanted, "
+            f"not {quote_input(text)}"
+        )
+    return int(text)
+
+
+def _parse_delay(text: str) -> int | None:
+    return None if text == "off" else parse_duration(text)
+
+
+def _services_label(key: str, help_: str) -> ServiceLabel[tuple[str, ...]]:
+    return ServiceLabel(PREFIX + key, _parse_services, f"--{key}", "SERVICES", help_)
+
+
+STRATEGY: Final = ServiceLabel(
+    "swarmlet.placement.strategy",
+    one_of("spread", "pack"),
+    "--placement-strategy",
+    "spread|pack",
+    "Use as many nodes as possible, or as few.",
+)
+PREFER: Final = ServiceLabel(
+    "swarmlet.placement.prefer",
+    _parse_preferences,
+    "--prefer-nodes",
+    "CONSTRAINTS",
+    "Nodes to fill first, in order, separated by commas; or none.",
+)
+RESOURCES: Final = ServiceLabel(
+    "swarmlet.placement.resources",
+    one_of("reserved", "measured"),
+    "--placement-resources",
+    "reserved|measured",
+    "Place tasks by their reservations, or also by what they use.",
+)
+AFFINITY: Final = _services_label("affinity", "Run only on nodes that run these services.")
+ANTI_AFFINITY: Final = _services_label("anti-affinity", "Never share a node with these services.")
+SOFT_AFFINITY: Final = _services_label("soft-affinity", "Prefer nodes that run these services.")
+SOFT_ANTI_AFFINITY: Final = _services_label(
+    "soft-anti-affinity", "Avoid nodes that run these services."
+)
+PRIORITY: Final = ServiceLabel(
+    "swarmlet.placement.priority",
+    _parse_priority,
+    "--priority",
+    "N",
+    "If no node has room, stop tasks of a lower priority (default 0).",
+)
+REBALANCE: Final = ServiceLabel(
+    "swarmlet.placement.rebalance",
+    parse_bool,
+    "--rebalance",
+    help="Let a rebalance move the tasks.",
+)
+REBALANCE_AFTER: Final = ServiceLabel(
+    "swarmlet.placement.rebalance-after",
+    _parse_delay,
+    "--rebalance-after",
+    "TIME|off",
+    "Rebalance so long after a node becomes available.",
+)
+
+#: Labels of the cluster. The first three are defaults for its services.
+CLUSTER_LABELS: Final[tuple[ServiceLabel[Any], ...]] = (
+    STRATEGY,
+    PREFER,
+    RESOURCES,
+    REBALANCE_AFTER,
+)
+AFFINITY_LABELS: Final = (AFFINITY, ANTI_AFFINITY, SOFT_AFFINITY, SOFT_ANTI_AFFINITY)
+
+
+class PlacementPolicy(NamedTuple):
+    """What the labels ask for one service. Other services are named as the user wrote them."""
+
+    pack: bool = False
+    prefer: tuple[str, ...] = ()
+    measured: bool = False
+    priority: int = 0
+    affinity: tuple[str, ...] = ()
+    anti_affinity: tuple[str, ...] = ()
+    soft_affinity: tuple[str, ...] = ()
+    soft_anti_affinity: tuple[str, ...] = ()
+
+
+DEFAULT_POLICY: Final = PlacementPolicy()
+
+
+def placement_policy(labels: Mapping[str, str], cluster: Mapping[str, str]) -> PlacementPolicy:
+    """The policy of a service with these labels, in a cluster with those."""
+    return PlacementPolicy(
+        pack=(STRATEGY.read(labels) or STRATEGY.read(cluster)) == "pack",
+        prefer=PREFER.get(labels, PREFER.get(cluster, ())),
+        measured=(RESOURCES.read(labels) or RESOURCES.read(cluster)) == "measured",
+        priority=PRIORITY.get(labels, 0),
+        affinity=AFFINITY.get(labels, ()),
+        anti_affinity=ANTI_AFFINITY.get(labels, ()),
+        soft_affinity=SOFT_AFFINITY.get(labels, ()),
+        soft_anti_affinity=SOFT_ANTI_AFFINITY.get(labels, ()),
+    )
+
+
+def placement_labels(labels: Mapping[str, str]) -> dict[str, str]:
+    """Only the labels that concern placement."""
+    return {name: value for name, value in labels.items() if name.startswith(PREFIX)}
+
+
+def full_names(spec: "ServiceSpec", name: str) -> tuple[str, ...]:
+    """What a name in the labels of a service may mean: first a service of the same stack."""
+    stack = spec.labels.get(STACK_LABEL)
+    return (f"{stack}_{name}", name) if stack else (name,)
+
+
+def cluster_label_problems(labels: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """The malformed labels of a cluster, each with the reason."""
+    for label in CLUSTER_LABELS:
+        if label.name in labels:
+            try:
+                label.parse(labels[label.name])
+            except ValueError as exc:
+                yield label.name, str(exc)
+
+
+def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    policy = placement_policy(spec.labels, {})
+    for label in (AFFINITY, SOFT_AFFINITY):
+        for name in label.get(spec.labels, ()):
+            if spec.name in full_names(spec, name):
+                yield label.name, f"{name} is this service; strategy pack keeps its tasks together"
+            elif name in policy.anti_affinity + policy.soft_anti_affinity:
+                yield label.name, f"{name} is also in an anti-affinity; remove one of the two"
+
+
+def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    for name in (STRATEGY.name, PREFER.name):
+        if spec.is_global and name in spec.labels:
+            yield name, "has no effect on a global service"
+
+
+GROUP: Final = LabelGroup(
+    (STRATEGY, PREFER, RESOURCES, *AFFINITY_LABELS, PRIORITY, REBALANCE), _problems, _warnings
+)

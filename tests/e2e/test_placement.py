@@ -1,0 +1,62 @@
+"""Rebalancing, drains and preemption on real hosts."""
+
+import pytest
+
+from tests.e2e.cluster import eventually
+from tests.e2e.test_mesh import answer
+from tests.e2e.visitor import Visitors
+
+pytestmark = [pytest.mark.netns, pytest.mark.docker]
+
+#: Managers and workers of its playground.
+HOSTS = (1, 1)
+
+SERVER = ("sh", "-c", "echo a b > /tmp/index.html; exec httpd -f -p 80 -h /tmp")
+WEB = (
+    *("--init", "--publish=8080:80", "--update-order=start-first", "--update-monitor=1s"),
+    *("--health-cmd=wget -q -O /dev/null http://127.0.0.1/", "--health-interval=500ms"),
+    "--health-retries=50",
+)
+
+
+def test_a_drain_and_a_rebalance_lose_no_request(cluster):
+    cluster.docker("m1", "node", "update", "--availability=pause", "m1")
+    cluster.create("web", "--replicas=2", *WEB, command=SERVER)
+    cluster.wait_running("web", 2)
+    cluster.swarmlet("m1", "node", "activate", "m1")
+    eventually(lambda: answer(cluster.address("m1"), 8080), "web answers")
+    with Visitors([], f"{cluster.address('m1')}:8080") as visitors:
+        cluster.swarmlet("m1", "node", "drain", "--wait", "w1")
+        cluster.swarmlet("m1", "node", "activate", "w1")
+        plan = cluster.swarmlet("m1", "rebalance", "--dry-run").stdout
+        assert plan.split()[4:] == ["web.2", "m1", "w1", "start-first"]
+        assert cluster.places("web") == {"m1": 2}
+        assert cluster.swarmlet("m1", "rebalance").stdout == plan
+        assert cluster.places("web") == {"m1": 1, "w1": 1}
+        assert "Nothing to move" in cluster.swarmlet("m1", "rebalance").stderr
+    assert visitors.answered
+    assert visitors.failures == []
+
+
+def test_the_settings_of_the_cluster_survive_the_stock_client_and_move_tasks(cluster, defer):
+    defer(cluster.swarmlet, "m1", "update", "--prefer-nodes=", "--rebalance-after=off")
+    cluster.swarmlet(
+        "m1", "update", "--prefer-nodes=node.labels.speed==fast", "--rebalance-after=1s"
+    )
+    cluster.docker("m1", "swarm", "update", "--task-history-limit=4")
+    cluster.create("web", "--replicas=2")
+    cluster.wait_running("web", 2)
+    cluster.docker("m1", "node", "update", "--label-add=speed=fast", "w1")
+    eventually(lambda: cluster.places("web") == {"w1": 2}, "both tasks run on the fast node")
+
+
+def test_a_task_preempts_another_with_an_event(cluster):
+    cpus = cluster.nodes()["w1"]["Description"]["Resources"]["NanoCPUs"] // 10**9
+    whole_node = (f"--reserve-cpu={cpus}", "--constraint=node.hostname==w1")
+    cluster.create("batch", *whole_node)
+    cluster.wait_running("batch", 1)
+    cluster.create("shop", *whole_node, "--label=swarmlet.placement.priority=10")
+    cluster.wait_running("shop", 1)
+    message = "batch.1 (priority 0) is preempted on w1 by shop.1 (priority 10)"
+    assert message in cluster.docker("m1", "events", "--since=10m", "--until=0s").stdout
+    assert message in cluster.swarmlet("m1", "service", "why", "batch", check=False).stdout

@@ -1,0 +1,40 @@
+"""rebalance, and the placement options of update."""
+
+from swarmlet.cli.errors import DidNotConverge
+
+MOVE = {"ID": "t1", "Name": "web.2", "From": "m1", "To": "w1", "Order": "stop-first"}
+PLAN = {"Moves": [MOVE], "Skipped": {"db": "its data is local"}, "Partial": False}
+
+
+def test_a_dry_run_shows_the_moves_and_what_stays(api, cli):
+    api.on("POST /swarmlet/rebalance", PLAN)
+    result = cli("rebalance", "--dry-run", "web")
+    assert api.sent("POST /swarmlet/rebalance")[0].body == {"Services": ["web"], "DryRun": True}
+    assert result.out.split()[4:] == ["web.2", "m1", "w1", "stop-first"]
+    assert result.err == "db stays: its data is local\n1 task would move.\n"
+
+
+def test_a_cancelled_move_fails_the_command_with_its_reason(api, cli):
+    cancelled = {"t0": "an earlier failure", "t1": "no such image"}
+    answers = iter([{"Open": ["t1"], "Cancelled": {}}, {"Open": [], "Cancelled": cancelled}])
+    api.on("POST /swarmlet/rebalance", PLAN)
+    api.on("GET /swarmlet/rebalance", lambda _: next(answers))
+    result = cli("rebalance")
+    assert result.status == DidNotConverge.exit_status
+    assert "no such image" in result.err
+    assert "earlier" not in result.err
+
+
+def test_wrong_options_reach_no_daemon(api, cli):
+    assert cli("rebalance", "--cancel", "web").status == 2
+    assert cli("update", "--rebalance-after", "soon").status == 2
+    assert not api.requests
+
+
+def test_update_sets_and_removes_labels(api, cli):
+    labels = {"a": "", "swarmlet.placement.prefer": "none"}
+    api.on("GET /swarm", {"Spec": {"Labels": labels}, "Version": {"Index": 1}})
+    api.on("POST /swarm/update", {})
+    cli("update", "--placement-strategy=pack", "--prefer-nodes=")
+    (sent,) = api.sent("POST /swarm/update")
+    assert sent.body["Labels"] == {"a": "", "swarmlet.placement.strategy": "pack"}

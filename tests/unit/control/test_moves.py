@@ -1,0 +1,207 @@
+"""Rebalancing and drains: what moves, at which pace, and what happens if a move fails."""
+
+import pytest
+from swarmlet.clock import SECOND
+from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.specs import Placement, UpdateConfig
+
+from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume
+from tests.fakes.world import a_job, a_node, a_service
+
+
+def lopsided(replicas=4, **options):
+    """All tasks run on n0, and n1 has just joined."""
+    world = PlacementWorld(1)
+    world.deploy(replicas=replicas, **options)
+    world.nodes(a_node("n1"))
+    return world
+
+
+@pytest.mark.parametrize("drain", [False, True], ids=["rebalance", "drain"])
+@pytest.mark.parametrize(("order", "least", "most"), [("start-first", 6, 8), ("stop-first", 4, 6)])
+def test_moves_keep_order_and_parallelism_under_changing_leaders(drain, order, least, most):
+    world = lopsided(6, update=UpdateConfig(parallelism=2, order=order))
+    world.history_limit(0)
+    if drain:
+        world.drain("n0")
+    else:
+        world.ok(*world.plan().commands())
+    counts = set()
+    for _ in range(10):
+        for step in (world.settle, world.obey, world.elect):
+            step()
+            counts.add(world.places().total())
+    assert (min(counts), max(counts)) == (least, most)
+    assert world.places() == ({"n1": 6} if drain else {"n0": 3, "n1": 3})
+
+
+@pytest.mark.parametrize(("seconds", "moved"), [(59, 1), (60, 2), (-3600, 2)])
+def test_the_next_move_waits_for_the_delay(seconds, moved):
+    world = lopsided(6, update=UpdateConfig(parallelism=1, delay=60 * SECOND))
+    world.ok(*world.plan().commands())
+    world.run()
+    world.pass_time(seconds)
+    world.elect()
+    world.run()
+    assert world.places()["n1"] == moved
+
+
+def test_local_data_jobs_and_services_that_opt_out_stay():
+    world = PlacementWorld(1)
+    world.service(with_volume(a_service("db")))
+    world.service(a_job("job"))
+    world.deploy(labels=policy(rebalance="false"))
+    world.nodes(a_node("n1"))
+    plan = world.plan()
+    assert not plan.moves
+    assert plan.skipped == {
+        "name-db": "its data is local",
+        "name-web": "swarmlet.placement.rebalance is false",
+    }
+
+
+def test_single_replicas_spread_and_pack_again():
+    world = PlacementWorld(1)
+    for name in "abcd":
+        world.deploy(name, replicas=1)
+    world.nodes(a_node("n1"))
+    for strategy, expected in (("spread", {2}), ("pack", {0, 4})):
+        world.configure(strategy=strategy)
+        assert len(world.plan().moves) == 2
+        world.rebalance()
+        assert sum(world.places(name)["n0"] for name in "abcd") in expected
+
+
+@pytest.mark.parametrize("update", [None, START_FIRST])
+def test_a_node_without_the_image_costs_no_replica_and_ends_the_rebalance(update):
+    world = lopsided(update=update)
+    world.ok(*world.plan().commands())
+    world.settle()
+    (successor,) = world.store.tasks_on_node("n1")
+    world.report(successor.id, TaskState.REJECTED, err="no such image")
+    world.finish_moves()
+    assert world.places() == {"n0": 4}
+    assert world.events() == [
+        "name-web.4 moves from host-n0 to host-n1",
+        "name-web.4 did not move to host-n1: no such image",
+        "name-web.3 did not move to host-n1: another move of its service failed",
+    ]
+
+
+def test_a_move_whose_room_was_taken_is_cancelled():
+    world = lopsided(2, cpus=1)
+    plan = world.plan()
+    world.deploy("big", replicas=1, cpus=8)
+    world.ok(*plan.commands())
+    world.finish_moves()
+    assert "insufficient resources" in world.events()[0]
+
+
+@pytest.mark.parametrize("update", [None, START_FIRST])
+def test_an_update_takes_over_from_a_rebalance(update):
+    world = lopsided(update=update)
+    world.ok(*world.plan().commands())
+    world.settle()
+    world.update(a_service(replicas=4, image="app:2", update=update))
+    assert world.finish().state is UpdateState.COMPLETED
+    assert [task.spec.container.image for task in world.wanted()] == ["app:2"] * 4
+    assert not world.store.open_evictions()
+
+
+def test_a_late_plan_does_not_restart_a_move():
+    world = lopsided(2)
+    commands = world.plan().commands()
+    for _ in range(2):
+        world.ok(*commands)
+        world.settle()
+    assert len(world.store.tasks_on_node("n1")) == 1
+
+
+def test_a_drain_keeps_a_task_and_tries_other_nodes_while_successors_fail():
+    world = lopsided(1, update=START_FIRST, labels=policy(prefer="node.id==n1"))
+    world.nodes(a_node("n2"))
+    world.drain("n0")
+    for _ in range(5):
+        world.settle()
+        (successor,) = (task for task in world.wanted() if task.node_id == "n1")
+        world.report(successor.id, TaskState.REJECTED, err="no image")
+        world.run()
+        assert "name-web.1 stays on host-n0 until a successor starts: no image" in world.notes()
+        world.pass_time(5)
+    world.finish_moves()
+    assert world.places() == {"n2": 1}
+
+
+def test_a_drain_empties_its_node_even_if_no_other_has_room():
+    world = PlacementWorld(2)
+    world.deploy(replicas=2, update=START_FIRST, placement=Placement(max_replicas=1))
+    world.drain("n0")
+    world.run()
+    assert world.places() == {"n1": 1}
+    assert "stops without a successor" in world.events()[-1]
+
+
+def test_a_drain_moves_a_pair_with_an_affinity_without_a_gap():
+    world = PlacementWorld(1)
+    world.deploy(replicas=1, update=START_FIRST)
+    world.deploy("api", replicas=1, update=START_FIRST, labels=policy(affinity="name-web"))
+    world.nodes(a_node("n1"), a_node("n2"))
+    world.drain("n0")
+    world.settle()
+    assert world.places("api") == {"n0": 1}
+    world.run()
+    assert world.places("api") == world.places() != {"n0": 1}
+
+
+def test_a_drain_ends_when_its_node_is_activated():
+    world = lopsided(update=START_FIRST)
+    world.drain("n0")
+    world.settle()
+    world.nodes(a_node("n0"))
+    world.finish_moves()
+    assert world.places() == {"n0": 3, "n1": 1}
+
+
+def test_all_tasks_of_a_draining_node_are_replaced_at_once_when_it_fails():
+    world = lopsided(update=START_FIRST)
+    world.drain("n0")
+    world.settle()
+    world.node_state("n0", NodeState.DOWN)
+    world.settle()
+    assert [task.node_id for task in world.wanted()] == ["n1"] * 4
+
+
+@pytest.mark.parametrize("new_leader", [False, True])
+def test_the_cluster_rebalances_by_itself_after_its_delay(new_leader):
+    world = PlacementWorld(1)
+    world.configure(rebalance_after="1m")
+    world.deploy(replicas=4)
+    world.pass_time(60)
+    world.run()
+    world.nodes(a_node("n1"))
+    if new_leader:
+        world.elect()
+    for seconds, moved in ((0, 0), (59, 0), (1, 2)):
+        world.pass_time(seconds)
+        world.finish_moves()
+        assert world.places()["n1"] == moved
+    assert world.timers.wake_at is None
+
+
+def test_a_service_that_is_starting_is_rebalanced_later():
+    world = PlacementWorld(1)
+    world.configure(rebalance_after="0")
+    world.service(a_service(replicas=2))
+    world.settle()
+    world.nodes(a_node("n1"))
+    world.run()
+    assert world.places() == {"n0": 2}
+    world.pass_time(10)
+    world.finish_moves()
+    assert world.places() == {"n0": 1, "n1": 1}
+
+
+def test_without_the_setting_nothing_moves_and_no_timer_runs():
+    world = lopsided()
+    world.run()
+    assert (world.places(), world.timers.wake_at) == ({"n0": 4}, None)
