@@ -27,10 +27,12 @@ from swarmlet.control import dirty, schedules
 from swarmlet.control.base_reconciler import BaseReconciler
 from swarmlet.control.decision import Decision, DirtyKey, build_decision, earlier
 from swarmlet.control.nodeset import host_ports
+from swarmlet.control.ranking import preference_rank
 from swarmlet.control.reconciler import ServiceReconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotRank
 from swarmlet.model.objects import Task
+from swarmlet.model.placement import placement_policy
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import AnyCommand, CreateTasks
 from swarmlet.state.placement import JobSlots
@@ -139,10 +141,10 @@ class _ReplicatedReconciler(ServiceReconciler):
         self.cutoff = (SlotRank.DISPLACED, 0, "")
         if missing > 0:
             self._fill_empty(missing)
-        # What does not run goes first, then from the fullest nodes.
+        # What does not run goes first.
         order = chain(
             reversed(index.positions(SlotCondition.STARTING)),
-            _pick_from_busiest_nodes(index.running),
+            self._running_surplus(),
         )
         surplus = list(islice(order, max(0, min(-missing, self.limit))))
         # A lost slot beyond the cutoff would be one too many when its node is back.
@@ -151,6 +153,20 @@ class _ReplicatedReconciler(ServiceReconciler):
         for position in surplus:
             self.remove_slot(index.at(position).key)
         return -missing <= self.limit
+
+    def _running_surplus(self) -> Iterator[SlotPosition]:
+        """Running slots, in the reverse of the order in which the scheduler fills nodes."""
+        cluster = self.view.cluster
+        policy = placement_policy(self.service.spec.labels, cluster.spec.labels if cluster else {})
+        tiers: dict[int, dict[str, list[SlotPosition]]] = {}
+        for node_id, slots in self.index.running.items():
+            tiers.setdefault(preference_rank(policy, self.view.node(node_id)), {})[node_id] = slots
+        for _, running in sorted(tiers.items(), reverse=True):
+            if policy.pack:
+                for slots in sorted(running.values(), key=lambda s: (-len(s), s), reverse=True):
+                    yield from reversed(slots)
+            else:
+                yield from _pick_from_busiest_nodes(running)
 
     def _fill_empty(self, missing: int) -> None:
         """Take so many empty slots into the service, by rank and number."""

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from swarmlet.control.nodeset import NodeInfo
 from swarmlet.control.policies import NO_AFFINITIES, Affinities
 from swarmlet.model.constraints import node_matches
-from swarmlet.model.objects import Task
+from swarmlet.model.objects import Node, Task
 from swarmlet.model.placement import PlacementPolicy
 
 #: By measured use, a node is full from this share of its processors or its memory on.
@@ -33,16 +33,22 @@ def rank_node(
     load: NodeInfo, task: Task, policy: PlacementPolicy, affinities: Affinities
 ) -> NodeRank:
     """Rank a node that does not count the task yet."""
-    node = load.node
     share = load.utilization(task) if policy.measured else 0.0
-    met = (index for index, rule in enumerate(policy.prefer) if node_matches((rule,), node))
     return NodeRank(
         share if share > FULL else 0.0,
         (0, 0) if affinities is NO_AFFINITIES else affinities.cost(task.service_id, load.services),
-        next(met, len(policy.prefer)),
+        preference_rank(policy, load.node),
         0 if policy.pack else load.services.get(task.service_id, 0),
         pack_order(load) if policy.pack else (round(share, 1), load.tasks),
     )
+
+
+def preference_rank(policy: PlacementPolicy, node: Node | None) -> int:
+    """The position of the first preference that a node meets."""
+    for index, rule in enumerate(policy.prefer):
+        if node is not None and node_matches((rule,), node):
+            return index
+    return len(policy.prefer)
 
 
 def pack_order(load: NodeInfo) -> tuple[int, ...]:

@@ -121,7 +121,7 @@ def _tasks_being_replaced(view: StoreView, waiting: Iterable[Task]) -> list[Task
         other
         for task in waiting
         for other in view.tasks_in_slot(task.slot_key)
-        if other.is_active and other.node_id and other.status.state >= TaskState.ASSIGNED
+        if other.node_id and other.is_active and other.status.state >= TaskState.ASSIGNED
     ]
 
 
@@ -196,9 +196,9 @@ class _SchedulingPass:
         return [t if t.usage or t.nominated_node else replace(t, usage=usage) for t in group]
 
     def _place(self, group: list[Task], needs: TaskRequirements) -> None:
-        unpinned = []
+        unpinned, has_mounts = [], bool(group[0].spec.container.mounts)
         for task in group:
-            data_node, wait = volumes.affinity(self._view, task)
+            data_node, wait = volumes.affinity(self._view, task) if has_mounts else ("", "")
             if task.nominated_node:
                 is_allowed = not wait and (task.node_id or data_node) in {"", task.nominated_node}
                 self._schedule_nominated(task, needs, is_allowed=is_allowed)
@@ -252,7 +252,7 @@ class _SchedulingPass:
         tree = self._tree(tasks[0], needs, reasons)
         unplaced: list[Task] = []
         for task in tasks:
-            if not self._has_addresses(task):
+            if task.attachments and not self._has_addresses(task):
                 continue
             load = None if unplaced else tree.resolve(task)
             if load is not None:

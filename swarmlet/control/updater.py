@@ -376,7 +376,8 @@ def scheduling_priority(view: StoreView, task: Task) -> tuple[bool, int]:
     service = view.service(task.service_id)
     if service is not None and service.is_canary(task):
         return (True, 1)
-    last = replaced_task(view, view.tasks_in_slot(task.slot_key))
+    attempts = view.tasks_in_slot(task.slot_key)
+    last = replaced_task(view, attempts) if len(attempts) > 1 else None
     return (True, 0) if last is None else (False, -last.version)
 
 

@@ -43,6 +43,14 @@ def test_preferred_nodes_fill_in_order():
     assert world.places() == {"n2": 2, "n0": 1}
 
 
+@pytest.mark.parametrize("labels", [policy(strategy="pack"), policy(prefer="node.id==n0")])
+def test_a_scale_down_frees_the_node_that_was_filled_last(labels):
+    world = PlacementWorld(2)
+    for replicas in (3, 2):
+        world.deploy(replicas=replicas, cpus=4, labels=labels)
+    assert world.places() == {"n0": 2}
+
+
 def test_an_affinity_waits_for_its_service_and_names_it():
     world = PlacementWorld()
     world.deploy(replicas=2, labels=policy(affinity="name-db"))
