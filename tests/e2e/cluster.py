@@ -50,6 +50,7 @@ def eventually(
     deadline = time.monotonic() + within
     trouble = ""
     while True:
+        asked_at = time.monotonic()
         try:
             found: T | None = claim()
             trouble = f"it is {found!r}"
@@ -61,7 +62,8 @@ def eventually(
         if time.monotonic() > deadline:
             view = seen() if seen is not None else ""
             pytest.fail(f"not within {within:g} s: {what}; {trouble}\n{view}")
-        time.sleep(0.1)
+        # A costly question must leave the processor to what it waits for.
+        time.sleep(min(max(0.1, time.monotonic() - asked_at), 0.5))
 
 
 class Cluster:
@@ -263,7 +265,10 @@ class Cluster:
     def remove(self, *services: str, host: str = "m1") -> None:
         """Remove services, and wait until no container of them is left."""
         self.docker(host, "service", "rm", *services)
-        for service in services:
+        remaining = self.containers(running=False)
+        names = {container["Labels"]["com.docker.swarm.service.name"] for container in remaining}
+        # Tests of writes leave hundreds of services that never had a container.
+        for service in names.intersection(services):
             self.wait_no_containers(service)
 
     def remove_all(self, host: str = "m1") -> None:

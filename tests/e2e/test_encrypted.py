@@ -11,7 +11,7 @@ from typing import Final, Self
 import pytest
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
-from tests.e2e.test_overlay import SERVER, answer_of, run_in
+from tests.e2e.test_overlay import SERVER, answer_of, servers
 
 pytestmark = [
     pytest.mark.netns,
@@ -77,13 +77,7 @@ def ask_all(cluster: Cluster, service: str, text: str) -> bool:
     wanted = {c["Id"][:12] for c in found}
     for at in range(len(found)):
         url = f"http://{service}/cgi-bin/who?{text}"
-        answers = {
-            run_in(cluster, service, "timeout", "5", "wget", "-q", "-O", "-", url, at=at)
-            .strip()
-            .rpartition(" ")[2]
-            for _ in range(8)
-        }
-        if not wanted <= answers:
+        if not wanted <= set(servers(cluster, service, url, times=8, at=at)):
             return False
     return True
 

@@ -47,7 +47,7 @@ class Neighbours:
         self._run("victim", *serving("victim"))
         [place] = cluster.inspect("m1", "victim")["NetworkSettings"]["Networks"].values()
         self.address, self.mac = place["IPAddress"], place["MacAddress"]
-        eventually(lambda: self.ask() == "victim", "the victim answers")
+        eventually(lambda: self.ask() == ["victim"], "the victim answers")
         eventually(lambda: self.mac in taken(cluster), "it is known who the victim is")
 
     def _run(self, name: str, *words: str) -> None:
@@ -55,10 +55,10 @@ class Neighbours:
         variables = ("-e", f"GW={self.gateway}")
         self.cluster.docker("m1", "run", "-d", *options, *variables, IMAGE, *words)
 
-    def ask(self) -> str:
+    def ask(self, times: int = 1) -> list[str]:
         question = f"printf 'GET / HTTP/1.0\\r\\n\\r\\n' | nc -w 3 {self.address} 80 | tail -n 1"
-        words = ("exec", "asker", "sh", "-c", question)
-        return self.cluster.engine("m1", *words, check=False).stdout.strip()
+        words = ("exec", "asker", "sh", "-c", f"for _ in $(seq {times}); do {question}; done")
+        return self.cluster.engine("m1", *words, check=False).stdout.split()
 
     def rob(self, kind: str, theft: str) -> str:
         """Start the thief; returns its container."""
@@ -95,9 +95,9 @@ def test_a_thief_gets_nothing_of_its_neighbours(neighbours, kind, theft):
     cluster = neighbours.cluster
     thief = neighbours.rob(kind, theft)
     eventually(partial(neighbours.is_robbed, thief), "the thief has done it")
-    assert [neighbours.ask() for _ in range(ASKED)] == ["victim"] * ASKED
+    assert neighbours.ask(ASKED) == ["victim"] * ASKED
     eventually(lambda: is_well(cluster), "the kernel is as planned")
-    assert [neighbours.ask() for _ in range(ASKED)] == ["victim"] * ASKED
+    assert neighbours.ask(ASKED) == ["victim"] * ASKED
     assert "answered" not in cluster.engine("m1", "logs", thief).stdout
 
 

@@ -66,10 +66,9 @@ def hosts(make_shared_playground, request):
 def look(hosts: Cluster, host: str) -> Host:
     """Everything about a host that a cluster could have changed."""
     playground = hosts.playground
-    found = {
-        part: _stable(playground.run(host, "sh", "-c", f"{{ {command}; }} 2>/dev/null || true"))
-        for part, command in PARTS.items()
-    }
+    script = "; printf '\\0'; ".join(PARTS.values())
+    outputs = playground.run(host, "sh", "-c", script, check=False).stdout.split("\0")
+    found = {part: _stable(output) for part, output in zip(PARTS, outputs, strict=True)}
     # By name: the engine's own networks get a new identifier whenever it starts.
     found["network"] = sorted(hosts.engine(host, "network", "ls", *NAMED).stdout.split())
     for kind, options in (("container", ("-a",)), ("volume", ())):
@@ -81,9 +80,9 @@ def look(hosts: Cluster, host: str) -> Host:
     return found
 
 
-def _stable(done: "object") -> list[str]:
+def _stable(output: str) -> list[str]:
     # Link-local addresses come by themselves, seconds after their links.
-    lines = [line for line in str(getattr(done, "stdout", "")).splitlines() if "fe80::" not in line]
+    lines = [line for line in output.splitlines() if "fe80::" not in line]
     for pattern in VOLATILE:
         lines = [pattern.sub("", line).rstrip() for line in lines]
     return sorted(line for line in lines if line)

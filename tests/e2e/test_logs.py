@@ -6,7 +6,7 @@ from typing import Any, Self
 
 import pytest
 
-from tests.e2e.cluster import Cluster, eventually
+from tests.e2e.cluster import FOREVER, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -16,7 +16,7 @@ Json = Any
 HOSTS = (2, 1)
 
 #: It says who it is on both streams, and then lives on.
-TALK = ("sh", "-c", "hostname; echo oops >&2; while :; do sleep 0.2; done")
+TALK = ("sh", "-c", f"hostname; echo oops >&2; {FOREVER[2]}")
 
 
 @pytest.fixture
@@ -89,7 +89,7 @@ def test_what_is_said_later_is_followed_and_by_whom_comes_later(cluster, web):
 
 
 def test_a_terminals_lines(cluster):
-    cluster.create("tty", "--tty", "--replicas=2", command=("sh", "-c", "hostname; sleep 1000"))
+    cluster.create("tty", "--tty", "--replicas=2", command=("sh", "-c", f"hostname; {FOREVER[2]}"))
     cluster.wait_running("tty", 2)
     names = sorted(one["Id"][:12] for one in cluster.containers("tty"))
     shown = cluster.docker("m1", "service", "logs", "--raw", "tty").stdout

@@ -34,10 +34,10 @@ SERVER: Final = (
     "-c",
     f"echo '{CONFIG}' >/tmp/nginx.conf; exec /usr/sbin/nginx -c /tmp/nginx.conf",
 )
-IDLE: Final = ("/bin/busybox", "sleep", "1000000")
+IDLE: Final = ("/bin/busybox", "sh", "-c", "trap 'exit 0' TERM; busybox sleep 1000000 & wait")
 HEALTHY: Final = (
     "--health-cmd=busybox wget -q -O /dev/null http://127.0.0.1/",
-    "--health-interval=300ms",
+    "--health-interval=1s",
     "--health-retries=20",
 )
 

@@ -32,7 +32,7 @@ wait""",
 #: It is healthy when it answers.
 HEALTHY: Final = (
     "--health-cmd=wget -q -O /dev/null http://127.0.0.1/cgi-bin/who",
-    "--health-interval=200ms",
+    "--health-interval=1s",
     "--health-retries=20",
 )
 
@@ -72,6 +72,13 @@ def run_in(cluster: Cluster, service: str, *argv: str, at: int = 0) -> str:
 def gets(cluster: Cluster, service: str, url: str) -> str:
     """What a container of a service gets from a web server, "" when nothing."""
     return run_in(cluster, service, "timeout", "5", "wget", "-q", "-O", "-", url).strip()
+
+
+def servers(cluster: Cluster, service: str, url: str, *, times: int, at: int) -> list[str]:
+    """The names of the servers that answer so many requests from a container of a service."""
+    script = f"for _ in $(seq {times}); do timeout 5 wget -q -O - '{url}'; done"
+    answers = run_in(cluster, service, "sh", "-c", script, at=at).splitlines()
+    return [answer.split()[1] for answer in answers]
 
 
 def vip(cluster: Cluster, service: str) -> str:
@@ -130,13 +137,8 @@ def test_tasks_reach_each_other_and_services_by_name(cluster):
     assert set(cluster.places("web")) == set(cluster.hosts)
     for at in range(3):
         assert vip(cluster, "web") in run_in(cluster, "client", "nslookup", "web", at=at)
-        seen = {
-            run_in(
-                cluster, "client", "wget", "-q", "-O", "-", "http://web/cgi-bin/who", at=at
-            ).split()[1]
-            for _ in range(30)
-        }
-        assert len(seen) == 3
+        seen = servers(cluster, "client", "http://web/cgi-bin/who", times=30, at=at)
+        assert (len(seen), len(set(seen))) == (30, 3)
     addresses = {
         place["Addresses"][0].partition("/")[0]
         for task in cluster.running("web")

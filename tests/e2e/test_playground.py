@@ -330,7 +330,7 @@ def test_an_engine_takes_over_what_a_killed_one_left(make_playground):
     """Network stacks of containers above all: two of them would answer for one address."""
     playground = make_playground(managers=1, workers=0, wish=FAKE_DAEMON)
     docker = ["docker", "-H", f"unix://{playground.host('m1').engine_socket}"]
-    command = ["run", "-d", "--name=one", "busybox:lab", "sleep", "1000"]
+    command = ["run", "-d", "--init", "--name=one", "busybox:lab", "sleep", "1000"]
     playground.run("m1", *docker, *command)
     os.kill(playground.host("m1").engine_pid or 0, signal.SIGKILL)
     assert eventually(lambda: playground.host("m1").state == "engine stopped")

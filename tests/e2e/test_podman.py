@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
-from tests.e2e.cluster import IMAGE, Cluster, eventually
+from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 
 pytestmark = [
     pytest.mark.netns,
@@ -111,8 +111,8 @@ def test_managers_see_what_podman_runs(cluster):
     cluster.docker("m1", "secret", "create", "key", "-", stdin="swordfish")
     cluster.create(
         *("sick", AT_ONCE, "--constraint=node.hostname==w1", "--secret=key"),
-        *("--health-cmd=test ! -e /tmp/sick", "--health-interval=300ms", "--health-retries=2"),
-        command=("sh", "-c", "echo one two; exec sleep 1000"),
+        *("--health-cmd=test ! -e /tmp/sick", "--health-interval=1s", "--health-retries=2"),
+        command=("sh", "-c", f"echo one two; {FOREVER[2]}"),
     )
     (task,) = cluster.wait_running("sick", 1)
     for words in ((), ("--details",), ("--timestamps",)):

@@ -96,7 +96,7 @@ def test_a_failing_update_pauses_and_the_client_says_why(cluster):
     assert "CompletedAt" not in paused
     assert len(cluster.started("web").items() & before.items()) == 2  # the rest was left alone
 
-    cluster.docker("m1", "service", "update", "-d", "--args=sleep 100000", "web")
+    cluster.docker("m1", "service", "update", "-d", "--args=sleep 100000", "--init", "web")
     wait_status(cluster, "completed")
     cluster.wait_running("web", 3)
 

@@ -7,8 +7,9 @@ their standard input, and say what they met as one line of JSON; failures with t
 """
 
 import datetime as dt
-import http.client
 import json
+import re
+import socket
 import subprocess
 import sys
 import threading
@@ -18,6 +19,8 @@ from typing import Any, Final, Self
 #: Seconds between two requests of one client.
 PAUSE: Final = 0.005
 PATIENCE: Final = 10.0
+
+CONTENT_LENGTH: Final = re.compile(rb"content-length: *(\d+)")
 
 
 class Visitors:
@@ -42,13 +45,23 @@ class Visitors:
         self.answered, self.failures = met["answered"], met["failures"]
 
 
-def request(connection: http.client.HTTPConnection) -> bool:
-    """Make a request; whether the server said that it ends the connection. Raises OSError."""
-    connection.request("GET", "/")
-    answer = connection.getresponse()
-    if answer.status != 200 or not answer.read():
-        raise http.client.HTTPException(f"status {answer.status}")
-    return answer.will_close
+def request(connection: socket.socket) -> bool:
+    """Make a request; whether the server said that it ends the connection. Raises OSError.
+
+    http.client would take more processor time than the whole cluster under test.
+    """
+    connection.sendall(b"GET / HTTP/1.1\r\nHost: visited\r\n\r\n")
+    answer = b""
+    while True:
+        piece = connection.recv(65_536)
+        answer += piece
+        head, _, body = answer.lower().partition(b"\r\n\r\n")
+        length = CONTENT_LENGTH.search(head)
+        complete = body and (len(body) >= int(length[1]) if length else not piece)
+        if complete and head.split()[1] == b"200":
+            return not piece or head.startswith(b"http/1.0") or b"connection: close" in head
+        if complete or not piece:
+            raise ConnectionError(f"the answer is {answer[:80]!r}")
 
 
 class Client(threading.Thread):
@@ -64,18 +77,22 @@ class Client(threading.Thread):
         """Visit."""
         host, _, port = self._place.rpartition(":")
         way = "kept" if self._keep else "new"
-        connection = http.client.HTTPConnection(host, int(port), timeout=PATIENCE)
         while not self._stop_now.wait(PAUSE):
             try:
-                ended = request(connection)
-                self.answered += 1
-            except (OSError, http.client.HTTPException) as exc:
+                with socket.socket() as connection:
+                    connection.settimeout(PATIENCE)
+                    connection.connect((host, int(port)))
+                    self._use(connection)
+            except OSError as exc:
                 at = dt.datetime.now(dt.UTC).time().isoformat("milliseconds")
                 self.failures.append(f"{at} {self._place} {way} {exc!r}, after {self.answered}")
-                ended = True
-            if ended or not self._keep:
-                connection.close()
-        connection.close()
+
+    def _use(self, connection: socket.socket) -> None:
+        while True:
+            ended = request(connection)
+            self.answered += 1
+            if ended or not self._keep or self._stop_now.wait(PAUSE):
+                return
 
 
 def main() -> None:

@@ -96,9 +96,9 @@ def test_tunnels_are_there_when_packets_may_pass_and_not_else(tables, host):
 @given(clusters(), hosts(), st.integers(0, 1))
 def test_a_new_lane_of_another_node_disturbs_no_tunnel(tables, host, lane):
     """First its key is added; then packets go to it; nothing is made anew or taken away."""
-    others = [p for p in tables.peers.values() if p.number != tables.me and p.tunnel]
-    assume(others and host.tunnel)
-    peer = others[0]
+    others = [p for p in tables.peers.values() if p.number != tables.me]
+    assume(others)
+    peer, host = others[0], replace(host, tunnel=host.tunnel or LocalTunnel(keys(5000)))
 
     def told(tunnel: TunnelKeys) -> ForwardingTables:
         return replace(tables, peers=tables.peers | {peer.id: replace(peer, tunnel=tunnel)})
