@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any, Literal
 
 import msgspec
-from scripts.benchmarks import api, beginnings, dashboard, losses, net, steady
+from scripts.benchmarks import api, beginnings, dashboard, losses, net, sleep, steady
 from scripts.benchmarks.figures import Figure, table
 from scripts.benchmarks.lab import Lab, say
 from swarmlet.errors import SwarmletError
@@ -58,6 +58,7 @@ BENCHES = (
     Bench("api-writes", api.writes, 5),
     Bench("api-updates", api.updates, 3),
     Bench("replicas", beginnings.replicas, 5),
+    Bench("wake", sleep.wake, 5),
     Bench("net", net.traffic, 24),
     Bench("net-services", net.services, 5),
     Bench("net-plan", steady.forwarding, 5, "namespace"),

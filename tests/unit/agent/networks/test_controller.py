@@ -30,6 +30,7 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
+from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import DnsConfig
 from swarmlet.net.kernel.conntrack import ConnectionCounts
 from swarmlet.net.kernel.port_owners import Sandbox
@@ -710,6 +711,21 @@ async def test_nobody_waits_for_clients_that_have_no_other_task_to_go_to(node, o
     node.forwarder.busy = [1] * 1000
     await node.networking.drain_connections(ours)
     assert node.forwarder.looks == 0
+
+
+@pytest.mark.parametrize(
+    ("desired", "others", "seconds"),
+    [(TaskState.REMOVE, (), 15), (TaskState.SHUTDOWN, (), 0), (TaskState.REMOVE, (OTHER,), 0)],
+)
+async def test_only_a_task_that_falls_asleep_waits_for_silent_connections(
+    node, autojump_clock, desired, others, seconds
+):
+    ours = replace(stopping(node), desired=desired)
+    service = ServiceRecord(id="web", name="web", on_demand=True)
+    node.tell(FRONT, tasks=(as_record(ours), *others), services=(service,))
+    began = trio.current_time()
+    await node.networking.drain_connections(ours)
+    assert trio.current_time() - began == pytest.approx(seconds)
 
 
 async def test_a_removed_service_is_not_waited_for(node):

@@ -1,0 +1,24 @@
+# Two services that have no task while nobody uses them. A request wakes web, and web wakes quotes:
+#   swarmlet stack deploy -c examples/sleep.yml demo
+#   curl http://NODE:8085/
+x-sleeps: &sleeps
+  image: ${IMAGE:-busybox:1.37}
+  init: true  # a task that ignores SIGTERM would delay the next wake-up
+  deploy:
+    x-swarmlet:
+      scale: {min: 0, idle: "${IDLE:-30s}"}
+
+services:
+  web:
+    <<: *sleeps
+    command: httpd -f -c /proxy.conf
+    ports: ["8085:80"]
+    configs: [{source: proxy, target: /proxy.conf}]
+  quotes:
+    <<: *sleeps
+    command: httpd -f -h /www
+    configs: [{source: page, target: /www/index.html}]
+
+configs:
+  proxy: {content: "P:/:quotes/\n"}
+  page: {content: "Good morning.\n"}

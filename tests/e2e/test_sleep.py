@@ -1,0 +1,72 @@
+"""Services that sleep, with real clients that connect once and never try again."""
+
+import socket
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.cluster import IMAGE, PATIENCE, eventually
+
+pytestmark = [pytest.mark.netns, pytest.mark.docker]
+
+#: Managers and workers of its playground.
+HOSTS = (3, 0)
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "sleep.yml"
+SLEEPS = [f"--label=swarmlet.scale.{setting}" for setting in ("min=0", "idle=5s", "interval=1s")]
+
+
+def connect(cluster, host, port):
+    return socket.create_connection((cluster.address(host), port), 2 * PATIENCE)
+
+
+def page(sock):
+    with sock, sock.makefile("rb") as answer:
+        sock.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        return answer.read()
+
+
+def echoes(sock):
+    sock.sendall(b"x")
+    return sock.recv(1) == b"x"
+
+
+def test_a_chain_sleeps_and_wakes_while_a_silent_connection_keeps_its_service(cluster, monkeypatch):
+    late = ("sh", "-c", "sleep 2; exec nc -ll -p 7 -e cat")
+    cluster.create("echo", *SLEEPS, "--init", "--replicas=0", "-p", "7007:7", command=late)
+    monkeypatch.setenv("IMAGE", IMAGE)
+    monkeypatch.setenv("IDLE", "8s")
+    deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(EXAMPLE), "demo")
+    cluster.swarmlet("m1", *deploy)
+    with connect(cluster, "m2", 7007) as silent:
+        assert echoes(silent)
+        (first,) = cluster.wait_running("echo", 1)
+        for name in ("demo_web", "demo_quotes"):
+            cluster.wait_no_containers(name)
+        cluster.swarmlet("m1", *deploy)
+        why = cluster.swarmlet("m1", "service", "why", "demo_web").stdout
+        assert why.startswith("demo_web runs as asked: it is asleep.")
+        with ThreadPoolExecutor(6) as pool:
+            pages = pool.map(lambda host: page(connect(cluster, host, 8085)), cluster.hosts * 2)
+            assert [text.splitlines()[-1] for text in pages] == [b"Good morning."] * 6
+        assert echoes(silent)
+        assert [task["ID"] for task in cluster.running("echo")] == [first["ID"]]
+
+
+def test_the_next_leader_hears_of_a_client_that_waits(cluster):
+    server = ("nc", "-ll", "-p", "7", "-e", "cat")
+    leader = cluster.wait_leader()
+    entry = cluster.other_managers(leader)[0]
+    options = ("--init", "--replicas=0", "-p", "7007:7", f"--constraint=node.hostname!={leader}")
+    service = cluster.create("echo", *SLEEPS, *options, command=server)
+    eventually(
+        lambda: service in cluster.playground.run(entry, "nft", "list", "ruleset").stdout,
+        f"{entry} holds the clients of echo",
+    )
+    cluster.playground.cut(leader)
+    try:
+        with connect(cluster, entry, 7007) as sock:
+            assert echoes(sock)
+    finally:
+        cluster.playground.heal()

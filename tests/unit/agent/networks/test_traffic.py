@@ -1,0 +1,112 @@
+"""What a node reports of its kernel's counters, and when."""
+
+import pytest
+import trio
+from swarmlet.agent.networks.traffic import TrafficMonitor
+from swarmlet.errors import ForwardingFailed
+from swarmlet.model.traffic import TaskTraffic
+from swarmlet.net.kernel.conntrack import ConnectionCounts
+from swarmlet.net.plan.services import Frontends, ServicePlan
+from swarmlet.net.plan.traffic import MeteredService, PacketCounts
+from swarmlet.rpc.core.messages import TrafficReport
+
+AWAKE = ServicePlan(metered={"web": MeteredService(True, ("a", "b"), {"task": ("a", "b")})})
+ASLEEP = ServicePlan(
+    metered={"web": MeteredService(True, (), {})}, frontends=Frontends(held={"web": ""})
+)
+
+
+class Node:
+    def __init__(self):
+        self.counts = {"a": PacketCounts(), "b": PacketCounts()}
+        self.open = self.reads = self.walks = 0
+        self.notify = self.latest = None
+        self.sent = []
+        self.monitor = TrafficMonitor(self, self)
+
+    async def counters(self):
+        self.reads += 1
+        if self.counts is None:
+            raise ForwardingFailed("nft", "no table")
+        return self.counts
+
+    async def connections(self, addresses):
+        self.walks += 1
+        return {"a": ConnectionCounts(self.open)}
+
+    async def watch_held_packets(self, notify):
+        self.notify = notify
+        await trio.sleep_forever()
+
+    def report_traffic(self, report, *, changed):
+        self.latest = report
+        self.sent += [report] * changed
+
+    async def follow(self, plan, seconds):
+        self.monitor.set_plan(plan, 3)
+        await trio.sleep(seconds)
+
+
+@pytest.fixture
+async def node(nursery):
+    node = Node()
+    nursery.start_soon(node.monitor.run)
+    return node
+
+
+async def test_nothing_is_sampled_without_a_metered_task(node, autojump_clock):
+    await node.follow(ServicePlan(), 100)
+    assert node.notify is None
+    await node.follow(ASLEEP, 100)
+    assert (node.reads, node.latest) == (0, None)
+
+
+async def test_an_idle_task_is_reported_when_it_comes_and_goes(node, autojump_clock):
+    await node.follow(AWAKE, 101)
+    walks = node.walks
+    await trio.sleep(100)
+    assert (node.latest.tasks["task"].idle, node.walks) == (200, walks)
+    await node.follow(ASLEEP, 10)
+    assert node.sent == [TrafficReport(tasks={"task": TaskTraffic()}), TrafficReport()]
+
+
+async def test_totals_add_up_over_addresses_and_reloaded_rules(node, autojump_clock):
+    await node.follow(AWAKE, 21)
+    node.counts = {"a": PacketCounts(20, 2), "b": PacketCounts(10, 1)}
+    await trio.sleep(2)
+    node.counts = {"a": PacketCounts(5, 1), "b": PacketCounts()}
+    await trio.sleep(2)
+    assert node.sent[-1].tasks["task"] == TaskTraffic(rate=3.5, opened=35, failed=4)
+    await trio.sleep(20)
+    assert node.sent[-1].tasks["task"] == TaskTraffic(opened=35, failed=4, idle=10)
+
+
+async def test_open_connections_and_datagrams_are_traffic(node, autojump_clock):
+    node.open = 1
+    await node.follow(AWAKE, 201)
+    assert node.latest.tasks["task"] == TaskTraffic(open=1)
+    node.open = 0
+    await trio.sleep(20)
+    node.counts["a"] = PacketCounts(received=1)
+    await trio.sleep(2)
+    assert [report.tasks["task"] for report in node.sent[1:]] == [TaskTraffic()] * 2
+
+
+async def test_figures_that_cannot_be_read_are_withdrawn(node, autojump_clock):
+    await node.follow(AWAKE, 1)
+    node.counts = None
+    await trio.sleep(10)
+    assert node.sent[1:] == [TrafficReport()]
+
+
+@pytest.mark.parametrize(("plan", "seconds"), [(AWAKE, 0), (ASLEEP, 80)])
+async def test_a_client_waits_until_a_task_serves_or_it_gives_up(
+    node, autojump_clock, plan, seconds
+):
+    await node.follow(ASLEEP, 1)
+    for service, client in (("other", "10.0.0.7"), ("web", "10.0.0.8"), ("web", "10.0.0.9")):
+        node.notify(service, client)
+    await trio.sleep(60)
+    assert node.sent == [TrafficReport(waiting={"web": "10.0.0.8"})]
+    await node.follow(plan, seconds)
+    assert node.sent[-1].waiting == {}
