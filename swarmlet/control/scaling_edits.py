@@ -8,6 +8,7 @@ in which both agree was edited elsewhere. Only if they differ has somebody scale
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant
+from swarmlet.control.task_template import is_same_version
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.scaling import (
@@ -45,7 +46,9 @@ def keep_replicas(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
     if before is None:  # a file that has just lost its "replicas" must not shrink the service
         return new.with_replicas(_allowed(policy, max(old.replicas, new.replicas)))
     if not old.replicas:  # asleep or stopped
-        return new.with_replicas(policy.clamp(0) if before.sleeps and not policy.sleeps else 0)
+        # A new version must run once, or its first client would be the one to test it.
+        wakes = not policy.sleeps or not is_same_version(old, new)
+        return new.with_replicas(policy.clamp(0) if before.sleeps and wakes else 0)
     return new.with_replicas(_allowed(policy, old.replicas))
 
 

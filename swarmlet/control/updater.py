@@ -20,10 +20,11 @@ from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.nodeset import load_without
 from swarmlet.control.scaling_edits import keep_replicas
-from swarmlet.control.task_template import TaskTemplate
+from swarmlet.control.task_template import TaskTemplate, is_same_version
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.defaults import UpdatePolicy, progress_timeout, restart_policy, update_policy
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
+from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import allocator
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus
@@ -87,7 +88,8 @@ def _status_of_update(
         ports_changed or template.count(wanted_tasks) < len(wanted_tasks)
     )
     running = service.update_status if in_progress(service) else None
-    if outdated and (changed or running is None):
+    wakes = is_asleep(old) and spec.replicas and not is_same_version(old, spec)
+    if wakes or (outdated and (changed or running is None)):
         return UpdateStatus(state=UpdateState.UPDATING, started_at=now, message=release.IN_PROGRESS)
     return running
 

@@ -42,6 +42,8 @@ _PATH: Final = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
 _TRIAL: Final = r"""
 try() { name=$1; shift; said=$("$@" 2>&1) || printf '%s\037%s\036' "$name" "$said"; }
 ! command -v nft >/dev/null || try nft nft -f -
+! command -v nft >/dev/null ||
+  try log nft 'table t { chain c { limit rate 1/second log group 1; }; }'
 try vxlan ip link add swl0 type vxlan id 1 dstport 4789
 try bridge ip link add sl-0 type bridge
 try wireguard ip link add swlw0 type wireguard

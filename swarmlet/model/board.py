@@ -48,6 +48,7 @@ class HealthSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     """The counts and the main reason of :class:`swarmlet.control.health.ServiceHealth`."""
 
     converged: bool = False
+    asleep: bool = False
     running: int = 0
     completed: int = 0
     ended: int = 0

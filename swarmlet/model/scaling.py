@@ -248,6 +248,12 @@ def scaling_policy(spec: "ServiceSpec") -> ScalingPolicy | None:
     )
 
 
+def is_asleep(spec: "ServiceSpec") -> bool:
+    """Whether the service has no replicas until it is needed."""
+    policy = None if spec.replicas else scaling_policy(spec)
+    return policy is not None and policy.sleeps
+
+
 def is_load_balanced(spec: "ServiceSpec") -> bool:
     """Whether the service has clients, and all of them pass a node's load balancer."""
     is_dnsrr = spec.endpoint_spec is not None and spec.endpoint_spec.mode == "dnsrr"

@@ -30,6 +30,7 @@ from swarmlet.model.board import (
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Network, Node, Service, Task, TaskState, UpdateState
+from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import PortConfig, Resources, Role, ServiceSpec
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import ChangeSet, StoreView
@@ -204,6 +205,7 @@ def service_row(
         wanted=total_completions(service, counts) if spec.is_job else counts.wanted,
         health=HealthSummary(
             converged=health.converged,
+            asleep=is_asleep(spec),
             running=counts.running,
             completed=counts.completed,
             ended=health.ended,

@@ -80,7 +80,8 @@ def service_state(cluster: ClusterModel, row: ServiceRow) -> Span:
         return Span(f"{summary.running} running", "busy")
     if is_converged(cluster, row):
         complete = summary.completed or (summary.ended and not summary.running)
-        return Span("complete", "dim") if complete else Span("")
+        word = "asleep" if summary.asleep else "complete" if complete else ""
+        return Span(word, "dim") if word else Span("")
     failed = service_severity(cluster, row) == "bad"
     return (
         Span(summary.cause, "bad")

@@ -81,6 +81,7 @@ def test_of_a_machine_that_is_well_each_check_says_what_it_found():
         ("swarm-mode", PROBLEM, {"engine": EngineFacts(version="28", swarm="active")}),
         ("swarm-mode", PROBLEM, {"engine": EngineFacts(version="28", swarm="locked")}),
         ("nft", PROBLEM, {"refused": {"nft": "syntax error"}}),
+        ("nft", WARNING, {"refused": {"log": "No such file or directory"}}),
         ("vxlan", PROBLEM, {"refused": {"vxlan": "Unknown device type"}}),
         ("bridge", PROBLEM, {"refused": {"bridge": "Unknown device type"}}),
         ("wireguard", WARNING, {"refused": {"wireguard": "no"}, "missing": ("wireguard-go",)}),
