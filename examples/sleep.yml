@@ -11,14 +11,12 @@ x-sleeps: &sleeps
 services:
   web:
     <<: *sleeps
-    command: httpd -f -c /proxy.conf
+    command: nc -ll -p 80 -e nc quotes 80
     ports: ["8085:80"]
-    configs: [{source: proxy, target: /proxy.conf}]
   quotes:
     <<: *sleeps
     command: httpd -f -h /www
     configs: [{source: page, target: /www/index.html}]
 
 configs:
-  proxy: {content: "P:/:quotes/\n"}
   page: {content: "Good morning.\n"}
