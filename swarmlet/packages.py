@@ -15,6 +15,8 @@ _PACKAGES: Final = {
     "iptables": ("iptables", "iptables-nft"),
     "nft": ("nftables", "nftables"),
     "nsenter": ("util-linux", "util-linux"),
+    "restic": ("restic", "restic"),
+    "rsync": ("rsync", "rsync"),
     "setsid": ("util-linux", "util-linux"),
     "unshare": ("util-linux", "util-linux"),
     "wg": ("wireguard-tools", "wireguard-tools"),

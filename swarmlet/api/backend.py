@@ -12,6 +12,7 @@ from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.replica import EventLog
+from swarmlet.manager.volume_client import VolumeClient
 from swarmlet.model.board import RaftStatus, UsageSample
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
@@ -213,6 +214,14 @@ class Backend(Protocol):
 
     def live_tasks(self) -> Collection[str]:
         """Identifiers of this node's tasks that have not ended."""
+        ...
+
+    def volume_client(self) -> VolumeClient:
+        """The way to the volumes of all nodes. Raises NotASwarmManager."""
+        ...
+
+    def protected_volumes(self) -> Collection[str]:
+        """The volumes of this node that only ``swarmlet volume rm`` removes."""
         ...
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:

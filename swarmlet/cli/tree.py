@@ -179,6 +179,18 @@ ROOT: Final[CommandTree] = {
             ),
         },
     ),
+    "volume": GroupEntry(
+        "Manage the volumes of all nodes",
+        {
+            "ls": _entry("volume:ls", "List volumes and their copies"),
+            "inspect": _entry("volume:inspect", "Show details of volumes"),
+            "move": _entry("volume:move", "Move a volume and its tasks to another node"),
+            "backup": _entry("volume:backup", "Back up a volume"),
+            "restore": _entry("volume:restore", "Restore a volume from a backup"),
+            "cancel": _entry("volume:cancel", "Cancel a move, a backup or a restore"),
+            "rm": _entry("volume:rm", "Remove volumes with their data"),
+        },
+    ),
     "secret": _files("secret", "Manage secrets: files that only tasks can read"),
     "config": _files("config", "Manage configs: files for tasks"),
     "exec": _EXEC,
@@ -238,7 +250,7 @@ _ENGINE_COMMANDS: Final = (
     "unpause", "wait", "rename", "rm", "ps", "logs", "cp", "diff", "export", "commit",
     "port", "inspect", "images", "image", "pull", "push", "build", "builder", "tag",
     "rmi", "save", "load", "import", "history", "search", "login", "logout",
-    "container", "volume", "plugin", "manifest", "trust", "buildx",
+    "container", "plugin", "manifest", "trust", "buildx",
 )  # fmt: skip
 
 #: What Docker (or the plan) has and swarmlet does not, by command path, and why.
@@ -248,6 +260,7 @@ NOT_SUPPORTED: Final = {
     "swarmlet stack deploy -c FILE NAME runs it on the cluster",
     "checkpoint": "checkpoints are an experimental feature for single containers",
     **{f"network {verb}": _ENGINE.format(f"network {verb}") for verb in ("connect", "disconnect")},
+    **{f"volume {verb}": _ENGINE.format(f"volume {verb}") for verb in ("create", "prune")},
     "context export": "a context is a folder: copy it (swarmlet context inspect shows its path)",
     "context import": "a context is a folder: copy it (swarmlet context inspect shows its path)",
     "context show": "swarmlet context ls shows which context is used, and why",

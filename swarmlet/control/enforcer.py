@@ -28,7 +28,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.placement import FORMAT
 from swarmlet.model.specs import Availability, TaskSpec
 from swarmlet.model.volume_labels import is_managed
-from swarmlet.state import placement
+from swarmlet.state import placement, volumes
 from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.store import StoreView
 
@@ -73,6 +73,7 @@ def _drains_gradually(view: StoreView, task: Task) -> bool:
         and evictions.is_drained(view, task)
         and evictions.is_movable(task)
         and not is_managed(service.spec)
+        and not volumes.groups_of(view, task)
         and task.node_id not in view.down_nodes()
         and view.format >= FORMAT
     )
@@ -109,7 +110,7 @@ def _tasks_to_evict(
     node = view.node(node_id)
     wanted_tasks = [task for task in view.tasks_on_node(node_id) if task.is_active]
     if node is None or node.spec.availability is Availability.DRAIN:
-        return wanted_tasks
+        return [task for task in wanted_tasks if not volumes.awaits_move(view, task)]
     overcommitted = _overcommitted_tasks(view, node)
     return [
         task

@@ -6,6 +6,7 @@ from typing import Final
 from swarmlet.control import images, placement_notes, release
 from swarmlet.control.autoscaler import scaling_notes
 from swarmlet.control.schedules import schedule_notes
+from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.model import service_labels
 from swarmlet.model.objects import Service
 from swarmlet.state.store import StoreView
@@ -20,6 +21,7 @@ def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
 _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "image": images.service_notes,
     "label": _invalid_labels,
+    "volume": volume_notes.service_lines,
     "schedule": schedule_notes,
     "scaling": scaling_notes,
     "release": release.notes,

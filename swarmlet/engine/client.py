@@ -6,7 +6,7 @@ Calls raise the errors of :mod:`swarmlet.engine.http`.
 import contextlib
 import json
 import socket
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
@@ -183,6 +183,31 @@ class Engine:
     async def volume(self, name: str) -> Json:
         """Inspect a volume. Raises NotFound."""
         return await self.http.call(EngineRequest("GET", f"/volumes/{name}"))
+
+    async def volumes(self) -> Json:
+        """List all volumes."""
+        return (await self.http.call(EngineRequest("GET", "/volumes")))["Volumes"] or []
+
+    async def volume_users(self, names: Collection[str]) -> Json:
+        """List the containers, running or not, that mount one of these volumes."""
+        query = {"all": "1", "filters": json.dumps({"volume": list(names)})}
+        return await self.http.call(EngineRequest("GET", "/containers/json", query=query))
+
+    async def create_volume(self, name: str, labels: Mapping[str, str]) -> None:
+        """Create a local volume."""
+        body = {"Name": name, "Labels": dict(labels)}
+        await self.http.call(
+            EngineRequest("POST", "/volumes/create", body=body, read_timeout=CHANGE_TIMEOUT)
+        )
+
+    async def remove_volume(self, name: str) -> None:
+        """Remove a volume with its data. One that is gone is fine."""
+        with contextlib.suppress(NotFound):
+            await self.http.call(EngineRequest("DELETE", f"/volumes/{name}", read_timeout=FOREVER))
+
+    async def unpause(self, container: str) -> None:
+        """Let a paused container go on."""
+        await self.http.call(EngineRequest("POST", f"/containers/{container}/unpause"))
 
     async def stop(self, container: str, *, grace: Seconds | None = None, signal: str = "") -> None:
         """Send the stop signal, and SIGKILL after ``grace``; returns when the container ended.

@@ -23,7 +23,7 @@ from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import dialect
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
-from swarmlet.host.core.checks import PROGRAMS, WIREGUARD
+from swarmlet.host.core.checks import PROGRAMS, VOLUME_PROGRAMS, WIREGUARD
 from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts, PortFacts
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.forwarding import ForwardingTables
@@ -136,7 +136,7 @@ async def _engine_facts(engine: Engine) -> EngineFacts:
 
 
 def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> HostFacts:
-    missing = _missing_programs((*PROGRAMS, *WIREGUARD))
+    missing = _missing_programs((*PROGRAMS, *WIREGUARD, *VOLUME_PROGRAMS))
     return HostFacts(
         hostname=socket.gethostname(),
         root=os.geteuid() == 0,

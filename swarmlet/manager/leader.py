@@ -40,6 +40,8 @@ from swarmlet.manager.proposer import Committer, Proposer
 from swarmlet.manager.reachability import ReachabilityMonitor
 from swarmlet.manager.releases import ReleaseMonitor
 from swarmlet.manager.replica import Replica
+from swarmlet.manager.volume_client import VolumeClient
+from swarmlet.manager.volumes import VolumeController
 from swarmlet.model import defaults, ids
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
@@ -83,6 +85,7 @@ class Leader:
         reach: ReachabilityMonitor,
         *,
         read_log: LogReader,
+        volume_client: VolumeClient,
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -105,6 +108,14 @@ class Leader:
         self._job_logs = JobLogCollector(replica, proposer, read_log)
         self._releases = ReleaseMonitor(replica, proposer)
         self._placement = PlacementRunner(replica, proposer, lambda: ids.new_id(rng))
+        self._volumes = VolumeController(
+            replica,
+            proposer,
+            volume_client,
+            now=now,
+            new_id=lambda: ids.new_id(rng),
+            is_capable=self._handles_volumes,
+        )
         pacer = Pacer()
         self.loops = [
             ReconcileLoop(rule, replica=replica, proposer=proposer, now=now, pacer=pacer)
@@ -121,6 +132,10 @@ class Leader:
         self.autoscaler = Autoscaler(
             replica, self._committer, self.dispatcher.usage, self.dispatcher.traffic, now=now
         )
+
+    def _handles_volumes(self, node_id: str) -> bool:
+        session = self.dispatcher.sessions.get(node_id)
+        return session is not None and session.hello.reads > formats.FIRST
 
     async def _shorten_grace(self, previous: str) -> None:
         """Give the previous leader no more time than any node that falls silent.
@@ -141,6 +156,7 @@ class Leader:
                 nursery.start_soon(self._shorten_grace, previous)
             nursery.start_soon(self._committer.run)
             nursery.start_soon(self._job_logs.run)
+            nursery.start_soon(self._volumes.run)
             nursery.start_soon(self.dispatcher.run)
             nursery.start_soon(self.autoscaler.run)
             nursery.start_soon(self._placement.record_usage, self.dispatcher.usage)
@@ -158,6 +174,7 @@ class Leader:
         def note(view: StoreView, change: ChangeSet) -> set[str]:
             self._job_logs.notify(change.services)
             self._releases.update(view, change)
+            self._volumes.observe(view, change)
             return services.update(view, change)
 
         return [

@@ -22,6 +22,7 @@ from swarmlet.manager.proposer import ManagerConnectionPool, ManagerDialer, Prop
 from swarmlet.manager.reachability import ReachabilityMonitor, ReadinessProbe
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.split_cluster import SplitClusterDetector, SplitClusterSource
+from swarmlet.manager.volume_client import NodeDialer, VolumeClient
 from swarmlet.model import defaults
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.scaling_report import ScalingReport
@@ -97,6 +98,7 @@ class Manager:
         probe_health: ReadinessProbe,
         has_link: Callable[[], bool],
         read_log: LogReader,
+        node_dialer: NodeDialer,
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -116,6 +118,7 @@ class Manager:
             node_id, replica, member, probe_health=probe_health, has_link=has_link
         )
         self._read_log = read_log
+        self.volume_client = VolumeClient(self.addresses, node_dialer)
         self._now = now
         self._rng = rng
         #: Whether the member has been a voter since it was started.
@@ -292,6 +295,7 @@ class Manager:
             self.members,
             self.reachability,
             read_log=self._read_log,
+            volume_client=self.volume_client,
             now=self._now,
             rng=self._rng,
         )

@@ -7,7 +7,7 @@ Validation at the API, ``deploy.x-swarmlet`` and the options of ``service create
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from swarmlet.model import placement, prometheus, release, scaling, schedules
+from swarmlet.model import placement, prometheus, release, scaling, schedules, volume_labels
 from swarmlet.model.labels import LabelGroup
 
 if TYPE_CHECKING:
@@ -17,6 +17,7 @@ PREFIX: Final = "swarmlet."
 
 GROUPS: Final[tuple[LabelGroup, ...]] = (
     # One line for each feature.
+    volume_labels.GROUP,
     schedules.GROUP,
     prometheus.GROUP,
     scaling.GROUP,

@@ -23,6 +23,13 @@ VOLUME_NAME: Final = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,219}"
 #: The templates that give a slot the same name on every node and for every task.
 STABLE_TEMPLATE: Final = r"\{\{ *\.(Service\.ID|Service\.Name|Task\.Slot) *\}\}"
 
+_SECRET_KEYS: Final = (
+    "RESTIC_PASSWORD",
+    "AWS_ACCESS_KEY_ID",
+    "AWS_SECRET_ACCESS_KEY",
+    "AWS_DEFAULT_REGION",
+)
+
 _NETWORK_FILE_SYSTEMS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs"})
 
 
@@ -45,6 +52,22 @@ def parse_repository(text: str) -> str:
     if text.startswith("s3:") and "@" in text:
         raise ValueError("the address must not hold credentials; put them into a secret")
     return text
+
+
+def parse_backup_secret(data: bytes, repository: str) -> dict[str, str]:
+    """The ``NAME=VALUE`` lines of a secret, as restic's environment. No message repeats one."""
+    values: dict[str, str] = {}
+    for number, line in enumerate(data.removeprefix(b"\xef\xbb\xbf").splitlines(), 1):
+        name, _, value = line.decode(errors="surrogateescape").partition("=")
+        if name in _SECRET_KEYS and "\0" not in value:
+            values[name] = value
+        elif line.strip() and not line.startswith(b"#"):
+            names = ", ".join(_SECRET_KEYS)
+            raise ValueError(f"line {number} of the secret must be NAME=VALUE with one of {names}")
+    for name in _SECRET_KEYS[: 3 if repository.startswith("s3:") else 1]:
+        if not values.get(name):
+            raise ValueError(f"the secret needs a line {name}=…")
+    return values
 
 
 def is_archive(repository: str) -> bool:

@@ -126,6 +126,7 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     restored_as: int = 0
     stale: tuple[StaleData, ...] = ()
     results: tuple[OperationResult, ...] = ()
+    backed_up_at: Instant = Instant(0)
     #: The next scheduled backup is the first one after this time.
     scheduled_at: Instant = Instant(0)
 

@@ -19,6 +19,8 @@ from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import TaskStorage
 from swarmlet.agent.tasks.worker import Worker
 from swarmlet.agent.usage import UsageCollector
+from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.agent.volumes.server import VolumeServer
 from swarmlet.clock import Rng, WallClock
 from swarmlet.engine.client import Engine
 from swarmlet.errors import REFUSALS, EngineError, EngineUnavailable, Unavailable
@@ -107,6 +109,9 @@ class Agent:
         self._keys = TunnelKeyManager(
             state.forwarding, forwarder, self.session.refresh_description, clock=now
         )
+        self.volume_ledger = VolumeLedger(state.volumes)
+        self._volumes = VolumeServer(engine, self.volume_ledger, port.dial_bulk, notes.is_manager)
+        port.bulk_handlers.update(self._volumes.handlers)
         self._worker = Worker(
             engine,
             TaskStorage(state.tasks),
@@ -115,6 +120,7 @@ class Agent:
             files,
             clock=now,
             rng=rng,
+            protected_volumes=self.volume_ledger.protected,
             awaits_leader=lambda: self.session.awaits_leader or identities.awaits_leader,
             engine_back=self.session.refresh_description,  # it may be another version
         )
@@ -134,6 +140,7 @@ class Agent:
             await nursery.start(self.networking.run)
             await nursery.start(self._keys.run)
             await nursery.start(self._worker.run)
+            nursery.start_soon(self._volumes.pauser.run)
             nursery.start_soon(self.attachments.run)
             nursery.start_soon(self._peer_monitor.run)
             nursery.start_soon(self._traffic.run)

@@ -225,6 +225,7 @@ class RoleManager:
             probe_health=self._finds_fit,
             has_link=lambda: addresses.has_link(self._notes.file.advertise_addr),
             read_log=self._read_log,
+            node_dialer=self._port,
             now=self._now,
             rng=self._rng,
         )

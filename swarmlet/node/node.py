@@ -37,6 +37,8 @@ from swarmlet.host.core.facts import HostFacts, MembershipFacts
 from swarmlet.manager.leader import Leader
 from swarmlet.manager.manager import Manager
 from swarmlet.manager.replica import EventLog
+from swarmlet.manager.volume_client import VolumeClient
+from swarmlet.manager.volumes import volume_metrics
 from swarmlet.model import ids
 from swarmlet.model.board import RaftStatus
 from swarmlet.model.diagnostics import NodeCheck
@@ -232,6 +234,15 @@ class LocalNode:
             else {}
         )
         return {ident for ident, status in statuses.items() if not status.state.ended}
+
+    def volume_client(self) -> VolumeClient:
+        """The way to the volumes of all nodes. Raises NotASwarmManager."""
+        return self._membership_state.manager().volume_client
+
+    def protected_volumes(self) -> Collection[str]:
+        """The volumes of this node that only ``swarmlet volume rm`` removes."""
+        membership = self._membership_state.membership
+        return membership.agent.volume_ledger.protected if membership else ()
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:
         """The way to a node's engine. Raises Unavailable when the node is down."""
@@ -485,6 +496,7 @@ def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
     yield MetricSample(
         metrics.TASKS_PREEMPTING, sum(bool(task.nominated_node) for task in view.unassigned())
     )
+    yield from volume_metrics(view)
     for service in list(view.services()):
         if status := view.schedule(service.id):
             yield from _job_metrics(service.spec.name, status)

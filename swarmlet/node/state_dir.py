@@ -62,6 +62,7 @@ class StateDir:
         self._former_raft = root / f"raft{durable.TEMPORARY}"
         self.tasks = root / "tasks"
         self.forwarding = root / "forwarding"
+        self.volumes = root / "volumes.json"
         self._node = root / "node.json"
         self._unfinished_marker = root / "unfinished"
 
@@ -179,6 +180,7 @@ class StateDir:
         shutil.rmtree(self.identity.directory, ignore_errors=True)
         shutil.rmtree(self.tasks, ignore_errors=True)
         shutil.rmtree(self.forwarding, ignore_errors=True)
+        self.volumes.unlink(missing_ok=True)
         self._node.unlink(missing_ok=True)
         if not self._leftovers():
             self._unfinished_marker.unlink(missing_ok=True)

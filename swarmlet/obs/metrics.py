@@ -127,6 +127,20 @@ JOB_LAST_SUCCESS: Final = Metric(
     ("service",),
 )
 
+VOLUME_COPY_TIME: Final = Metric(
+    "swarmlet_volume_copy_timestamp_seconds",
+    "Time of the data in a copy (leader only).",
+    ("volume", "node"),
+)
+VOLUME_BACKUP_TIME: Final = Metric(
+    "swarmlet_volume_backup_timestamp_seconds",
+    "Time of the last good backup (leader only).",
+    ("volume",),
+)
+VOLUME_FAILURES: Final = Metric(
+    "swarmlet_volume_failures", "Failures in a row (leader only).", ("volume", "operation")
+)
+
 NETWORK_REPAIRS: Final = Metric(
     "swarmlet_network_repairs_total",
     "Changes by other programs to this node's network rules that swarmlet undid.",

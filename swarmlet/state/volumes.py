@@ -74,9 +74,10 @@ def awaits_move(view: StoreView, task: Task) -> bool:
 
 
 def unlocated(view: StoreView, task: Task) -> list[str]:
-    """The volumes of a task that need a group and have none yet."""
+    """The volumes of a task that need a group and have none yet. All do if one has."""
     service = view.service(task.service_id)
-    if view.effective_format < 6 or service is None or not volume_labels.is_managed(service.spec):
+    is_managed = service is not None and volume_labels.is_managed(service.spec)
+    if view.effective_format < 6 or not (is_managed or groups_of(view, task)):
         return []
     return [name for name in task_volumes(task) if view.volumes.get(name) is None]
 

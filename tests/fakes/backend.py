@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest import mock
 
 import trio
 from msgspec.structs import replace
@@ -45,6 +46,7 @@ from swarmlet.errors import (
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.proposer import raise_refusal
 from swarmlet.manager.replica import EventLog, Watch
+from swarmlet.manager.volume_client import VolumeClient
 from swarmlet.model.board import RaftStatus, UsageSample
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
@@ -314,6 +316,12 @@ class FakeBackend:
     def live_tasks(self) -> set[str]:
         own = self.store.tasks_on_node(self._local.node_id)
         return {task.id for task in own if not task.status.state.ended}
+
+    def volume_client(self) -> VolumeClient:
+        return VolumeClient(mock.AsyncMock(return_value=[]), mock.Mock())
+
+    def protected_volumes(self) -> set[str]:
+        return set()
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:
         if node_id in self.silent or self.engine_socket is None:

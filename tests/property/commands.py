@@ -37,6 +37,7 @@ from swarmlet.model.specs import (
     Role,
     UpdateConfig,
 )
+from swarmlet.model.volumes import VolumeGroup
 from swarmlet.state.commands import (
     AnnotateTasks,
     AnyCommand,
@@ -64,6 +65,7 @@ from swarmlet.state.commands import (
     PutNode,
     PutSecret,
     PutService,
+    ReplaceVolumeGroups,
     ReportContainers,
     ReportTasks,
     ScaleService,
@@ -361,6 +363,11 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
     st.builds(DeleteSecret, id=secrets.map(lambda secret: secret.id)),
     st.builds(PutConfig, config=configs, expect=expects),
     st.builds(DeleteConfig, id=configs.map(lambda config: config.id)),
+    st.builds(
+        ReplaceVolumeGroups,
+        expect=st.dictionaries(st.sampled_from("ab"), expects, max_size=1),
+        groups=_some(st.builds(VolumeGroup, names=_some(st.sampled_from("ab")), primary=node_ids)),
+    ),
     st.builds(PutImage, image=_images),
     st.builds(ChangeImages, changes=_some(_image_changes)),
     st.builds(DeleteImages, ids=_some(_image_ids), decided_at=st.integers(0, 12)),

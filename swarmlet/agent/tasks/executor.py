@@ -1,6 +1,6 @@
 """The executor: calls to the engine that carry out the next step of a task."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final, Protocol, assert_never
 
 import structlog
@@ -61,7 +61,7 @@ class TaskNetworks(Protocol):
 class TaskExecutor:
     """Acts on a unit's container, and lets the unit learn what came of it."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the worker wires it once
         self,
         engine: Engine,
         watch: EngineWatcher,
@@ -70,6 +70,7 @@ class TaskExecutor:
         persister: TaskPersister,
         *,
         calls: trio.CapacityLimiter,
+        protected_volumes: Collection[str] = (),
     ) -> None:
         self._engine = engine
         self._watch = watch
@@ -79,6 +80,7 @@ class TaskExecutor:
         self._persister = persister
         self._pulls = ImagePuller(engine)
         self._calls = calls
+        self._protected_volumes = protected_volumes
         # Fewer creates at once than starts, so that the first tasks start while others are created.
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
 
@@ -142,6 +144,7 @@ class TaskExecutor:
                 raise PreparationFailed(unsupported)
             self._will_run(unit)  # so that it is on disk when the container is made
             task = await self._expand_templates(unit.task)
+            await require_volumes(self._engine, task, self._protected_volumes)
             endpoints = await self._endpoints.prepare(task)
             mounted = await self._files.prepare(unit.task, self._facts.for_task)
             files = [(mount.source, mount.target) for mount in mounted]
@@ -312,6 +315,18 @@ class ImagePuller:
 
 #: Seconds for an engine, or the plugin that it asks, to say what volumes are. No task waits longer.
 VOLUME_INSPECT_TIMEOUT: Final = 2.0
+
+
+async def require_volumes(engine: Engine, task: Assignment, protected: Collection[str]) -> None:
+    """Raise PreparationFailed if the engine would replace a protected volume by an empty one."""
+    for name in (mount.source for mount in task.spec.container.mounts if mount.source in protected):
+        try:
+            await engine.volume(name)
+        except NotFound:
+            raise PreparationFailed(
+                f"volume {name} was removed, but not by swarmlet; start from a copy (swarmlet "
+                "volume move --from), from a backup (volume restore), or empty (volume rm)"
+            ) from None
 
 
 async def volume_mismatch_warning(engine: Engine, mounts: Iterable[Mount]) -> str:

@@ -140,6 +140,8 @@ def _nodes(
 def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | None]:
     """Those that changed, and those whose tasks did: a row says how many of them run."""
     dirty = change.services | {task.service_id for task in change.tasks.values()}
+    for group in filter(None, map(view.volumes.get, change.volumes)):
+        dirty.update(service_id for service_id, _ in group.owners)
     for node_id in change.nodes:
         dirty.update(task.service_id for task in view.tasks_on_node(node_id))
         yield None

@@ -28,6 +28,7 @@ from swarmlet.control.updater import (
     with_new_spec,
     with_previous_spec,
 )
+from swarmlet.control.volumes.notes import volume_warnings
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence, Unavailable
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import constraints, host_access, service_labels
@@ -153,7 +154,7 @@ async def create_service(call: ApiCall) -> ApiResponse:
     await backend.propose(
         PutService(service=service, expect=0, author=await service_history.identify_author(call))
     )
-    warnings = [*_warnings(spec, await call.raw_body()), *notices]
+    warnings = [*await _warnings(call, spec), *notices]
     extra = {"Warnings": warnings} if warnings else {}
     return ApiResponse({"ID": service.id, **extra}, 201)
 
@@ -231,7 +232,7 @@ async def _write(
     await call.backend.propose(
         PutService(service=changed, expect=service.version, author=author, reason=reason)
     )
-    return ApiResponse({"Warnings": [*_warnings(spec, await call.raw_body()), *notices] or None})
+    return ApiResponse({"Warnings": [*await _warnings(call, spec), *notices] or None})
 
 
 def _unedited_service(view: StoreView, name: str, version: int) -> Service:
@@ -277,10 +278,13 @@ def spec_problems(spec: ServiceSpec) -> list[FieldProblem]:
     ]
 
 
-def _warnings(spec: ServiceSpec, body: bytes) -> list[str]:
+async def _warnings(call: ApiCall, spec: ServiceSpec) -> list[str]:
     placement = spec.task_template.effective_placement
-    ignored = bodies.ignored_values(body, ServiceSpec)
-    return service_warnings(spec) + constraints.preference_warnings(placement) + ignored
+    ignored = bodies.ignored_values(await call.raw_body(), ServiceSpec)
+    of_volumes = list(volume_warnings(call.backend.view(), spec))
+    return (
+        service_warnings(spec) + constraints.preference_warnings(placement) + ignored + of_volumes
+    )
 
 
 async def _require_privileges_allowed(call: ApiCall, spec: ServiceSpec) -> None:

@@ -12,9 +12,10 @@ import msgspec
 import trio
 
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routes.cluster_volumes import remove_managed
 from swarmlet.api.routes.pruning import Pruner
 from swarmlet.clock import Seconds
-from swarmlet.errors import NotSupported, SwarmletError
+from swarmlet.errors import FailedPrecondition, NotSupported, SwarmletError
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, NodeState
@@ -42,6 +43,8 @@ class _Usage(msgspec.Struct, rename="pascal"):
 class _Volume(msgspec.Struct, rename="pascal"):
     name: str
     labels: dict[str, str] | None = None
+    driver: str = "local"
+    options: dict[str, str] | None = None
     usage_data: _Usage | None = None
 
 
@@ -70,19 +73,34 @@ def _refuse() -> NoReturn:
     )
 
 
+async def remove_volume(call: ApiCall) -> ApiResponse | None:
+    """``DELETE /volumes/{name}``: the engine's, unless the cluster relies on the volume."""
+    if (name := call.params["name"]) in call.backend.protected_volumes():
+        raise FailedPrecondition(
+            f"volume {name} belongs to the cluster; on a manager, run swarmlet volume rm {name}"
+        )
+    return None
+
+
 async def prune_volumes(call: ApiCall) -> ApiResponse | None:
-    """``POST /volumes/prune``: the engine's, if it means the same by it as the client."""
+    """``POST /volumes/prune``: the engine's, if that spares what client and cluster expect."""
     newest = (await call.engine.versions()).newest
-    if call.version < _SPARES_NAMED or newest >= _SPARES_NAMED:
+    protected, is_old_client = call.backend.protected_volumes(), call.version < _SPARES_NAMED
+    if not protected and (is_old_client or newest >= _SPARES_NAMED):
         return None
     pruning = Pruner(call, _FILTERS)
-    include_named = set(pruning.filters.get("all", ())) & {"1", "true"}
+    include_named = is_old_client or set(pruning.filters.get("all", ())) & {"1", "true"}
+    if not include_named and newest >= _SPARES_NAMED:
+        return None
     answer = await call.request_engine("GET", "/system/df")
     disk = msgspec.json.decode(answer.body, type=_Disk)
     removed = [
         volume
         for volume in disk.volumes or ()
         if (include_named or _ANONYMOUS.fullmatch(volume.name))
+        and volume.name not in protected
+        and volume.driver == "local"
+        and not volume.options
         and volume.usage_data is not None
         and volume.usage_data.ref_count == 0
         and await pruning.try_remove(f"/volumes/{quote(volume.name, safe='')}", volume.labels)
@@ -157,10 +175,13 @@ async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeR
         return [VolumeRemoval(name, "", exc.message)]
     outcomes = []
     for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ():
+        group = call.backend.view().volumes.get(volume.name)
         try:
-            await engine.request(
-                "DELETE", f"/volumes/{quote(volume.name, safe='')}", seconds=_WITHIN
-            )
+            if group and group.primary == node.id:
+                await remove_managed(call, group, volume.name, force=False)
+            else:
+                path = f"/volumes/{quote(volume.name, safe='')}"
+                await engine.request("DELETE", path, seconds=_WITHIN)
         except SwarmletError as exc:
             outcomes.append(VolumeRemoval(name, volume.name, exc.message))
         else:

@@ -130,6 +130,11 @@ def _nodes(app: App) -> Iterable[Completion]:
         yield node["Description"]["Hostname"], ", ".join(details)
 
 
+def _volumes(app: App) -> Iterable[Completion]:
+    volumes = app.client.get("/swarmlet/volumes")["Volumes"]
+    return {volume["Name"]: ", ".join(volume["Services"]) for volume in volumes}.items()
+
+
 def _tasks(app: App) -> Iterable[Completion]:
     names = tasks.NameCache(app)
     for task in tasks.sort_tasks(tasks.fetch_tasks(app, {}), names):
@@ -197,6 +202,7 @@ _KINDS: Final[dict[str, Callable[[App], Iterable[Completion]]]] = {
     "task": _tasks,
     "stack": _stacks,
     "network": _networks,
+    "volume": _volumes,
     "secret": _files("/secrets"),
     "config": _files("/configs"),
     "client": _clients,

@@ -9,7 +9,7 @@ from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import polling, tasks
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
+from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError, strip_control_chars
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.client import RemoteError, encode_filters, quote_segment
 from swarmlet.errors import OutOfSequence
@@ -145,10 +145,18 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
 
 def _wait_empty(app: App, name: str, limit: float | None) -> None:
     node_id = resolve_node(app, name)["ID"]
+    shown: set[str] = set()
 
     def live() -> int:
         node_tasks = tasks.fetch_tasks(app, encode_filters(node=[node_id]))
-        return sum(1 for t in node_tasks if (t.get("Status") or {}).get("State") in LIVE)
+        count = sum(1 for t in node_tasks if (t.get("Status") or {}).get("State") in LIVE)
+        # The last changes of a volume are copied after its tasks have stopped.
+        moving = app.client.find(f"/swarmlet/nodes/{node_id}/moving-volumes") or ()
+        for line in moving:
+            if line not in shown:
+                shown.add(line)
+                app.note(strip_control_chars(line))
+        return count or len(moving)
 
     polling.wait_until_gone(
         app,

@@ -437,14 +437,15 @@ def parse_container(details: Json) -> Container:
 def _health_of(state: Json, check: HealthCheck | None) -> str:
     """What the checks said.
 
-    Engines call every container with a check unhealthy once it has ended (moby,
-    container/health.go); one that really was so has failed as many checks as it may.
+    Engines call every container with a check unhealthy once it has ended, and from a pause until
+    its next check (moby, container/health.go). One that really is so has failed all its retries.
     """
     health = state.get("Health") or {}
     status = str(health.get("Status", ""))
     allowed = check.retries if check else 1
-    caused_by_exit = not state.get("Running") and health.get("FailingStreak", 0) < allowed
-    return "" if status == "none" or (status == "unhealthy" and caused_by_exit) else status
+    if status == "unhealthy" and health.get("FailingStreak", 0) < allowed:
+        return "starting" if state.get("Running") else ""
+    return "" if status == "none" else status
 
 
 def _check(config: Json) -> HealthCheck | None:

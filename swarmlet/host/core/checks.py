@@ -30,6 +30,9 @@ PROGRAMS: Final = ("ip", "nft", "iptables")
 #: The same for encrypted networks, the second where the kernel has no WireGuard.
 WIREGUARD: Final = ("wg", "wireguard-go")
 
+#: The same for volumes, and what each is for.
+VOLUME_PROGRAMS: Final = {"rsync": "moves and copies", "restic": "backups"}
+
 #: What brings the kernel's further modules, by apt-get and by dnf.
 _KERNEL_PARTS: Final = (
     "sudo apt-get install linux-image-amd64 (or linux-modules-extra-$(uname -r))",
@@ -186,6 +189,18 @@ def _nft(case: CheckContext) -> CheckOutcome:
         summary = f"this node cannot update its rules while a service sleeps: nft log: {reason}"
         return WARNING, summary, _KERNEL_PARTS[case.facts.packager == packages.DNF]
     return OK, "nftables accepts swarmlet's rules", ""
+
+
+def _volume_programs(case: CheckContext) -> CheckOutcome:
+    missing = [name for name in VOLUME_PROGRAMS if name in case.facts.missing]
+    if not missing:
+        return None
+    detail = ", ".join(f"{name} (for {VOLUME_PROGRAMS[name]} of volumes)" for name in missing)
+    return (
+        WARNING,
+        f"not installed: {detail}",
+        packages.install_command(missing, case.facts.packager),
+    )
 
 
 def _wireguard(case: CheckContext) -> CheckOutcome:
@@ -561,6 +576,7 @@ CHECKS: Final[Mapping[str, Callable[[CheckContext], CheckOutcome]]] = {
     "vxlan": _device_check("vxlan"),
     "bridge": _device_check("bridge"),
     "wireguard": _wireguard,
+    "volume-tools": _volume_programs,
     "control-port": _control_port,
     "data-port": _data_port,
     "firewall": _firewall,

@@ -153,6 +153,9 @@ def _one_of_everything(api, tmp_path, monkeypatch):
         one = {"ID": "one", "Spec": {"Name": "site"}, **stamps}
         api.on(f"GET {path}", partial(_but_for, shops, one))
     stamps = {"CreatedAt": "2026-01-01", "ExpiresAt": "2030-01-01"}
+    volume = dict.fromkeys(("NodeID", "Role", "Status", "CreatedAt", "UpdatedAt"), "")
+    volume |= {"Name": "data", "Node": "mgr-1", "Size": 1, "Services": []}
+    api.on("GET /swarmlet/volumes", {"Volumes": [volume]})
     api.on("GET /swarmlet/clients", [{"Name": "ci", "Expired": False, "Void": False, **stamps}])
 
 
@@ -227,6 +230,9 @@ MORE = {
     "service update": ["--image", "x"],
     "node update": ["--role", "worker"],
     "stack rm": ["--yes"],
+    "volume move": ["data"],
+    "volume restore": ["--yes"],
+    "volume rm": ["--yes"],
 }
 #: Their names are new, or are looked for elsewhere: in files, on a board that goes on.
 _NEW = {

@@ -93,6 +93,7 @@ class ManagerRig(Rig):
             probe_health=finds_fit,
             has_link=lambda: True,
             read_log=mock.AsyncMock(return_value=""),
+            node_dialer=mock.Mock(),
             now=now,
             rng=Random(5),
         )

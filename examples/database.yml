@@ -1,0 +1,27 @@
+# A database that survives its machine (docs/volumes.md). Keep a copy of backup.env elsewhere:
+#   echo "RESTIC_PASSWORD=$(openssl rand -hex 16)" > backup.env
+#   swarmlet secret create backup backup.env
+#   openssl rand -hex 16 | swarmlet secret create db-password -
+#   swarmlet stack deploy -c examples/database.yml app
+services:
+  db:
+    image: ${POSTGRES_IMAGE:-postgres:15}
+    environment: {POSTGRES_PASSWORD_FILE: /run/secrets/db-password}
+    secrets: [db-password]
+    volumes: ["data:/var/lib/postgresql/data"]
+    stop_signal: SIGINT  # does not wait for clients to disconnect
+    healthcheck: {test: pg_isready -h 127.0.0.1, interval: 2s, start_period: 5m}
+    deploy:
+      x-swarmlet:
+        volumes: {policy: move, copies: 2, every: 10m, failover-after: 5m}
+        backup:
+          to: ${BACKUPS:-/mnt/backups/app}
+          secret: backup
+          schedule: "0 3 * * *"
+          keep: 14
+
+volumes:
+  data:
+
+secrets:
+  db-password: {external: true}

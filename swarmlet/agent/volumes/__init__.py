@@ -1,0 +1,1 @@
+"""The files of local volumes on this node (docs/design/volumes.md)."""

@@ -1,0 +1,98 @@
+"""Pauses the containers on some volumes, and never leaves one paused."""
+
+import subprocess
+import sys
+from collections.abc import AsyncGenerator, Collection
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+import trio
+
+from swarmlet.agent.volumes import pause_guard
+from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.engine.client import Engine
+from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.model.volume_labels import MAX_PAUSE
+
+#: Seconds for the guard to unpause, and between two tries if it could not.
+_GUARD_TIMEOUT: Final = 15.0
+_RETRY: Final = 1.0
+
+
+class ContainerPauser:
+    """A guard process pauses and unpauses. :meth:`run` makes up for one that failed."""
+
+    def __init__(self, engine: Engine, ledger: VolumeLedger) -> None:
+        self._engine = engine
+        self._ledger = ledger
+        self._released = trio.Event()
+        #: Two groups of volumes may have a container in common.
+        self._lock = trio.Lock()
+
+    async def run(self) -> None:
+        """Unpause what a guard, or the previous daemon, left paused."""
+        while True:
+            self._released = trio.Event()
+            try:
+                async with self._lock:
+                    await self._unpause_all()
+            except SwarmletError:
+                await trio.sleep(_RETRY)
+            else:
+                await self._released.wait()
+
+    async def _unpause_all(self) -> None:
+        for container in list(self._ledger.paused):
+            with suppress(NotFound):
+                if (await self._engine.inspect(container))["State"].get("Paused"):
+                    await self._engine.unpause(container)
+            self._ledger.paused.remove(container)
+            await self._ledger.save()
+
+    @asynccontextmanager
+    async def paused(self, names: Collection[str], seconds: float) -> AsyncGenerator[int | None]:
+        """Inside, no container writes to the volumes. Raises FailedPrecondition after ``seconds``.
+
+        Gives a process group whose members end before the containers go on.
+        """
+        async with self._lock:
+            users = await self._engine.volume_users(names)
+            writers = [
+                container["Id"]
+                for container in users
+                if container["State"] == "running"
+                and any(m.get("Name") in names and m.get("RW") for m in container["Mounts"])
+            ]
+            if writers:
+                self._ledger.paused.update(writers)
+                self._released.set()  # run() waits for the lock
+                await self._ledger.save()
+                async with self._guard(writers, seconds) as group:
+                    yield group
+                return
+        yield None
+
+    @asynccontextmanager
+    async def _guard(self, containers: list[str], seconds: float) -> AsyncGenerator[int]:
+        program = [sys.executable, "-I", "-S", pause_guard.__file__]
+        guard = await trio.lowlevel.open_process(
+            [*program, str(self._engine.socket_path), str(seconds), *containers],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            process_group=0,
+        )
+        assert guard.stdio is not None
+        try:
+            with trio.move_on_after(seconds) as limit:
+                if await guard.stdio.receive_some(1):
+                    yield guard.pid
+                else:
+                    raise FailedPrecondition("the engine did not pause the containers")
+        finally:
+            with trio.move_on_after(_GUARD_TIMEOUT, shield=True):
+                await guard.stdio.aclose()
+                await guard.wait()
+        if limit.cancelled_caught or guard.returncode != 0:
+            raise FailedPrecondition(
+                f"the pause did not end within {seconds:g} s; {MAX_PAUSE.name} sets the limit"
+            )

@@ -1,0 +1,267 @@
+"""Copies volumes into a snapshot on another node, with rsync over bulk streams.
+
+rsync's own check skips a file whose size and mtime are the same. So the sender lists the files
+that changed (:class:`.files.FileScan`) and forces them. rsync writes each to a new inode, which
+leaves the last complete snapshot as it is.
+"""
+
+import os
+import secrets
+import shutil
+import socket
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext, suppress
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+import trio
+
+from swarmlet.agent.volumes import files
+from swarmlet.agent.volumes.files import FileScan
+from swarmlet.agent.volumes.pause import ContainerPauser
+from swarmlet.agent.volumes.storage import INCOMING, VolumeStorage
+from swarmlet.errors import FailedPrecondition, NotAllowed
+from swarmlet.model.sizes import format_bytes
+from swarmlet.model.volume_requests import ReceiveVolumes, SendVolumes, VolumeName, VolumeReply
+from swarmlet.rpc import bulk
+from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.rpc.volumes import DATA_PURPOSE, BulkDialer, exchange
+
+#: Bytes that a transfer leaves free on the target, whose tasks and Raft log need the disk too.
+RESERVE: Final = 256 << 20
+
+#: Passes beside running tasks: at most so many, until one takes less than so many seconds.
+_LIVE_PASSES: Final = 3
+_SHORT_PASS: Final = 2.0
+
+_RSYNC: Final = (
+    *("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--sparse", "--numeric-ids"),
+    *("--modify-window=-1", "--force", "--partial", "--blocking-io"),
+)
+_LISTED: Final = ("--ignore-times", "--from0", "--files-from=-", "--ignore-missing-args")
+
+#: What rsync ends with if files shrink or vanish under it.
+_FILES_CHANGED: Final = (23, 24)
+
+#: The chroot keeps the sender inside the snapshot.
+_DAEMON_CONFIG: Final = """\
+log file = /dev/null
+reverse lookup = no
+[volume]
+path = %SNAPSHOT%
+read only = no
+write only = yes
+numeric ids = yes
+munge symlinks = no
+use chroot = yes
+uid = 0
+gid = 0
+"""
+
+
+class TransferStep(msgspec.Struct, frozen=True):
+    """What a sender asks of the receiver, each on a stream of its own."""
+
+    action: Literal["token", "rsync", "flush", "seal"]
+    name: VolumeName
+    attempt: int
+    size: int = 0
+    labels: dict[str, str] = {}
+
+
+class _Lineage(NamedTuple):
+    """``token`` stays while only ``source`` has written the files, which are in ``snapshot``."""
+
+    source: str
+    snapshot: str
+    token: str
+
+
+class VolumeReceiver:
+    """The target's side. Tokens are not kept on disk: a power cut may undo unflushed writes."""
+
+    def __init__(self, storage: VolumeStorage) -> None:
+        self._storage = storage
+        self._grants: dict[str, tuple[str, int]] = {}
+        self._lineages: dict[str, _Lineage] = {}
+
+    async def expect(self, request: ReceiveVolumes) -> None:
+        """Prepare the incoming snapshots, and let the source write them."""
+        files.require_program("rsync")
+        if request.installs:  # found out now, before tasks are stopped in vain
+            await self._storage.require_unused(request.names)
+        for name in request.names:
+            await self._storage.find(name)
+            old = self._lineages.pop(name, None)
+            await self._storage.prune(name, [INCOMING, *request.keep])
+            origin = (request.source, await self._storage.begin(name, request.keep))
+            token = old.token if old and old[:2] == origin else secrets.token_hex(16)
+            self._lineages[name] = _Lineage(request.source, INCOMING, token)
+            self._grants[name] = (request.source, request.attempt)
+
+    def forget_incoming(self, names: Sequence[str]) -> None:
+        """Something else is about to change the incoming snapshots."""
+        for name in names:
+            self._grants.pop(name, None)
+            if name in self._lineages and self._lineages[name].snapshot == INCOMING:
+                del self._lineages[name]
+
+    def authorize(self, step: TransferStep, caller: str) -> None:
+        """Raise NotAllowed unless a manager has announced this transfer."""
+        if self._grants.get(step.name) != (caller, step.attempt):
+            raise NotAllowed(f"the target does not expect volume {step.name}")
+
+    async def handle(self, step: TransferStep) -> VolumeReply:
+        """Do a step, but for rsync itself."""
+        name, lineage = step.name, self._lineages[step.name]
+        folder = await self._storage.data(name)
+        if step.action == "rsync":
+            free = (await trio.to_thread.run_sync(shutil.disk_usage, folder)).free
+            if step.size + RESERVE > free:
+                await self._discard(name)
+                needed = format_bytes(step.size + RESERVE)
+                raise FailedPrecondition(
+                    f"its disk has {format_bytes(free)} free and needs {needed}"
+                )
+        elif step.action == "flush":
+            await files.flush(folder)
+        elif step.action == "seal":
+            self.forget_incoming([name])
+            await self._storage.seal(name, step.attempt, step.labels)
+            self._lineages[name] = lineage._replace(snapshot=str(step.attempt))
+        return VolumeReply(token=lineage.token)
+
+    async def serve_rsync(self, name: str, stream: TlsStream) -> None:
+        """Let rsync write the incoming snapshot. It reports its errors to the sender."""
+        folder = await self._storage.data(name)
+        config = folder.with_name("rsyncd.conf")
+        await trio.Path(config).write_text(_DAEMON_CONFIG)
+        argv = ("rsync", "--server", "--daemon", f"--config={config}", ".")
+        env = {**os.environ, "SNAPSHOT": str(folder)}
+        with suppress(FailedPrecondition):
+            await _run_on(stream, lambda fd: files.run(*argv, stdin=fd, stdout=fd, env=env))
+        if (await trio.to_thread.run_sync(shutil.disk_usage, folder)).free < RESERVE // 2:
+            await self._discard(name)
+
+    async def _discard(self, name: str) -> None:
+        self.forget_incoming([name])
+        await self._storage.discard(name)
+
+
+class VolumeSender:
+    """The primary's side."""
+
+    def __init__(self, storage: VolumeStorage, pauser: ContainerPauser, dial: BulkDialer) -> None:
+        self._storage = storage
+        self._pauser = pauser
+        self._dial = dial
+        #: By volume and target: the receiver's token, and the signatures of the files that it has.
+        self._sent: dict[str, dict[str, tuple[str, Sequence[int]]]] = {}
+        #: By volume: the last snapshot of a move, and its fingerprint.
+        self._moved: dict[str, tuple[int, int]] = {}
+
+    async def send(self, request: SendVolumes) -> None:
+        """Bring the incoming snapshots of the target up to date."""
+        files.require_program("rsync")
+        for name in request.names:
+            token = (await self._ask(request, TransferStep("token", name, request.attempt))).token
+            sent = self._sent.setdefault(name, {})
+            if request.target not in sent or sent[request.target][0] != token:
+                sent[request.target] = (token, ())
+        await (self._send_final if request.final else self._send_live)(request)
+
+    async def has_moved(self, name: str, snapshot: int) -> bool:
+        """Whether a volume is known to hold nothing but what moved away in a snapshot."""
+        self._sent.pop(name, None)
+        moved_as, fingerprint = self._moved.get(name, (None, 0))
+        if moved_as != snapshot:
+            return False
+        return (await files.scan(await self._storage.folder(name))).fingerprint == fingerprint
+
+    async def _send_live(self, request: SendVolumes) -> None:
+        if not request.max_pause:
+            await self._storage.require_only_tasks(request.names)
+        for _ in range(_LIVE_PASSES):
+            started_at = trio.current_time()
+            for name in request.names:
+                await self._send_changes(request, name)
+                await self._ask(request, TransferStep("flush", name, request.attempt))
+            if trio.current_time() - started_at < _SHORT_PASS:
+                break
+
+    async def _send_final(self, request: SendVolumes) -> None:
+        names, seconds = request.names, request.max_pause
+        if not seconds:
+            await self._storage.require_unused(names)
+        async with self._pauser.paused(names, seconds) if seconds else nullcontext():
+            scans = {name: await self._send_changes(request, name) for name in names}
+            for name in names:
+                await self._rsync(request, name, 0, "--delete")
+            for name, scan in scans.items():
+                await files.require_unchanged(await self._storage.folder(name), scan)
+        for name, scan in scans.items():
+            labels = await self._storage.labels(name)
+            await self._ask(request, TransferStep("seal", name, request.attempt, labels=labels))
+            self._moved[name] = (request.attempt, scan.fingerprint)
+
+    async def _send_changes(self, request: SendVolumes, name: str) -> FileScan:
+        folder, sent = await self._storage.folder(name), self._sent[name]
+        token, signatures = sent[request.target]
+        scan = await files.scan(folder, signatures)
+        sent[request.target] = (token, scan.unchanged)
+        if not scan.changed:
+            return scan
+        # A write to a mapped page that is dirty already sets no ctime. So a signature counts only
+        # after a flush, for which the final pass has no time.
+        if not request.final:
+            await files.flush(folder)
+        listed = b"\0".join(scan.changed)
+        await self._rsync(request, name, scan.changed_size, *_LISTED, listed=listed)
+        if not request.final:
+            sent[request.target] = (token, scan.unchanged + scan.settled)
+        return scan
+
+    async def _ask(self, request: SendVolumes, step: TransferStep) -> VolumeReply:
+        async with await self._dial(request.target, request.addr, DATA_PURPOSE) as stream:
+            return await exchange(stream, step, peer=request.addr)
+
+    async def _rsync(
+        self, request: SendVolumes, name: str, size: int, *options: str, listed: bytes = b""
+    ) -> None:
+        folder = await self._storage.folder(name)
+
+        async def client(fd: int) -> None:
+            shell = f"--rsh=bash --norc -c 'exec 2>&-; cat <&0 >&{fd} & exec cat <&{fd}'"
+            await files.run(
+                *(*_RSYNC, *options, shell, f"{folder}/", "target::volume"),
+                stdin=listed,
+                pass_fds=[fd],
+                allowed=() if request.final else _FILES_CHANGED,
+            )
+
+        async with await self._dial(request.target, request.addr, DATA_PURPOSE) as stream:
+            step = TransferStep("rsync", name, request.attempt, size)
+            await exchange(stream, step, peer=request.addr)
+            await stream.send_all(b"!")  # the answer is read, so rsync may speak
+            await _run_on(stream, client)
+
+
+async def _run_on(stream: TlsStream, program: Callable[[int], Awaitable[object]]) -> None:
+    """Run a program with a descriptor that leads to the stream."""
+    ours, theirs = socket.socketpair()
+    failure: Exception | None = None
+
+    async def relay() -> None:
+        with suppress(OSError):  # the program finds its connection closed
+            await bulk.relay(stream, ours)
+
+    with ours, theirs:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(relay)
+            try:
+                await program(theirs.fileno())
+            except (FailedPrecondition, OSError) as exc:
+                failure = exc
+            theirs.shutdown(socket.SHUT_RDWR)
+    if failure:
+        raise failure

@@ -1,0 +1,1 @@
+"""Decisions about local volumes (docs/design/volumes.md)."""

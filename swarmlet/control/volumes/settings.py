@@ -1,0 +1,107 @@
+"""Which services use a group of volumes, what they ask for, and which nodes suit them."""
+
+from collections.abc import Callable, Mapping
+
+from swarmlet.control.filters import is_eligible
+from swarmlet.control.nodeset import NodeInfo
+from swarmlet.errors import InvalidInput
+from swarmlet.model import volume_labels as labels
+from swarmlet.model.objects import Node, Service
+from swarmlet.model.specs import Resources
+from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, slot_volumes
+from swarmlet.state.lookup import find_secret
+from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import group_labels, tasks_of
+
+
+def current_owners(view: StoreView, group: VolumeGroup) -> tuple[tuple[str, int], ...]:
+    """What :attr:`VolumeGroup.owners` should be. A service without tasks stays an owner."""
+    slots = [*group.owners, *((t.service_id, t.number) for t in tasks_of(view, *group.names))]
+    owners: dict[str, int] = {}
+    for service_id, number in slots:
+        service = None if service_id in owners else view.service(service_id)
+        if service and labels.is_managed(service.spec):
+            names = slot_volumes(service.spec.task_template, service_id, service.spec.name, number)
+            if set(names) & set(group.names):
+                owners[service_id] = number
+    return tuple(sorted(owners.items()))
+
+
+def services_of(view: StoreView, group: VolumeGroup) -> list[Service]:
+    """The owners, and other services whose tasks mount the volumes now."""
+    users = {task.service_id for task in tasks_of(view, *group.names) if task.is_active}
+    return list(filter(None, map(view.service, sorted(users.union(dict(group.owners))))))
+
+
+def unsuitable_reason(view: StoreView, group: VolumeGroup, node: Node) -> str:
+    """Why the tasks of a group could not run on a node, however empty it is; else ""."""
+    if not node.schedulable:
+        return "is not ready and active"
+    for service in services_of(view, group):
+        if not is_eligible(service.spec.task_template, node):
+            return f"does not meet the constraints of service {service.spec.name}"
+    return ""
+
+
+def has_room(view: StoreView, group: VolumeGroup, node: Node) -> bool:
+    """Whether the reservations of a group's tasks fit on a node."""
+    moving = [t for t in tasks_of(view, *group.names) if t.is_active and t.node_id != node.id]
+    asked = {task.slot_key: task.spec.reservations for task in moving}.values()
+    load = NodeInfo(node)
+    for task in view.tasks_on_node(node.id):
+        if not task.status.state.ended:
+            load.reserve(task, 1)
+    cpus, memory = sum(r.nano_cpus for r in asked), sum(r.memory_bytes for r in asked)
+    return load.has_capacity(Resources(nano_cpus=cpus, memory_bytes=memory))
+
+
+def choose_target(
+    view: StoreView, group: VolumeGroup, kind: OperationKind, is_capable: Callable[[str], bool]
+) -> str:
+    """The best node for a move or for one more copy; "" if there is none."""
+    holders = {copy.node_id for copy in group.copies}
+    excluded = {group.primary, *(holders if kind is OperationKind.COPY else ())}
+    has_files = holders.union(stale.node_id for stale in group.stale if not stale.volumes)
+    last = group.result(kind)
+    failing = last.target if last and last.failures > 1 else ""
+
+    def rank(node: Node) -> tuple[bool, bool, int, int, str]:
+        load = len(view.volumes.related(node.id)), len(view.tasks_on_node(node.id))
+        return node.id == failing, node.id not in has_files, *load, node.id
+
+    specs = [service.spec.task_template for service in services_of(view, group)]
+    suitable = (
+        node.id
+        for node in sorted(view.nodes(), key=rank)
+        if node.id not in excluded
+        and node.schedulable
+        and is_capable(node.id)
+        and all(is_eligible(spec, node) for spec in specs)
+        and (kind is OperationKind.COPY or has_room(view, group, node))
+    )
+    return next(suitable, "")
+
+
+def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str]) -> BackupSpec:
+    """A backup by the owners' labels, and by ``overrides``. Raises InvalidInput or NotFound."""
+    settings = {**group_labels(view, group), **overrides}
+    repository, secret = labels.REPOSITORY.get(settings, ""), labels.SECRET.get(settings, "")
+    if not repository:
+        raise InvalidInput(
+            f"{group.title} has no place for backups",
+            advice=f"name one, or set the service label {labels.REPOSITORY.name}",
+        )
+    if not secret and not labels.is_archive(repository):
+        raise InvalidInput(
+            "a repository of restic needs a password",
+            advice="create a secret with a line RESTIC_PASSWORD=…, and name it with --secret",
+        )
+    services = services_of(view, group)
+    return BackupSpec(
+        repository=repository,
+        secret_id="" if labels.is_archive(repository) else find_secret(view, secret).id,
+        service_id=next((s.id for s in services if labels.COMMAND.name in s.spec.labels), ""),
+        command=labels.COMMAND.get(settings, ""),
+        pause=labels.PAUSE.get(settings, default=True),
+        keep=0 if labels.REPOSITORY.name in overrides else labels.KEEP.get(settings, 0),
+    )

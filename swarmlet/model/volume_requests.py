@@ -1,0 +1,133 @@
+"""What managers ask of a node about its volumes, and what it answers."""
+
+from typing import Annotated, Final
+
+import msgspec
+
+from swarmlet.clock import Instant
+from swarmlet.model.volume_labels import VOLUME_NAME
+from swarmlet.model.volumes import BackupSpec
+
+#: On a volume that was set aside: the name that it had.
+ASIDE_LABEL: Final = "swarmlet.set-aside-from"
+
+#: The folder of snapshots. An engine takes it for a volume if it lies among its volumes.
+SNAPSHOTS: Final = "swarmlet-snapshots"
+
+#: Names become paths, so they are checked when a request is decoded.
+VolumeName = Annotated[str, msgspec.Meta(pattern=rf"\A{VOLUME_NAME}\Z")]
+
+
+class ListVolumes(msgspec.Struct, frozen=True, tag=True):
+    """List all volumes, or one."""
+
+    name: str = ""
+    sizes: bool = False
+
+
+class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """Ends all requests of earlier attempts at these volumes, and refuses them from now on."""
+
+    names: tuple[VolumeName, ...]
+    attempt: int
+
+
+class ProtectVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Note that the cluster relies on these volumes."""
+
+
+class ReceiveVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Let ``source`` send. All snapshots but those in ``keep`` may go."""
+
+    source: str
+    keep: tuple[int, ...]
+    #: They will replace the volumes of their names.
+    installs: bool
+
+
+class SendVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Send changes to ``target``. ``final`` completes the snapshot of this attempt.
+
+    For that, containers are paused for up to ``max_pause`` seconds. If that is 0, none may run.
+    """
+
+    target: str
+    addr: str
+    final: bool
+    max_pause: float
+
+
+class InstallVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Turn a snapshot into the volumes. What they hold is set aside."""
+
+    snapshot: int
+    labels: dict[str, dict[str, str]]
+
+
+class CleanVolumes(FencedRequest, frozen=True, kw_only=True):
+    """See :class:`swarmlet.model.volumes.StaleData`."""
+
+    volumes: tuple[VolumeName, ...]
+    moved_as: int
+    keep: tuple[int, ...]
+
+
+class RemoveVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Remove volumes and their snapshots, as a user asked."""
+
+    snapshots_only: bool
+
+
+class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Make a backup. Its command runs in ``container``."""
+
+    backup: BackupSpec
+    secret: bytes
+    container: str
+    max_pause: float
+
+
+class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Make the snapshot of this attempt from a backup, which must hold the first name."""
+
+    backup: BackupSpec
+    secret: bytes
+
+
+VolumeRequest = (
+    ListVolumes
+    | ProtectVolumes
+    | ReceiveVolumes
+    | SendVolumes
+    | InstallVolumes
+    | CleanVolumes
+    | RemoveVolumes
+    | BackUpVolumes
+    | FetchVolumes
+)
+
+
+class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A volume of one engine, or the snapshots that a node has of one."""
+
+    name: str
+    driver: str = "local"
+    #: What holds the data ("nfs", a plugin); "" for a plain folder of the engine.
+    storage: str = ""
+    labels: dict[str, str] = {}
+    created_at: Instant = Instant(0)
+    is_snapshot: bool = False
+    size: int | None = None
+    modified_at: Instant = Instant(0)
+
+
+class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An answer. ``message`` is for users; ``names`` and ``data_at`` describe a fetched backup."""
+
+    error: str = ""
+    message: str = ""
+    volumes: tuple[NodeVolume, ...] = ()
+    names: tuple[str, ...] = ()
+    data_at: Instant = Instant(0)
+    #: Between two nodes: names the state of the receiver's files.
+    token: str = ""

@@ -1,0 +1,195 @@
+"""No interruption of a move, a copy, a failover or a restore harms data."""
+
+from contextlib import suppress
+from random import Random
+
+import pytest
+from swarmlet.control.volumes import operations, user_requests
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.objects import NodeState
+from swarmlet.model.specs import Availability
+from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeOperation
+from swarmlet.state import snapshot
+
+from tests.fakes.volumes import VolumeWorld, with_volumes
+
+NAMES = ("data", "wal")
+
+
+class Trial(VolumeWorld):
+    """Two services share two volumes on n1. n2 has a volume of the same name, n3 a copy."""
+
+    def __init__(self):
+        super().__init__()
+        self.disks["n1"].volumes = dict.fromkeys(NAMES, ("first",))
+        self.old_nodes = {"n2"}
+        self.service(with_volumes("db", *NAMES, volumes_policy="move", volumes_copies="2"))
+        self.rest()
+        self.service(with_volumes("tool", *NAMES))
+        self.rest()
+        self.old_nodes = set()
+        self.disks["n2"].volumes["data"] = ("foreign",)
+        self.writes |= {"first", "foreign"}
+        self.backups.append(dict.fromkeys(NAMES, ("first",)))
+        self.late = []
+
+    def answer(self, call, record, reply):
+        before = self.group()
+        super().answer(call, record, reply)
+        after = self.group()
+        if after.primary != before.primary and before.operation.kind is OperationKind.MOVE:
+            assert self.disks[after.primary].volumes == self.disks[before.primary].volumes
+
+    def check(self):
+        self.write()
+        kept = set()
+        for disk in self.disks.values():
+            kept.update(*disk.volumes.values(), *disk.aside)
+            if disk.running:
+                assert disk.volumes["data"] == disk.volumes["wal"]
+                assert disk.volumes["data"][0] == "first"
+        assert kept == self.writes
+        for copy in self.group().copies:
+            data, wal = (self.disks[copy.node_id].snapshots[n, copy.snapshot] for n in NAMES)
+            assert data == wal
+            assert data[0] == "first"
+
+    def ask(self, change):
+        with suppress(FailedPrecondition):
+            self.ok(operations.write(change(self.group())))
+
+    def move(self, node_id, source=""):
+        node = self.store.node(node_id)
+        self.ask(lambda g: user_requests.move(self.store, g, node, source, self.new_id()))
+
+    def restore(self, node_id):
+        operation = VolumeOperation(
+            kind=OperationKind.RESTORE,
+            target=node_id,
+            names=("data",),
+            request_id=self.new_id(),
+            backup=BackupSpec(repository="/b.tar"),
+        )
+        self.ask(lambda group: user_requests.restore(self.store, group, operation))
+
+    def lose(self, node_id):
+        self.node_state(node_id, NodeState.DOWN)
+        self.pass_time(301)
+
+    def change_leader(self):
+        self.claims.clear()
+        self.late += self.calls
+        self.calls.clear()
+
+    def break_calls(self):
+        """The leader hears of a failure, and the nodes get the rest of the calls much later."""
+        for call in self.calls:
+            self.answer(call, operations.fail, "connection lost")
+        self.change_leader()
+
+    def step(self):
+        """Returns whether anything happened."""
+        before, busy = self.store.index, bool(self.calls)
+        self.plan()
+        if self.calls:
+            self.advance(self.calls[0])
+        if self.store.index != before or not busy:
+            self.settle()
+            self.obey()
+        self.check()
+        return busy or self.store.index != before
+
+    def heal(self):
+        for node_id in self.disks:
+            self.node_state(node_id, NodeState.READY)
+            self.availability(node_id, Availability.ACTIVE)
+
+    def finish_all(self):
+        for _ in range(300):
+            if not self.step():
+                return
+        raise AssertionError(self.group())
+
+    def recover(self):
+        self.finish_all()
+        self.heal()
+        self.pass_time(2000)
+        self.finish_all()
+        if self.group().incomplete:
+            self.restore("")
+        self.calls += self.late
+        self.finish_all()
+        group = self.group()
+        assert (group.operation, group.requested, group.stale) == (None, None, ())
+        assert len(group.copies) == 1
+        running = {node_id: len(d.running) for node_id, d in self.disks.items() if d.running}
+        assert running == {group.primary: 2}
+
+
+OPERATIONS = {
+    "move": lambda trial: trial.move("n2"),
+    "drain": lambda trial: trial.availability("n1", Availability.DRAIN),
+    "copy": lambda trial: trial.pass_time(601),
+    "failover": lambda trial: trial.lose("n1"),
+    "restore": lambda trial: trial.restore(""),
+}
+
+
+def lose_target(trial):
+    operation = trial.group().operation
+    trial.break_calls()
+    trial.lose(operation.target if operation else "n3")
+
+
+def toggle_source(trial):
+    if "n1" in trial.store.down_nodes():
+        trial.heal()
+    else:
+        trial.lose("n1")
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+@pytest.mark.parametrize("fault", [Trial.change_leader, lose_target, toggle_source])
+def test_an_interruption_at_any_step_harms_no_data(operation, fault):
+    for steps in range(1, 100):
+        trial = Trial()
+        OPERATIONS[operation](trial)
+        if not all(trial.step() for _ in range(steps)) or not trial.group().operation:
+            break
+        fault(trial)
+        trial.recover()
+        if operation == "move":
+            assert trial.group().primary == "n2"
+    assert 5 < steps < 99
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_any_mix_of_requests_and_faults_harms_no_data(seed):
+    rng, trial = Random(seed), Trial()
+    delayed = []
+    events = [
+        trial.move,
+        trial.restore,
+        trial.lose,
+        lambda node: trial.move(node, node),
+        lambda node: trial.availability(node, Availability.DRAIN),
+        lambda _: trial.ask(user_requests.cancel),
+        lambda _: trial.change_leader(),
+        lambda _: trial.break_calls(),
+        lambda _: trial.pass_time(rng.choice([-500, 30, 700])),
+        *[lambda _: trial.heal()] * 2,
+    ]
+    work = [
+        *[lambda _: trial.plan()] * 2,
+        *[lambda _: trial.calls and trial.advance(rng.choice(trial.calls))] * 4,
+        lambda _: trial.late and trial.calls.append(trial.late.pop()),
+        lambda _: delayed.append(trial.schedule().commands),
+        lambda _: delayed and trial.do(*delayed.pop()),
+        lambda _: trial.settle(),
+        lambda node: node in trial.store.down_nodes() or trial.run_agent(node),
+    ]
+    for _ in range(600):
+        rng.choice(events if rng.random() < 0.07 else work)(rng.choice(list(trial.disks)))
+        trial.check()
+    trial.store = snapshot.restore_store(snapshot.snapshot_store(trial.store)())
+    trial.recover()

@@ -1,0 +1,257 @@
+"""A node's part in operations on volumes, with real files, rsync and tar."""
+
+import mmap
+import os
+import shutil
+import socket
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import trio
+from swarmlet.agent.volumes import files, storage, transfer
+from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.agent.volumes.server import VolumeServer
+from swarmlet.engine.core.convert import parse_container
+from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.model import volume_requests as rpc
+from swarmlet.model.volumes import BackupSpec
+
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="rsync sets owners, in a chroot")
+
+NAMES = ("data",)
+
+
+class FolderEngine:
+    """The volumes of an engine, and one container."""
+
+    def __init__(self, root):
+        self.root, self.socket_path = root, root / "e"
+        self.labels, self.users, self.paused = {}, [], False
+        (root / "volumes").mkdir(parents=True)
+
+    def folder(self, name="data"):
+        return self.root / "volumes" / name / "_data"
+
+    async def info(self):
+        return {"DockerRootDir": str(self.root)}
+
+    async def volume(self, name):
+        if name not in self.labels:
+            raise NotFound(name)
+        return {"Name": name, "Mountpoint": str(self.folder(name)), "Labels": self.labels[name]}
+
+    async def create_volume(self, name, labels):
+        self.folder(name).mkdir(parents=True)
+        self.labels[name] = labels
+
+    async def remove_volume(self, name):
+        shutil.rmtree(self.folder(name).parent)
+        del self.labels[name]
+
+    async def volume_users(self, _names):
+        return self.users
+
+    async def inspect(self, _container):
+        return {"State": {"Paused": self.paused}}
+
+    async def unpause(self, _container):
+        self.paused = False
+
+    async def serve(self, stream):
+        self.paused = b"/pause" in await stream.receive_some()
+        await stream.send_all(b"HTTP/1.0 204 No Content\r\n\r\n")
+
+
+def server_of(engine, dial=None):
+    return VolumeServer(engine, VolumeLedger(engine.root / "volumes.json"), dial, bool)
+
+
+class Pair:
+    def __init__(self, root, nursery):
+        self.source, self.target = FolderEngine(root / "a"), FolderEngine(root / "b")
+        self.sender, self.receiver = server_of(self.source, self._dial), server_of(self.target)
+        self.data, self.caller, self._nursery = self.source.folder(), "a", nursery
+
+    async def _dial(self, _node, _addr, purpose):
+        near, far = map(trio.SocketStream, trio.socket.socketpair())
+
+        async def serve():
+            async with far:
+                caller = SimpleNamespace(node_id=self.caller, host="a")
+                await self.receiver.handlers[purpose](far, caller)
+
+        self._nursery.start_soon(serve)
+        return near
+
+    async def send(self, attempt, *, final, keep=()):
+        common = {"names": NAMES, "attempt": attempt}
+        await self.receiver.handle(
+            rpc.ReceiveVolumes(**common, source="a", keep=keep, installs=False)
+        )
+        await self.sender.handle(
+            rpc.SendVolumes(**common, target="b", addr="b", final=final, max_pause=0)
+        )
+
+    def snapshot(self, attempt):
+        return self.target.root / rpc.SNAPSHOTS / "data" / str(attempt) / "data"
+
+
+@pytest.fixture
+async def pair(tmp_path, nursery, monkeypatch):
+    monkeypatch.setattr(files, "SETTLE_TIME", 0)
+    monkeypatch.setattr(files, "flush", mock.AsyncMock())  # it would flush the whole machine
+    monkeypatch.setattr(
+        "swarmlet.rpc.bulk.detach", lambda s: socket.socket(fileno=s.socket.detach())
+    )
+    pair = Pair(tmp_path, nursery)
+    await pair.source.create_volume("data", {"team": "shop"})
+    put(pair.data / "file", "one")
+    return pair
+
+
+def put(path, text):
+    """Write in place, always with the same mtime."""
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(text)
+    os.utime(path, ns=(1, 1))
+
+
+def contents(root):
+    found, first_names = {}, {}
+    for path in [root, *sorted(root.rglob("*"))]:
+        status, name = path.lstat(), str(path.relative_to(root))
+        data = path.readlink() if path.is_symlink() else path.is_file() and path.read_bytes()
+        xattrs = os.listxattr(path, follow_symlinks=False)
+        linked = first_names.setdefault(status.st_ino, name)
+        found[name] = (data, status.st_mode, status.st_uid, status.st_gid, xattrs, linked)
+    return found
+
+
+def fill(root):
+    for name in ("x/same", "y/same", "#odd\n\udcff", "gone", "dir/inner", "mode", "idle"):
+        put(root / name, name[0])
+    (root / "hard").hardlink_to(root / "file")
+    (root / "split").hardlink_to(root / "file")
+    (root / "link").symlink_to("/nowhere")
+    os.mkfifo(root / "fifo")
+    put(root / "sparse", "")
+    os.truncate(root / "sparse", 4 << 20)
+    os.setxattr(root / "file", "user.note", b"x")
+    for path in (root, root / "file"):
+        os.chown(path, 70, 71)
+        path.chmod(0o2750)
+
+
+def change(root):
+    put(root / "file", "two")
+    put(root / "#odd\n\udcff", "!")
+    for old, new in ("xz", "yx", "zy"):
+        (root / old).rename(root / new)
+    for name in ("gone", "split"):
+        (root / name).unlink()
+    put(root / "split", "two")
+    shutil.rmtree(root / "dir")
+    put(root / "dir", "a file now")
+    (root / "mode").chmod(0o600)
+
+
+@needs_root
+async def test_a_snapshot_is_exact_and_leaves_the_one_before_as_it_was(pair):
+    fill(pair.data)
+    first = contents(pair.data)
+    await pair.send(1, final=False)
+    await pair.send(2, final=True)
+    change(pair.data)
+    await pair.send(3, final=True, keep=(2,))
+    assert contents(pair.snapshot(2)) == first
+    assert contents(pair.snapshot(3)) == contents(pair.data) != first
+    assert (pair.snapshot(3) / "sparse").stat().st_blocks < 100
+    assert (pair.snapshot(3) / "idle").samefile(pair.snapshot(2) / "idle")
+
+
+@needs_root
+async def test_writes_through_a_mapping_reach_the_next_snapshot(pair):
+    with (pair.data / "file").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        mapped[:] = b"two"
+        await pair.send(1, final=True)
+        mapped[:] = b"six"
+        await pair.send(2, final=True, keep=(1,))
+    assert (pair.snapshot(2) / "file").read_text() == "six"
+
+
+@needs_root
+@pytest.mark.parametrize("written_since", [False, True])
+async def test_the_source_of_a_move_goes_only_if_all_of_it_moved(pair, written_since):
+    await pair.send(1, final=True)
+    if written_since:
+        put(pair.data / "file", "two")
+    request = rpc.CleanVolumes(names=NAMES, attempt=2, volumes=NAMES, moved_as=1, keep=())
+    reply = await pair.sender.handle(request)
+    kept = [(pair.source.folder(name) / "file").read_text() for name in pair.source.labels]
+    assert kept == ["two"] * written_since
+    assert ("set aside as volume data-aside-" in reply.message) is written_since
+
+
+async def test_a_full_disk_another_sender_and_an_old_attempt_are_refused(pair, monkeypatch):
+    monkeypatch.setattr(transfer, "RESERVE", 1 << 60)
+    with pytest.raises(FailedPrecondition, match="free and needs"):
+        await pair.send(1, final=False)
+    assert not pair.snapshot("incoming").exists()
+    pair.caller = "c"
+    with pytest.raises(FailedPrecondition, match="does not expect"):
+        await pair.send(2, final=False)
+    pair.receiver = server_of(pair.target)
+    with pytest.raises(FailedPrecondition, match="a later attempt"):
+        await pair.send(1, final=False)
+
+
+@pytest.mark.parametrize("crash_at", range(4))
+async def test_an_install_that_crashed_is_finished_and_keeps_what_was_there(pair, crash_at):
+    spec = {"backup": BackupSpec(repository=f"{pair.target.root}/b.tar"), "secret": b""}
+    node, rename, points = pair.sender, storage._rename, iter(range(4))
+    await node.handle(rpc.BackUpVolumes(names=NAMES, attempt=1, container="", max_pause=9, **spec))
+    put(pair.data / "file", "two")
+    await node.handle(rpc.FetchVolumes(names=NAMES, attempt=2, **spec))
+
+    async def crashing(source, target):
+        if next(points) != crash_at:
+            await rename(source, target)
+            if next(points) != crash_at:
+                return
+        raise OSError("power cut")
+
+    install = rpc.InstallVolumes(names=NAMES, attempt=3, snapshot=2, labels={})
+    with mock.patch.object(storage, "_rename", crashing), pytest.raises(OSError, match="power"):
+        await node.handle(install)
+    await server_of(pair.source).handle(install)
+    texts = [path.read_text() for path in sorted(pair.source.root.glob("volumes/*/_data/file"))]
+    assert texts == ["one", "two"]
+
+
+async def test_a_pause_ends_at_its_limit_and_after_a_restart(tmp_path_factory, nursery):
+    engine = FolderEngine(tmp_path_factory.mktemp("p"))
+    engine.users = [{"Id": "c", "State": "running", "Mounts": [{"Name": "data", "RW": True}]}]
+    listener = trio.socket.socket(socket.AF_UNIX)
+    await listener.bind(str(engine.socket_path))
+    listener.listen()
+    nursery.start_soon(trio.serve_listeners, engine.serve, [trio.SocketListener(listener)])
+    pauser = server_of(engine).pauser
+    async with pauser.paused(NAMES, 60):
+        assert engine.paused
+    assert not engine.paused
+    with pytest.raises(FailedPrecondition, match="max-pause"):
+        async with pauser.paused(NAMES, 0.1):
+            await trio.sleep_forever()
+    assert not engine.paused
+    engine.paused = True
+    nursery.start_soon(server_of(engine).pauser.run)
+    await trio.testing.wait_all_tasks_blocked()
+    assert not engine.paused
+
+
+@pytest.mark.parametrize(("streak", "health"), [(0, "starting"), (3, "unhealthy")])
+def test_a_pause_does_not_make_a_container_unhealthy(streak, health):
+    state = {"Running": True, "Health": {"Status": "unhealthy", "FailingStreak": streak}}
+    config = {"Healthcheck": {"Test": ["CMD", "true"]}}
+    assert parse_container({"Id": "c", "State": state, "Config": config}).health == health

@@ -1,0 +1,196 @@
+"""Where tasks with local volumes run, and what the leader does with the volumes."""
+
+import pytest
+from swarmlet.control.service_notes import service_notes
+from swarmlet.control.volumes import operations, planner, user_requests
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model import service_labels, volume_labels
+from swarmlet.model.objects import NodeState
+from swarmlet.model.specs import Availability
+from swarmlet.model.volume_requests import NodeVolume
+from swarmlet.state.commands import ChangeTasks, DeleteNode, TaskChange
+
+from tests.fakes.volumes import VolumeWorld, with_volumes
+from tests.fakes.world import a_secret
+
+
+def deployed(*sources, **settings):
+    world = VolumeWorld()
+    world.disks["n1"].volumes["data"] = ("first",)
+    world.service(with_volumes("web", *(sources or ["data"]), **settings))
+    world.rest()
+    return world
+
+
+def places(world):
+    return [task.node_id or task.status.err for task in world.wanted()]
+
+
+def notes(world):
+    return "\n".join(line for _, line in service_notes(world.store, world.found()))
+
+
+def move(world, name, target, source=""):
+    group = world.group(name) or world.locate(name)
+    node = world.store.node(target)
+    world.ok(operations.write(user_requests.move(world.store, group, node, source, "r")))
+    world.rest()
+
+
+def test_a_task_waits_for_the_node_of_its_data_and_goes_on_there():
+    world = deployed(volumes_policy="stay")
+    (first,) = world.wanted()
+    world.node_state("n1", NodeState.DOWN)
+    world.rest()
+    assert places(world) == ["n1", "volume data is on node host-n1, which is down"]
+    world.node_state("n1", NodeState.READY)
+    world.do(*world.schedule().commands)
+    assert places(world) == ["n1", "another task of the slot still uses volume data"]
+    world.rest()
+    assert world.wanted() == [first]
+
+
+def test_the_state_machine_refuses_a_placement_away_from_the_data():
+    world = deployed(volumes_policy="stay")
+    world.service(with_volumes("web", "data", replicas=2, volumes_policy="stay"))
+    world.do(*world.orchestrate().commands)
+    world.ok(ChangeTasks(changes=(TaskChange(id=world.wanted()[1].id, node_id="n2"),)))
+    assert places(world) == ["n1", "its volumes are on node host-n1"]
+
+
+def test_without_a_label_tasks_spread_and_the_service_is_warned():
+    world = deployed(replicas=3)
+    assert sorted(places(world)) == ["n1", "n2", "n3"]
+    assert "finds local volume data empty" in notes(world)
+    assert planner.dirty_volumes(world.store, world.store.take_change()) == set()
+    assert notes(deployed(volumes_policy="none")) == ""
+
+
+def test_of_several_volumes_with_one_name_a_user_chooses_and_the_others_are_set_aside():
+    world = deployed(replicas=3)
+    world.write()
+    world.service(with_volumes("web", "data", replicas=3, volumes_policy="stay"))
+    world.rest()
+    assert "exists on several nodes (host-n1, host-n2, host-n3)" in notes(world)
+    move(world, "data", "n2", "n2")
+    assert places(world) == ["n2"] * 3
+    assert [disk.aside for disk in world.disks.values()] == [[("first", 0)], [], [(2,)]]
+
+
+def test_a_move_takes_all_volumes_of_a_task_along_even_without_a_label():
+    world = deployed("a", "b")
+    world.write()
+    target = "n3" if places(world) == ["n2"] else "n2"
+    move(world, "a", target)
+    assert places(world) == [target]
+    assert world.disks[target].volumes == {"a": (0,), "b": (0,)}
+
+
+def test_each_slot_finds_its_own_volume_after_scaling_to_zero():
+    world = deployed("d{{.Task.Slot}}", replicas=3, volumes_policy="stay")
+    one, _, three = places(world)
+    move(world, "d2", one)
+    for replicas in (0, 3):
+        world.service(
+            with_volumes("web", "d{{.Task.Slot}}", replicas=replicas, volumes_policy="stay")
+        )
+        world.rest()
+    assert places(world) == [one, one, three]
+
+
+def test_a_drain_stops_what_stays_and_keeps_running_what_cannot_move_yet():
+    staying, moving = deployed(volumes_policy="stay"), deployed(volumes_policy="move")
+    for world in (staying, moving):
+        world.old_nodes = {"n2", "n3"}
+        world.availability("n1", Availability.DRAIN)
+        world.rest()
+    assert places(staying) == ["volume data is on node host-n1, which has availability drain"]
+    assert places(moving) == ["n1"]
+    assert "waiting for a node that suits its tasks" in notes(moving)
+
+
+def test_a_copy_takes_over_after_its_time_and_says_how_old_it_is():
+    world = deployed(volumes_copies="2")
+    world.write()
+    world.node_state("n1", NodeState.DOWN)
+    for seconds, primary in ((299, "n1"), (1, "n2")):
+        world.pass_time(seconds)
+        world.rest()
+        assert world.group().primary == primary
+    assert "with the data of 2023-11-14 22:13:20 UTC, then 5m old" in notes(world)
+    world.node_state("n1", NodeState.READY)
+    world.rest()
+    assert (places(world), world.disks["n1"].aside) == (["n2"], [("first", 0)])
+
+
+def test_a_schedule_makes_up_for_missed_backups_once_and_follows_the_clock():
+    world = deployed(backup_to="/b", backup_secret="key", backup_schedule="@hourly")
+    world.pass_time(3600)
+    world.rest()
+    assert "failed: secret key not found" in notes(world)
+    world.secrets(a_secret())
+    for seconds, count in ((86400, 1), (60, 1), (-864000, 1), (3600, 2)):
+        world.pass_time(seconds)
+        world.rest()
+        assert len(world.backups) == count
+
+
+def test_a_machine_that_joined_anew_brings_its_data_back():
+    world = deployed(volumes_policy="stay")
+    world.ok(DeleteNode(id="n1", expect=world.store.node("n1").version))
+    world.rest()
+    assert places(world) == ["volume data is on node n1, which was removed"]
+    view, listed = world.store, [NodeVolume(name="data")]
+    assert user_requests.with_found_data(view, world.group(), "n2", []) == world.group()
+    found = user_requests.with_found_data(view, world.group(), "n2", listed)
+    world.ok(operations.write(user_requests.move(view, found, view.node("n2"), "n2", "r")))
+    world.rest()
+    assert places(world) == ["n2"]
+
+
+def test_shared_storage_is_left_alone():
+    world = VolumeWorld()
+    world.service(with_volumes("web", "data", replicas=3, volumes_copies="2"))
+    world.settle()
+    listings = {"n1": [NodeVolume(name="data", storage="nfs")]}
+    world.ok(operations.write(planner.locate(world.store, "data", listings)))
+    world.rest()
+    assert (sorted(places(world)), world.group().copies) == (["n1", "n2", "n3"], ())
+    with pytest.raises(FailedPrecondition, match="leaves its data alone"):
+        move(world, "data", "n2")
+
+
+def test_a_volume_that_is_given_up_lets_its_task_start_elsewhere():
+    world = deployed(volumes_policy="stay")
+    with pytest.raises(FailedPrecondition, match="in use by service name-web"):
+        user_requests.require_unused(world.store, "data")
+    world.node_state("n1", NodeState.DOWN)
+    world.ok(*user_requests.forget(world.store, "data", world.new_id))
+    world.rest()
+    assert places(world) == [world.group().primary] != ["n1"]
+
+
+@pytest.mark.parametrize(
+    ("source", "settings", "reason"),
+    [
+        ("d{{.Node.ID}}", {"volumes_policy": "stay"}, "no other templates"),
+        ("d", {"volumes_policy": "stay", "replicas": None}, "a global service"),
+        ("d", {"volumes_policy": "none", "volumes_copies": "2"}, "conflicts with"),
+        ("d", {"volumes_copies": "6"}, "from 1 to 5"),
+        ("d", {"volumes_every": "1m"}, "needs swarmlet.volumes.copies"),
+        ("d", {"backup_to": "/b"}, "needs swarmlet.backup.secret"),
+        ("d", {"backup_to": "s3:http://me:pw@127.0.0.1/b"}, "must not hold credentials"),
+    ],
+)
+def test_wrong_labels_are_refused(source, settings, reason):
+    ((_, message),) = service_labels.problems(with_volumes("web", source, **settings).spec)
+    assert reason in message
+
+
+def test_a_secret_gives_restic_only_credentials():
+    parse = volume_labels.parse_backup_secret
+    assert parse(b"\xef\xbb\xbf# x\r\nRESTIC_PASSWORD=a=b\r\n", "/b") == {"RESTIC_PASSWORD": "a=b"}
+    with pytest.raises(ValueError, match="line 1 of the secret must be"):
+        parse(b"RESTIC_PASSWORD_COMMAND=id", "/b")
+    with pytest.raises(ValueError, match="AWS_ACCESS_KEY_ID"):
+        parse(b"RESTIC_PASSWORD=a", "s3:http://127.0.0.1/b")
