@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any, Literal
 
 import msgspec
-from scripts.benchmarks import api, beginnings, dashboard, losses, net, sleep, steady
+from scripts.benchmarks import api, beginnings, dashboard, distribution, losses, net, sleep, steady
 from scripts.benchmarks.figures import Figure, table
 from scripts.benchmarks.lab import Lab, say
 from swarmlet.errors import SwarmletError
@@ -40,7 +40,7 @@ class Bench(msgspec.Struct, frozen=True):
     name: str
     measure: Callable[..., list[Figure]]
     trials: int
-    on: Literal["cluster", "hosts", "namespace", "nothing"] = "cluster"
+    on: Literal["cluster", "hosts", "namespace", "nothing", "options"] = "cluster"
 
     @property
     def needs_root(self) -> bool:
@@ -53,6 +53,7 @@ BENCHES = (
     Bench("scheduler", steady.scheduler, 5, "nothing"),
     Bench("tui", dashboard.measure, 5, "nothing"),
     Bench("form", beginnings.forming, 5, "hosts"),
+    Bench("images", distribution.measure, 3, "options"),  # it makes hosts as the options say
     Bench("idle", steady.idle, 1),
     Bench("api-reads", api.reads, 1),
     Bench("api-writes", api.writes, 5),
@@ -77,8 +78,9 @@ def _means(word: str, bench: Bench) -> bool:
 class Run:
     """Benches one after the other; those on a cluster share it, until one fails on it."""
 
-    def __init__(self, trials: int | None) -> None:
-        self._trials = trials
+    def __init__(self, options: argparse.Namespace) -> None:
+        self._options = options
+        self._trials = options.trials
         self.figures: list[Figure] = []
         self.failed: list[str] = []
 
@@ -88,6 +90,8 @@ class Run:
         for bench in benches:
             if bench.on in {"nothing", "namespace"}:
                 self._one(bench)
+            elif bench.on == "options":
+                self._one(bench, self._options)
             elif bench.on == "hosts":
                 with Lab.up(init=False) as lab:
                     self._one(bench, lab)
@@ -96,7 +100,7 @@ class Run:
                 while clustered and self._one(clustered.pop(0), lab):
                     pass
 
-    def _one(self, bench: Bench, *lab: Lab) -> bool:
+    def _one(self, bench: Bench, *lab: Lab | argparse.Namespace) -> bool:
         trials = self._trials or bench.trials
         say(f" · {bench.name}, {trials} times, load {os.getloadavg()[0]:.1f}")
         try:
@@ -152,6 +156,7 @@ def main() -> int:
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"what: {', '.join(names)}")
     parser.add_argument("--trials", type=int, help="how often, instead of each one's own number")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write all values to FILE")
+    distribution.add_options(parser)
     options = parser.parse_args()
     if unknown := [name for name in options.names if not any(map(partial(_means, name), BENCHES))]:
         parser.error(f"no figures are called {', '.join(unknown)}; there are {', '.join(names)}")
@@ -161,7 +166,7 @@ def main() -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, end)
     before = machine()
-    run = Run(options.trials)
+    run = Run(options)
     with ExitStack() as stack:
         stack.callback(report, run, before, options.json)
         try:

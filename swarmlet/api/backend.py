@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
@@ -24,6 +24,9 @@ from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role, Serv
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.images.service import ImageService
 
 Json = dict[str, Any]
 
@@ -210,6 +213,14 @@ class Backend(Protocol):
 
     def own_events(self) -> OwnEventFilter:
         """What swarmlet does at this node's engine for itself."""
+        ...
+
+    async def image_service(self) -> "ImageService":
+        """This node's part of the image store, which is started if need be. Raises Unavailable."""
+        ...
+
+    def running_image_service(self) -> "ImageService | None":
+        """The same, only if it runs."""
         ...
 
     def live_tasks(self) -> Collection[str]:

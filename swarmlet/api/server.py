@@ -33,7 +33,7 @@ from swarmlet.api.handler import (
 from swarmlet.api.http.exchange import ClientGone, Exchange, ResponseTruncated
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
 from swarmlet.api.http.proxy import EngineProxy
-from swarmlet.api.routes import containers
+from swarmlet.api.routes import containers, images
 from swarmlet.api.routes.remote_containers import ContainerRouter, ProxyTarget, is_inspection
 from swarmlet.api.routes.system import MetricsExporter
 from swarmlet.api.routes.table import Route, find_route, is_swarm_path
@@ -107,6 +107,7 @@ class Api:
             elif location.node_id:
                 await self._forward_to_node(exchange, location, version, query)
             else:
+                await images.add_store_login(self._backend, exchange.request, segments, query)
                 await self._forward(exchange, version, location.path.encode(), query)
             return
         if matched is None:
@@ -118,7 +119,7 @@ class Api:
         self.metrics.observe_request(route.resource, trio.current_time() - started_at)
         if answer is None:  # the engine's after all; its body was read to find that out
             await self._forward(exchange, version, path, query, await call.raw_body())
-        else:
+        elif answer.status != 101:  # else the handler has served the connection
             await self._respond(exchange, self._with_status_headers(route, call, answer))
 
     def _call(

@@ -59,6 +59,7 @@ GROUP_EXAMPLES: Final = {
     "task": ("swarmlet task ls --filter service=web",),
     "stack": ("swarmlet stack deploy -c shop.yml shop",),
     "network": ("swarmlet network create backend", "swarmlet network ls"),
+    "image": ("swarmlet image push app:2", "swarmlet image ls"),
     "secret": ("swarmlet secret create site.key ./site.key",),
     "config": ("swarmlet config create site.conf ./site.conf",),
     "client": ("swarmlet client create laptop --out ~/.docker",),

@@ -191,6 +191,15 @@ ROOT: Final[CommandTree] = {
             "rm": _entry("volume:rm", "Remove volumes with their data"),
         },
     ),
+    "image": GroupEntry(
+        "Manage the images that the cluster stores",
+        {
+            "push": _entry("image.commands:push", "Push an image to the cluster, for all nodes"),
+            "ls": _entry("image.commands:ls", "List the cluster's images"),
+            "rm": _entry("image.commands:rm", "Remove images from the cluster"),
+            "login": _entry("image.commands:login", "Let docker push to the cluster on this node"),
+        },
+    ),
     "secret": _files("secret", "Manage secrets: files that only tasks can read"),
     "config": _files("config", "Manage configs: files for tasks"),
     "exec": _EXEC,
@@ -248,7 +257,7 @@ _ENGINE: Final = (
 _ENGINE_COMMANDS: Final = (
     "run", "attach", "create", "start", "stop", "restart", "kill", "pause",
     "unpause", "wait", "rename", "rm", "ps", "logs", "cp", "diff", "export", "commit",
-    "port", "inspect", "images", "image", "pull", "push", "build", "builder", "tag",
+    "port", "inspect", "images", "pull", "push", "build", "builder", "tag",
     "rmi", "save", "load", "import", "history", "search", "login", "logout",
     "container", "plugin", "manifest", "trust", "buildx",
 )  # fmt: skip
@@ -261,6 +270,11 @@ NOT_SUPPORTED: Final = {
     "checkpoint": "checkpoints are an experimental feature for single containers",
     **{f"network {verb}": _ENGINE.format(f"network {verb}") for verb in ("connect", "disconnect")},
     **{f"volume {verb}": _ENGINE.format(f"volume {verb}") for verb in ("create", "prune")},
+    **{
+        f"image {verb}": _ENGINE.format(f"image {verb}")
+        for verb in ("build", "history", "import", "inspect", "load", "pull", "save", "tag")
+    },
+    "image prune": "swarmlet system prune removes unused images on all nodes",
     "context export": "a context is a folder: copy it (swarmlet context inspect shows its path)",
     "context import": "a context is a folder: copy it (swarmlet context inspect shows its path)",
     "context show": "swarmlet context ls shows which context is used, and why",

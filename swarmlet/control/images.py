@@ -3,7 +3,13 @@
 import hashlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
-from swarmlet.model.images import IMAGES_SINCE, ImageReference, ImageSettings, read_settings
+from swarmlet.model.images import (
+    IMAGES_SINCE,
+    INDEX_TYPES,
+    ImageReference,
+    ImageSettings,
+    read_settings,
+)
 from swarmlet.model.objects import ImageSource, Node, NodeState, Service, StoredImage
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import ImageChange
@@ -39,6 +45,12 @@ def live_holders(view: StoreView, image: StoredImage) -> list[str]:
 def wanted_copies(view: StoreView) -> int:
     """How many nodes shall hold each image."""
     return max(1, min(settings(view).copies, len(view.nodes()) - len(view.down_nodes())))
+
+
+def count_short_of_copies(view: StoreView) -> int:
+    """How many images have fewer copies than that."""
+    wanted = wanted_copies(view)
+    return sum(len(live_holders(view, image)) < wanted for image in view.images.ordered())
 
 
 def surplus_holders(view: StoreView, image: StoredImage) -> tuple[str, ...]:
@@ -96,10 +108,16 @@ def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
             yield (image.id, service.spec.name) if image else None
 
 
+def index_parts(images: Iterable[StoredImage]) -> set[str]:
+    """The identifiers that the manifests in these indexes have."""
+    indexes = (image for image in images if image.media_type in INDEX_TYPES)
+    return {f"{i.repository}@{blob}" for i in indexes for blob in i.blobs if blob != i.digest}
+
+
 def with_parts(images: Collection[StoredImage], ids: Iterable[str]) -> set[str]:
     """These images, the manifests of those that are indexes, and what refers to any of them."""
     kept = set(ids)
-    kept |= {f"{i.repository}@{blob}" for i in images if i.id in kept for blob in i.blobs}
+    kept |= index_parts(image for image in images if image.id in kept)
     return {i.id for i in images if i.id in kept or f"{i.repository}@{i.subject}" in kept}
 
 

@@ -99,21 +99,18 @@ class Engine:
         """Inspect an image. Raises NotFound."""
         return await self.http.call(EngineRequest("GET", f"/images/{_name(name)}/json"))
 
-    async def pull(self, name: str, *, auth: str = "") -> str:
+    async def pull(self, name: str, *, auth: str = "", plain_http: bool = False) -> str:
         """Pull an image; returns its digest (``sha256:…``) as the registry named it, "" if not.
 
-        A failure in the middle is an EngineError.
+        A failure in the middle is an EngineError. ``plain_http``: the registry is on loopback.
         """
         image, tag = _image_and_tag(name)
         digest = ""
+        request = EngineRequest("POST", "/images/create", query={"fromImage": image, "tag": tag})
+        if plain_http:
+            request = (await self.dialect()).pull_from_loopback(name, request)
         async with self.http.stream_objects(
-            EngineRequest(
-                "POST",
-                "/images/create",
-                query={"fromImage": image, "tag": tag},
-                headers=_auth(auth),
-                read_timeout=PULL_SILENCE,
-            )
+            request._replace(headers=_auth(auth), read_timeout=PULL_SILENCE)
         ) as messages:
             async for message in messages:
                 if "error" in message:
@@ -122,6 +119,16 @@ class Engine:
                 if status.startswith("Digest: "):
                     digest = status.removeprefix("Digest: ")
         return digest
+
+    async def image_digests(self) -> list[str]:
+        """The names with digests of all images."""
+        images = await self.http.call(EngineRequest("GET", "/images/json"))
+        return [name for image in images for name in image.get("RepoDigests") or ()]
+
+    async def remove_image(self, name: str) -> None:
+        """Remove a name, and its image if that has no other. One in use is an EngineError."""
+        path = f"/images/{_name(name)}"
+        await self.http.call(EngineRequest("DELETE", path, read_timeout=CHANGE_TIMEOUT))
 
     # --- containers -----------------------------------------------------------------------------
 

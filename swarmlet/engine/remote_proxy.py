@@ -52,6 +52,8 @@ OF_NODES: Final = frozenset(
     {
         ("GET", "/swarmlet/host"),
         ("GET", "/system/df"),
+        ("GET", "/swarmlet/images/usage"),
+        ("POST", "/swarmlet/images/sweep"),
         *(
             ("POST", f"/{kind}/prune")
             for kind in ("containers", "images", "networks", "volumes", "build")

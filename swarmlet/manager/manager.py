@@ -125,6 +125,8 @@ class Manager:
         self.joined = False
         #: Set when the leader says that this state is not that of the others.
         self.differs = trio.Event()
+        #: Called when this manager begins to lead.
+        self.on_leadership: Callable[[], None] = lambda: None
         self._leader: Leader | None = None
         self._peers = ConnectionRegistry()
         self._probe = probe
@@ -306,6 +308,7 @@ class Manager:
             except NotLeader:
                 return
             self._leader = leader
+            self.on_leadership()
             agreement = ConsistencyChecker(
                 self.node_id,
                 self.replica,

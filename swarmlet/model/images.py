@@ -1,10 +1,10 @@
 """Names, limits and settings of the cluster's image store (docs/images.md)."""
 
 import re
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from swarmlet.model.labels import ServiceLabel
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration
 from swarmlet.model.sizes import quote_input
@@ -36,6 +36,9 @@ _REPOSITORY: Final = re.compile(r"[a-z0-9]+(?:(?:[._/]|__|-+)[a-z0-9]+)*")
 _REGISTRY: Final = re.compile(r"(https?://)?([a-z0-9][a-z0-9.-]*(?::[0-9]{1,5})?)/?")
 
 HUB: Final = "docker.io"
+
+OCI_INDEX: Final = "application/vnd.oci.image.index.v1+json"
+INDEX_TYPES: Final = (OCI_INDEX, "application/vnd.docker.distribution.manifest.list.v2+json")
 
 
 def is_repository(name: str) -> bool:
@@ -88,10 +91,10 @@ class ImageSettings(NamedTuple):
     ``cache`` has the URL of each registry that is cached, by its name.
     """
 
-    copies: int = 2
-    keep: int = 24 * 3600
-    cache: Mapping[str, str] = {}
-    worker_push: bool = False
+    copies: int
+    keep: int
+    cache: Mapping[str, str]
+    worker_push: bool
 
 
 def _parse_copies(text: str) -> int:
@@ -119,32 +122,42 @@ def _parse_registries(text: str) -> dict[str, str]:
     return urls
 
 
-_PARSERS: Final[dict[str, Callable[[str], Any]]] = {
-    "copies": _parse_copies,
-    "keep": _parse_keep,
-    "cache": _parse_registries,
-    "worker_push": parse_bool,
-}
-
-#: Labels of the cluster, by the fields of :class:`ImageSettings`.
-SETTING_LABELS: Final = {name: f"swarmlet.images.{name.replace('_', '-')}" for name in _PARSERS}
+_COPIES: Final = ServiceLabel(
+    "swarmlet.images.copies",
+    _parse_copies,
+    "--image-copies",
+    "N",
+    "Number of nodes that hold each image of the cluster's store (default 2).",
+)
+_KEEP: Final = ServiceLabel(
+    "swarmlet.images.keep",
+    _parse_keep,
+    "--image-keep",
+    "TIME",
+    "Time for which the store keeps an image that no service needs (default 24h).",
+)
+_CACHE: Final = ServiceLabel(
+    "swarmlet.images.cache",
+    _parse_registries,
+    "--image-cache",
+    "REGISTRIES",
+    "Registries whose public images nodes get from each other, such as docker.io,ghcr.io.",
+)
+_WORKER_PUSH: Final = ServiceLabel(
+    "swarmlet.images.worker-push",
+    parse_bool,
+    "--image-worker-push",
+    "true|false",
+    "Let workers accept pushes too. A worker can then replace the image of any tag.",
+)
+CLUSTER_LABELS: Final[tuple[ServiceLabel[Any], ...]] = (_COPIES, _KEEP, _CACHE, _WORKER_PUSH)
 
 
 def read_settings(labels: Mapping[str, str]) -> ImageSettings:
     """The settings; a malformed label counts as its default."""
-    values: dict[str, Any] = {}
-    for name, label in SETTING_LABELS.items():
-        if label in labels:
-            with suppress(ValueError):
-                values[name] = _PARSERS[name](labels[label])
-    return ImageSettings(**values)
-
-
-def setting_problems(labels: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Each malformed label, with the reason."""
-    for name, label in SETTING_LABELS.items():
-        try:
-            if label in labels:
-                _PARSERS[name](labels[label])
-        except ValueError as exc:
-            yield label, str(exc)
+    return ImageSettings(
+        copies=_COPIES.get(labels, 2),
+        keep=_KEEP.get(labels, 24 * 3600),
+        cache=_CACHE.get(labels, {}),
+        worker_push=bool(_WORKER_PUSH.read(labels)),
+    )

@@ -30,6 +30,7 @@ from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.node import addresses
 from swarmlet.node.certificate import CertificateRenewer
+from swarmlet.node.images import NodeImages
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.calls import AttachmentRpcRequest, CallRefused, RpcResponse
@@ -112,6 +113,15 @@ class Agent:
         self.volume_ledger = VolumeLedger(state.volumes)
         self._volumes = VolumeServer(engine, self.volume_ledger, port.dial_bulk, notes.is_manager)
         port.bulk_handlers.update(self._volumes.handlers)
+        self.images = NodeImages(
+            state.images,
+            notes,
+            port,
+            engine=engine,
+            is_peer=lambda node_id: node_id in self.networking.tables.peers,
+            leader_addr=lambda: self.session.manager,
+            rng=rng,
+        )
         self._worker = Worker(
             engine,
             TaskStorage(state.tasks),
@@ -122,6 +132,7 @@ class Agent:
             rng=rng,
             protected_volumes=self.volume_ledger.protected,
             awaits_leader=lambda: self.session.awaits_leader or identities.awaits_leader,
+            images=self.images.service,
             engine_back=self.session.refresh_description,  # it may be another version
         )
         port.is_ready = lambda: self._worker.engine_downtime() < ENGINE_GRACE
@@ -139,6 +150,7 @@ class Agent:
         async with trio.open_nursery() as nursery:
             await nursery.start(self.networking.run)
             await nursery.start(self._keys.run)
+            await nursery.start(self.images.run)
             await nursery.start(self._worker.run)
             nursery.start_soon(self._volumes.pauser.run)
             nursery.start_soon(self.attachments.run)

@@ -76,6 +76,8 @@ class RoleManager:
         rng: Rng,
     ) -> None:
         self.manager: Manager | None = None
+        #: Called when the manager begins to lead.
+        self.on_leadership: Callable[[], None] = lambda: None
         #: Set once a manager part has ended.
         self.manager_gone = trio.Event()
         self._state = state
@@ -229,6 +231,7 @@ class RoleManager:
             now=self._now,
             rng=self._rng,
         )
+        manager.on_leadership = self.on_leadership
         self._port.manager = manager
         self._lock = AutolockManager(
             keyring,

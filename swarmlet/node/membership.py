@@ -101,6 +101,7 @@ class Membership:
         self.role_manager = RoleManager(
             state, notes, self._identities, port, read_log=self._read_log, now=now, rng=rng
         )
+        self.role_manager.on_leadership = self.agent.images.on_leadership
         self.node_calls = NodeCalls(
             notes,
             port,

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import trio
 from msgspec.structs import replace
@@ -26,6 +27,7 @@ from swarmlet.clock import SECOND, Instant, Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.consensus.interface import OutcomeUnknown
 from swarmlet.control import health
+from swarmlet.control.images import count_short_of_copies
 from swarmlet.control.schedules import is_scheduled_job
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import Endpoint
@@ -64,6 +66,9 @@ from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.security import ca
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
+
+if TYPE_CHECKING:
+    from swarmlet.images.service import ImageService
 
 # --- node ---------------------------------------------------------------------------------------
 
@@ -225,6 +230,15 @@ class LocalNode:
     def own_events(self) -> OwnEventFilter:
         """What swarmlet does at this node's engine for itself."""
         return self._engine.own_events
+
+    async def image_service(self) -> "ImageService":
+        """This node's part of the image store."""
+        return await self._agent().images.service()
+
+    def running_image_service(self) -> "ImageService | None":
+        """The same, only if it runs."""
+        membership = self._membership_state.membership
+        return membership.agent.images.running if membership else None
 
     def live_tasks(self) -> Collection[str]:
         """Identifiers of this node's tasks that have not ended."""
@@ -439,6 +453,12 @@ async def _agent_metrics(agent: Agent) -> list[MetricSample]:
         MetricSample(metrics.NETWORK_FAILURES, network.failures),
         MetricSample(metrics.NETWORK_FAILING, bool(network.failure)),
     ]
+    if images := agent.images.running:
+        samples += [
+            MetricSample(metrics.IMAGE_STORE, await images.disk_usage()),
+            MetricSample(metrics.IMAGE_RECEIVED, images.transfers.received),
+            MetricSample(metrics.IMAGE_SENT, images.transfers.sent),
+        ]
     for name, usage in (await agent.usage_collector.totals()).items():
         labels = (name.rpartition(".")[0], name)
         samples += [
@@ -497,6 +517,8 @@ def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
         metrics.TASKS_PREEMPTING, sum(bool(task.nominated_node) for task in view.unassigned())
     )
     yield from volume_metrics(view)
+    if view.images:
+        yield MetricSample(metrics.IMAGES_SHORT, count_short_of_copies(view))
     for service in list(view.services()):
         if status := view.schedule(service.id):
             yield from _job_metrics(service.spec.name, status)

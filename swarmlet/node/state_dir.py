@@ -7,6 +7,7 @@
     raft/         log and snapshots, sealed           (consensus)
     tasks/        assignments of this node            (agent.tasks.store, agent.networks.records)
     forwarding/   what the kernel had before, names   (net)
+    images/       blobs of the image store            (images)
     node.json     addresses, and the managers that were last known
     unfinished    there while a cluster is being entered or forgotten
 """
@@ -63,6 +64,7 @@ class StateDir:
         self.tasks = root / "tasks"
         self.forwarding = root / "forwarding"
         self.volumes = root / "volumes.json"
+        self.images = root / "images"
         self._node = root / "node.json"
         self._unfinished_marker = root / "unfinished"
 
@@ -181,6 +183,7 @@ class StateDir:
         shutil.rmtree(self.tasks, ignore_errors=True)
         shutil.rmtree(self.forwarding, ignore_errors=True)
         self.volumes.unlink(missing_ok=True)
+        shutil.rmtree(self.images, ignore_errors=True)
         self._node.unlink(missing_ok=True)
         if not self._leftovers():
             self._unfinished_marker.unlink(missing_ok=True)

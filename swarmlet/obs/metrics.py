@@ -41,6 +41,13 @@ API_FAILURES: Final = Metric(
     "swarmlet_api_failures_total", "Requests that failed because of an internal error."
 )
 
+IMAGE_STORE: Final = Metric("swarmlet_image_store_bytes", "Size of this node's image store.")
+IMAGE_RECEIVED: Final = Metric("swarmlet_image_received_bytes_total", "Layers from other nodes.")
+IMAGE_SENT: Final = Metric("swarmlet_image_sent_bytes_total", "Layers to other nodes.")
+IMAGES_SHORT: Final = Metric(
+    "swarmlet_images_under_replicated", "Images with too few copies (leader only)."
+)
+
 RAFT_HAS_LEADER: Final = Metric(
     "swarmlet_raft_has_leader", "1 while this manager knows the leader."
 )

@@ -313,6 +313,12 @@ class FakeBackend:
     def own_events(self) -> OwnEventFilter:
         return self.done
 
+    async def image_service(self):
+        raise Unavailable("this node has no image store")
+
+    def running_image_service(self):
+        return None
+
     def live_tasks(self) -> set[str]:
         own = self.store.tasks_on_node(self._local.node_id)
         return {task.id for task in own if not task.status.state.ended}

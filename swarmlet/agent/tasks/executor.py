@@ -1,6 +1,6 @@
 """The executor: calls to the engine that carry out the next step of a task."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any, Final, Protocol, assert_never
 
 import structlog
@@ -17,9 +17,15 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.core.versions import parse_version
-from swarmlet.errors import EngineError, NotFound, PreparationFailed, SwarmletError
+from swarmlet.errors import (
+    EngineError,
+    EngineUnavailable,
+    NotFound,
+    PreparationFailed,
+    SwarmletError,
+)
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import NodeDescription, TaskState
+from swarmlet.model.objects import ImageSource, NodeDescription, TaskState
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
 from swarmlet.model.template_expansion import TemplateContext, expand_spec, has_templates
 from swarmlet.model.templates import BadTemplate
@@ -55,6 +61,20 @@ class TaskNetworks(Protocol):
         ...
 
 
+class TaskImages(Protocol):
+    """This node's part of the cluster's image store."""
+
+    address: str
+
+    async def pull(self, source: ImageSource, task_id: str) -> None:
+        """Have the engine pull an image from there. Raises SwarmletError."""
+        ...
+
+
+#: Starts the store if need be. Raises SwarmletError.
+OpenImages = Callable[[], Awaitable[TaskImages]]
+
+
 # --- executor -----------------------------------------------------------------------------------
 
 
@@ -71,6 +91,7 @@ class TaskExecutor:
         *,
         calls: trio.CapacityLimiter,
         protected_volumes: Collection[str] = (),
+        images: OpenImages | None,
     ) -> None:
         self._engine = engine
         self._watch = watch
@@ -78,7 +99,7 @@ class TaskExecutor:
         self._files = files
         self._facts = TemplateContextProvider(engine)
         self._persister = persister
-        self._pulls = ImagePuller(engine)
+        self._pulls = ImagePuller(engine, images)
         self._calls = calls
         self._protected_volumes = protected_volumes
         # Fewer creates at once than starts, so that the first tasks start while others are created.
@@ -149,6 +170,7 @@ class TaskExecutor:
             mounted = await self._files.prepare(unit.task, self._facts.for_task)
             files = [(mount.source, mount.target) for mount in mounted]
             body = convert.create_body(task, endpoints, files, api=str(self._engine.api or ""))
+            body["Image"] = await self._pulls.engine_name(task)
             container_id = await self._engine.create(unit.task.name, body)
         task_id = unit.task.task_id
         self._watch.observe(unit, Container(id=container_id, task_id=task_id, state="created"))
@@ -277,8 +299,9 @@ PARALLEL_PULLS: Final = 2
 class ImagePuller:
     """The pulls of one engine."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, images: OpenImages | None) -> None:
         self._engine = engine
+        self._images = images
         self._limit = trio.CapacityLimiter(PARALLEL_PULLS)
         self._locks: dict[str, trio.Lock] = {}
 
@@ -286,8 +309,39 @@ class ImagePuller:
         """Return when a task's image is here. Raises EngineError with what the registry said."""
         image = task.spec.container.image
         async with self._locks.setdefault(image, trio.Lock()), self._limit:
-            if not await self._is_present(image):
+            if await self._is_present(await self.engine_name(task)):
+                return
+            if not await self._pull_from_store(task):
                 await self._pull(image, task)
+
+    async def engine_name(self, task: Assignment) -> str:
+        """The name by which the engine knows a task's image, or will. Raises PreparationFailed."""
+        image, source = task.spec.container.image, task.image_source
+        if not source or not self._images or (source.cached and await self._is_present(image)):
+            return image
+        try:
+            return f"{(await self._images()).address}/{source.id}"
+        except SwarmletError as exc:
+            if source.cached:
+                return image
+            raise PreparationFailed(f"the image store does not start: {exc.message}") from exc
+
+    async def _pull_from_store(self, task: Assignment) -> bool:
+        """False if the engine shall ask the image's registry."""
+        image, source = task.spec.container.image, task.image_source
+        if not source or not self._images:
+            return False
+        try:
+            await (await self._images()).pull(source, task.task_id)
+        except EngineUnavailable:
+            raise
+        except SwarmletError as exc:
+            log.info("pull-failed", image=image, source="store", reason=exc.message)
+            if source.cached:
+                return False
+            raise PreparationFailed("; ".join(filter(None, (exc.message, exc.advice)))) from exc
+        log.info("pulled", image=image, source="store")
+        return True
 
     async def _pull(self, image: str, task: Assignment) -> None:
         try:

@@ -16,7 +16,7 @@ import trio
 from swarmlet.agent.backoff import Backoff
 from swarmlet.agent.core import lifecycle
 from swarmlet.agent.core.lifecycle import ObservedTask, TaskAction
-from swarmlet.agent.tasks.executor import TaskExecutor, TaskNetworks
+from swarmlet.agent.tasks.executor import OpenImages, TaskExecutor, TaskNetworks
 from swarmlet.agent.tasks.monitor import EngineWatcher
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import (
@@ -77,6 +77,7 @@ class Worker:
         protected_volumes: Collection[str] = (),
         awaits_leader: Callable[[], bool] = lambda: False,
         engine_back: Callable[[], None] = lambda: None,
+        images: OpenImages | None = None,
         alone_after: Seconds = ALONE_AFTER,
         parallel: int = PARALLEL,
     ) -> None:
@@ -114,6 +115,7 @@ class Worker:
                 self._persister,
                 calls=calls,
                 protected_volumes=protected_volumes,
+                images=images,
             ),
             publish=self._publish,
             clock=clock,

@@ -19,7 +19,8 @@ from swarmlet.errors import EngineError
 
 Json = dict[str, Any]
 
-_STOPPED: Final = ["created", "exited", "dead"]
+#: The engine's own networks. Podman has no filter for them.
+_PREDEFINED: Final = frozenset({"bridge", "host", "none"})
 
 
 async def list_engine_objects(call: ApiCall, path: str, **query: str) -> list[Json]:
@@ -61,7 +62,8 @@ async def prune_containers(call: ApiCall) -> ApiResponse | None:
     if call.backend.local_state().state == "inactive":
         return None
     pruning = Pruner(call)
-    stopped = msgspec.json.encode({"status": _STOPPED}).decode()
+    await call.engine.versions()  # its dialect is known from then on
+    stopped = msgspec.json.encode({"status": call.engine.dialect.stopped_states}).decode()
     candidates = await list_engine_objects(
         call, "/containers/json", all="1", size="1", filters=stopped
     )
@@ -82,11 +84,11 @@ async def prune_containers(call: ApiCall) -> ApiResponse | None:
 async def prune_engine_networks(call: ApiCall) -> list[str]:
     """The names of the engine's unused networks, which are removed: no copies of overlays."""
     pruning = Pruner(call)
-    custom = msgspec.json.encode({"type": ["custom"]}).decode()
     return [
         network["Name"]
-        for network in await list_engine_objects(call, "/networks", filters=custom)
-        if not network_shapes.is_local_overlay(network)
+        for network in await list_engine_objects(call, "/networks")
+        if network["Name"] not in _PREDEFINED
+        and not network_shapes.is_local_overlay(network)
         and await pruning.try_remove(
             f"/networks/{network['Id']}",
             network["Labels"],

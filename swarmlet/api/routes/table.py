@@ -14,6 +14,7 @@ from swarmlet.api.routes import (
     containers,
     doctor,
     events,
+    images,
     jobs,
     logs,
     networks,
@@ -110,6 +111,7 @@ ROUTES: Final = tuple(
         ("POST", "/containers/{id}/start", containers.start_container),
         ("POST", "/containers/{id}/restart", containers.start_container),
         ("POST", "/images/prune", pruning.prune_images),
+        ("GET", "/distribution/{name}/json", images.inspect_distribution),
         ("GET", "/networks", networks.list_networks),
         ("POST", "/networks/create", networks.create_network),
         ("POST", "/networks/prune", networks.prune_networks),
@@ -155,6 +157,13 @@ ROUTES: Final = tuple(
         ("POST", "/swarmlet/jobs/{id}/stop", jobs.stop_job),
         ("POST", "/swarmlet/jobs/{id}/suspend", jobs.suspend_job),
         ("POST", "/swarmlet/jobs/{id}/resume", jobs.resume_job),
+        ("GET", "/swarmlet/images", images.list_images),
+        ("GET", "/swarmlet/images/usage", images.get_usage),
+        ("POST", "/swarmlet/images/login", images.get_login),
+        ("POST", "/swarmlet/images/connect", images.connect),
+        ("POST", "/swarmlet/images/prune", images.prune_images),
+        ("POST", "/swarmlet/images/sweep", images.sweep),
+        ("DELETE", "/swarmlet/images/{name}", images.remove_image),
         ("GET", "/swarmlet/clients", clients.list_clients),
         ("POST", "/swarmlet/clients/create", clients.create_client),
         ("DELETE", "/swarmlet/clients/{id}", clients.remove_client),
@@ -174,6 +183,8 @@ _CLUSTER_SEGMENTS: Final = frozenset(
 
 def find_route(method: str, segments: tuple[str, ...]) -> tuple[Route, dict[str, str]] | None:
     """The route of a call, and what its ``{x}`` stand for. HEAD is answered where GET is."""
+    if segments[:1] == ("distribution",):  # the name of an image has slashes
+        segments = (segments[0], "/".join(segments[1:-1]), segments[-1])
     for route in _BY_FIRST_SEGMENT.get(segments[:1], ()):
         if route.method == method or (method == "HEAD" and route.method == "GET"):
             params = _match(route.pattern, segments)

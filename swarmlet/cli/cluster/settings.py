@@ -10,7 +10,7 @@ from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue, UsageError
-from swarmlet.model import host_access, placement, quantities
+from swarmlet.model import host_access, images, placement, quantities
 
 Json = Any
 
@@ -64,7 +64,7 @@ def update(
 ) -> None:
     """Change settings of the cluster."""
     autolock = False if no_autolock else autolock
-    labels = _take_placement_labels(given)
+    labels = _take_labels(given)
     changes = _times(given)
     if not changes and not labels and {task_history_limit, autolock, allow_privileged} == {None}:
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
@@ -89,17 +89,17 @@ def update(
         app.out(print_unlock_key(app))
 
 
-_PLACEMENT: Final = {
+_LABEL_OPTIONS: Final = {
     click.Option([label.flag], metavar=label.metavar, help=label.help): label
-    for label in placement.CLUSTER_LABELS
+    for label in (*placement.CLUSTER_LABELS, *images.CLUSTER_LABELS)
 }
-update.params += _PLACEMENT
+update.params += _LABEL_OPTIONS
 
 
-def _take_placement_labels(given: dict[str, str | None]) -> dict[str, str]:
+def _take_labels(given: dict[str, str | None]) -> dict[str, str]:
     """Take the options out that are labels of the cluster. An empty value removes its label."""
     labels = {}
-    for option, label in _PLACEMENT.items():
+    for option, label in _LABEL_OPTIONS.items():
         if (text := given.pop(str(option.name))) is not None:
             labels[label.name] = text
         try:

@@ -94,6 +94,12 @@ def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> Dig
     return PinnedImage(f"{name}@{digest}", platforms)
 
 
+def with_platforms(app: App, pinned: str) -> PinnedImage:
+    """An image of the cluster's store, written with its digest."""
+    answer = _resolve_digest(app.client, pinned, {})
+    return PinnedImage(pinned, answer.platforms if isinstance(answer, PinnedImage) else [])
+
+
 def _platform(platform: Json) -> Json:
     return {"Architecture": platform.get("architecture", ""), "OS": platform.get("os", "")}
 

@@ -21,6 +21,7 @@ from swarmlet.cli.secret import create_body, read_data
 from swarmlet.cli.stack.secrets import VERSION_LABEL, DesiredFile
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
+from swarmlet.stack.builds import ImageBuild, extract_builds
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.plan import Stack, validate_namespace, validate_stack
@@ -44,6 +45,7 @@ class StackInputs(NamedTuple):
     files: Sequence[str]
     env_files: Sequence[str] = ()
     profiles: Sequence[str] = ()
+    build: bool = False
 
 
 class LoadedStack(NamedTuple):
@@ -52,6 +54,7 @@ class LoadedStack(NamedTuple):
     stack: Stack
     root: YamlNode
     data: list[bytes]
+    builds: Mapping[str, ImageBuild]
 
 
 def load_stack(
@@ -82,6 +85,7 @@ def load_stack(
             env_files=sources.env_files,
             profiles=sources.profiles,
         )
+        project, builds = extract_builds(project, name) if sources.build else (project, {})
 
         def data_problems(files: Sequence[StackFileObject]) -> Sequence[Diagnostic]:
             payloads, problems = read_contents(files, project.variables)
@@ -95,7 +99,7 @@ def load_stack(
     for warning in stack.warnings:
         app.warn(warning.line)
         app.explained.add(warning.message)
-    return LoadedStack(stack, project.root, data)
+    return LoadedStack(stack, project.root, data, builds)
 
 
 def _split_file_list(files: str) -> list[str]:
@@ -129,11 +133,10 @@ def _highlight(app: App, text: str) -> str:
     help="Stack file, as in stack deploy.",
 )  # fmt: skip
 @ENV_FILE
+@click.option("--build", is_flag=True, help="Check build: too, as stack deploy --build does.")
 @PROFILE
 @pass_app
-def validate(
-    app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: tuple[str, ...]
-) -> None:
+def validate(app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: Json) -> None:
     """Check stack files without a cluster. Several files are merged into one stack."""
     if not (files := (*file, *more)):
         raise click.UsageError("Missing argument 'FILE...'.")
@@ -156,7 +159,7 @@ def validate(
 @PROFILE
 @click.argument("name", default="")
 @pass_app
-def config(app: App, /, name: str, **given: tuple[str, ...]) -> None:
+def config(app: App, /, name: str, **given: Json) -> None:
     """Show the merged stack file, with variables filled in and profiles applied.
 
     With --format json: the services of the stack NAME, in the form of the API.

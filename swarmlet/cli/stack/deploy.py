@@ -13,6 +13,7 @@ from swarmlet.cli.common import services
 from swarmlet.cli.common.options import DETACH, ENV_FILE, FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import InvalidSpec, NoSuchObject
+from swarmlet.cli.service import registry
 from swarmlet.cli.service.change import wait_unless_detached
 from swarmlet.cli.stack import config, idempotent, secrets
 from swarmlet.cli.stack import networks as stack_networks
@@ -21,6 +22,7 @@ from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.config import LoadedStack, StackInputs, load_stack
 from swarmlet.client import quote_segment
 from swarmlet.model import host_access
+from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.references import FileObjectKind
 
@@ -43,6 +45,11 @@ Json = Any
 )  # fmt: skip
 @click.option(
     "--prune", is_flag=True, help="Remove services of the stack that are not in the file any more."
+)
+@click.option(
+    "--build",
+    is_flag=True,
+    help="Build the images of services with build:, and push them to the cluster.",
 )
 @click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
 @click.option("--diff", is_flag=True, help="Like --dry-run, with each field that would change.")
@@ -74,15 +81,20 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     limit = parse_timeout(timeout)
     start = app.monotonic()
     dry = how["dry_run"] or how["diff"]
-    sources = StackInputs(files, how["env_files"], how["profiles"])
+    sources = StackInputs(files, how["env_files"], how["profiles"], how["build"])
     loaded = load_stack(app, sources, name, after="nothing was deployed.", deploys=True)
     stack = loaded.stack
+    built = _build_images(app, loaded, dry=dry)
     existing = {s["Spec"]["Name"]: s for s in list_stack_services(app, name)}
     ports = port_holders(app, stack.services, existing, prune=how["prune"])
     specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=dry))
     desired = stack_rollout.desired_services(
         app, specs, existing, when=how["when"], auth=how["auth"]
     )
+    desired = {
+        key: service._replace(digest=built.get(service.spec["Labels"][IMAGE_LABEL], service.digest))
+        for key, service in desired.items()
+    }
     obsolete = {
         service_name: existing[service_name]
         for service_name in sorted(existing.keys() - desired.keys())
@@ -118,6 +130,27 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     app.note(f"{name}: {count} converged in {app.monotonic() - start:.0f} s")
     for line in describe_published_ports(services):
         app.note(line)
+
+
+def _build_images(app: App, loaded: LoadedStack, *, dry: bool) -> dict[str, registry.PinnedImage]:
+    """Build all images, then push them: a build that fails changes nothing in the cluster."""
+    if dry or not loaded.builds:
+        for image in loaded.builds:
+            app.out(f"image {image}  would be built and pushed")
+        return {}
+    from swarmlet.cli.image.local_engine import EngineCli
+    from swarmlet.cli.image.upload import push_from_engine
+
+    app.client.get("/swarm")  # a worker says so before the builds
+    engine = EngineCli(app)
+    for image, build in loaded.builds.items():
+        app.note(f"image {image}  building")
+        words = ("build", f"--tag={image}", *(["--quiet"] if app.quiet else []), *build.arguments)
+        engine.run(*words, stdin=build.stdin.encode())
+    return {
+        image: registry.with_platforms(app, push_from_engine(app, engine, image))
+        for image in loaded.builds
+    }
 
 
 def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> list[Json]:

@@ -15,8 +15,9 @@ from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.errors import PartialFailure
 from swarmlet.cli.network.doctor import list_check_targets, query_nodes
-from swarmlet.client import Client, quote_segment
+from swarmlet.client import Client, RemoteError, quote_segment
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
+from swarmlet.model.images import STORE_ADDRESSES
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.sizes import format_bytes
 
@@ -51,6 +52,7 @@ class DiskUsage(NamedTuple):
     images: DiskAmount = DiskAmount()
     volumes: DiskAmount = DiskAmount()
     cache: DiskAmount = DiskAmount()
+    store: DiskAmount = DiskAmount()
 
     @property
     def size(self) -> int:
@@ -85,6 +87,7 @@ def used_space(disk: Json) -> DiskUsage:
         images=DiskAmount(len(images), int(disk.get("LayersSize") or 0)),
         volumes=_sum(_volume(volume)[1] for volume in disk.get("Volumes") or ()),
         cache=_sum(0 if record.get("Shared") else record.get("Size") for record in _cache(disk)),
+        store=DiskAmount(len(disk.get("StoreImages", ())), disk.get("StoreSize", 0)),
     )
 
 
@@ -114,6 +117,11 @@ def reclaimable_space(disk: Json, live: Collection[str], options: PruneOptions) 
             record.get("Size")
             for record in _cache(disk)
             if not (record.get("InUse") or record.get("Shared"))
+        ),
+        store=_sum(
+            image["UniqueSize"]
+            for image in disk.get("StoreImages", ())
+            if not image["Services"] and (options.all_images or not image["Tags"])
         ),
     )
 
@@ -208,7 +216,7 @@ def df(app: App, style: str) -> None:
 
     A worker shows only its own disk.
     """
-    by_node, missing = _query_nodes(app, _disk, "measured")
+    by_node, missing = _measure(app)
     live, options = _live(app), PruneOptions(all_images=True, volumes=True, keep=_images(app))
     usage = {name: used_space(disk) for name, disk in by_node.items()}
     free = {name: reclaimable_space(disk, live, options) for name, disk in by_node.items()}
@@ -219,7 +227,7 @@ def df(app: App, style: str) -> None:
     if len(rows) > 1 and (style or app.style or "table") == "table":
         size = sum_usage(free.values()).size
         rows.append(_row("all", sum_usage(usage.values())) | {"Unused": format_bytes(size)})
-    print_table(app, _USAGE_COLUMNS, rows, style=style)
+    print_table(app, _with_store(_USAGE_COLUMNS, rows), rows, style=style)
     _name_missing(app, missing)
 
 
@@ -244,6 +252,10 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
     )
     if not yes:
         _preview(app, options)
+    if _stored_images(app):
+        report = app.client.post("/swarmlet/images/prune", query={"all": str(every)})
+        for image in report["ImagesDeleted"]:
+            app.note(f"image {image}  removed from the cluster's store")
     reclaimed, missing = _query_nodes(
         app, lambda client, prefix: _prune(client, prefix, options), "pruned"
     )
@@ -264,11 +276,11 @@ def prune(app: App, style: str, *, every: bool, volumes: bool, yes: bool) -> Non
 
 def _preview(app: App, options: PruneOptions) -> None:
     """Show what would go, and ask. Raises Refused."""
-    by_node, missing = _query_nodes(app, _disk, "measured")
+    by_node, missing = _measure(app)
     live = _live(app)
     usages = {name: reclaimable_space(disk, live, options) for name, disk in by_node.items()}
     rows = [_row(name, usage) for name, usage in usages.items()]
-    for line in render_table(_UNUSED, rows, width=app.width()):
+    for line in render_table(_with_store(_UNUSED, rows), rows, width=app.width()):
         app.note(line)
     for name, reason in missing.items():
         app.warn(f"{name} does not answer, so nothing is removed there: {reason.message}")
@@ -311,8 +323,28 @@ def _names(nodes: Sequence[CheckTarget]) -> Mapping[str, str]:
     }
 
 
-def _disk(client: Client, prefix: str) -> Json:
-    return client.get(f"{prefix}/system/df")
+def _measure(app: App) -> tuple[dict[str, Json], dict[str, QueryFailure]]:
+    """What each engine says of its disk, with the node's part of the cluster's image store."""
+    stored = _stored_images(app)
+
+    def measure(client: Client, prefix: str) -> Json:
+        held = [i for i in stored if any(prefix.endswith(node["ID"]) for node in i["Nodes"])]
+        size = _ask_store(client, "GET", f"{prefix}/swarmlet/images/usage").get("Size", 0)
+        return client.get(f"{prefix}/system/df") | {"StoreImages": held, "StoreSize": size}
+
+    return _query_nodes(app, measure, "measured")
+
+
+def _stored_images(app: App) -> list[Json]:
+    return list(_ask_store(app.client, "GET", "/swarmlet/images"))
+
+
+def _ask_store(client: Client, method: str, path: str) -> Json:
+    """An older release has no store, and a worker no list of it: their answer is empty."""
+    try:
+        return client.call(method, path) or {}
+    except RemoteError:
+        return {}
 
 
 def _is_manager(app: App) -> bool:
@@ -331,6 +363,11 @@ def _images(app: App) -> frozenset[str]:
             images.add(familiar_image_name(name))
             if digest:
                 images.add(f"{familiar_image_name(name).rpartition(':')[0]}@{digest}")
+    for stored in _stored_images(app):
+        if stored["Services"]:
+            images.update(
+                f"{at}/{stored['Repository']}@{stored['Digest']}" for at in STORE_ADDRESSES
+            )
     return frozenset(images)
 
 
@@ -354,8 +391,14 @@ def _prune(client: Client, prefix: str, options: PruneOptions) -> _PruneReport:
     volumes = remove("volumes") if options.volumes else {}
     keep = {"Keep": sorted(options.keep)} if options.keep else None
     images = remove("images", keep, dangling="false" if options.all_images else "true")
-    cache = remove("build")
-    reports = (containers, networks, volumes, images, cache)
+    try:
+        cache = remove("build")
+    except RemoteError as error:
+        if error.status != 404:  # Podman has no such route
+            raise
+        cache = {}
+    store = _ask_store(client, "POST", f"{prefix}/swarmlet/images/sweep")
+    reports = (containers, networks, volumes, images, cache, store)
     return _PruneReport(
         containers.get("ContainersDeleted") or (),
         networks.get("NetworksDeleted") or (),
@@ -375,12 +418,19 @@ def _row(name: str, usage: DiskUsage) -> dict[str, str]:
         "Images": _amount(usage.images),
         "Volumes": _amount(usage.volumes),
         "BuildCache": _amount(usage.cache),
+        "Store": _amount(usage.store),
         "Size": format_bytes(usage.size),
     }
 
 
+def _with_store(columns: Sequence[Column], rows: Sequence[Mapping[str, str]]) -> list[Column]:
+    """Only a cluster that uses its image store gets a column for it."""
+    store = [Column("IMAGE STORE", "Store")] if any(row["Store"] != "0" for row in rows) else []
+    return [*columns[: len(_KINDS) + 1], *store, *columns[len(_KINDS) + 1 :]]
+
+
 def _amount(total: DiskAmount) -> str:
-    return f"{total.number} ({format_bytes(total.size)})" if total.number else "0"
+    return f"{total.number} ({format_bytes(total.size)})" if any(total) else "0"
 
 
 def _name_missing(app: App, missing: Mapping[str, QueryFailure]) -> None:

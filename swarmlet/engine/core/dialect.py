@@ -77,6 +77,9 @@ class EngineDialect:
     #: Its own words for what happens to containers, by Docker's words.
     events: ClassVar[Mapping[str, str]] = {}
 
+    #: The states of containers that do not run, as its filters know them.
+    stopped_states: ClassVar[tuple[str, ...]] = ("created", "exited", "dead")
+
     #: Whether it can filter events by the name of a label, without a value.
     filters_label_names: ClassVar[bool] = True
 
@@ -98,6 +101,10 @@ class EngineDialect:
     def normalize_container(self, details: Json) -> Json:
         """A container of its answers, as Docker shows one."""
         return details
+
+    def pull_from_loopback(self, image: str, request: EngineRequest) -> EngineRequest:
+        """Ask for an image of a registry without TLS; ``request`` is Docker's."""
+        return request
 
     def list_networks(self, label: str) -> EngineRequest:
         """Ask for all networks that have a label."""
@@ -124,6 +131,7 @@ class PodmanDialect(EngineDialect):
     holds_containers = False
     times_checks = False
     details_logs = False
+    stopped_states: ClassVar[tuple[str, ...]] = ("created", "exited")
     filters_label_names = False  # 5.4 takes a name alone for a label with an empty value
     events: ClassVar[Mapping[str, str]] = {"destroy": "remove"}
 
@@ -151,6 +159,11 @@ class PodmanDialect(EngineDialect):
         if state["Status"] != "exited" or finished_at >= started_at - _LATE_START:
             return details
         return details | {"State": state | {"ExitCode": 255, "FinishedAt": ""}}
+
+    def pull_from_loopback(self, image: str, request: EngineRequest) -> EngineRequest:
+        """It wants TLS on loopback too, unless it is told otherwise."""
+        query = {"reference": image, "tlsVerify": "false"}
+        return _libpod_request("POST", "/images/pull", query=query)
 
     def list_networks(self, label: str) -> EngineRequest:
         """Docker's API does not show the bridge."""

@@ -264,7 +264,9 @@ def cluster_problems(spec: ClusterSpec) -> list[FieldProblem]:
     """Everything that is wrong with the cluster's spec."""
     labels = label_problems("Labels", spec.labels)
     of_images = (
-        FieldProblem(f"Labels.{k}", why) for k, why in images.setting_problems(spec.labels)
+        FieldProblem(f"Labels.{label.name}", reason)
+        for label in images.CLUSTER_LABELS
+        if (reason := label.problem(spec.labels))
     )
     return list(
         chain(labels, of_images, _allowance(spec), _placement(spec), _times(spec), _authority(spec))

@@ -16,6 +16,7 @@ from swarmlet.cli.tree import NO_OPTIONS
 
 from tests.fakes import swarm
 from tests.fakes.api_server import Request
+from tests.fakes.images import listed_image
 from tests.unit.cli.test_help import paths
 
 Json = Any
@@ -156,6 +157,7 @@ def _one_of_everything(api, tmp_path, monkeypatch):
     volume = dict.fromkeys(("NodeID", "Role", "Status", "CreatedAt", "UpdatedAt"), "")
     volume |= {"Name": "data", "Node": "mgr-1", "Size": 1, "Services": []}
     api.on("GET /swarmlet/volumes", {"Volumes": [volume]})
+    api.on("GET /swarmlet/images", [listed_image("n1")])
     api.on("GET /swarmlet/clients", [{"Name": "ci", "Expired": False, "Void": False, **stamps}])
 
 

@@ -8,6 +8,7 @@ from swarmlet.cli.system.disk import DiskAmount, DiskUsage, PruneOptions
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
+from tests.fakes.images import listed_image
 
 Json = Any
 
@@ -141,6 +142,13 @@ def test_on_a_pipe_it_shows_what_would_go_and_removes_nothing(cluster, cli):
     assert pruned(cluster) == []
 
 
+def test_the_image_store_counts_on_its_nodes(cluster, cli):
+    cluster.on("GET /swarmlet/images", [listed_image(M), listed_image(M, Services=["web"])])
+    cluster.on(f"GET /swarmlet/nodes/{M}/swarmlet/images/usage", {"Size": 6144})
+    done = cli("system", "df", "--format", "{{.Node}}: {{.Store}}, {{.Unused}}")
+    assert done.out.splitlines() == ["mgr-1: 2 (6KiB), 2.4KiB", "wrk-1: 0, 378B"]
+
+
 def test_a_prune_is_done_by_every_node(cluster, cli):
     done = cli("system", "prune", "-f")
     assert done.status == 0
@@ -152,7 +160,8 @@ def test_a_prune_is_done_by_every_node(cluster, cli):
     way = f"/swarmlet/nodes/{W}"
     kinds = ("containers", "networks", "images", "build")
     assert [path for path in pruned(cluster) if path.startswith(way)] == [
-        f"{way}/{kind}/prune" for kind in kinds
+        *(f"{way}/{kind}/prune" for kind in kinds),
+        f"{way}/swarmlet/images/sweep",
     ]
     assert cluster.sent(f"POST {way}/images/prune")[0].filters == {"dangling": ["true"]}
     cli("system", "prune", "--yes", "--all", "--volumes")

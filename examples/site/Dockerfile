@@ -1,0 +1,4 @@
+ARG BASE=busybox
+FROM $BASE
+COPY index.html /www/
+CMD ["httpd", "-f", "-p", "80", "-h", "/www"]

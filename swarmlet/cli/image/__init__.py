@@ -1,0 +1,1 @@
+"""``swarmlet image``: the cluster's image store."""

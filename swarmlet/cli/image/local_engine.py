@@ -1,0 +1,45 @@
+"""The user's own engine, through its command line, which knows builders, contexts and logins."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import IO
+
+from swarmlet.cli.app import App
+from swarmlet.cli.errors import CliError
+
+
+class EngineCli:
+    """On a node it talks to the node's engine; on another machine, to the engine there.
+
+    ``login`` is what the daemon says of its store.
+    """
+
+    def __init__(self, app: App) -> None:
+        self.login = app.client.post("/swarmlet/images/login")
+        self.is_on_node = isinstance(app.client.path, Path)
+        self.program = next(filter(shutil.which, ("docker", "podman")), "")
+        self._environment = dict(os.environ)
+        api, engine = f"unix://{app.client.path}", self.login["EngineSocket"]
+        if self.is_on_node and os.environ.get("DOCKER_HOST", api) == api:
+            self._environment["DOCKER_HOST"] = (
+                f"unix://{engine}" if os.access(engine, os.W_OK) else api
+            )
+
+    def run(self, *words: str, stdout: IO[bytes] | int = 2, stdin: bytes = b"") -> None:
+        """Run a command, whose messages go to stderr. Raises CliError."""
+        if not self.program:
+            raise CliError(
+                "neither docker nor podman is installed on this machine",
+                advice="swarmlet image push --input FILE IMAGE pushes an archive without them",
+            )
+        command = [self.program, *words]
+        result = subprocess.run(  # noqa: S603 - no shell reads the words
+            command, input=stdin, stdout=stdout, env=self._environment, check=False
+        )
+        if result.returncode:
+            raise CliError(
+                f"{self.program} {words[0]} failed for {words[-1]}",
+                advice="its own message is above",
+            )

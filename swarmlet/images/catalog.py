@@ -1,0 +1,170 @@
+"""What any manager does with the catalog: it finds images, lists them and deletes them."""
+
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from typing import Final
+
+import structlog
+import trio
+
+from swarmlet.control import images as decisions
+from swarmlet.control import roles
+from swarmlet.errors import FailedPrecondition, NotAllowed, NotFound, SwarmletError
+from swarmlet.images import messages
+from swarmlet.images.messages import ImageReply, ImageRequest
+from swarmlet.manager.manager import Manager
+from swarmlet.model.images import IMAGES_SINCE
+from swarmlet.model.objects import StoredImage
+from swarmlet.model.specs import Role
+from swarmlet.pacing import Pacer
+from swarmlet.rpc.calls import EmptyResponse
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.state.commands import ChangeImages, DeleteImages, ImageChange
+from swarmlet.state.store import StoreView
+
+log = structlog.get_logger()
+
+NodeCaller = Callable[[Peer, ImageRequest], Awaitable[ImageReply]]
+
+#: Seconds that a reader waits for a quorum; then it gets what this manager knows.
+READ_BARRIER: Final = 0.5
+
+#: Seconds for holders to free the space of deleted images, and how many are asked at once.
+SWEEP_WITHIN: Final = 20.0
+SWEEPS_AT_ONCE: Final = 8
+
+#: Nodes that are remembered as further sources of an image.
+RECENT_READERS: Final = 8
+
+
+class ImageCatalog:
+    """The catalog on one manager."""
+
+    def __init__(self, manager: Manager, call_node: NodeCaller) -> None:
+        self.manager = manager
+        self.call_node = call_node
+        self.pacer = Pacer()
+        self._readers: dict[str, list[str]] = {}
+
+    @property
+    def view(self) -> StoreView:
+        """The manager's replica."""
+        return self.manager.replica.view
+
+    async def handle(self, request: messages.CatalogRequest, node_id: str) -> ImageReply:
+        """Answer a node's request that needs no leader."""
+        if isinstance(request, messages.ListHeldBlobs):
+            await self.manager.proposer.barrier()  # an old answer would delete new blobs
+            images = self.view.images.ordered()
+            held = frozenset(decisions.held_blobs(images, node_id))
+            return messages.HeldBlobs(held, frozenset(image.id for image in images))
+        with suppress(SwarmletError):
+            await self.manager.proposer.barrier(within=READ_BARRIER)
+        if isinstance(request, messages.LocateImage):
+            return await self._locate(self._find(request), node_id)
+        if isinstance(request, messages.ListImages):
+            return messages.ImageList(tuple(self.view.images.in_repository(request.repository)))
+        self.require_pusher(node_id)
+        if isinstance(request, messages.RemoveImage):
+            await self.remove(request.repository, request.reference, untag_only=True)
+        return EmptyResponse()
+
+    def require_pusher(self, node_id: str) -> None:
+        """Raise NotAllowed or FailedPrecondition unless a node may change the catalog."""
+        node = self.view.node(node_id)
+        is_manager = node is not None and roles.effective_role(node) is Role.MANAGER
+        if not (is_manager or decisions.settings(self.view).worker_push):
+            raise NotAllowed(
+                "this node is a worker, and only managers accept images",
+                advice="push on a manager, or run swarmlet update --image-worker-push true there",
+            )
+        if self.view.format < IMAGES_SINCE:
+            raise FailedPrecondition(
+                "a manager with an older release of swarmlet cannot store images",
+                advice="upgrade swarmlet on all managers, then try again",
+            )
+
+    def _find(self, request: messages.LocateImage) -> StoredImage:
+        table, repository, reference = self.view.images, request.repository, request.reference
+        if image := table.find(repository, reference):
+            return image
+        candidates = table.in_repository(repository) if repository else table.ordered()
+        containing = [image for image in candidates if reference in image.blobs]
+        if not containing:
+            raise _unknown(repository, reference)
+        return max(containing, key=lambda image: len(decisions.live_holders(self.view, image)))
+
+    async def _locate(self, image: StoredImage, node_id: str) -> messages.ImageLocation:
+        readers = [n for n in self._readers.get(image.repository, ()) if n != node_id]
+        self._readers[image.repository] = [node_id, *readers][:RECENT_READERS]
+        peers = [peer for peer in await self.manager.addresses() if peer.id != node_id]
+        return messages.ImageLocation(
+            image,
+            tuple(peer for peer in peers if peer.id in image.holders),
+            tuple(peer for peer in peers if peer.id in readers and peer.id not in image.holders),
+        )
+
+    # --- deleting -------------------------------------------------------------------------------
+
+    async def used(self) -> tuple[int, list[tuple[str, str]]]:
+        """An index of the log, and the images that services needed then, with these services."""
+        await self.manager.proposer.barrier()
+        return self.view.index, await self.pacer.collect(decisions.image_users(self.view))
+
+    async def remove(self, repository: str, reference: str, *, untag_only: bool = False) -> None:
+        """Remove a tag, and with the last one its image. Raises NotFound or FailedPrecondition."""
+        index, used = await self.used()
+        if (image := self.view.images.find(repository, reference)) is None:
+            raise _unknown(repository, reference)
+        if reference in image.tags and (untag_only or len(image.tags) > 1):
+            change = ImageChange(id=image.id, remove_tag=reference)
+            await self.manager.proposer.propose(ChangeImages(changes=(change,)))
+        elif users := sorted({service for ident, service in used if ident == image.id}):
+            raise FailedPrecondition(
+                f"services run this image or can roll back to it: {', '.join(users)}",
+                advice="it is removed automatically when no service needs it",
+            )
+        elif not await self.delete([image.id], index):
+            raise FailedPrecondition("the image changed just now", advice="try again")
+
+    async def prune(self, *, tagged: bool) -> list[str]:
+        """Delete unused images; with ``tagged`` also those with a tag. Returns which."""
+        index, used = await self.used()
+        ids = decisions.prunable(self.view.images.ordered(), dict(used), tagged=tagged)
+        return await self.delete(ids, index, sweep=False)
+
+    async def delete(
+        self, ids: Collection[str], decided_at: int, *, sweep: bool = True
+    ) -> list[str]:
+        """Delete images, and have their holders ``sweep``. Returns those that are gone."""
+        images = [image for image in map(self.view.images.get, ids) if image]
+        if not images:
+            return []
+        await self.manager.proposer.propose(DeleteImages(ids=tuple(ids), decided_at=decided_at))
+        gone = [image for image in images if self.view.images.get(image.id) is None]
+        for image in gone:
+            log.info("image-deleted", image=image.id, tags=image.tags)
+            self._readers.pop(image.repository, None)
+        if sweep:
+            await self._sweep({node for image in gone for node in image.holders})
+        return [image.id for image in gone]
+
+    async def _sweep(self, node_ids: Collection[str]) -> None:
+        limit = trio.CapacityLimiter(SWEEPS_AT_ONCE)
+
+        async def ask(peer: Peer) -> None:
+            async with limit:
+                with suppress(SwarmletError):  # it sweeps by itself later
+                    await self.call_node(peer, messages.SweepBlobs())
+
+        with trio.move_on_after(SWEEP_WITHIN):
+            peers = await self.manager.addresses()
+            async with trio.open_nursery() as nursery:
+                for peer in peers:
+                    if peer.id in node_ids:
+                        nursery.start_soon(ask, peer)
+
+
+def _unknown(repository: str, reference: str) -> NotFound:
+    separator = "" if not repository else "@" if ":" in reference else ":"
+    return NotFound(f"the cluster's store has no {repository}{separator}{reference}")

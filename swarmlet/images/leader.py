@@ -1,0 +1,234 @@
+"""The leader's work for images: it commits them, has them copied, caches and collects them.
+
+It keeps nothing that the next leader needs: transfers resume from the files on disk.
+"""
+
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from typing import Final
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.control import images as decisions
+from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError
+from swarmlet.images import messages
+from swarmlet.images.catalog import ImageCatalog
+from swarmlet.images.messages import ImageProgress, ImageReply
+from swarmlet.model.constraints import normalize_architecture
+from swarmlet.model.images import DIGEST, MAX_BLOBS, TAG, ImageReference, is_repository
+from swarmlet.model.objects import StoredImage
+from swarmlet.rpc.calls import EmptyResponse
+from swarmlet.state.commands import ChangeImages, ImageChange, PutImage
+
+log = structlog.get_logger()
+
+#: Copies an image from the registry at a URL, for these architectures.
+Mirror = Callable[[str, ImageReference, Collection[str]], Awaitable[None]]
+
+#: Copies that are made at once, and seconds until what failed is tried again.
+PARALLEL_COPIES: Final = 4
+RETRY_AFTER: Final = 30.0
+
+#: Seconds for which a request waits before it is answered with "pending".
+LONG_POLL: Final = 5.0
+
+#: Seconds between two passes of the garbage collector, at most.
+COLLECT_EVERY: Final = 3600
+
+#: Seconds for which changes of the state gather.
+DEBOUNCE: Final = 0.5
+
+
+class ImageLeader:
+    """Runs for one leadership, once the cluster has images."""
+
+    def __init__(self, catalog: ImageCatalog, mirror: Mirror) -> None:
+        self.leadership = catalog.manager.leader
+        self._catalog = catalog
+        self._propose = catalog.manager.proposer.propose
+        self._mirror = mirror
+        self._due, self._progress = trio.Event(), trio.Event()
+        #: By image: the node that copies it.
+        self._copying: dict[str, tuple[str, trio.CancelScope]] = {}
+        self._mirroring: set[str] = set()
+        self._mirror_queue: list[tuple[str, ImageReference]] = []
+        #: Recent failures by image, then by node; the node "" is the registry.
+        self._failures: dict[str, dict[str, str]] = {}
+
+    async def run(self) -> None:
+        """Work until the leadership ends."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._reconcile)
+            with self._catalog.manager.replica.watch() as watch:
+                while self._catalog.manager.leader is self.leadership:
+                    change, _ = watch.take()
+                    if change.nodes or change.cluster:
+                        self._due.set()
+                    await trio.sleep(DEBOUNCE)
+                    with trio.move_on_after(RETRY_AFTER):
+                        await watch.wait()
+            nursery.cancel_scope.cancel()
+
+    # --- requests -------------------------------------------------------------------------------
+
+    async def handle(self, request: messages.LeaderRequest, node_id: str) -> ImageReply:
+        """Answer a node."""
+        match request:
+            case messages.AwaitCopies():
+                return await self._poll(lambda: self._copy_progress(request.image_id))
+            case messages.AwaitCached():
+                return await self._poll(lambda: self._cache_progress(request.task_id, node_id))
+            case messages.CommitImage():
+                self._catalog.require_pusher(node_id)
+                _validate(request.image)
+                await self._propose(PutImage(image=replace(request.image, holders=(node_id,))))
+                log.info("image-stored", image=request.image.id, tags=request.image.tags)
+            case messages.CommitCopy():
+                if self._copying.get(request.image_id, ("",))[0] != node_id:
+                    raise NotAllowed("this leader did not ask for the copy")
+                change = ImageChange(id=request.image_id, add_holders=(node_id,))
+                await self._propose(ChangeImages(changes=(change,)))
+        self._due.set()
+        return EmptyResponse()
+
+    async def _poll(self, progress: Callable[[], ImageProgress]) -> ImageProgress:
+        with trio.move_on_after(LONG_POLL):
+            while progress().pending:
+                await self._progress.wait()
+        return progress()
+
+    def _copy_progress(self, image_id: str) -> ImageProgress:
+        view = self._catalog.view
+        if (image := view.images.get(image_id)) is None:
+            return ImageProgress(problem="the image was removed meanwhile")
+        if self._next_holder(image):
+            return ImageProgress(pending=True)
+        copies, wanted = len(decisions.live_holders(view, image)), decisions.wanted_copies(view)
+        reason = next(iter(self._failures.get(image_id, {}).values()), "no other node is ready")
+        problem = f"the image has {copies} of {wanted} copies: {reason}"
+        return ImageProgress(problem=problem if copies < wanted else "")
+
+    def _cache_progress(self, task_id: str, node_id: str) -> ImageProgress:
+        view = self._catalog.view
+        task = view.task(task_id)
+        name = task.spec.container.image if task and task.node_id == node_id else ""
+        if not name or (source := decisions.image_source(view, name)) is None:
+            return ImageProgress(problem="the task has no image that is cached")
+        image = view.images.get(source.id)
+        if not source.cached or (image and decisions.live_holders(view, image)):
+            return ImageProgress()
+        if problem := self._failures.get(source.id, {}).get(""):
+            return ImageProgress(problem=problem)
+        if source.id not in self._mirroring:
+            self._mirroring.add(source.id)
+            self._mirror_queue.append((source.id, ImageReference.parse(name)))
+            self._due.set()
+        return ImageProgress(pending=True)
+
+    # --- copies ---------------------------------------------------------------------------------
+
+    async def _reconcile(self) -> None:
+        collected_at = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            while True:
+                self._due = trio.Event()
+                keep = decisions.settings(self._catalog.view).keep
+                period = max(1, min(keep // 4, COLLECT_EVERY))
+                try:
+                    if changes := await self._catalog.pacer.collect(self._start_work(nursery)):
+                        await self._propose(ChangeImages(changes=tuple(changes)))
+                    if trio.current_time() >= collected_at + period:
+                        collected_at = trio.current_time()
+                        await self._collect(period, keep)
+                except SwarmletError as exc:
+                    log.info("images-not-reconciled", reason=exc.message)
+                    collected_at = trio.current_time()
+                self._progress.set()
+                self._progress = trio.Event()
+                with trio.move_on_at(collected_at + period):
+                    await self._due.wait()
+
+    def _start_work(self, nursery: trio.Nursery) -> Iterator[ImageChange | None]:
+        """Start the transfers that are due, the latest push first; yields holders to forget."""
+        view = self._catalog.view
+        while self._mirror_queue:
+            nursery.start_soon(self._cache, *self._mirror_queue.pop())
+        for node_id, scope in self._copying.values():
+            if node_id in view.down_nodes():
+                scope.cancel()
+        for listed in sorted(view.images.ordered(), key=lambda image: -image.updated_at):
+            yield None
+            if (image := view.images.get(listed.id)) is None:
+                continue
+            has_slot = image.id not in self._copying and len(self._copying) < PARALLEL_COPIES
+            if has_slot and (target := self._next_holder(image)):
+                self._copying[image.id] = target, trio.CancelScope()
+                nursery.start_soon(self._copy, image.id)
+            elif surplus := decisions.surplus_holders(view, image):
+                yield ImageChange(id=image.id, expect=image.version, remove_holders=surplus)
+
+    def _next_holder(self, image: StoredImage) -> str | None:
+        return decisions.next_holder(self._catalog.view, image, self._failures.get(image.id, ()))
+
+    async def _copy(self, image_id: str) -> None:
+        node_id, scope = self._copying[image_id]
+        problem = f"node {node_id} is down"
+        try:
+            with scope:
+                for peer in await self._catalog.manager.addresses():
+                    if peer.id == node_id:
+                        await self._catalog.call_node(peer, messages.CopyImage(image_id))
+                        problem = ""
+        except SwarmletError as exc:
+            problem = exc.message
+        del self._copying[image_id]
+        await self._finish(image_id, node_id, problem)
+
+    async def _cache(self, image_id: str, reference: ImageReference) -> None:
+        view, problem = self._catalog.view, "its registry is not cached any more"
+        platforms = (node.description.platform for node in view.nodes() if node.description)
+        architectures = {normalize_architecture(platform.architecture) for platform in platforms}
+        try:
+            if url := decisions.settings(view).cache.get(reference.registry):
+                await self._mirror(url, reference, architectures)
+                problem = ""
+        except SwarmletError as exc:
+            problem = exc.message
+        self._mirroring.remove(image_id)
+        await self._finish(image_id, "", problem)
+
+    async def _finish(self, image_id: str, node_id: str, problem: str) -> None:
+        """A transfer has ended. One that failed is not repeated for a while."""
+        self._due.set()
+        if not problem:
+            return
+        log.warning("image-not-copied", image=image_id, node=node_id, reason=problem)
+        failures = self._failures.setdefault(image_id, {})
+        failures[node_id] = problem
+        await trio.sleep(RETRY_AFTER)
+        del failures[node_id]
+        if not failures:
+            del self._failures[image_id]
+        self._due.set()
+
+    async def _collect(self, elapsed: int, keep: int) -> None:
+        index, used = await self._catalog.used()
+        changes, expired = decisions.age_images(
+            self._catalog.view.images.ordered(), dict(used), elapsed=elapsed, keep=keep
+        )
+        if changes:
+            await self._propose(ChangeImages(changes=tuple(changes)))
+        await self._catalog.delete(expired, index)
+
+
+def _validate(image: StoredImage) -> None:
+    """Digests become file names on other nodes. Raises InvalidInput."""
+    if not (
+        is_repository(image.repository)
+        and image.digest in image.blobs
+        and len(image.blobs) <= MAX_BLOBS
+        and all(map(DIGEST.fullmatch, image.blobs))
+        and all(map(TAG.fullmatch, image.tags))
+    ):
+        raise InvalidInput("the record of the image is malformed")

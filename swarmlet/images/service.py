@@ -1,0 +1,348 @@
+"""Connects the store's threads with the daemon: its listener, other nodes, and the engine."""
+
+import base64
+import math
+import secrets
+import socket
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, Protocol, TypeVar
+
+import msgspec
+import structlog
+import trio
+
+from swarmlet import durable
+from swarmlet.clock import Rng
+from swarmlet.engine.client import Engine
+from swarmlet.errors import (
+    REFUSALS,
+    DiskFailed,
+    EngineError,
+    FailedPrecondition,
+    NotAllowed,
+    NotFound,
+    SwarmletError,
+    Unavailable,
+)
+from swarmlet.images import messages
+from swarmlet.images.blobs import BlobStore
+from swarmlet.images.catalog import ImageCatalog
+from swarmlet.images.leader import ImageLeader
+from swarmlet.images.messages import CatalogRequest, ImageReply, ImageRequest
+from swarmlet.images.registry import serve_registry
+from swarmlet.images.store import ImageStore
+from swarmlet.images.transfer import BlobTransfers
+from swarmlet.images.upstream import UpstreamImage
+from swarmlet.manager.manager import Manager
+from swarmlet.model.images import DIGEST, STORE_HOST, STORE_PORTS, STORE_USER, ImageReference
+from swarmlet.model.objects import ImageSource
+from swarmlet.rpc import bulk
+from swarmlet.rpc.calls import EmptyResponse, ErrorResponse
+from swarmlet.rpc.channel import Channel
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.rpc.listener import RemoteNode
+from swarmlet.rpc.tls_stream import TlsStream
+
+log = structlog.get_logger()
+T = TypeVar("T")
+
+#: Format of the store's directory.
+FORMAT: Final = 1
+
+#: Connections of local clients at once, and seconds for one of them to show its login.
+MAX_CONNECTIONS: Final = 256
+LOGIN_WITHIN: Final = 10.0
+
+#: Bytes of a request from another node: the record of the largest image fits.
+REQUEST_BYTES: Final = 128 * 1024
+
+#: Seconds for one manager to answer, and for which managers are asked again, as in an election.
+CALL_TIMEOUT: Final = 30.0
+ASK_FOR: Final = 10.0
+ASK_PAUSE: Final = 0.5
+
+#: Seconds from the start to the first sweep, and between two sweeps.
+FIRST_SWEEP: Final = 30.0
+SWEEP_EVERY: Final = 600.0
+
+
+class ImageHost(Protocol):
+    """What the store needs of its node."""
+
+    node_id: str
+
+    def manager(self) -> Manager | None:
+        """The manager part, while this node has one."""
+        ...
+
+    def managers(self) -> Sequence[Peer]:
+        """All managers, the leader first."""
+        ...
+
+    async def dial(self, peer: Peer) -> TlsStream:
+        """Open a stream to another node's store. Raises ConnectionLost."""
+        ...
+
+
+class _StoreFile(msgspec.Struct):
+    """Contents of ``store.json``."""
+
+    format: int
+    password: str
+
+
+class ImageService:
+    """This node's part of the image store. Making one blocks; it raises SwarmletError.
+
+    ``port`` is where other nodes reach this one. Tasks run in ``nursery``.
+    """
+
+    def __init__(
+        self,
+        root: Path,
+        host: ImageHost,
+        engine: Engine,
+        nursery: trio.Nursery,
+        *,
+        port: int,
+        rng: Rng,
+    ) -> None:
+        self.password = _load_password(root / "store.json")
+        self.engine = engine
+        self._host = host
+        self._nursery = nursery
+        blobs = BlobStore(root)
+        self.transfers = BlobTransfers(
+            blobs, lambda peer: self._on_loop(self._connect, peer), port=port, rng=rng
+        )
+        self.store = ImageStore(
+            blobs, self.transfers, lambda request: self._on_loop(self.ask, request)
+        )
+        self._listener = _listen()
+        self.address = f"{STORE_HOST}:{self._listener.getsockname()[1]}"
+        self._token: trio.lowlevel.TrioToken | None = None
+        self._catalog: ImageCatalog | None = None
+        self._leader: ImageLeader | None = None
+        self._connections = trio.CapacityLimiter(MAX_CONNECTIONS)
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Serve local clients and sweep, until cancelled."""
+        self._token = trio.lowlevel.current_trio_token()
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(self._listener))
+        try:
+            self._nursery.start_soon(_supervise, self._maintain)
+            task_status.started()
+            await trio.serve_listeners(self._serve_local, [listener])
+        finally:
+            self.transfers.closed.set()
+
+    def _on_loop(self, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+        if not self.transfers.closed.is_set():
+            with suppress(trio.RunFinishedError, trio.Cancelled):
+                return trio.from_thread.run(function, *arguments, trio_token=self._token)
+        raise Unavailable("swarmletd is stopping")
+
+    # --- local clients --------------------------------------------------------------------------
+
+    @property
+    def registry_auth(self) -> str:
+        """The ``X-Registry-Auth`` with which an engine gets in."""
+        login = {"username": STORE_USER, "password": self.password, "serveraddress": self.address}
+        return base64.urlsafe_b64encode(msgspec.json.encode(login)).decode()
+
+    async def _serve_local(self, stream: trio.SocketStream) -> None:
+        """Any local user can connect, so a connection without a login is closed soon."""
+        token = trio.lowlevel.current_trio_token()
+        login = base64.b64encode(f"{STORE_USER}:{self.password}".encode()).decode()
+        scope = trio.move_on_after(LOGIN_WITHIN)
+        on_login = partial(token.run_sync_soon, setattr, scope, "deadline", math.inf)
+        serve = partial(serve_registry, self.store, f"Basic {login}", on_login)
+        if self._connections.statistics().tasks_waiting < MAX_CONNECTIONS:
+            with scope:
+                async with self._connections:
+                    sock = socket.socket(fileno=stream.socket.detach())
+                    await _supervise(partial(bulk.run_blocking, sock, serve))
+
+    async def serve_client(self, sock: socket.socket) -> None:
+        """Serve a client of the API, which needs no further login."""
+        await bulk.run_blocking(sock, partial(serve_registry, self.store, "", lambda: None))
+
+    # --- the engine -----------------------------------------------------------------------------
+
+    async def pull(self, source: ImageSource, task_id: str) -> None:
+        """Have the engine pull an image from this node. Raises SwarmletError."""
+        while source.cached:
+            progress = await self.ask(messages.AwaitCached(task_id))
+            assert isinstance(progress, messages.ImageProgress)
+            if progress.problem:
+                raise Unavailable(progress.problem)
+            if not progress.pending:
+                break
+        name = f"{self.address}/{source.id}"
+        try:
+            await self.engine.pull(name, auth=self.registry_auth, plain_http=True)
+        except (EngineError, NotFound):
+            # Engines hide the store's reasons, and do not retry a blob that was damaged.
+            await _in_thread(partial(self.store.prefetch, source.id))
+            await self.engine.pull(name, auth=self.registry_auth, plain_http=True)
+
+    async def sweep(self, *, prune: bool) -> messages.HeldBlobs:
+        """Free the space of deleted images, in the store and in the engine."""
+        pulled: list[str] = []
+        with suppress(SwarmletError):  # first, so that the catalog's answer is newer
+            pulled = await self.engine.image_digests()
+        held = await _in_thread(partial(self.store.sweep, prune=prune))
+        for name in pulled:
+            address, _, image_id = name.partition("/")
+            if address == self.address and image_id not in held.image_ids:
+                with suppress(SwarmletError):  # a container has it
+                    await self.engine.remove_image(name)
+        return held
+
+    async def disk_usage(self) -> int:
+        """The bytes of this node's blobs."""
+        return await _in_thread(self.store.blobs.disk_usage)
+
+    async def _maintain(self) -> None:
+        await trio.sleep(FIRST_SWEEP)
+        while True:
+            try:
+                held = await self.sweep(prune=False)
+                await _in_thread(partial(self.store.repair, held.digests))
+            except SwarmletError as exc:
+                log.info("images-not-swept", reason=exc.message)
+            await trio.sleep(SWEEP_EVERY)
+
+    # --- asking other nodes ---------------------------------------------------------------------
+
+    async def _connect(self, peer: Peer) -> socket.socket:
+        return bulk.detach(await self._host.dial(peer))
+
+    async def ask(self, request: CatalogRequest) -> ImageReply:
+        """Ask the first manager that can answer. Raises its refusal, or Unavailable."""
+        deadline, reason = trio.current_time() + ASK_FOR, "no manager answers"
+        while trio.current_time() < deadline:
+            for peer in sorted(self._host.managers(), key=lambda p: p.id != self._host.node_id):
+                try:
+                    with trio.move_on_after(CALL_TIMEOUT):
+                        return await self._call(peer, request)
+                except Unavailable as exc:
+                    reason = exc.message
+            await trio.sleep(ASK_PAUSE)
+        raise Unavailable(f"the image store needs the managers: {reason}")
+
+    async def _call(self, peer: Peer, request: ImageRequest) -> ImageReply:
+        if peer.id == self._host.node_id:
+            reply = await self._reply(request, peer.id)
+        else:
+            async with await self._host.dial(peer) as stream:
+                channel: Channel[ImageReply] = Channel(stream, ImageReply, peer=peer.addr)
+                await channel.send(request)
+                reply = await channel.receive()
+        if isinstance(reply, ErrorResponse):
+            raise REFUSALS.get(reply.code, Unavailable)(reply.message, advice=reply.advice)
+        return reply
+
+    # --- answering other nodes ------------------------------------------------------------------
+
+    async def serve_node(self, stream: TlsStream, caller: RemoteNode) -> None:
+        """Answer one request of a member of the cluster."""
+        channel: Channel[ImageRequest] = Channel(
+            stream, ImageRequest, peer=caller.node_id, limit=REQUEST_BYTES
+        )
+        with trio.fail_after(CALL_TIMEOUT):
+            request = await channel.receive()
+        if isinstance(request, messages.GetBlob):
+            receiver = Peer(caller.node_id, f"{caller.host}:{request.port}")
+            serve = partial(self.transfers.serve, request, receiver)
+            await bulk.run_blocking(bulk.detach(stream), serve)
+        else:
+            await channel.send(await self._reply(request, caller.node_id))
+
+    async def _reply(self, request: ImageRequest, node_id: str) -> ImageReply:
+        try:
+            return await self._handle(request, node_id)
+        except SwarmletError as exc:
+            return ErrorResponse(code=exc.code, message=exc.message, advice=exc.advice)
+
+    async def _handle(self, request: ImageRequest, node_id: str) -> ImageReply:
+        if isinstance(request, messages.LeaderRequest):
+            return await self.leader().handle(request, node_id)
+        if isinstance(request, CatalogRequest):
+            return await self.catalog().handle(request, node_id)
+        if isinstance(request, messages.VerifyBlob) and DIGEST.fullmatch(request.digest):
+            await _in_thread(partial(self.store.blobs.remove_if_damaged, request.digest))
+        elif all(peer.id != node_id for peer in self._host.managers()):
+            raise NotAllowed(f"node {node_id} is not a manager")
+        elif isinstance(request, messages.CopyImage):
+            await _in_thread(partial(self.store.copy, request.image_id))
+        else:
+            await self.sweep(prune=True)
+        return EmptyResponse()
+
+    def catalog(self) -> ImageCatalog:
+        """The catalog. Raises Unavailable on a worker."""
+        manager = self._host.manager()
+        if manager is None or manager.replica.view.cluster is None:
+            raise Unavailable("this node is not a manager")
+        if self._catalog is None or self._catalog.manager is not manager:
+            self._catalog = ImageCatalog(manager, self._call)
+        return self._catalog
+
+    def leader(self) -> ImageLeader:
+        """The leader's part, which is started if need be. Raises Unavailable on other nodes."""
+        catalog = self.catalog()
+        if catalog.manager.leader is None:
+            raise Unavailable("no manager leads")
+        if self._leader is None or self._leader.leadership is not catalog.manager.leader:
+            self._leader = ImageLeader(catalog, self._mirror)
+            self._nursery.start_soon(_supervise, self._leader.run)
+        return self._leader
+
+    async def _mirror(
+        self, url: str, reference: ImageReference, architectures: Collection[str]
+    ) -> None:
+        await _in_thread(partial(UpstreamImage(self.store, url, reference).mirror, architectures))
+
+
+async def _supervise(work: Callable[[], Awaitable[None]]) -> None:
+    try:
+        await work()
+    except Exception:
+        log.exception("image-store-failed")  # a bug here must not stop the node's tasks
+
+
+async def _in_thread(work: Callable[[], T]) -> T:
+    """Not under trio's default limiter, which Raft's disk writes use. Raises DiskFailed."""
+    try:
+        limiter = trio.CapacityLimiter(1)
+        return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
+    except OSError as exc:
+        raise DiskFailed(f"the image store failed: {exc}") from exc
+
+
+def _listen() -> socket.socket:
+    for port in (*STORE_PORTS, 0):
+        try:
+            return socket.create_server((STORE_HOST, port))
+        except OSError as exc:
+            log.warning("image-port-unavailable", port=port, reason=exc.strerror)
+    raise Unavailable(f"the image store cannot listen on {STORE_HOST}")
+
+
+def _load_password(path: Path) -> str:
+    """The password of local clients. A file that is missing or damaged is made anew."""
+    try:
+        stored = msgspec.json.decode(path.read_bytes(), type=_StoreFile)
+    except (OSError, ValueError):
+        stored = _StoreFile(FORMAT, secrets.token_hex(32))
+        durable.save_private_file(path, msgspec.json.encode(stored))
+    if stored.format > FORMAT:
+        raise FailedPrecondition(
+            f"{path} has format {stored.format}, this version reads up to {FORMAT}",
+            advice="upgrade swarmlet on this node",
+        )
+    return stored.password

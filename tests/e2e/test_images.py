@@ -1,0 +1,142 @@
+"""Images without a registry. The last worker runs Podman, if this machine has it."""
+
+import platform
+import re
+import shutil
+from pathlib import Path
+from random import Random
+
+import pytest
+from swarmlet.model.constraints import normalize_architecture
+from swarmlet.playground.playground import PlaygroundOptions
+
+from tests.e2e import registry
+from tests.e2e.cluster import IMAGE, eventually
+from tests.fakes.images import image_blobs, index_of, oci_archive, tar_of
+
+pytestmark = [pytest.mark.netns, pytest.mark.docker]
+
+HOSTS = (1, 2)
+PODMAN = {"w2": str(Path(__file__).with_name("podman_engine"))} if shutil.which("podman") else {}
+WISH = PlaygroundOptions(engines=PODMAN)
+
+STACK = """
+services:
+  app:
+    build: .
+    command: sleep 100000
+    stop_grace_period: 0s
+    deploy: {mode: global, update_config: {parallelism: 0, monitor: 1ms}}
+"""
+
+
+@pytest.fixture(autouse=True)
+def nobody(tmp_path, monkeypatch):
+    """Nobody is logged in anywhere, whoever runs the tests."""
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "nobody"))
+    monkeypatch.delenv("DOCKER_HOST", raising=False)
+
+
+def stored(cluster, repository):
+    return [i for i in cluster.get("m1", "/swarmlet/images") if i["Repository"] == repository]
+
+
+def received(cluster, host):
+    text = b"".join(cluster.client(host).stream("/swarmlet/metrics")).decode()
+    return float(re.search(r"\nswarmlet_image_received_bytes_total (\S+)", text)[1])
+
+
+def word_on(cluster, host, service):
+    (found,) = eventually(
+        lambda: cluster.containers_on(host, service),
+        f"{service} runs on {host}",
+        seen=lambda: [task["Status"] for task in cluster.tasks(service)],
+    )
+    return cluster.engine(host, "exec", found["Id"], "/bin/busybox", "cat", "/word").stdout.strip()
+
+
+def run_on(cluster, host, service, image, *options):
+    """Create a service with the stock client; returns its word."""
+    options = (*options, f"--constraint=node.hostname=={host}", "--stop-grace-period=0s")
+    command = ("/bin/busybox", "sleep", "100000")
+    cluster.docker("m1", "service", "create", "-d", f"--name={service}", *options, image, *command)
+    return word_on(cluster, host, service)
+
+
+def test_a_stack_is_built_and_only_a_changed_layer_travels(cluster, tmp_path):
+    (tmp_path / "Dockerfile").write_text(f"FROM {IMAGE}\nCOPY big /\nCOPY word /\n")
+    (tmp_path / "big").write_bytes(Random(1).randbytes(3_000_000))
+    (tmp_path / "stack.yml").write_text(STACK)
+    totals = []
+    for word in ("one", "two"):
+        (tmp_path / "word").write_text(word)
+        cluster.swarmlet("m1", "stack", "deploy", "--build", "-c", f"{tmp_path}/stack.yml", "s")
+        assert {word_on(cluster, host, "s_app") for host in cluster.hosts} == {word}
+        totals.append(received(cluster, "w1") + received(cluster, "w2"))
+    assert totals[0] > 6_000_000
+    assert 0 < totals[1] - totals[0] < 20_000
+    old, new = sorted(stored(cluster, "s_app"), key=lambda image: image["Tags"])
+    spec = cluster.get("m1", "/services/s_app")["Spec"]
+    assert spec["TaskTemplate"]["ContainerSpec"]["Image"] == f"s_app:latest@{new['Digest']}"
+
+    refusal = cluster.swarmlet("m1", "image", "rm", f"s_app@{old['Digest']}", check=False)
+    assert "can roll back to it: s_app" in refusal.stderr
+    cluster.remove("s_app")
+    assert "IMAGE STORE" in cluster.swarmlet("m1", "system", "df").stdout
+    cluster.swarmlet("m1", "system", "prune", "--yes")
+    assert [image["Digest"] for image in stored(cluster, "s_app")] == [new["Digest"]]
+    cluster.swarmlet("m1", "update", "--image-keep=1s")
+    eventually(
+        lambda: not any(cluster.get(h, "/swarmlet/images/usage")["Size"] for h in cluster.hosts),
+        "the unused image leaves all disks",
+    )
+    cluster.swarmlet("m1", "update", "--image-keep=")
+
+
+def test_an_index_gives_each_engine_its_platform(cluster, tmp_path):
+    own = normalize_architecture(platform.machine())
+    layer = tar_of({"bin/busybox": Path("/bin/busybox").read_bytes(), "word": b"native"})
+    native, foreign = image_blobs(layer, architecture=own), image_blobs(b"x", architecture="s390x")
+    index = index_of(**{"s390x": foreign[-1], own: native[-1]})
+    (tmp_path / "multi.tar").write_bytes(oci_archive(*native, *foreign, index))
+    cluster.swarmlet("m1", "image", "push", "--input", f"{tmp_path}/multi.tar", "team/multi:2")
+    (image,) = stored(cluster, "team/multi")
+    assert image["Platforms"] == ["linux/s390x", f"linux/{own}"]
+    assert run_on(cluster, "w1", "pinned", "team/multi:2") == "native"
+    assert run_on(cluster, "w2", "unpinned", "team/multi:2", "--no-resolve-image") == "native"
+
+
+def test_the_cache_outlives_a_registry_and_takes_no_private_image(cluster, tmp_path, monkeypatch):
+    gateway = cluster.playground.record.gateway
+    with (
+        registry.running(gateway, tmp_path) as public,
+        registry.running(gateway, tmp_path, login=True) as private,
+    ):
+        monkeypatch.setenv("DOCKER_CONFIG", str(private.login(tmp_path / "login")))
+        public.push(cluster, "open:1", "open")
+        private.push(cluster, "shut:1", "shut")
+        both = f"http://{public.address},http://{private.address}"
+        cluster.swarmlet("m1", "update", "--image-cache", both)
+        assert run_on(cluster, "w1", "first", f"{public.address}/open:1") == "open"
+        name = f"{private.address}/shut:1"
+        assert run_on(cluster, "w1", "shut", name, "--with-registry-auth") == "shut"
+    assert run_on(cluster, "w2", "second", f"{public.address}/open:1") == "open"
+    assert "shut" not in cluster.swarmlet("m1", "image", "ls", "-q").stdout
+
+
+def test_a_stock_push_needs_a_login_and_outlives_its_node(hosts):
+    name = "127.0.0.1:377/app:2"
+    hosts.engine("w1", "run", "--name=draft", IMAGE, "sh", "-c", "echo stock >/word")
+    hosts.engine("w1", "commit", "draft", name)
+    assert "only managers accept images" in hosts.docker("w1", "push", name, check=False).stderr
+    hosts.swarmlet("m1", "update", "--image-worker-push=true")
+    assert "no basic auth credentials" in hosts.engine("w1", "push", name, check=False).stderr
+    assert hosts.swarmlet("w1", "image", "login").stdout == "127.0.0.1:377\n"
+    hosts.engine("w1", "push", name)
+    hosts.playground.kill("w1")
+    hosts.wait_state("w1", "down")
+    assert {run_on(hosts, host, f"on-{host}", "app:2") for host in ("m1", "w2")} == {"stock"}
+    eventually(
+        lambda: sum(node["Up"] for node in stored(hosts, "app")[0]["Nodes"]) == 2,
+        "the lost copy is replaced",
+    )

@@ -1,0 +1,71 @@
+"""Small images, as blobs and as archives."""
+
+import io
+import json
+import tarfile
+
+from swarmlet.model.images import OCI_INDEX
+from swarmlet.model.manifests import OCI_CONFIG, OCI_LAYER, OCI_MANIFEST, digest_of
+
+
+def tar_of(files):
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
+        for name, data in files.items():
+            member = tarfile.TarInfo(name)
+            member.size, member.mode = len(data), 0o755
+            tar.addfile(member, io.BytesIO(data))
+    return buffer.getvalue()
+
+
+def descriptor(data, media_type, **more):
+    return {"mediaType": media_type, "digest": digest_of(data), "size": len(data), **more}
+
+
+def image_blobs(*layers, architecture="amd64"):
+    """The layers, the configuration and the manifest."""
+    rootfs = {"type": "layers", "diff_ids": list(map(digest_of, layers))}
+    config = json.dumps({"architecture": architecture, "os": "linux", "rootfs": rootfs}).encode()
+    manifest = {
+        "schemaVersion": 2,
+        "mediaType": OCI_MANIFEST,
+        "config": descriptor(config, OCI_CONFIG),
+        "layers": [descriptor(layer, OCI_LAYER) for layer in layers],
+    }
+    return [*layers, config, json.dumps(manifest).encode()]
+
+
+def index_of(**manifests):
+    """An index of manifests by their architectures."""
+    entries = [
+        descriptor(data, OCI_MANIFEST, platform={"architecture": name, "os": "linux"})
+        for name, data in manifests.items()
+    ]
+    return json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries}).encode()
+
+
+def oci_archive(*blobs):
+    """The last blob is the image's manifest or index."""
+    top = descriptor(blobs[-1], json.loads(blobs[-1])["mediaType"])
+    files = {f"blobs/sha256/{digest_of(blob)[7:]}": blob for blob in blobs}
+    return tar_of(
+        files | {"index.json": json.dumps({"schemaVersion": 2, "manifests": [top]}).encode()}
+    )
+
+
+def listed_image(node_id, **fields):
+    """An entry of ``GET /swarmlet/images``."""
+    return {
+        "Repository": "app",
+        "Digest": digest_of(b""),
+        "Tags": ["2"],
+        "Size": 4096,
+        "UniqueSize": 2048,
+        "Platforms": [],
+        "PushedAt": "2026-01-01T00:00:00Z",
+        "Cached": False,
+        "WantedCopies": 1,
+        "Nodes": [{"ID": node_id, "Hostname": "mgr-1", "Up": True}],
+        "Services": [],
+        **fields,
+    }

@@ -1,0 +1,127 @@
+"""The catalog of images, and what the leader decides from it."""
+
+import pytest
+from swarmlet.control import images
+from swarmlet.model.images import MAX_TAGS, OCI_INDEX, read_settings
+from swarmlet.model.objects import Author, ImageSource, NodeState, StoredImage
+from swarmlet.model.specs import ClusterSpec
+from swarmlet.model.validate.specs import cluster_problems
+from swarmlet.state import snapshot
+from swarmlet.state.commands import ChangeImages, DeleteImages, PutImage, PutService
+
+from tests.fakes.world import World, a_node, a_service
+
+A, B, C, D = (f"sha256:{letter * 64}" for letter in "abcd")
+
+
+def put(digest, *tags, parts=(), **fields):
+    blobs = dict.fromkeys((digest, *parts), 1)
+    return PutImage(image=StoredImage(id=f"app@{digest}", blobs=blobs, tags=tags, **fields))
+
+
+def digests(world):
+    return [image.digest for image in world.store.images.ordered()]
+
+
+def collect(world, hours):
+    for _ in range(hours):
+        used, index = dict(filter(None, images.image_users(world.store))), world.store.index
+        changes, ids = images.age_images(world.store.images.ordered(), used, elapsed=1, keep=24)
+        world.ok(ChangeImages(changes=tuple(changes)), DeleteImages(ids=ids, decided_at=index))
+
+
+@pytest.mark.parametrize(
+    ("name", "digest"),
+    [
+        ("app", B),
+        ("docker.io/library/app:1", A),
+        ("127.0.0.1:377/app:1", A),
+        (f"app:1@{B}", B),
+        (f"app@{A}", A),
+        ("app:2", None),
+        ("127.0.0.1:5000/app:1", None),
+        ("", None),
+    ],
+)
+def test_a_task_gets_the_image_that_was_pushed_last_under_its_name(name, digest):
+    world = World()
+    world.ok(put(A, "1", "latest"), put(B, "latest"), put(C, "1", cached=True))
+    restored = snapshot.restore_store(snapshot.snapshot_store(world.store)())
+    for store in (world.store, restored):
+        assert images.image_source(store, name) == (digest and ImageSource(f"app@{digest}"))
+
+
+def test_too_many_tags_change_nothing():
+    world = World()
+    world.ok(put(A, *map(str, range(MAX_TAGS))), put(B, "last"))
+    assert "at most 100 tags" in world.do(put(A, "last"))[0].message
+    assert world.store.images.find("app", "last").digest == B
+
+
+def test_an_unused_image_goes_after_its_time_which_a_push_restarts():
+    world = World()
+    world.ok(put(A, "1"), put(B, "2"))
+    collect(world, 24)
+    assert digests(world) == [A, B]
+    world.ok(put(B, "2"))
+    collect(world, 1)
+    assert digests(world) == [B]
+
+
+def test_an_old_revision_keeps_its_index_with_manifests_and_signatures():
+    world = World()
+    world.ok(put(A), put(B, parts=[A], media_type=OCI_INDEX), put(C, subject=A), put(D, "9"))
+    version = 0
+    for image in (f"app@{B}", "other:1", "other:2"):
+        service = a_service(image=image, replicas=0)
+        world.ok(PutService(service=service, expect=version, author=Author()))
+        version = world.store.index
+    collect(world, 25)
+    assert digests(world) == [A, B, C]
+
+
+def test_a_deletion_spares_what_was_pushed_or_deployed_after_its_decision():
+    world = World()
+    world.ok(put(A), put(B), put(C))
+    ids = images.prunable(world.store.images.ordered(), (), tagged=False)
+    deletion = DeleteImages(ids=tuple(ids), decided_at=world.store.index)
+    world.ok(put(A))
+    world.service(a_service(image=f"app@{B}"))
+    world.ok(deletion)
+    assert digests(world) == [A, B]
+
+
+def test_a_lost_holder_is_replaced_and_a_copy_goes_only_when_it_is_back():
+    world = World()
+    world.nodes(*map(a_node, ("n1", "n2", "n3")))
+
+    def decision():
+        (image,) = world.store.images.ordered()
+        return images.next_holder(world.store, image, ()), images.surplus_holders(
+            world.store, image
+        )
+
+    world.ok(put(A, holders=("n1", "n2")))
+    assert decision() == (None, ())
+    world.node_state("n1", NodeState.DOWN)
+    assert decision() == ("n3", ())
+    world.ok(put(A, holders=("n3",)))
+    assert decision() == (None, ())
+    world.node_state("n1", NodeState.READY)
+    assert decision() == (None, ("n3",))
+
+
+def test_a_service_says_that_no_holder_of_its_image_is_up():
+    world = World()
+    world.nodes(a_node("n1", state=NodeState.DOWN))
+    world.ok(put(A, "1", holders=("n1",)))
+    assert "push it again" in next(images.service_notes(world.store, a_service()))
+
+
+@pytest.mark.parametrize(("key", "text"), [("copies", "0"), ("keep", "soon"), ("cache", "true")])
+def test_a_malformed_setting_is_refused_or_ignored(key, text):
+    labels = {f"swarmlet.images.{key}": text}
+    assert [p.path for p in cluster_problems(ClusterSpec(labels=labels))] == [
+        f"Labels.swarmlet.images.{key}"
+    ]
+    assert read_settings(labels) == read_settings({})
