@@ -197,8 +197,9 @@ class SchedulePlan:
             return  # after an outage, the end of the last run may not have been reported yet
         first = Instant(policy.times.next_after(self._cursor.handled_until))
         self._cursor = replace(self._cursor, handled_until=due)
-        if any(r.due_at == due and r.state is not RunState.MISSED for r in self._runs.values()):
-            return  # before the clock was corrected
+        seen = {run.due_at for run in self._runs.values() if run.state is not RunState.MISSED}
+        if due in seen and (is_late or first < due):
+            return  # the clock was far behind for a while; nothing was missed
         is_missed = is_late and not policy.catch_up
         if is_missed or first < due:
             until = policy.times.format_time(self._now)

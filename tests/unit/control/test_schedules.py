@@ -145,6 +145,14 @@ def test_the_schedule_continues_when_a_wrong_clock_is_corrected(years, history):
     assert states(world) == f"complete {history}running"
 
 
+def test_a_run_under_a_wrong_clock_does_not_cancel_the_real_one():
+    world = world_with(a_job(total=1, labels=labels("@daily")))
+    for hours in (24, -24, 24):
+        after(world, hours * HOUR)
+        end(world)
+    assert states(world) == "complete complete"
+
+
 def test_an_update_neither_starts_nor_stops_a_run():
     world = hourly()
     world.update(a_job(total=1, labels=labels(), image="app:2"))

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 import structlog
 import trio
-from swarmlet.clock import Instant
+from swarmlet.clock import SECOND, Instant
 from swarmlet.consensus.interface import MemberStatus, OutcomeUnknown, ProposalId
-from swarmlet.control.decision import Decision
+from swarmlet.control.decision import Decision, build_decision
 from swarmlet.errors import (
     AlreadyExists,
     LeaderTimeout,
@@ -17,7 +17,7 @@ from swarmlet.errors import (
     OutOfSequence,
     ReplicaBehind,
 )
-from swarmlet.manager.loops import MAX_ITEMS, LoopSpec, ReconcileLoop, split_batches
+from swarmlet.manager.loops import CLOCK_CHECK, MAX_ITEMS, LoopSpec, ReconcileLoop, split_batches
 from swarmlet.manager.proposer import NO_QUORUM_AFTER, ManagerConnectionPool, Proposer
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
@@ -40,7 +40,7 @@ from swarmlet.state.commands import (
 from swarmlet.state.store import ChangeSet, StoreView
 
 from tests.unit.consensus.cluster import running
-from tests.unit.manager.rig import Rig, now
+from tests.unit.manager.rig import NOW, Rig, now
 
 
 def _service(name: str, id_: str = "s1") -> PutService:
@@ -418,3 +418,20 @@ async def test_changes_gather_only_in_a_large_cluster(
         await trio.testing.wait_all_tasks_blocked()
     await trio.sleep(1)
     assert sizes[1:] == expected
+
+
+@pytest.mark.parametrize("hours", [2, -2])
+async def test_a_loop_with_a_deadline_notices_a_jump_of_the_clock(hours, nursery, autojump_clock):
+    rig, clock, decided = Rig(), [NOW], []
+
+    def decide(_view, dirty, time):
+        decided.extend(time for _ in dirty)
+        return build_decision((), dict.fromkeys(dirty, time + 3600 * SECOND))
+
+    rule = LoopSpec("hourly", lambda _, change: {"job"} if change.cluster else set(), decide)
+    loop = ReconcileLoop(rule, replica=rig.replica, proposer=rig.proposer, now=lambda: clock[-1])
+    nursery.start_soon(loop.run)
+    await trio.sleep(1)
+    clock.append(NOW + hours * 3600 * SECOND)
+    await trio.sleep(CLOCK_CHECK)
+    assert decided == clock
