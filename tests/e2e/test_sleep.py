@@ -15,6 +15,7 @@ HOSTS = (3, 0)
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "sleep.yml"
 SLEEPS = [f"--label=swarmlet.scale.{setting}" for setting in ("min=0", "idle=5s", "interval=1s")]
+ASLEEP = [*SLEEPS, "--init", "--replicas=0", "--publish=7007:7"]
 
 
 def connect(cluster, host, port):
@@ -27,6 +28,14 @@ def page(sock):
         return answer.read()
 
 
+def wait_held(cluster, host, service_id):
+    chain = ("nft", "list", "table", "ip", "swarmlet")
+    eventually(
+        lambda: f'prefix "{service_id}"' in cluster.playground.run(host, *chain).stdout,
+        f"{host} lets clients wait",
+    )
+
+
 def echoes(sock):
     sock.sendall(b"x")
     return sock.recv(1) == b"x"
@@ -34,7 +43,8 @@ def echoes(sock):
 
 def test_a_chain_sleeps_and_wakes_while_a_silent_connection_keeps_its_service(cluster, monkeypatch):
     late = ("sh", "-c", "sleep 2; exec nc -ll -p 7 -e cat")
-    cluster.create("echo", *SLEEPS, "--init", "--replicas=0", "-p", "7007:7", command=late)
+    patient = "--container-label=swarmlet.lb.drain=600"
+    echo = cluster.create("echo", *ASLEEP, patient, command=late)
     monkeypatch.setenv("IMAGE", IMAGE)
     monkeypatch.setenv("IDLE", "8s")
     deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(EXAMPLE), "demo")
@@ -44,6 +54,10 @@ def test_a_chain_sleeps_and_wakes_while_a_silent_connection_keeps_its_service(cl
         (first,) = cluster.wait_running("echo", 1)
         for name in ("demo_web", "demo_quotes"):
             cluster.wait_no_containers(name)
+        assert [task["ID"] for task in cluster.running("echo")] == [first["ID"]]
+        # As if the connection had arrived after the decision to sleep.
+        assert "echo: asleep" in cluster.swarmlet("m1", "service", "scale", "echo=0").stderr
+        wait_held(cluster, "m2", echo)
         cluster.swarmlet("m1", *deploy)
         why = cluster.swarmlet("m1", "service", "why", "demo_web").stdout
         assert why.startswith("demo_web runs as asked: it is asleep.")
@@ -51,19 +65,14 @@ def test_a_chain_sleeps_and_wakes_while_a_silent_connection_keeps_its_service(cl
             pages = pool.map(lambda host: page(connect(cluster, host, 8085)), cluster.hosts * 2)
             assert [text.splitlines()[-1] for text in pages] == [b"Good morning."] * 6
         assert echoes(silent)
-        assert [task["ID"] for task in cluster.running("echo")] == [first["ID"]]
+    cluster.wait_no_containers("echo")
 
 
 def test_the_next_leader_hears_of_a_client_that_waits(cluster):
     server = ("nc", "-ll", "-p", "7", "-e", "cat")
     leader = cluster.wait_leader()
     entry = cluster.other_managers(leader)[0]
-    options = ("--init", "--replicas=0", "-p", "7007:7", f"--constraint=node.hostname!={leader}")
-    service = cluster.create("echo", *SLEEPS, *options, command=server)
-    eventually(
-        lambda: service in cluster.playground.run(entry, "nft", "list", "ruleset").stdout,
-        f"{entry} holds the clients of echo",
-    )
+    wait_held(cluster, entry, cluster.create("echo", *ASLEEP, command=server))
     cluster.playground.cut(leader)
     try:
         with connect(cluster, entry, 7007) as sock:

@@ -49,10 +49,8 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
         if status.step:
             continue  # the wait has said where the release stands
         if status.desired == 0 and not status.updating:
-            app.note(
-                f"service {status.name}: "
-                f"{'set to 0 tasks' if status.idle else 'no node can run it'}"
-            )
+            state = "set to 0 tasks" if status.idle else "no node can run it"
+            app.note(f"service {status.name}: {'asleep' if status.asleep else state}")
             continue
         state = "job complete" if status.job else "converged"
         suffix = f", {len(status.endings)} complete" if status.endings else ""

@@ -8,6 +8,7 @@ from typing import Any
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.tasks import ORDER
 from swarmlet.client import Client, encode_filters, quote_segment
+from swarmlet.model import scaling
 
 Json = Any
 
@@ -65,6 +66,8 @@ class ServiceProgress:
     scheduled: bool = False
     #: Its spec wants no task at all.
     idle: bool = False
+    #: It has no task until it is needed.
+    asleep: bool = False
     #: What a user should know of tasks that run.
     remarks: Sequence[TaskProblem] = ()
     #: How many tasks may still run on nodes that are down, by their names.
@@ -144,7 +147,7 @@ def parse_progress(service: Json) -> ServiceProgress:
         running = health["CompletedTasks"]
         total = (mode.get("ReplicatedJob") or {}).get("TotalCompletions")
         desired = desired + running if total is None else total
-    reasons = health["Reasons"]
+    reasons, labels = health["Reasons"], spec.get("Labels") or {}
     is_partial = health["State"] == "waiting" and running > 0
     failed = sum(reason["Cause"] == "failed" for reason in reasons)
     return ServiceProgress(
@@ -156,6 +159,7 @@ def parse_progress(service: Json) -> ServiceProgress:
         endings=[_parse_problem(reason) for reason in reasons if reason["Cause"] == "ended"],
         failed=_pause_message(service) or _failure_message(failed, desired),
         runs_as_asked=health["Converged"],
+        asleep=labels.get(scaling.CURRENT_LABEL) == "0" and scaling.MIN.read(labels) == 0,
         updating=health["State"] == "updating",
         updated=health["UpdatedTasks"],
         short=is_partial,

@@ -13,7 +13,6 @@ from swarmlet.cli.common.tasks import NameCache, error_of
 from swarmlet.cli.errors import strip_control_chars
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.service.wait import failure_log_tail
-from swarmlet.model import scaling
 
 Json = Any
 
@@ -52,9 +51,7 @@ def _explain_status(status: ServiceProgress, details: Json) -> list[str]:
         mode = services.format_mode(details["Spec"])
         if mode.startswith("global"):
             return [f"{name} is global, and no node can run it: check its constraints and node ls."]
-        labels = details["Spec"].get("Labels") or {}
-        sleeps = scaling.CURRENT_LABEL in labels and scaling.MIN.read(labels) == 0
-        return [f"{name} runs as asked: it is {'asleep' if sleeps else 'set to 0 tasks'}."]
+        return [f"{name} runs as asked: it is {'asleep' if status.asleep else 'set to 0 tasks'}."]
     lines = [f"{name}: {status.count}."]
     if status.failed:
         lines.append(f"{status.failed[0].upper()}{status.failed[1:]}.")

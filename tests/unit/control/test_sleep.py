@@ -2,11 +2,15 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.api.core.board import service_row
+from swarmlet.control.health import evaluate_health
 from swarmlet.control.scaling_edits import keep_replicas
 from swarmlet.model.objects import TaskState, UpdateState
+from swarmlet.tui.core.cluster import ClusterModel
+from swarmlet.tui.core.resources.services import service_state
 
 from tests.fakes.scaling import autoscaled
-from tests.fakes.world import World, a_network, a_node
+from tests.fakes.world import World, a_network, a_node, result_of
 
 
 @pytest.fixture
@@ -34,6 +38,14 @@ def test_only_a_new_version_wakes_it_and_is_judged_as_an_update(world):
     world.report(task.id, TaskState.FAILED)
     world.settle()
     assert world.found().update_status.state is UpdateState.PAUSED
+
+
+@pytest.mark.parametrize(("minimum", "word"), [(0, "asleep"), (1, "")])
+def test_the_dashboard_tells_a_sleeping_service_from_a_stopped_one(world, minimum, word):
+    world.service(autoscaled(0, min=minimum, rate=5))
+    row = service_row(world.found(), result_of(evaluate_health(world.store, world.found())))
+    assert row.health.converged
+    assert service_state(ClusterModel(), row).text == word
 
 
 def test_the_next_task_waits_for_the_one_that_falls_asleep(world):
