@@ -20,6 +20,7 @@ from swarmlet.model.images import DIGEST, MAX_BLOBS, TAG, ImageReference, is_rep
 from swarmlet.model.objects import StoredImage
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.state.commands import ChangeImages, ImageChange, PutImage
+from swarmlet.state.volumes import destinations
 
 log = structlog.get_logger()
 
@@ -112,7 +113,7 @@ class ImageLeader:
     def _cache_progress(self, task_id: str, node_id: str) -> ImageProgress:
         view = self._catalog.view
         task = view.task(task_id)
-        name = task.spec.container.image if task and task.node_id == node_id else ""
+        name = task.spec.container.image if task and node_id in destinations(view, task) else ""
         if not name or (source := decisions.image_source(view, name)) is None:
             return ImageProgress(problem="the task has no image that is cached")
         image = view.images.get(source.id)

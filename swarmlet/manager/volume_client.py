@@ -14,7 +14,7 @@ from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.volume_requests import FencedRequest, ListVolumes, NodeVolume, VolumeReply
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
-from swarmlet.rpc.volumes import PURPOSE, exchange
+from swarmlet.rpc.volumes import PURPOSE, PrefetchImages, exchange
 
 #: Seconds for a node to measure its volumes, and to list them.
 MEASURE_TIMEOUT: Final = 20.0
@@ -55,7 +55,7 @@ class VolumeClient:
         return {peer.id: peer.addr for peer in await self._peers()}
 
     async def call(
-        self, node_id: str, addr: str, request: FencedRequest | ListVolumes
+        self, node_id: str, addr: str, request: FencedRequest | ListVolumes | PrefetchImages
     ) -> VolumeReply:
         """Ask one node, for as long as it takes. Raises SwarmletError."""
         if not addr:

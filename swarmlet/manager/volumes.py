@@ -13,17 +13,19 @@ from msgspec.structs import replace
 from swarmlet.clock import SECOND, WallClock
 from swarmlet.control.volumes import operations, planner
 from swarmlet.errors import SwarmletError
+from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.volume_client import VolumeClient
 from swarmlet.model.volume_requests import VolumeReply
-from swarmlet.model.volumes import VolumeGroup, VolumeOperation
+from swarmlet.model.volumes import OperationKind, OperationPhase, VolumeGroup, VolumeOperation
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.pacing import Pacer
+from swarmlet.rpc.volumes import PrefetchImages
 from swarmlet.state.commands import AnyCommand, ReplaceVolumeGroups
 from swarmlet.state.store import ChangeSet, StoreView
-from swarmlet.state.volumes import node_name
+from swarmlet.state.volumes import node_name, tasks_of
 
 log = structlog.get_logger()
 
@@ -172,11 +174,21 @@ class VolumeController:
             with trio.move_on_after(seconds):
                 await wakeup.wait()
 
+    async def _prefetch_images(self, group: VolumeGroup, addrs: dict[str, str]) -> None:
+        """A move stops no task whose image the target cannot get, and no pull adds to the stop."""
+        view, op = self._replica.view, group.operation
+        if op and (op.kind, op.phase) == (OperationKind.MOVE, OperationPhase.PREPARE):
+            running = (t for t in tasks_of(view, *group.names) if t.is_active and t.running_at)
+            tasks = {task.spec.container.image: task for task in running}.values()
+            request = PrefetchImages(tuple(build_assignment(view, task) for task in tasks))
+            await self._client.call(op.target, addrs.get(op.target, ""), request)
+
     async def _execute(self, group: VolumeGroup, attempt: _Attempt) -> None:
         with attempt.scope:
             reply = VolumeReply()
             try:
                 addrs = await self._client.addresses()
+                await self._prefetch_images(group, addrs)
                 for node_id, request in operations.requests(self._replica.view, group, addrs):
                     reply = await self._client.call(node_id, addrs.get(node_id, ""), request)
             except SwarmletError as exc:

@@ -15,6 +15,7 @@ from swarmlet.agent.networks.peer_health import PeerMonitor
 from swarmlet.agent.networks.traffic import TrafficMonitor
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.agent.session import AgentSession
+from swarmlet.agent.tasks.executor import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import TaskStorage
 from swarmlet.agent.tasks.worker import Worker
@@ -111,8 +112,6 @@ class Agent:
             state.forwarding, forwarder, self.session.refresh_description, clock=now
         )
         self.volume_ledger = VolumeLedger(state.volumes)
-        self._volumes = VolumeServer(engine, self.volume_ledger, port.dial_bulk, notes.is_manager)
-        port.bulk_handlers.update(self._volumes.handlers)
         self.images = NodeImages(
             state.images,
             notes,
@@ -122,6 +121,11 @@ class Agent:
             leader_addr=lambda: self.session.manager,
             rng=rng,
         )
+        pull = ImagePuller(engine, self.images.service).fetch
+        self._volumes = VolumeServer(
+            engine, self.volume_ledger, port.dial_bulk, notes.is_manager, pull
+        )
+        port.bulk_handlers.update(self._volumes.handlers)
         self._worker = Worker(
             engine,
             TaskStorage(state.tasks),

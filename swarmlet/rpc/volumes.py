@@ -9,6 +9,7 @@ import trio
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.volume_requests import VolumeReply
 from swarmlet.rpc.channel import Channel
+from swarmlet.rpc.core.messages import Assignment
 from swarmlet.rpc.tls_stream import TlsStream
 
 #: Of the streams from managers, and of those between two nodes.
@@ -17,6 +18,12 @@ DATA_PURPOSE: Final = "volume-data"
 
 #: Opens a bulk stream: node, address, purpose.
 BulkDialer = Callable[[str, str, str], Awaitable[TlsStream]]
+
+
+class PrefetchImages(msgspec.Struct, frozen=True, tag=True):
+    """Pull the images of tasks that will follow a volume to this node."""
+
+    tasks: tuple[Assignment, ...]
 
 
 async def exchange(stream: trio.abc.Stream, request: msgspec.Struct, *, peer: str) -> VolumeReply:

@@ -73,6 +73,11 @@ def awaits_move(view: StoreView, task: Task) -> bool:
     return any(moves_with_drain(view, group) for group in groups_of(view, task))
 
 
+def destinations(view: StoreView, task: Task) -> set[str]:
+    """The node of a task, and those that its volumes are being sent to."""
+    return {task.node_id, *(g.operation.target for g in groups_of(view, task) if g.operation)}
+
+
 def unlocated(view: StoreView, task: Task) -> list[str]:
     """The volumes of a task that need a group and have none yet. All do if one has."""
     service = view.service(task.service_id)

@@ -17,6 +17,7 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.core.versions import parse_version
+from swarmlet.engine.core.volumes import mask_passwords
 from swarmlet.errors import (
     EngineError,
     EngineUnavailable,
@@ -235,7 +236,7 @@ class TaskExecutor:
         elif action is TaskAction.CREATE and isinstance(exc, EngineError) and exc.status == 409:
             await self._adopt_by_name(unit, exc)
         elif action in (TaskAction.CREATE, TaskAction.PULL, TaskAction.START):
-            unit.observe(failure=ActionFailure(action=action, message=exc.message))
+            unit.observe(failure=ActionFailure(action=action, message=mask_passwords(exc.message)))
             if action is TaskAction.START:
                 await self._watch.inspect(unit)
         elif isinstance(exc, NotFound):

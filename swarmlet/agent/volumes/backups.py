@@ -225,7 +225,9 @@ class VolumeBackups:
         if not matches:
             known = ", ".join(f"{s.id[:8]} ({s.time[:16]})" for s in snapshots[-10:]) or "none"
             raise NotFound(f"there is no such backup of volume {name}; the latest are: {known}")
-        await repository.run("restore", "--no-lock", matches[-1].id, f"--target={folder}")
+        await repository.run(
+            "restore", "--verify", "--no-lock", matches[-1].id, f"--target={folder}"
+        )
         return parse_instant(matches[-1].time)
 
 

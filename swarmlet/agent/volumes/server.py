@@ -1,7 +1,7 @@
 """Serves the requests of managers about volumes, and the transfers of other nodes."""
 
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import Final
 
@@ -20,14 +20,17 @@ from swarmlet.model import volume_requests as rpc
 from swarmlet.model.specs import Role
 from swarmlet.model.volume_requests import VolumeReply
 from swarmlet.rpc.channel import Channel, stream_errors
+from swarmlet.rpc.core.messages import Assignment
 from swarmlet.rpc.listener import HANDSHAKE_TIMEOUT, RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
-from swarmlet.rpc.volumes import DATA_PURPOSE, PURPOSE, BulkDialer
+from swarmlet.rpc.volumes import DATA_PURPOSE, PURPOSE, BulkDialer, PrefetchImages
 
 log = structlog.get_logger(__name__)
 
 #: Transfers and backups that a node does at once; a drain may ask for dozens.
 PARALLEL: Final = 4
+
+_Request = rpc.VolumeRequest | PrefetchImages
 
 _SUPERSEDED: Final = "a later attempt has taken over"
 
@@ -41,10 +44,12 @@ class VolumeServer:
         ledger: VolumeLedger,
         dial: BulkDialer,
         is_manager: Callable[[str], bool],
+        pull: Callable[[Assignment], Awaitable[None]],
     ) -> None:
         self._engine = engine
         self._ledger = ledger
         self._is_manager = is_manager
+        self._pull = pull
         self.pauser = ContainerPauser(engine, ledger)
         self._storage = VolumeStorage(engine)
         self._receiver = VolumeReceiver(self._storage)
@@ -59,7 +64,7 @@ class VolumeServer:
         """Answer one request. It is given up if the manager hangs up."""
         if caller.role is not Role.MANAGER or not self._is_manager(caller.node_id):
             raise NotAllowed(f"node {caller.node_id} is not a manager")
-        channel: Channel[rpc.VolumeRequest] = Channel(stream, rpc.VolumeRequest, peer=caller.host)
+        channel: Channel[_Request] = Channel(stream, _Request, peer=caller.host)
         with stream_errors(caller.host), trio.fail_after(HANDSHAKE_TIMEOUT):
             request = await channel.receive()
 
@@ -118,11 +123,18 @@ class VolumeServer:
         if scope.cancelled_caught:
             raise FailedPrecondition(_SUPERSEDED)
 
-    async def handle(self, request: rpc.VolumeRequest) -> VolumeReply:
+    async def handle(self, request: _Request) -> VolumeReply:
         """Carry out a request. Raises SwarmletError or OSError."""
         if isinstance(request, rpc.ListVolumes):
             volumes = await self._storage.describe(request.name, sizes=request.sizes)
             return VolumeReply(volumes=tuple(volumes))
+        if isinstance(request, PrefetchImages):
+            for task in request.tasks:
+                await self._pull(task)
+            return VolumeReply()
+        return await self._handle_fenced(request)
+
+    async def _handle_fenced(self, request: rpc.FencedRequest) -> VolumeReply:
         async with self._fenced(request.names, request.attempt):
             if isinstance(request, rpc.ReceiveVolumes):
                 self._ledger.protected.add(rpc.SNAPSHOTS)

@@ -115,15 +115,19 @@ def _entries(view: StoreView, survey: VolumeSurvey, stored: list[str]) -> Iterat
 def _entry(view: StoreView, node_id: str, volume: NodeVolume) -> Json:
     group = view.volumes.get(volume.name)
     role, status, data_at = "local", "", volume.modified_at
-    tasks = filter(None, map(view.task, view.volumes.task_ids(volume.name)))
-    services = {task.service_name for task in tasks if task.node_id == node_id}
+    templated = view.volumes.task_ids(volume.name)
+    services = {
+        task.service_name
+        for task in view.tasks_on_node(node_id)
+        if task.id in templated or any(m.source == volume.name for m in task.spec.container.mounts)
+    }
     if volume.is_snapshot:
         copy = next((c for c in group.copies if c.node_id == node_id), None) if group else None
         role, data_at = ("copy", copy.data_at) if copy else ("partial", data_at)
     elif volume.storage:
         role = volume.storage
     elif group and group.primary == node_id:
-        failure = next((result.message for result in group.results if result.failures), "")
+        failure = next((f"{result.kind} failed" for result in group.results if result.failures), "")
         role, status = "primary", notes.progress(view, group) or failure
     elif group and node_id in group.candidates:
         status = "on several nodes; choose one with volume move --from"

@@ -24,8 +24,8 @@ from swarmlet.state.store import ChangeSet, StoreView
 FIRST_RETRY: Final = 2 * SECOND
 MAX_RETRY: Final = 900 * SECOND
 
-#: How long the files of a failed transfer stay, so that the next try can use them.
-KEEP_PARTIAL: Final = 2 * MAX_RETRY
+#: How long a failure is shown. Its files stay as long, so that the next try can use them.
+KEEP_FAILURE: Final = 2 * MAX_RETRY
 
 #: Between two searches for a target, while no node suits.
 TARGET_RECHECK: Final = 10 * SECOND
@@ -206,7 +206,7 @@ class _Planner:
         return ReplaceVolumeGroups(expect=expect, groups=(merged,))
 
     def _forget(self) -> ReplaceVolumeGroups | None:
-        """Drop what is not needed: a group without data, removed nodes, surplus copies."""
+        """Drop what is not needed: a group without data, removed nodes, old failures, copies."""
         view, group = self._view, self._group
         is_wanted = group.primary or group.owners or group.requested or self._tasks
         if not is_wanted and all(self._has_passed(r.at, MAX_RETRY) for r in group.results):
@@ -215,6 +215,12 @@ class _Planner:
             group,
             copies=tuple(copy for copy in group.copies if view.node(copy.node_id)),
             stale=tuple(stale for stale in group.stale if view.node(stale.node_id)),
+            # A failure that is still tried again is younger.
+            results=tuple(
+                r
+                for r in group.results
+                if not (r.failures and self._has_passed(r.at, KEEP_FAILURE))
+            ),
         )
         if (asked := group.requested) and (
             view.node(asked.target) is None
@@ -369,11 +375,8 @@ class _Planner:
             if stale.volumes:
                 is_needed = self._is_in_use(stale.node_id)
             else:
-                is_needed = not all(
-                    self._has_passed(r.at, KEEP_PARTIAL)
-                    for r in group.results
-                    if r.failures and r.target == stale.node_id and r.kind in {Kind.MOVE, Kind.COPY}
-                )
+                transfers = map(group.result, (Kind.MOVE, Kind.COPY))
+                is_needed = any(r and r.failures and r.target == stale.node_id for r in transfers)
             if self._is_ready(stale.node_id) and not is_needed and self._may_retry(Kind.CLEANUP):
                 return self._operation(Kind.CLEANUP, stale.node_id)
         return None

@@ -13,6 +13,7 @@ from swarmlet.agent.volumes import files, storage, transfer
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.server import VolumeServer
 from swarmlet.engine.core.convert import parse_container
+from swarmlet.engine.core.volumes import mask_passwords
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.volumes import BackupSpec
@@ -64,7 +65,7 @@ class FolderEngine:
 
 
 def server_of(engine, dial=None):
-    return VolumeServer(engine, VolumeLedger(engine.root / "volumes.json"), dial, bool)
+    return VolumeServer(engine, VolumeLedger(engine.root / "volumes.json"), dial, bool, None)
 
 
 class Pair:
@@ -255,3 +256,8 @@ def test_a_pause_does_not_make_a_container_unhealthy(streak, health):
     state = {"Running": True, "Health": {"Status": "unhealthy", "FailingStreak": streak}}
     config = {"Healthcheck": {"Test": ["CMD", "true"]}}
     assert parse_container({"Id": "c", "State": state, "Config": config}).health == health
+
+
+def test_a_failed_mount_does_not_show_its_password():
+    message = "mount //127.0.0.1/x, data: user=a,password={}: no such device"
+    assert mask_passwords(message.format("a b,,c:d")) == message.format("***")
