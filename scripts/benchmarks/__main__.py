@@ -55,6 +55,7 @@ BENCHES = (
     Bench("form", beginnings.forming, 5, "hosts"),
     Bench("images", distribution.measure, 3, "options"),  # it makes hosts as the options say
     Bench("idle", steady.idle, 1),
+    Bench("autoscaler", steady.autoscaler, 3),
     Bench("api-reads", api.reads, 1),
     Bench("api-writes", api.writes, 5),
     Bench("api-updates", api.updates, 3),

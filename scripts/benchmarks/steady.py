@@ -13,8 +13,10 @@ from scripts.benchmarks import swarm
 from scripts.benchmarks.figures import Figure, at_least, at_most
 from scripts.benchmarks.lab import WORKERS, Lab, say, spec, until
 from swarmlet.client import Client
+from swarmlet.model.scaling import CPU, MAX, MEMORY
 
 TASKS = 100
+AUTOSCALED = 20
 SETTLE_SECONDS = 8.0
 IDLE_SECONDS = 20.0
 
@@ -40,6 +42,27 @@ def idle(lab: Lab, trials: int) -> list[Figure]:
         ]
     lab.remove(leader, service)
     return [*figures, _idle_swarm(trials)]
+
+
+def autoscaler(lab: Lab, trials: int) -> list[Figure]:
+    """Processor time of the leader for the same steady services, with and without autoscaling."""
+    leader = lab.settle()
+    client, pid = lab.client(leader), lab.playground.host(leader).daemon_pid
+    services = [lab.create_running(leader, 1) for _ in range(AUTOSCALED)]
+    targets = {MAX.name: "5", CPU.name: "0.5", MEMORY.name: "1G"}
+    load: dict[str, list[float]] = {"fixed": [], "autoscaled": []}
+    for kind, labels in [("fixed", {}), ("autoscaled", targets)] * trials:
+        for ident in services:
+            service = client.get(f"/services/{ident}")
+            version = {"version": str(service["Version"]["Index"])}
+            client.post(f"/services/{ident}/update", service["Spec"] | {"Labels": labels}, version)
+        time.sleep(SETTLE_SECONDS)
+        load[kind].append(_idle_percent(pid))
+    lab.remove(leader, *services)
+    return [
+        Figure(f"idle leader, {AUTOSCALED} {kind} services: processor", "%", tuple(values))
+        for kind, values in load.items()
+    ]
 
 
 def _idle_swarm(trials: int) -> Figure:
