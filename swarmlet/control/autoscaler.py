@@ -71,7 +71,7 @@ class MetricReading(NamedTuple):
 def needed_replicas(
     target: ScalingTarget, reading: MetricReading, replicas: int, tolerance: float
 ) -> int:
-    """What one metric asks for. To grow, tasks that do not count are assumed to be idle."""
+    """What one metric asks for. A starting task is assumed idle to grow, and needed to shrink."""
     if not reading.tasks:
         return replicas
     ratio = reading.total / reading.tasks / target.value
@@ -80,8 +80,8 @@ def needed_replicas(
     load = min(ratio * tasks, 2 * MAX_REPLICAS) - _EPSILON
     if load > replicas * (1 + tolerance):
         return math.ceil(load)
-    if ratio + _EPSILON < 1 - tolerance and not reading.starting and not reading.error:
-        return min(replicas, math.ceil(load))
+    if ratio + _EPSILON < 1 - tolerance and not reading.error:
+        return min(replicas, math.ceil(load) + reading.starting)
     return replicas
 
 
@@ -98,10 +98,12 @@ def format_figure(metric: str, value: float, base: float = 0) -> str:
 def _describe(target: ScalingTarget, reading: MetricReading) -> str:
     metric, value, base = target
     if not reading.tasks:
-        return f"{metric} unknown"
+        why = reading.error or ("tasks are starting" if reading.starting else "no task runs")
+        return f"{metric} unknown ({why})"
     average = format_figure(metric, reading.total / reading.tasks, base)
-    starting = f", {reading.starting} starting" if reading.starting else ""
-    return f"{metric} {average} per task (target {format_figure(metric, value, base)}{starting})"
+    remark = f", {reading.starting} starting" if reading.starting else ""
+    remark += f", {reading.error}" if reading.error else ""
+    return f"{metric} {average} per task (target {format_figure(metric, value, base)}{remark})"
 
 
 # --- one service --------------------------------------------------------------------------------

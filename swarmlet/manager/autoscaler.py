@@ -100,6 +100,7 @@ class Autoscaler:
             return
         if service_id not in self._scalers:
             self._scalers[service_id] = ServiceScaler(policy)
+            self._past_traffic.setdefault(service_id, deque(maxlen=HOUR_SAMPLES))
             if policy.interval not in self._by_interval:
                 nursery.start_soon(self._tick, policy.interval, nursery)
             self._by_interval.setdefault(policy.interval, set()).add(service_id)
@@ -146,22 +147,24 @@ class Autoscaler:
         query = await self._query(policy)
         await self._pacer.collect(self._read_tasks(service_id, policy, usage, readings))
 
-        def decide() -> None:
+        def decide() -> bool:
             view = self._replica.view
             service = view.service(service_id)
             if service is None or scaling_policy(service.spec) != policy:
-                return
+                return False
             if query is not None:
                 readings["query"] = query._replace(tasks=query.tasks * (service.spec.replicas or 1))
             idle: float | None = math.inf
-            if policy.needs_traffic and is_load_balanced(service.spec):
+            is_metered = policy.needs_traffic and is_load_balanced(service.spec)
+            if is_metered and policy.sleeps:
                 idle = self._traffic.idle_for(view, service_id, trio.current_time())
-                self._record_traffic(service_id, (idle or 0) if service.spec.replicas else math.inf)
             command = scaler.decide(service, ServiceLoad(readings, idle), tick, self._now())
             if command := self._wake_command(service_id) or command:
                 self._committer.submit(command)
+            return is_metered
 
-        await self._pacer.call(decide)
+        if await self._pacer.call(decide):
+            await self._pacer.call(lambda: self._record_traffic(service_id))
         self._measuring.discard(service_id)
 
     async def _query(self, policy: ScalingPolicy) -> MetricReading | None:
@@ -199,13 +202,16 @@ class Autoscaler:
                 readings[metric] = reading.add(task, figures.get(metric), warmup, now)
             yield
 
-    def _record_traffic(self, service_id: str, idle: float) -> None:
-        past = self._past_traffic.setdefault(service_id, deque(maxlen=HOUR_SAMPLES))
+    def _record_traffic(self, service_id: str) -> None:
+        past = self._past_traffic.get(service_id)
         step = Instant(self._now() // PAST_STEP * PAST_STEP)
-        if not past or past[-1][0] != step:
+        if past is not None and (not past or past[-1][0] != step):
             tasks = self._replica.view.active_tasks(service_id)
             figures = list(filter(None, map(self._traffic.of_task, tasks)))
-            past.append((step, sum(f.open for f in figures), sum(f.rate for f in figures), idle))
+            connections = sum(f.open for f in figures)
+            is_busy = connections or len(figures) < len(tasks)
+            idle = 0 if is_busy else min((f.idle for f in figures), default=math.inf)
+            past.append((step, connections, sum(f.rate for f in figures), idle))
 
     # --- reports --------------------------------------------------------------------------------
 

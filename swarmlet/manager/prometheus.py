@@ -117,7 +117,10 @@ def instant_value(status: int, body: bytes) -> float:
 def range_values(status: int, body: bytes) -> dict[float, float]:
     """The finite numbers in the answer to a range query, by Unix time. Raises QueryFailed."""
     points = ((at, _number(text)) for at, text in _only_series(_data(status, body)).values)
-    return {timestamp: value for timestamp, value in points if math.isfinite(value)}
+    values = {timestamp: value for timestamp, value in points if math.isfinite(value)}
+    if not values:
+        raise QueryFailed("the query returns no finite number")
+    return values
 
 
 def _data(status: int, body: bytes) -> _Data:

@@ -63,7 +63,9 @@ def health_to_json(
             "AwaitsPromotion": awaits_promotion(service),
         }
     if detailed and (notes := service_notes(view, service) + live_notes):
-        fields["Notes"] = [{"Topic": topic, "Message": line} for topic, line in notes]
+        topics = [topic for topic, _ in notes]
+        grouped = sorted(notes, key=lambda note: topics.index(note[0]))
+        fields["Notes"] = [{"Topic": topic, "Message": line} for topic, line in grouped]
     yield from json_object(fields)
 
 

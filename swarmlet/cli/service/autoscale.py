@@ -68,9 +68,9 @@ def autoscale(app: App, /, service: str, *, dry_run: bool, **given: Json) -> Non
     print_table(app, COLUMNS, rows, style="")
     if report["Steps"]:
         _print_replay(app, report["Steps"])
-    elif rows:
+    elif rows and not report["Notes"]:
         app.note("To see decisions, give --scale-max and a target for one of these metrics.")
-    else:
+    elif not rows:
         app.note("There are no figures yet: a task must run for 20 seconds.")
 
 

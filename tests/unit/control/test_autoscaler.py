@@ -32,7 +32,7 @@ from tests.fakes.world import START, World, a_node, a_service
         (MetricReading(1000, 5, starting=5), 10),
         (MetricReading(1500, 5, error="missing"), 15),
         (MetricReading(0, 9, error="missing"), 10),
-        (MetricReading(0, 9, starting=1), 10),
+        (MetricReading(300, 8, starting=2), 5),
         (MetricReading(300, 2), 10),  # the others are pending, and needed
         (MetricReading(50, 2), 1),
         (MetricReading(), 10),

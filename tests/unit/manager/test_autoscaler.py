@@ -154,3 +154,13 @@ async def test_a_dry_run_has_the_past_hour_of_a_service_without_labels(autojump_
         assert [(m.metric, m.peak) for m in report.metrics] == [("cpu", "3"), ("memory", "1KiB")]
         assert [(step.before, step.replicas) for step in report.steps] == [(1, 3)]
         assert scene.service.spec.replicas == 1
+
+
+async def test_a_paused_service_collects_connections_for_a_dry_run(autojump_clock):
+    async with leading(1, connections=1, paused="true") as scene:
+        trial = autoscaled(connections=4).spec
+        assert "--scale-paused" in (await scene.autoscaler.report("s1", trial)).notes[0]
+        scene.report({"t1": TaskTraffic(open=12)})
+        await trio.sleep(10)
+        [step] = (await scene.autoscaler.report("s1", trial)).steps
+        assert (step.replicas, scene.service.spec.replicas) == (3, 1)
