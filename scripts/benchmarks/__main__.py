@@ -19,7 +19,17 @@ from types import FrameType
 from typing import Any, Literal
 
 import msgspec
-from scripts.benchmarks import api, beginnings, dashboard, distribution, losses, net, sleep, steady
+from scripts.benchmarks import (
+    api,
+    beginnings,
+    dashboard,
+    distribution,
+    losses,
+    net,
+    releases,
+    sleep,
+    steady,
+)
 from scripts.benchmarks.figures import Figure, table
 from scripts.benchmarks.lab import Lab, say
 from swarmlet.errors import SwarmletError
@@ -64,6 +74,7 @@ BENCHES = (
     Bench("net", net.traffic, 24),
     Bench("net-services", net.services, 5),
     Bench("net-plan", steady.forwarding, 5, "namespace"),
+    Bench("rollback", releases.rollback, 5),
     Bench("container-killed", losses.container_killed, 5),
     Bench("lost-worker", losses.lost_worker, 6),
     Bench("quorum-back", losses.quorum_back, 6),
