@@ -72,6 +72,7 @@ def _drains_gradually(view: StoreView, task: Task) -> bool:
         and service.spec.update_config is not None
         and evictions.is_drained(view, task)
         and evictions.is_movable(task)
+        and not service.is_canary(task)
         and not is_managed(service.spec)
         and not volumes.groups_of(view, task)
         and task.node_id not in view.down_nodes()

@@ -55,7 +55,7 @@ class Migrator:
         self._nodes = nodes
         self._now = now
         self._new_id = new_id
-        self._policy = update_policy(service.spec.update_config)
+        self._policy = update_policy(service.stable.spec.update_config)
         self._notes: list[TaskAnnotation] = []
         self._inherited: list[TaskAnnotation] = []
         self._changes: list[TaskChange] = []
@@ -85,7 +85,7 @@ class Migrator:
 
     def commands(self) -> tuple[AnyCommand, ...]:
         """The decision. A successor without a record would be stopped as one too many."""
-        version, tasks = self._service.spec_version, tuple(self._new)
+        version, tasks = self._service.stable.spec_version, tuple(self._new)
         create = CreateTasks(service_id=self._service.id, spec_version=version, tasks=tasks)
         return (
             *evictions.annotation_commands(self._notes),
@@ -178,7 +178,8 @@ class Migrator:
         if not task.is_active:
             self._finish(task)
             return False
-        others = (t for t in self._view.tasks_in_slot(task.slot_key) if t.id != task.id)
+        in_slot = self._view.tasks_in_slot(task.slot_key)
+        others = (t for t in in_slot if t.id != task.id and not self._service.is_canary(t))
         if eviction.reason is EvictionReason.REBALANCE:
             return self._start_at_target(task, eviction.target)
         if not evictions.is_drained(self._view, task):

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
 from swarmlet.model.prometheus import PROMETHEUS, parse_query
 from swarmlet.model.quantities import NANOS, parse_duration, parse_percent, quote_input
-from swarmlet.model.volume_labels import POLICY, is_local_volume, is_opted_out
+from swarmlet.model.volume_labels import POLICY, is_local_volume, is_managed, is_opted_out
 
 if TYPE_CHECKING:
     from swarmlet.model.specs import ServiceSpec
@@ -125,9 +125,10 @@ def _obstacles(spec: "ServiceSpec") -> Iterator[str]:
     if any(network.target == "host" for network in spec.effective_networks):
         yield f"clients of network host {bypass}; use an overlay network"
     for mount in spec.task_template.container.mounts:
-        if is_local_volume(mount) and not mount.read_only and not is_opted_out(spec.labels):
+        writes = not mount.read_only and not is_opted_out(spec.labels)
+        if is_local_volume(mount) and (writes or is_managed(spec)):
             yield (
-                f"the new version would write to volume {mount.source} together with the old one, "
+                f"the new version would share volume {mount.source} with the old one, "
                 f"or get an empty one on another node; if that does no harm, set {POLICY.name}=none"
             )
 

@@ -72,6 +72,7 @@ def test_blue_green_goes_back_to_the_same_container(web):
     before = web.started("web")
     release(web, "0%:manual,100%:1h")
     assert visit(web) == {"1": 20}
+    assert web.swarmlet("m1", "service", "endpoints", "web").stdout.count("(canary)") == 1
     web.swarmlet("m1", "service", "promote", "--detach", "web")
     eventually(lambda: visit(web) == {"2": 20}, "all connections are switched")
     web.swarmlet("m1", "service", "scale", "web=1")  # it does not wait for the hour

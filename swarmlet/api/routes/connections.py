@@ -29,11 +29,14 @@ async def service_connections(call: ApiCall) -> ApiResponse:
     tasks: defaultdict[str, list[str]] = defaultdict(list)
     counts: dict[str, int] = {}
     silent: list[str] = []
+    canaries: list[str] = []
 
     def group() -> Iterator[None]:
         for task in list(view.tasks_of_service(service.id)):
             if task.node_id and not task.status.state.ended:
                 tasks[task.node_id].append(task.id)
+                if service.is_canary(task):
+                    canaries.append(task.id)
             yield
 
     async def ask_nodes() -> None:
@@ -44,7 +47,8 @@ async def service_connections(call: ApiCall) -> ApiResponse:
     async with trio.open_nursery() as nursery:
         for _ in range(min(len(tasks), AT_ONCE)):
             nursery.start_soon(ask_nodes)
-    return ApiResponse({"Connections": counts, "Silent": sorted(silent)})
+    release = {"Canaries": canaries} if canaries else {}
+    return ApiResponse({"Connections": counts, "Silent": sorted(silent), **release})
 
 
 async def _fetch_counts(

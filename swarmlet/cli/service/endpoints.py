@@ -43,10 +43,11 @@ def endpoints(app: App, service: str, style: str) -> None:
     names = {str(n["Id"]): str(n["Name"]) for n in app.client.get("/networks") or ()}
     nodes = {str(n["ID"]): n for n in app.client.get("/nodes") or ()}
     tasks = app.client.get("/tasks", encode_filters(service=[str(details["ID"])])) or ()
-    counts = app.client.get(f"/swarmlet/services/{details['ID']}/connections")["Connections"]
+    answer = app.client.get(f"/swarmlet/services/{details['ID']}/connections")
+    counts, canaries = answer["Connections"], set(answer.get("Canaries", ()))
     rows = [*_vip_rows(details, names), *_published_rows(details)]
     for task in sorted(tasks, key=lambda t: (t.get("Slot", 0), t["ID"])):
-        rows += _task_rows(task, str(details["Spec"]["Name"]), nodes, counts)
+        rows += _task_rows(task, str(details["Spec"]["Name"]), nodes, counts, canaries)
     print_table(app, COLUMNS, rows, style=style)
 
 
@@ -80,7 +81,7 @@ def _published_rows(service: Json) -> list[TableRow]:
 
 
 def _task_rows(
-    task: Json, service: str, nodes: dict[str, Json], counts: dict[str, int]
+    task: Json, service: str, nodes: dict[str, Json], counts: dict[str, int], canaries: set[str]
 ) -> list[TableRow]:
     state = str((task.get("Status") or {}).get("State", ""))
     if state in _ENDED:
@@ -94,7 +95,7 @@ def _task_rows(
         _row(
             str(network.get("Spec", {}).get("Name") or network.get("ID", "")[:_SHORT_ID]),
             _without_prefix(address),
-            f"{service}.{slot}",
+            f"{service}.{slot}" + (" (canary)" if task["ID"] in canaries else ""),
             host,
             "node down" if is_lost else _serving_state(state, str(task.get("DesiredState", ""))),
             str(labels.get(_WEIGHT, "1")),

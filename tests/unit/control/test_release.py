@@ -10,13 +10,20 @@ from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model import service_labels
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
 from swarmlet.model.release import MAX_ERRORS, PROMOTE, QUERY, QUERY_MAX, STEPS
-from swarmlet.model.specs import Mount, Placement, PortConfig, RestartPolicy
+from swarmlet.model.specs import (
+    Availability,
+    Mount,
+    Placement,
+    PortConfig,
+    RestartPolicy,
+    UpdateConfig,
+)
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.net.plan.services import WeightedBackend, split_traffic, sticky_slots
 from swarmlet.state.commands import DeleteSecret, PutService
 
 from tests.fakes.releasing import NEW, OLD, Releasing
-from tests.fakes.world import a_job, a_secret, a_service
+from tests.fakes.world import a_job, a_node, a_secret, a_service
 
 AT_ONCE = RestartPolicy(delay=0)
 ASKS = {QUERY.name: "{{new}} {{old}}", QUERY_MAX.name: "0.01"}
@@ -258,3 +265,22 @@ def test_steps_that_cannot_hold_are_refused(steps, service, reason):
     spec = replace(service.spec, labels=service.spec.labels | {STEPS.name: steps})
     ((_, message),) = service_labels.problems(spec)
     assert reason in message
+
+
+def test_a_drain_moves_an_old_task_to_an_old_successor_without_a_gap():
+    world = Releasing(replicas=1, update=UpdateConfig(order="start-first")).deploy()
+    drained = {task.node_id for task in world.wanted()}
+    world.nodes(*(a_node(node, availability=Availability.DRAIN) for node in drained))
+    for _ in range(4):
+        world.settle()
+        assert world.shares()[OLD] >= 90
+        world.obey()
+    assert world.images() == {OLD: 1, NEW: 1}
+    assert drained.isdisjoint(task.node_id for task in world.running())
+
+
+@pytest.mark.parametrize(
+    ("labels", "share"), [({"swarmlet.scale.min": "0"}, 10), ({}, 100)], ids=["asleep", "stopped"]
+)
+def test_a_sleeping_version_starts_for_a_release_and_a_stopped_one_does_not(labels, share):
+    assert Releasing(replicas=0, labels=labels).deploy(replicas=1).shares()[NEW] == share
