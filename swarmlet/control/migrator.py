@@ -25,8 +25,8 @@ from swarmlet.model.objects import EvictionReason, EvictionState, Service, Task,
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskAnnotation, TaskChange
 from swarmlet.state.store import StoreView
 
-#: A drain tries again so long after a successor failed. It also waits so long for a service that
-#: the successor must run beside.
+#: A drain tries again so long after a successor failed. It also waits so long for a place for the
+#: last replica of a service, and for a service that the successor must run beside.
 RETRY_DELAY: Final = 5 * SECOND
 
 #: Tasks that one decision writes to.
@@ -143,7 +143,9 @@ class Migrator:
     def _await_start(self, task: Task, successor: Task) -> None:
         deadline = updater.progress_deadline(self._service, successor)
         if updater.is_unschedulable(successor):
-            patience = RETRY_DELAY if self._nodes.policies.policy(task.service_id).affinity else 0
+            has_partner = self._nodes.policies.policy(task.service_id).affinity
+            is_last = not self._view.steady_slots(task.service_id)
+            patience = RETRY_DELAY if has_partner or is_last else 0
             if not evictions.is_drained(self._view, task):
                 self._stop(successor)
                 self._fail(task, successor.status.err)

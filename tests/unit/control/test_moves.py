@@ -141,6 +141,17 @@ def test_a_drain_empties_its_node_even_if_no_other_has_room():
     assert "stops without a successor" in world.events()[-1]
 
 
+def test_a_drain_keeps_the_last_replica_while_the_other_node_is_briefly_suspect():
+    world = lopsided(1, update=START_FIRST)
+    world.node_state("n1", NodeState.DISCONNECTED)
+    world.drain("n0")
+    world.run()
+    assert world.places() == {"n0": 1}
+    world.node_state("n1", NodeState.READY)
+    world.run()
+    assert world.places() == {"n1": 1}
+
+
 def test_a_drain_moves_a_pair_with_an_affinity_without_a_gap():
     world = PlacementWorld(1)
     world.deploy(replicas=1, update=START_FIRST)
