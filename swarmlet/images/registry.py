@@ -207,7 +207,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
 
     def _upload(self, name: str) -> None:
         """Report on an upload, add to it, or end it."""
-        is_last = self.command == "PUT" or "digest" in self._query
+        is_last = self.command == "PUT" or (self.command == "POST" and "digest" in self._query)
         digest = _digest(self._query.get("digest", "")) if is_last else ""
         if not (is_shared := bool(DIGEST.fullmatch(name))):
             self._require_upload(name)

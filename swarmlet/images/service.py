@@ -52,8 +52,9 @@ T = TypeVar("T")
 #: Format of the store's directory.
 FORMAT: Final = 1
 
-#: Connections of local clients at once, and seconds for one of them to show its login.
+#: Connections of local clients at once, those of them without a login, and seconds to show one.
 MAX_CONNECTIONS: Final = 256
+MAX_ANONYMOUS: Final = 128
 LOGIN_WITHIN: Final = 10.0
 
 #: Bytes of a request from another node: the record of the largest image fits.
@@ -67,6 +68,10 @@ ASK_PAUSE: Final = 0.5
 #: Seconds from the start to the first sweep, and between two sweeps.
 FIRST_SWEEP: Final = 30.0
 SWEEP_EVERY: Final = 600.0
+
+#: Seconds for which an idle blob stays on a node that is no holder, and an unfinished push stays.
+CACHE_LIFE: Final = 600.0
+LEASE_LIFE: Final = 3600.0
 
 
 class ImageHost(Protocol):
@@ -127,6 +132,7 @@ class ImageService:
         self._catalog: ImageCatalog | None = None
         self._leader: ImageLeader | None = None
         self._connections = trio.CapacityLimiter(MAX_CONNECTIONS)
+        self._anonymous: dict[trio.CancelScope, None] = {}
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve local clients and sweep, until cancelled."""
@@ -158,13 +164,23 @@ class ImageService:
         token = trio.lowlevel.current_trio_token()
         login = base64.b64encode(f"{STORE_USER}:{self.password}".encode()).decode()
         scope = trio.move_on_after(LOGIN_WITHIN)
-        on_login = partial(token.run_sync_soon, setattr, scope, "deadline", math.inf)
+        if len(self._anonymous) >= MAX_ANONYMOUS:
+            oldest = next(iter(self._anonymous))
+            del self._anonymous[oldest]
+            oldest.cancel()
+        self._anonymous[scope] = None
+
+        def admit() -> None:
+            scope.deadline = math.inf
+            self._anonymous.pop(scope, None)
+
+        on_login = partial(token.run_sync_soon, admit)
         serve = partial(serve_registry, self.store, f"Basic {login}", on_login)
-        if self._connections.statistics().tasks_waiting < MAX_CONNECTIONS:
-            with scope:
-                async with self._connections:
-                    sock = socket.socket(fileno=stream.socket.detach())
-                    await _supervise(partial(bulk.run_blocking, sock, serve))
+        with scope:
+            async with self._connections:
+                sock = socket.socket(fileno=stream.socket.detach())
+                await _supervise(partial(bulk.run_blocking, sock, serve))
+        self._anonymous.pop(scope, None)
 
     async def serve_client(self, sock: socket.socket) -> None:
         """Serve a client of the API, which needs no further login."""
@@ -189,12 +205,16 @@ class ImageService:
             await _in_thread(partial(self.store.prefetch, source.id))
             await self.engine.pull(name, auth=self.registry_auth, plain_http=True)
 
-    async def sweep(self, *, prune: bool) -> messages.HeldBlobs:
+    async def sweep(
+        self, *, cache_life: float = 0, lease_life: float = LEASE_LIFE
+    ) -> messages.HeldBlobs:
         """Free the space of deleted images, in the store and in the engine."""
         pulled: list[str] = []
         with suppress(SwarmletError):  # first, so that the catalog's answer is newer
             pulled = await self.engine.image_digests()
-        held = await _in_thread(partial(self.store.sweep, prune=prune))
+        held = await _in_thread(
+            partial(self.store.sweep, cache_life=cache_life, lease_life=lease_life)
+        )
         for name in pulled:
             address, _, image_id = name.partition("/")
             if address == self.address and image_id not in held.image_ids:
@@ -210,7 +230,7 @@ class ImageService:
         await trio.sleep(FIRST_SWEEP)
         while True:
             try:
-                held = await self.sweep(prune=False)
+                held = await self.sweep(cache_life=CACHE_LIFE)
                 await _in_thread(partial(self.store.repair, held.digests))
             except SwarmletError as exc:
                 log.info("images-not-swept", reason=exc.message)
@@ -280,7 +300,7 @@ class ImageService:
         elif isinstance(request, messages.CopyImage):
             await _in_thread(partial(self.store.copy, request.image_id))
         else:
-            await self.sweep(prune=True)
+            await self.sweep()
         return EmptyResponse()
 
     def catalog(self) -> ImageCatalog:

@@ -31,13 +31,6 @@ PARALLEL_BLOBS: Final = 4
 #: Seconds for which a location serves the requests of a pull.
 LOCATION_LIFE: Final = 10.0
 
-#: Seconds for which an idle blob stays on a node that is no holder, and an unfinished push stays.
-CACHE_LIFE: Final = 600.0
-LEASE_LIFE: Final = 3600.0
-
-#: Seconds of silence after which a prune takes an unfinished push.
-PRUNED_LEASE_LIFE: Final = 60.0
-
 _PLATFORM_CHARS: Final = 32
 
 
@@ -164,15 +157,11 @@ class ImageStore:
 
     # --- maintenance ----------------------------------------------------------------------------
 
-    def sweep(self, *, prune: bool) -> messages.HeldBlobs:
-        """Remove the blobs that this node need not hold; with ``prune`` also those used lately."""
+    def sweep(self, *, cache_life: float, lease_life: float) -> messages.HeldBlobs:
+        """Remove the blobs that this node need not hold, if they are idle for so many seconds."""
         now = self.blobs.clock()
         held = self.query(messages.ListHeldBlobs(), messages.HeldBlobs)
-        self.blobs.sweep(
-            held.digests,
-            used_before=now if prune else now - CACHE_LIFE,
-            leased_before=now - (PRUNED_LEASE_LIFE if prune else LEASE_LIFE),
-        )
+        self.blobs.sweep(held.digests, used_before=now - cache_life, leased_before=now - lease_life)
         return held
 
     def repair(self, digests: Iterable[str]) -> None:

@@ -24,6 +24,9 @@ from swarmlet.state.store import StoreView
 #: Seconds for a registry to resolve a tag that is in the cache too. Clients wait five.
 REGISTRY_PATIENCE: Final = 3.0
 
+#: Seconds of silence after which a prune takes an unfinished push.
+ABANDONED_AFTER: Final = 60.0
+
 
 # --- the engine's routes ------------------------------------------------------------------------
 
@@ -124,7 +127,7 @@ async def sweep(call: ApiCall) -> ApiResponse:
     if (service := call.backend.running_image_service()) is None:
         return ApiResponse({"SpaceReclaimed": 0})
     before = await service.disk_usage()
-    await service.sweep(prune=True)
+    await service.sweep(lease_life=ABANDONED_AFTER)
     return ApiResponse({"SpaceReclaimed": max(before - await service.disk_usage(), 0)})
 
 

@@ -234,7 +234,7 @@ async def test_an_upload_resumes_after_a_restart_and_may_overlap(rig):
     path = f"app/blobs/uploads/{DIGEST}"
     await rig.http("m1", "PATCH", path, iter([LAYER[:600], LAYER[600:1000]]))
     await rig.start("m1")
-    assert (await rig.http("m1", "GET", path)).headers["Range"] == "0-999"
+    assert (await rig.http("m1", "GET", f"{path}?digest={DIGEST}")).headers["Range"] == "0-999"
     put = partial(rig.http, "m1", "PUT", f"{path}?digest={DIGEST}")
     assert (await put(b"x", Content_Range="1001-1001")).status == 416
     assert (await put(LAYER[900:], Content_Range="900-1199999")).status == 201
@@ -312,6 +312,15 @@ async def test_a_sweep_spares_what_was_committed_after_its_question(rig):
     await rig.push(LAYER)
     blobs.sweep((), used_before=asked_at, leased_before=blobs.clock())
     assert rig.files("m1") == set(map(digest_of, image_blobs(LAYER)))
+
+
+async def test_connections_without_a_login_keep_nobody_out(rig, monkeypatch):
+    monkeypatch.setattr(service, "MAX_ANONYMOUS", 1)
+    monkeypatch.setattr(service, "LOGIN_WITHIN", 3600)
+    host, port = rig.nodes["w1"].address.split(":")
+    async with await trio.open_tcp_stream(host, int(port)) as silent:
+        assert (await rig.http("w1", "GET", "")).status == 200
+        assert await silent.receive_some() == b""
 
 
 async def test_a_taken_port_makes_the_store_take_another(rig, monkeypatch):
