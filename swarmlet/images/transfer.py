@@ -32,9 +32,11 @@ SMALL_BLOB: Final = 1 << 20
 #: Redirects that are followed in one round. A tree of 4,095 nodes is 12 deep.
 MAX_REDIRECTS: Final = 32
 
-#: Seconds that a source may be silent; that a transfer which has begun looks for another source;
-#: and between two rounds of that.
-SILENCE: Final = 15.0
+#: Seconds for a source to reply, and that it may be silent afterwards.
+REPLY_WITHIN: Final = 15.0
+SILENCE: Final = 5.0
+
+#: Seconds for which a transfer that has begun looks for another source, and between two rounds.
 PATIENCE: Final = 60.0
 RETRY_PAUSE: Final = 1.0
 
@@ -126,13 +128,17 @@ class BlobTransfers:
     def _receive_all(
         self, download: BlobDownload, writer: BlobWriter, location: ImageLocation
     ) -> None:
-        deadline = float("-inf")
+        deadline = self._blobs.clock() + PATIENCE
         while writer.size < download.size:
             before = writer.size
             reason = self._try_sources(download, writer, location)
             if writer.size > before:
                 deadline = self._blobs.clock() + PATIENCE
-            elif self._blobs.clock() > deadline or self.closed.wait(RETRY_PAUSE):
+            elif (
+                not download.sources
+                or self._blobs.clock() > deadline
+                or self.closed.wait(RETRY_PAUSE)
+            ):
                 raise Unavailable(
                     f"no node sends layer {download.digest[7:19]}: {reason}",
                     advice="swarmlet image ls names its nodes; start one, or push the image again",
@@ -175,6 +181,7 @@ class BlobTransfers:
             if not reply.follows:
                 raise Unavailable(f"{peer.addr} does not have it")
             download.sources.add(peer)
+            sock.settimeout(SILENCE)
             buffer = memoryview(bytearray(CHUNK))
             while writer.size < download.size and not self.closed.is_set():
                 wanted = buffer[: download.size - writer.size]
@@ -262,7 +269,7 @@ def _ask(sock: socket.socket, peer: Peer, request: GetBlob | VerifyBlob) -> Blob
     """Read nothing beyond the reply. Raises Unavailable."""
     buffer = memoryview(bytearray(_REPLY_BYTES))
     try:
-        sock.settimeout(SILENCE)
+        sock.settimeout(REPLY_WITHIN)
         _send(sock, request)
         size = int.from_bytes(buffer[: _fill(sock, buffer[:4])])
         return msgspec.msgpack.decode(buffer[: _fill(sock, buffer[:size])], type=BlobReply)
