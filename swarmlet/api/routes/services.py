@@ -219,15 +219,10 @@ async def _write(
         )
         view = call.backend.view()
         service = _unedited_service(view, service.id, version)  # it may have been autoscaled since
-        asked = requested
-        requested, scaling = scaling_edits.edited_spec(service, asked, call.backend.now())
-        notices += scaling_edits.edit_warnings(view, asked, requested)
-        spec, changed = (
-            requested,
-            with_new_spec(
-                service, shapes.strip_client_defaults(requested), view, call.backend.now()
-            ),
-        )
+        spec, asked = requested, shapes.strip_client_defaults(requested)
+        stored, scaling = scaling_edits.edited_spec(service, asked, call.backend.now())
+        notices += scaling_edits.edit_warnings(view, asked, stored)
+        changed = with_new_spec(service, stored, view, call.backend.now())
         changed = replace(changed, registry_auth=_auth_of_update(call, service), scaling=scaling)
     await call.backend.propose(
         PutService(service=changed, expect=service.version, author=author, reason=reason)

@@ -100,3 +100,9 @@ async def test_switching_it_on_does_not_shrink_a_service(grown, api, backend):
     await update(api, "web", spec(**mode(7)))
     await update(api, "web", from_file(1))
     assert service(backend).spec.replicas == 7
+
+
+async def test_the_defaults_that_a_client_sends_back_do_not_wake_a_service(api, backend):
+    await create(api, from_file(0, min=0) | {"EndpointSpec": {"Ports": [{"TargetPort": 80}]}})
+    assert (await update(api, "web", await read(api))).status == 200
+    assert service(backend).spec.replicas == 0
