@@ -241,7 +241,10 @@ class BlobTransfers:
                 end = min(download.wait_beyond(offset), span.stop) if download else span.stop
                 if isinstance(sock, ssl.SSLSocket):
                     data = os.pread(file.fileno(), min(end - offset, CHUNK), offset)
+                    # Else each TLS record of 16 KiB passes the network stack by itself.
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)
                     sock.sendall(data)
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
                     count = len(data)
                 else:
                     count = sock.sendfile(file, offset, end - offset)

@@ -130,6 +130,12 @@ def _nodes(app: App) -> Iterable[Completion]:
         yield node["Description"]["Hostname"], ", ".join(details)
 
 
+def _images(app: App) -> Iterable[Completion]:
+    for image in app.client.get("/swarmlet/images"):
+        for tag in image["Tags"]:
+            yield f"{image['Repository']}:{tag}", ", ".join(image["Services"])
+
+
 def _volumes(app: App) -> Iterable[Completion]:
     volumes = app.client.get("/swarmlet/volumes")["Volumes"]
     return {volume["Name"]: ", ".join(volume["Services"]) for volume in volumes}.items()
@@ -202,6 +208,7 @@ _KINDS: Final[dict[str, Callable[[App], Iterable[Completion]]]] = {
     "task": _tasks,
     "stack": _stacks,
     "network": _networks,
+    "image": _images,
     "volume": _volumes,
     "secret": _files("/secrets"),
     "config": _files("/configs"),

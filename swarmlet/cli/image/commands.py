@@ -7,7 +7,7 @@ import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.options import FILE, HUSH, FilterValues, list_options
+from swarmlet.cli.common.options import FILE, HUSH, FilterValues, ObjectNameType, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, UsageError
 from swarmlet.client import quote_segment
@@ -92,7 +92,7 @@ def _row(image: Json) -> dict[str, str]:
 
 
 @click.command(epilog=example("swarmlet image rm app:1"))
-@click.argument("images", nargs=-1, required=True, metavar="IMAGE...")
+@click.argument("images", nargs=-1, required=True, metavar="IMAGE...", type=ObjectNameType("image"))
 @pass_app
 def rm(app: App, images: tuple[str, ...]) -> None:
     """Remove tags from the cluster's store, and images with their last tag.

@@ -102,7 +102,7 @@ def _arguments() -> Iterator[tuple[str, click.Parameter]]:
 FREE = {
     "client create name", "config create name", "context create host", "context create name",
     "exec command", "join remote", "network create name", "secret create name",
-    "service create args", "service create image", "stack config name",
+    "service create args", "service create image", "stack config name", "image push image",
 }  # fmt: skip
 
 
