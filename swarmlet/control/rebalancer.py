@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control import evictions, scheduler, updater
+from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.nodeset import NodeInfo
 from swarmlet.control.policies import PolicyIndex
@@ -71,6 +72,7 @@ class RebalancePlan:
         #: Services that are left alone, with the reason; those of them that are so only for now.
         self.skipped: dict[str, str] = {}
         self.postponed: set[str] = set()
+        #: Another plan has to follow this one.
         self.is_partial = False
         self._view = view
         self._services = [s for s in services if s.spec.replicas]
@@ -85,14 +87,19 @@ class RebalancePlan:
             if tasks := self._movable_tasks(service, cluster):
                 searches.append(_ServiceSearch(self._view, cluster, service, tasks))
             yield
-        count, before = 0, -1
-        while before < count < MAX_MOVES:
-            before = count
+        steps, before = list[PlannedMove](), -1
+        while before < len(steps) < MAX_MOVES:
+            before = len(steps)
             for search in searches:
-                while count < MAX_MOVES and (yield from search.improve()):
-                    count += 1
-        self.is_partial = count == MAX_MOVES
+                while len(steps) < MAX_MOVES and (step := (yield from search.improve())):
+                    steps.append(step)
+        self.is_partial = len(steps) == MAX_MOVES
         self.moves = [move for search in searches for move in search.net_moves()]
+        needs = {search.needs.service_id: search.needs for search in searches}
+        cluster.undo(steps)
+        if not (yield from cluster.replay(self.moves, needs)):
+            # Two tasks need each other's place, so one must go by way of a third node.
+            self.moves, self.is_partial = list(_until_second_move(steps)), True
 
     def _movable_tasks(self, service: Service, cluster: "_ClusterModel") -> list[Task]:
         reason = pin_reason(service)
@@ -146,6 +153,33 @@ class _ClusterModel:
         self.spread[load.node.id] += sign * (not policy.pack)
         self.measured[load.node.id] += sign * policy.measured
 
+    def move(self, task: Task, source: str, target: str) -> None:
+        """Take a task from one node to another."""
+        self.add(self.loads[source], task, -1)
+        self.add(self.loads[target], task, 1)
+
+    def undo(self, steps: list[PlannedMove]) -> None:
+        """Put the tasks back where they run."""
+        for task, last in {step.task.id: step for step in steps}.values():
+            self.move(task, last, task.node_id)
+
+    def replay(
+        self, moves: list[PlannedMove], needs: dict[str, TaskRequirements]
+    ) -> Generator[None, None, bool]:
+        """Make each move as soon as its target has room. Returns whether all of them got there."""
+        while moves:
+            yield
+            blocked = []
+            for task, target in moves:
+                if needs[task.service_id].failed_filter(self.loads[target]) is None:
+                    self.move(task, task.node_id, target)
+                else:
+                    blocked.append(PlannedMove(task, target))
+            if len(blocked) == len(moves):
+                return False
+            moves = blocked
+        return True
+
 
 class _Position(NamedTuple):
     """How good a node is for a task; the lower the better."""
@@ -171,7 +205,7 @@ class _ServiceSearch:
         )
         #: What a target must have room for.
         self._probe = replace(tasks[0], spec=service.spec.template, usage=peak)
-        self._needs = scheduler.requirements(view, cluster.policies, self._probe)
+        self.needs = scheduler.requirements(view, cluster.policies, self._probe)
         self._levels = spread_levels(self._probe)
         self._tasks = defaultdict[str, list[Task]](list)
         for task in tasks:
@@ -179,8 +213,8 @@ class _ServiceSearch:
         self._moved: dict[str, PlannedMove] = {}
         self._zone_counts = Counter[_Zone]()
 
-    def improve(self) -> Generator[None, None, bool]:
-        """Move the worst placed task that has a better node. Returns whether there was one."""
+    def improve(self) -> Generator[None, None, PlannedMove | None]:
+        """Move the worst placed task that has a better node, if there is one."""
         yield
         targets = self._best_targets()
         yield
@@ -198,10 +232,10 @@ class _ServiceSearch:
             )
             if target := min((o for o in options if self._is_better(o, source)), default=None):
                 self._move(task, source.node_id, target.node_id)
-                return True
+                return self._moved[task.id]
             if len(targets) > 1:
                 yield
-        return False
+        return None
 
     def _best_targets(self) -> dict[_Zone, tuple[NodeRank, str]]:
         """The best node with room in each zone. Also counts the tasks of the zones."""
@@ -214,8 +248,8 @@ class _ServiceSearch:
             is_measured = self._policy.measured or self._cluster.measured[node_id]
             if is_measured and load.utilization(self._probe) > FULL:
                 continue
-            if self._needs.failed_filter(load) is None:
-                option = rank_node(load, self._probe, self._policy, self._needs.affinities), node_id
+            if self.needs.failed_filter(load) is None:
+                option = rank_node(load, self._probe, self._policy, self.needs.affinities), node_id
                 best[zone] = min(option, best.get(zone, option))
         return best
 
@@ -224,8 +258,8 @@ class _ServiceSearch:
         load, zone = self._cluster.loads[node_id], self._zone(node_id)
         task = max(self._tasks[node_id], key=lambda t: (_size(t), t.id in self._moved, t.slot))
         load.add_task(task, -1)
-        violates = self._needs.failed_affinity_filter(load) is not None
-        rank = rank_node(load, task, self._policy, self._needs.affinities)
+        violates = self.needs.failed_affinity_filter(load) is not None
+        rank = rank_node(load, task, self._policy, self.needs.affinities)
         load.add_task(task)
         if rank.affinity[0] < 0:
             return None
@@ -252,8 +286,7 @@ class _ServiceSearch:
         return tuple(self._zone_counts[zone[:n]] - (zone[:n] == origin[:n]) for n in depths)
 
     def _move(self, task: Task, source: str, target: str) -> None:
-        self._cluster.add(self._cluster.loads[source], task, -1)
-        self._cluster.add(self._cluster.loads[target], task, 1)
+        self._cluster.move(task, source, target)
         self._tasks[source].remove(task)
         self._tasks[target].append(task)
         self._moved[task.id] = PlannedMove(task, target)
@@ -271,6 +304,15 @@ class _ServiceSearch:
                 else:
                     leaving.append(task)
             yield from map(PlannedMove, leaving, targets)
+
+
+def _until_second_move(steps: list[PlannedMove]) -> Iterator[PlannedMove]:
+    moved: set[str] = set()
+    for step in steps:
+        if step.task.id in moved:
+            return
+        moved.add(step.task.id)
+        yield step
 
 
 def _size(task: Task) -> tuple[int, int]:

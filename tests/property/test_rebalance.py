@@ -13,6 +13,8 @@ from tests.fakes.world import a_node, a_service
 NAMES = "abcd"
 ZONES = (PlacementPreference(spread=SpreadOver(spread_descriptor="node.labels.zone")),)
 RELATIONS = ("affinity", "anti_affinity", "soft_affinity", "soft_anti_affinity")
+#: Seeds in which two tasks need each other's node, which takes two plans.
+DETOURS = (1048, 1072, 1339, 2531, 2699, 2800)
 
 
 def random_service(rng, name):
@@ -35,7 +37,7 @@ def random_service(rng, name):
     )
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", [*range(20), *DETOURS])
 def test_tasks_never_move_back_and_forth(seed):
     rng, world = random.Random(seed), PlacementWorld(2)
     for name in NAMES:
@@ -52,6 +54,9 @@ def test_tasks_never_move_back_and_forth(seed):
         world.service(replace(old, spec=replace(old.spec, mode=mode)))
     world.run()
 
+    if seed in DETOURS:
+        assert world.plan().is_partial
+        world.rebalance()
     plan, expected = world.plan(), {name: world.places(name) for name in NAMES}
     assert not plan.is_partial
     sources = {(task.service_id, task.node_id) for task, _ in plan.moves}

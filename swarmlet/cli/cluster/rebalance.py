@@ -50,7 +50,7 @@ def rebalance(
         return
     print_table(app, COLUMNS, plan["Moves"], style=style)
     if plan["Partial"]:
-        app.warn("the plan has reached its limit; rebalance again after these moves")
+        app.warn("these moves are only the first part; rebalance again after them")
     if flags["dry_run"]:
         app.note(f"{format_task_count(len(plan['Moves']))} would move.")
     elif not flags["detach"]:
