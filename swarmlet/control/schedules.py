@@ -15,6 +15,7 @@ from swarmlet.control.decision import Decision, change_commands, earlier, shut_d
 from swarmlet.control.job_runs import RunReconciler, max_runs
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import schedules
+from swarmlet.model.cron import NEVER
 from swarmlet.model.job_runs import JobRun, RunState, ScheduleStatus
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
 from swarmlet.model.schedules import SchedulePolicy, schedule_policy
@@ -59,9 +60,10 @@ def require_supported(view: StoreView, spec: ServiceSpec) -> None:
 
 
 def next_run(policy: SchedulePolicy, status: ScheduleStatus) -> Instant | None:
-    """The next due time; None if the job is suspended, or the leader has yet to see it."""
+    """The next due time; None if the job is suspended, never due, or new to the leader."""
     cursor = status.cursor
-    return Instant(policy.times.next_after(cursor.handled_until)) if cursor.schedule else None
+    due = policy.times.next_after(cursor.handled_until) if cursor.schedule else NEVER
+    return None if due == NEVER else Instant(due)
 
 
 def decide(
@@ -126,13 +128,10 @@ class SchedulePlan:
             self._commands += change_commands([shut_down(t.id) for t in self._unowned_tasks()])
 
     def set_suspended(self, *, suspended: bool) -> None:
-        """Suspend or resume the schedule. Raises FailedPrecondition if a label suspends it."""
+        """Suspend or resume the schedule. Raises FailedPrecondition if the spec suspends it."""
         if self._policy.suspended and not suspended:
-            name = self._service.spec.name
-            raise FailedPrecondition(
-                f"{name} is suspended by its label {schedules.SUSPEND.name}",
-                advice=f"swarmlet service update --no-schedule-suspend {name}",
-            )
+            state, advice = _suspension(self._service.spec, self._policy)
+            raise FailedPrecondition(f"{self._service.spec.name} is {state}", advice=advice)
         self._cursor = replace(self._cursor, suspended=suspended)
         self._align_cursor()
 
@@ -274,16 +273,29 @@ def schedule_notes(view: StoreView, service: Service) -> Iterator[str]:
         return
     status, format_time = view.schedule(service.id) or ScheduleStatus(), policy.times.format_time
     if policy.suspended or status.cursor.suspended:
-        yield f"{policy.expression}, suspended; swarmlet job resume {service.spec.name}"
+        state, advice = _suspension(service.spec, policy)
+        yield f"{policy.expression}, {state}; {advice}"
     elif due := next_run(policy, status):
         action = "restart" if policy.restarts else "run"
         yield f"{policy.expression}, next {action} at {format_time(due)}"
+    elif status.cursor.schedule:
+        yield f"{policy.expression} is never due: summer time skips that hour"
     latest = (*status.runs[-1:], status.last(RunState.COMPLETE, RunState.FAILED))
     for run in status.runs:
         if run.is_open or run in latest:
             yield f"{format_time(run.started_at)} {run.summary}"
     if reason := waiting_reason(view, service):
         yield f"a task waits: {reason}"
+
+
+def _suspension(spec: ServiceSpec, policy: SchedulePolicy) -> tuple[str, str]:
+    """Why a job is suspended, and the command that resumes it."""
+    if schedules.SUSPEND.read(spec.labels):
+        command = f"swarmlet service update --no-schedule-suspend {spec.name}"
+        return f"suspended by its label {schedules.SUSPEND.name}", command
+    if policy.suspended:
+        return "suspended because it has 0 replicas", f"swarmlet service scale {spec.name}=1"
+    return "suspended", f"swarmlet job resume {spec.name}"
 
 
 def waiting_reason(view: StoreView, service: Service) -> str:

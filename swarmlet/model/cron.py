@@ -12,6 +12,9 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.quantities import NANOS, parse_duration, quote_input
 
+#: The next due time if there is none, because summer time skips them all: the year 2200.
+NEVER: Final = 7_258_118_400 * NANOS
+
 _MAX_LENGTH: Final = 500
 _MAX_INTERVAL: Final = 366 * 86_400
 
@@ -47,12 +50,12 @@ class CronSchedule(NamedTuple):
         # cronsim applies the rules of summer time only to expressions without seconds.
         minutes = CronSim(self.fields, dt.datetime.fromtimestamp(after - 60, self.zone))
         times = (int(minute.timestamp()) + second for minute in minutes for second in self.seconds)
-        return next(time for time in times if time > after) * NANOS
+        return next((time * NANOS for time in times if time > after), NEVER)
 
     def latest_due(self, after: int, now: int) -> int | None:
         """The last due time in ``(after, now]``, if any. Bisects, so a long outage costs little."""
         latest = self.next_after(after)
-        if latest > now:
+        if latest > now or latest == NEVER:
             return None
         while self.next_after(latest) <= now:
             middle = (latest + now) // 2

@@ -84,13 +84,14 @@ def schedule_policy(spec: "ServiceSpec") -> SchedulePolicy | None:
     tasks = parallelism = CRONJOB_REPLICAS.get(labels, 1) if is_cronjob else spec.replicas or 1
     if job := spec.mode.replicated_job:
         tasks, parallelism = job.total_completions or 1, job.max_concurrent or 1
+    is_stopped = job is not None and job.total_completions == 0 and not is_cronjob
     replaces = is_cronjob and not _SKIP_RUNNING.read(labels)
     return SchedulePolicy(
         expression=labels[label.name],
         times=parse_cron(labels[label.name], ZONE.get(labels, dt.UTC)),
         catch_up=MISSED.read(labels) == "catch-up",
         overlap=OVERLAP.get(labels, "replace" if replaces else "skip"),
-        suspended=bool(SUSPEND.read(labels)),
+        suspended=is_stopped or bool(SUSPEND.read(labels)),
         is_cronjob=is_cronjob,
         restarts=not _runs_to_completion(spec),
         tasks=tasks,

@@ -256,8 +256,25 @@ def test_a_suspended_job_runs_only_by_hand_and_does_not_catch_up():
     assert states(world) == "stopped"
     after(world, HOUR)
     assert states(world) == "stopped running"
-    with pytest.raises(FailedPrecondition, match="by its label"):
-        request(hourly(suspend="true"), "set_suspended", suspended=False)
+
+
+@pytest.mark.parametrize(
+    ("total", "suspend", "cause", "advice"),
+    [(1, "true", "by its label", "--no-schedule-suspend"), (0, "false", "0 replicas", "scale")],
+)
+def test_a_job_that_its_spec_suspends_says_how_to_resume_it(total, suspend, cause, advice):
+    world = world_with(a_job(total=total, labels=labels(suspend=suspend)))
+    after(world, HOUR)
+    assert not world.running()
+    assert advice in notes(world)[0]
+    with pytest.raises(FailedPrecondition, match=cause):
+        request(world, "set_suspended", suspended=False)
+
+
+def test_a_job_for_the_hour_that_summer_time_skips_is_never_due():
+    world = world_with(a_job(total=1, labels=labels("*/5 2 * 3 0L", zone="Europe/Berlin")))
+    after(world, 365 * 24 * HOUR)
+    assert notes(world) == ["*/5 2 * 3 0L is never due: summer time skips that hour"]
 
 
 @pytest.mark.parametrize(
