@@ -31,18 +31,19 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
     follow: str,
     unchanged: Container[str] = (),
     scaling: bool = False,
-) -> None:
-    """Wait for services, unless ``-d`` was given.
+) -> list[str]:
+    """Wait for services, unless ``-d`` was given. Returns the names of those still in a release.
 
     See :func:`swarmlet.cli.service.wait.wait_for_convergence`.
     """
     if detach or not ids:
-        return
+        return []
     from swarmlet.cli.service.wait import wait_for_convergence
 
-    for status in wait_for_convergence(
+    statuses = wait_for_convergence(
         app, ids, timeout=timeout, follow=follow, unchanged=unchanged, scaling=scaling
-    ):
+    )
+    for status in statuses:
         if status.scheduled:
             app.note(f"service {status.name}: runs on its schedule; see swarmlet job ls")
             continue
@@ -59,6 +60,7 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
             app.warn(f"{problem}; it starts when a node has room")
         for warning in status.remarks:
             app.warn(strip_control_chars(str(warning)))
+    return [status.name for status in statuses if status.step]
 
 
 def print_warnings(app: App, answer: Json) -> None:

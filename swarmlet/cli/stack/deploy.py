@@ -116,7 +116,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     if how["detach"]:
         app.note(f"follow it with: swarmlet stack ps {name}")
         return
-    wait_unless_detached(
+    releasing = wait_unless_detached(
         app,
         ids,
         detach=False,
@@ -127,7 +127,10 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     services = list_stack_services(app, name)
     secrets.prune_files(app, name, services)
     count = f"{len(ids)} service{'s' if len(ids) != 1 else ''}"
-    app.note(f"{name}: {count} converged in {app.monotonic() - start:.0f} s")
+    if releasing:
+        app.note(f"{name}: waits for the promotion of {', '.join(releasing)}")
+    else:
+        app.note(f"{name}: {count} converged in {app.monotonic() - start:.0f} s")
     for line in describe_published_ports(services):
         app.note(line)
 

@@ -95,6 +95,20 @@ def test_deploy_creates_and_waits(api, cli, shop):
     assert first.body["Labels"] == NAMESPACE | {"com.docker.stack.image": "nginx:1.29"}
 
 
+def test_a_stack_at_a_manual_step_has_not_converged(api, cli, shop):
+    web, db = _shop()
+    web["UpdateStatus"] = {"State": "updating", "Message": "step 1 of 1 (5%) waits for promotion"}
+    release = {"Blocked": False, "AwaitsPromotion": True}
+    _running(api, swarm.health(web, "updating", running=2, Release=release), db)
+    result = cli("stack", "deploy", "--resolve-image", "never", "-c", shop, "shop")
+    assert result.status == 0
+    assert result.err.splitlines()[-3:] == [
+        "to go on with the release: swarmlet service promote shop_web",
+        "service shop_db: 1/1 converged",
+        "shop: waits for the promotion of shop_web",
+    ]
+
+
 def test_deploying_the_same_again_changes_nothing(api, cli, shop):
     """Nothing may restart: not one update is sent. What has run for long need not be watched."""
     _running(api, *_shop(), age=60)
