@@ -44,6 +44,8 @@ FAILURE_LIMIT: Final = 3
 #: Tasks of each version that are measured, and that a query names.
 MAX_TASKS: Final = 500
 
+_TOO_FEW: Final = "the new version refused or reset connections, but has had too few to be sure"
+
 
 class _Connections(NamedTuple):
     opened: int
@@ -117,7 +119,7 @@ class ReleaseAnalysis:
         elapsed, inconclusive = min(int(self._elapsed * SECOND), step.duration or 0), ""
         if elapsed == step.duration:
             has_query = bool(_query_of(service))
-            inconclusive = unmeasured
+            inconclusive = unmeasured or (_TOO_FEW if self._exceeds_max_errors(service) else "")
             if has_query and isinstance(self._result, str):
                 inconclusive = self._result
             is_good = isinstance(result, float) and not self._failures
@@ -156,9 +158,13 @@ class ReleaseAnalysis:
     def _connection_failure(self, service: Service) -> str:
         old, new = _total(self._old.samples), _total(self._new.samples)
         excess = new.failed - old.error_rate * new.opened
-        if excess >= MIN_ERRORS and new.error_rate - old.error_rate > _max_errors(service):
+        if excess >= MIN_ERRORS and self._exceeds_max_errors(service):
             return self._connection_figures()
         return ""
+
+    def _exceeds_max_errors(self, service: Service) -> bool:
+        old, new = _total(self._old.samples), _total(self._new.samples)
+        return new.error_rate - old.error_rate > _max_errors(service)
 
     def _query_failure(self, service: Service, result: float | str | None) -> str:
         if result is None:

@@ -2,8 +2,10 @@
 
 import re
 
+import msgspec
 import pytest
 from msgspec.structs import replace
+from swarmlet.api.core.board import BoardTables, ServiceRow
 from swarmlet.control import forwarding, release
 from swarmlet.errors import FailedPrecondition
 from swarmlet.manager.core.assignments import build_assignment
@@ -20,7 +22,12 @@ from swarmlet.model.specs import (
 )
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.net.plan.services import WeightedBackend, split_traffic, sticky_slots
+from swarmlet.node.node import cluster_metrics
 from swarmlet.state.commands import DeleteSecret, PutService
+from swarmlet.state.store import ChangeSet
+from swarmlet.tui.core.cluster import ClusterModel
+from swarmlet.tui.core.screen.details import detail_lines
+from swarmlet.tui.core.table import ListScope
 
 from tests.fakes.releasing import NEW, OLD, Releasing
 from tests.fakes.world import a_job, a_node, a_secret, a_service
@@ -195,6 +202,50 @@ def test_failed_connections_are_compared_with_the_old_version(opened, old, new, 
             world.traffic[image] = TaskTraffic(opened=opened * second, failed=failed * second)
         world.tick(1)
     assert ("waits for promotion" if passes else "(10%): the new version refused") in world.message
+
+
+@pytest.mark.parametrize(("failed", "end"), [(4, "waits for promotion"), (100, "rolled back")])
+def test_a_version_that_refused_its_few_clients_waits_for_more(failed, end):
+    world = Releasing().deploy()
+    world.tick(1)
+    world.traffic[NEW] = TaskTraffic(opened=4, failed=4)
+    world.tick(10)
+    assert "(10%) cannot be judged: the new version refused" in world.message
+    world.traffic[NEW] = TaskTraffic(opened=100, failed=failed)
+    world.tick(1)
+    assert end in world.message
+
+
+def test_the_dashboard_and_the_metrics_follow_a_release():
+    world = Releasing("10%:1m,100%")
+
+    def shown():
+        change = ChangeSet()
+        change.services.add("web")
+        (row,) = filter(None, BoardTables().apply_change(world.store, change, {}).rows["services"])
+        cluster = ClusterModel(services={"web": msgspec.json.decode(row, type=ServiceRow)})
+        lines = detail_lines(ListScope("service", "web"), cluster, 200)
+        samples = filter(None, cluster_metrics(world.store))
+        values = {metric.name: value for metric, value, _ in samples if "release" in metric.name}
+        return values, [line[1].text for line in lines if line[0].text.strip() == "release"]
+
+    assert shown() == ({}, [])
+    world.deploy().tick(11)
+    assert shown() == (
+        {"swarmlet_release_share": 0.1},
+        [
+            "the new version gets 10% of new connections in step 1 of 1 (10%)",
+            "at least 10s of 1m have passed",
+            "the new version refused or reset 0 of 0 connections, the old one 0 of 0",
+            "to go on now: swarmlet service promote name-web",
+            "to go back: swarmlet service rollback name-web",
+        ],
+    )
+    world.report(world.task_of(NEW).id, TaskState.FAILED)
+    world.finish()
+    assert shown() == ({"swarmlet_release_rolled_back": 1}, [world.message])
+    world.deploy(OLD, replicas=4)
+    assert shown() == ({}, [])
 
 
 def test_a_step_without_figures_does_not_pass():
