@@ -108,7 +108,7 @@ def main() -> int:
         parser.error("network namespaces need root; run it with sudo")
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, end)
-    before, run = machine(), Run(None)
+    before, run = machine(), Run(argparse.Namespace(trials=None))
     try:
         _measure(run, options)
     finally:
