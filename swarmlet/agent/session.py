@@ -562,7 +562,7 @@ class AgentSession:
             await channel.send(await self._reporter.next())
 
     async def _send_traffic(self, channel: Channel[ManagerMessage]) -> None:
-        if self._traffic.tasks or self._traffic.waiting:
+        if self._traffic != TrafficReport():
             self._traffic_changed.set()
         while True:
             await self._traffic_changed.wait()

@@ -110,10 +110,11 @@ def _describe(target: ScalingTarget, reading: MetricReading) -> str:
 
 
 class ServiceLoad(NamedTuple):
-    """Readings by metric, and the seconds without traffic (None: unknown)."""
+    """Readings by metric, the seconds without traffic (None: unknown), and what forbids sleep."""
 
     readings: Mapping[str, MetricReading]
     idle: float | None = None
+    sleep_problem: str = ""
 
 
 class Recommendation(NamedTuple):
@@ -209,6 +210,7 @@ class ServiceScaler:
         if wanted != replicas:
             self._changes.append((now, replicas))
         problems = [f"{metric}: {r.error}" for metric, r in load.readings.items() if r.error]
+        problems += filter(None, [load.sleep_problem])
         if needed > policy.maximum == replicas:
             problems.append(f"the load needs more than the maximum of {replicas} replicas")
         reason = "; ".join(filter(None, (*figures, remark)))
@@ -277,8 +279,8 @@ def wake_command(
         return None
     if client := traffic.waiting_client(service.id):
         reason = f"a client at {client} waits"
-    elif traffic.old_nodes and is_load_balanced(service.spec):
-        reason = "a node with an older release of swarmlet would refuse its clients"
+    elif traffic.sleep_blockers and is_load_balanced(service.spec):
+        reason = "a node would not notice its clients"
     else:
         return None
     return _scale_command(service, Recommendation(policy.clamp(1), reason), timestamp)

@@ -6,11 +6,16 @@ when its figures change, so they are valid for as long as its session lasts.
 
 import math
 from collections.abc import Callable, Mapping
+from typing import Final
 
 from swarmlet.model.networks import is_address
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.state.store import StoreView
+
+#: Why a node keeps all services awake.
+OLD_RELEASE: Final = "it runs an older release of swarmlet"
+NO_PACKET_LOG: Final = "see clients-not-noticed in its log"
 
 
 class TrafficTable:
@@ -19,8 +24,8 @@ class TrafficTable:
     def __init__(self) -> None:
         #: Called with the identifier of a service when a node reports a client that waits for it.
         self.on_waiting: Callable[[str], None] = lambda _service_id: None
-        #: Connected nodes of a release that refuses the clients of a sleeping service.
-        self.old_nodes: set[str] = set()
+        #: Connected nodes that cannot wake a service, each with the reason.
+        self.sleep_blockers: dict[str, str] = {}
         self._tasks: dict[str, Mapping[str, TaskTraffic]] = {}
         self._awaited: dict[str, list[str]] = {}
         #: By service: a waiting client of each node, and the time of the last traffic.
@@ -36,13 +41,21 @@ class TrafficTable:
         """The address of a client that waits for the service to get a task, or ""."""
         return next(iter(self._clients.get(service_id, {}).values()), "")
 
+    def sleep_problem(self, view: StoreView) -> str:
+        """Which node keeps all services awake, and why; or ""."""
+        node = view.node(min(self.sleep_blockers, default=""))
+        if node is None:
+            return ""
+        reason = self.sleep_blockers[node.id]
+        return f"stays awake, because node {node.hostname or node.id} cannot wake it ({reason})"
+
     def idle_for(self, view: StoreView, service_id: str, now: float) -> float | None:
         """Seconds without traffic; None if that is unknown, or if a node could not wake it."""
         tasks = [t for t in view.tasks_of_service(service_id) if t.desired <= TaskState.RUNNING]
         figures = [traffic for task in tasks if (traffic := self.of_task(task)) is not None]
         if self.waiting_client(service_id) or any(traffic.open for traffic in figures):
             return 0.0
-        if self.old_nodes or not tasks or len(figures) < len(tasks):
+        if self.sleep_blockers or not tasks or len(figures) < len(tasks):
             return None
         return now - self._active_at.get(service_id, now)
 
@@ -73,7 +86,7 @@ class TrafficTable:
 
     def forget(self, node_id: str) -> None:
         """Drop all that is known of a node."""
-        self.old_nodes.discard(node_id)
+        self.sleep_blockers.pop(node_id, None)
         self._tasks.pop(node_id, None)
         for service_id in self._awaited.pop(node_id, ()):
             del self._clients[service_id][node_id]

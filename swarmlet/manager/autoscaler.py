@@ -154,11 +154,12 @@ class Autoscaler:
                 return False
             if query is not None:
                 readings["query"] = query._replace(tasks=query.tasks * (service.spec.replicas or 1))
-            idle: float | None = math.inf
+            load = ServiceLoad(readings, math.inf)
             is_metered = policy.needs_traffic and is_load_balanced(service.spec)
             if is_metered and policy.sleeps:
                 idle = self._traffic.idle_for(view, service_id, trio.current_time())
-            command = scaler.decide(service, ServiceLoad(readings, idle), tick, self._now())
+                load = ServiceLoad(readings, idle, self._traffic.sleep_problem(view))
+            command = scaler.decide(service, load, tick, self._now())
             if command := self._wake_command(service_id) or command:
                 self._committer.submit(command)
             return is_metered

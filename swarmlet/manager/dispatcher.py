@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Seconds, WallClock
 from swarmlet.control import lost_nodes, roles
-from swarmlet.control.traffic import TrafficTable
+from swarmlet.control.traffic import NO_PACKET_LOG, OLD_RELEASE, TrafficTable
 from swarmlet.errors import IdentityInUse, Unavailable
 from swarmlet.manager.core import agent_input, assignments
 from swarmlet.manager.fanout import Fanout
@@ -275,7 +275,7 @@ class Dispatcher:
         self.ports[session.node_id] = hello.listen_port
         self.traffic.forget(session.node_id)
         if hello.reads == formats.FIRST:
-            self.traffic.old_nodes.add(session.node_id)
+            self.traffic.sleep_blockers[session.node_id] = OLD_RELEASE
         host = self.hosts[session.node_id] = await self._host_of(session.node_id, hello, host)
         await self._register(session.node_id, hello, host)
         view = self._replica.view
@@ -412,11 +412,16 @@ class Dispatcher:
                     self.usage.on_response(session.node_id, message)
                 case ForwardingAck():
                     self._fanout.confirm(session, message.seq)
-                case TrafficReport(tasks=tasks, waiting=waiting):
-                    view, now = self._replica.view, trio.current_time()
-                    self.traffic.record(view, session.node_id, tasks, waiting, now)
+                case TrafficReport():
+                    self._record_traffic(session.node_id, message)
                 case Hello():
                     return
+
+    def _record_traffic(self, node_id: str, report: TrafficReport) -> None:
+        view, now = self._replica.view, trio.current_time()
+        self.traffic.record(view, node_id, report.tasks, report.waiting, now)
+        if report.cannot_wake:
+            self.traffic.sleep_blockers[node_id] = NO_PACKET_LOG
 
     def _handle_probe_result(self, session: DispatcherSession, answer: ProbeResponse) -> None:
         if not session.handle_ping_response(answer):

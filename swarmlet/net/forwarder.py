@@ -54,7 +54,7 @@ from swarmlet.net.plan.ruleset import (
 )
 from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
-from swarmlet.net.plan.traffic import PacketCounts
+from swarmlet.net.plan.traffic import LOG_PROBE, PacketCounts
 
 log = structlog.get_logger()
 
@@ -106,6 +106,8 @@ class Forwarder:
         self._ports: frozenset[str] = frozenset()
         #: Whether what the kernel holds is known to be ``_plan``.
         self._in_sync = False
+        #: Whether the kernel accepts rules that log; None until it was asked.
+        self._can_log: bool | None = None
         self._encryption = OverlayEncryption()
         self._owners = PortOwners()
         #: Interfaces of ports whose owner gets what is its.
@@ -191,6 +193,7 @@ class Forwarder:
 
     def _merge_facts(self, facts: HostNetworkFacts) -> HostNetworkFacts:
         """What was read from the machine, with what was told."""
+        facts = replace(facts, can_log=self._can_log is not False)
         return self._owners.extend_facts(self._encryption.extend_facts(facts))
 
     @property
@@ -341,14 +344,33 @@ class Forwarder:
         """The counters of each metered address. Raises ForwardingFailed."""
         return await traffic.read_counters(self._commands)
 
-    async def watch_held_packets(self, notify: Callable[[str, str], None]) -> None:
+    async def watch_held_packets(
+        self, notify: Callable[[str, str], None], on_listening: Callable[[], None]
+    ) -> None:
         """Pass on the service and the client of held packets. Raises ForwardingFailed."""
 
         async def after_change(service_id: str, client: str) -> None:
             async with self._lock:  # a new rule logs before ``on_applied`` tells of it
                 notify(service_id, client)
 
-        await traffic.watch_held_packets(after_change)
+        async with self._lock:
+            failure = await self._probe_log()
+        if failure:
+            raise failure
+        await traffic.watch_held_packets(after_change, on_listening)
+
+    async def _probe_log(self) -> ForwardingFailed | None:
+        """Find out whether rules may log, and plan accordingly. Returns the kernel's refusal."""
+        failure = None
+        try:
+            await self._nft.run(LOG_PROBE)
+        except ForwardingFailed as exc:
+            failure = exc
+        self._can_log = failure is None
+        if self._can_log != self._facts.can_log:
+            self._facts = self._merge_facts(self._facts)
+            self.set_tables(self._tables)
+        return failure
 
     async def clear(self) -> None:
         """Take everything away and put the host's own settings back: the node leaves.
@@ -417,6 +439,8 @@ class Forwarder:
                     await self._step(tables)
                 except ForwardingFailed as exc:
                     self._journal.log_failure(exc)
+                    if self._can_log is None and any(s.on_demand for s in tables.services.values()):
+                        await self._probe_log()
                 else:
                     self._journal.failure, pause = "", FIRST_RETRY
                     self._mark_applied(number)

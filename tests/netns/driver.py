@@ -58,7 +58,9 @@ async def identify(forwarder: Forwarder, guests: list[dict[str, Any]]) -> None:
 async def next_held(forwarder):
     held = []
     with trio.fail_after(PATIENCE), trio.CancelScope() as scope:
-        await forwarder.watch_held_packets(lambda *packet: (held.append(packet), scope.cancel()))
+        await forwarder.watch_held_packets(
+            lambda *packet: (held.append(packet), scope.cancel()), lambda: None
+        )
     return held[0]
 
 

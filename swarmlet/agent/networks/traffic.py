@@ -41,7 +41,9 @@ class TrafficSource(Protocol):
         """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
         ...
 
-    async def watch_held_packets(self, notify: Callable[[str, str], None]) -> None:
+    async def watch_held_packets(
+        self, notify: Callable[[str, str], None], on_listening: Callable[[], None]
+    ) -> None:
         """Pass on the service and the client of held packets. Raises ForwardingFailed."""
         ...
 
@@ -70,6 +72,7 @@ class TrafficMonitor:
         self._has_work = trio.Event()
         self._needs_log = trio.Event()
         self._failure = ""
+        self._cannot_wake = False
 
     def set_plan(self, plan: ServicePlan, node_count: int) -> None:
         """Follow what the kernel holds now."""
@@ -102,6 +105,7 @@ class TrafficMonitor:
         report = TrafficReport(
             tasks={task: meter.figures for task, meter in self._meters.items()},
             waiting={service: client for service, (client, _) in self._waiting.items()},
+            cannot_wake=self._cannot_wake,
         )
         self._sink.report_traffic(report, changed=changed)
 
@@ -144,14 +148,20 @@ class TrafficMonitor:
         await self._needs_log.wait()
         while True:
             try:
-                await self._source.watch_held_packets(self._on_client)
+                await self._source.watch_held_packets(self._on_client, self._on_listening)
             except ForwardingFailed as exc:
-                log.warning(
-                    "clients-not-noticed",
-                    reason=exc.message,
-                    consequence="connections through this node wake no service",
-                )
+                if not self._cannot_wake:
+                    log.warning(
+                        "clients-not-noticed", reason=exc.message, consequence="no service sleeps"
+                    )
+                    self._cannot_wake = True
+                    self._report(changed=True)
             await trio.sleep(LOG_RETRY)
+
+    def _on_listening(self) -> None:
+        if self._cannot_wake:
+            self._cannot_wake = False
+            self._report(changed=True)
 
     def _on_client(self, service_id: str, client: str) -> None:
         if service_id not in self._plan.frontends.held:

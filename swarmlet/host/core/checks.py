@@ -186,7 +186,7 @@ def _nft(case: CheckContext) -> CheckOutcome:
         fix = "update the kernel and nftables (Linux 5.10 and nft 0.9.8 are new enough)"
         return PROBLEM, f"nftables does not accept swarmlet's rules: {reason}", fix
     if reason := errors.get("log"):
-        summary = f"this node cannot update its rules while a service sleeps: nft log: {reason}"
+        summary = f"this node keeps all services from sleeping: nft log: {reason}"
         return WARNING, summary, _KERNEL_PARTS[case.facts.packager == packages.DNF]
     return OK, "nftables accepts swarmlet's rules", ""
 

@@ -53,11 +53,14 @@ def _nested(value: bytes, *path: int) -> bytes:
     return value
 
 
-async def watch_held_packets(notify: Callable[[str, str], Awaitable[None]]) -> None:
+async def watch_held_packets(
+    notify: Callable[[str, str], Awaitable[None]], on_listening: Callable[[], None]
+) -> None:
     """Pass on the service and the client of each logged packet. Raises ForwardingFailed."""
     with conntrack_socket(f"netfilter log group {LOG_GROUP}") as sock:
         request(sock, _LOG_CONFIG, _BIND + _COPY_IP_HEADER, resource=LOG_GROUP)
         sock.settimeout(0)
+        on_listening()
         while True:
             for message in parse_messages(b"".join(await read_datagrams(sock))):
                 attributes = dict(parse_attributes(message.body[4:]))

@@ -58,7 +58,8 @@ class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     ``accept_chain`` is the iptables chain where forwarded packets must be accepted, "" if none need
     be; ``guarded`` are other chains that may refuse packets: to this host, or from other nodes.
     ``ports`` are those of our bridges, ``gateways`` the bridges' own hardware addresses. Without a
-    ``tunnel`` this node cannot encrypt; ``no_tunnel`` says why.
+    ``tunnel`` this node cannot encrypt; ``no_tunnel`` says why. Without ``can_log`` its kernel
+    refuses the rule that logs the clients of a sleeping service.
     """
 
     has_address: bool = True
@@ -71,3 +72,4 @@ class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     gateways: frozenset[str] = frozenset()
     tunnel: LocalTunnel | None = None
     no_tunnel: str = ""
+    can_log: bool = True

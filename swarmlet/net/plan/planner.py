@@ -90,6 +90,9 @@ def build_plan(
     clients = tasks.frontends
     same_routes = frame is before.frame and tasks.routes is before.parts.whole.routes
     ip = traffic.with_meters(frame.ip, tasks.metered.values())
+    chains = clients.chains
+    if clients.held and not host.can_log:
+        chains = traffic.without_log(chains)
     return ForwardingPlan(
         links=(
             before.links
@@ -100,7 +103,7 @@ def build_plan(
             "ip": replace(
                 ip,
                 sets=ip.sets | sets.live_set(tasks.live) | sets.frontend_maps(clients),
-                chains=ip.chains | clients.chains,
+                chains=ip.chains | chains,
             ),
             "bridge": frame.bridge,
         },

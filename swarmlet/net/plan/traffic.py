@@ -4,12 +4,12 @@ A node counts for its own tasks, because all their packets pass its IP layer. Th
 elements of sets, so they come and go with the tasks.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.net.plan.constants import EMPTY, LOG_GROUP
+from swarmlet.net.plan.constants import EMPTY, LOG_GROUP, TABLE
 from swarmlet.net.plan.ruleset import NftChain, NftSet, NftTable
 
 
@@ -29,6 +29,13 @@ class MeteredService(NamedTuple):
     addresses: tuple[str, ...]
     serving: dict[str, tuple[str, ...]]
 
+
+_LOG: Final = f"limit rate 2/second log group {LOG_GROUP} snaplen 20 queue-threshold 1"
+
+#: A script that changes nothing, and fails if the kernel lacks a module that ``_LOG`` needs.
+LOG_PROBE: Final = (
+    f"table ip {TABLE}_probe {{ chain probe {{ {_LOG}; }}; }}\ndelete table ip {TABLE}_probe\n"
+)
 
 _CHAINS: Final = {
     "meter_requests": NftChain(
@@ -82,7 +89,14 @@ def holding_chain(service_id: str, *, published: bool) -> NftChain:
             "meta l4proto != { tcp, udp, sctp } return",
             "ip saddr . ip daddr != @pairs fib saddr type != local return",
         )
-    log = f'log prefix "{service_id}" group {LOG_GROUP} snaplen 20 queue-threshold 1'
     return NftChain(
-        (*exceptions, "tcp flags and syn == 0 return", f"limit rate 2/second {log}", "drop")
+        (*exceptions, "tcp flags and syn == 0 return", f'{_LOG} prefix "{service_id}"', "drop")
     )
+
+
+def without_log(chains: Mapping[str, NftChain]) -> dict[str, NftChain]:
+    """The chains for a kernel that cannot log. Clients still wait, but nobody hears of them."""
+    return {
+        name: NftChain(tuple(rule for rule in chain.rules if not rule.startswith(_LOG)))
+        for name, chain in chains.items()
+    }

@@ -110,10 +110,12 @@ class TrafficReport(SessionMessage, frozen=True, kw_only=True, tag="Traffic"):
     """The figures of all metered tasks that serve on this node. It replaces the report before.
 
     ``waiting`` has the address of one client for each service that has clients and no task.
+    ``cannot_wake``: the kernel does not tell this node of such clients.
     """
 
     tasks: dict[str, TaskTraffic] = {}
     waiting: dict[str, str] = {}
+    cannot_wake: bool = False
 
 
 # What a manager says.

@@ -29,7 +29,7 @@ def test_a_service_is_idle_only_if_all_its_tasks_are_known_to_be(view):
     assert table.idle_for(view, "web", 110) is None
     report(table, view, "b", idle=500)
     assert table.idle_for(view, "web", 110) == 40
-    table.old_nodes.add("c")
+    table.sleep_blockers["c"] = "it is old"
     assert table.idle_for(view, "web", 110) is None
     table.forget("c")
     report(table, view, "b", open=1)

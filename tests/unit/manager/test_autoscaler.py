@@ -12,7 +12,7 @@ from swarmlet.model.board import TaskUsage
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.prometheus import QueryFailed
 from swarmlet.model.traffic import TaskTraffic
-from swarmlet.rpc.core.messages import UsageRequest, UsageResponse
+from swarmlet.rpc.core.messages import TrafficReport, UsageRequest, UsageResponse
 from swarmlet.state.commands import (
     FORMAT,
     DeleteService,
@@ -69,7 +69,8 @@ async def leading(replicas, level=FORMAT, reads=FORMAT, **labels):
         report = TaskReport(f"t{slot}", TaskStatus(state=TaskState.RUNNING, at=NOW))
         await scene.proposer.propose(ReportTasks(node_id="w1", reports=(report,)))
     async with scene.running() as nursery:
-        nursery.start_soon(scene.answer, await scene.agent(nursery, reads=reads))
+        scene.worker = await scene.agent(nursery, reads=reads)
+        nursery.start_soon(scene.answer, scene.worker)
         nursery.start_soon(scene.autoscaler.run)
         await trio.sleep(1)
         yield scene
@@ -119,6 +120,17 @@ async def test_an_old_worker_keeps_a_service_awake(autojump_clock):
     async with leading(0, reads=5, min=0, max=1) as scene:
         await trio.sleep(10)
         assert scene.service.spec.replicas == 1
+
+
+async def test_a_node_that_cannot_log_keeps_a_service_awake_and_is_named(autojump_clock):
+    async with leading(0, min=0, max=1) as scene:
+        await scene.worker.say(TrafficReport(cannot_wake=True))
+        await trio.sleep(40)
+        assert scene.service.spec.replicas == 1
+        assert "node w1 cannot wake it" in scene.service.scaling.problem
+        await scene.worker.say(TrafficReport())
+        await trio.sleep(40)
+        assert scene.service.scaling.problem == ""
 
 
 async def test_nothing_is_proposed_before_all_managers_can_read_it(autojump_clock):

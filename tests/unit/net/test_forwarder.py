@@ -501,3 +501,15 @@ async def test_rules_of_before_stay_until_it_is_known_whom_they_are_about(
     await rig.forwarder.wait_applied()
     assert (trio.current_time() < OWNERS_WITHIN) == named
     assert (OWNER.mac in rig.nft.scripts[0]) == named
+
+
+async def test_a_kernel_that_cannot_log_gets_all_other_rules(rig, nursery, autojump_clock):
+    rig.nft.refuse = lambda script: " log " in script
+    await nursery.start(rig.forwarder.run)
+    asleep = {"s": replace(tables().services["s"], on_demand=True)}
+    rig.forwarder.set_tables(replace(tables(), services=asleep, tasks={}))
+    with trio.fail_after(LAST_RETRY):
+        await rig.forwarder.wait_applied()
+    assert rig.forwarder.plan.rules["ip"].chains["v_s_net1"].rules[-1] == "drop"
+    with pytest.raises(ForwardingFailed, match="it is broken"):
+        await rig.forwarder.watch_held_packets(print, print)

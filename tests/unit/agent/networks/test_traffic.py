@@ -22,6 +22,7 @@ class Node:
         self.open = self.reads = self.walks = 0
         self.notify = self.latest = None
         self.sent = []
+        self.has_log = True
         self.monitor = TrafficMonitor(self, self)
 
     async def counters(self):
@@ -34,7 +35,10 @@ class Node:
         self.walks += 1
         return {"a": ConnectionCounts(self.open)}
 
-    async def watch_held_packets(self, notify):
+    async def watch_held_packets(self, notify, on_listening):
+        if not self.has_log:
+            raise ForwardingFailed("nft", "No such file or directory")
+        on_listening()
         self.notify = notify
         await trio.sleep_forever()
 
@@ -110,3 +114,9 @@ async def test_a_client_waits_until_a_task_serves_or_it_gives_up(
     assert node.sent == [TrafficReport(waiting={"web": "10.0.0.8"})]
     await node.follow(plan, seconds)
     assert node.sent[-1].waiting == {}
+
+
+async def test_the_leader_hears_when_the_log_fails_and_when_it_works_again(node, autojump_clock):
+    for node.has_log in (False, True):
+        await node.follow(ASLEEP, 35)
+    assert node.sent == [TrafficReport(cannot_wake=True), TrafficReport()]
