@@ -482,6 +482,13 @@ def _part(
     is_published = service is not None and bool(service.ports)
     nexthops = next_hops(topology)
     answering = build_frontends(topology, service, running)
+    sealed = {
+        task.node
+        for task, addresses in attached
+        if encrypted and addresses.keys() & encrypted and (task.node != own_number or is_published)
+    }
+    if service and service.on_demand and encrypted & {a.network_id for a in service.attachments}:
+        sealed.add(own_number)  # or each wake-up would build the tunnels of all nodes again
     return ServicePlan(
         tasks=tuple(task.id for task in tasks),
         addresses={address: "" for _, addresses in attached for address in addresses.values()},
@@ -498,13 +505,7 @@ def _part(
             for network, address in addresses.items()
             if (nexthop := nexthops[network].get(task.node))
         },
-        sealed=frozenset(
-            task.node
-            for task, addresses in attached
-            if encrypted
-            and addresses.keys() & encrypted
-            and (task.node != own_number or is_published)
-        ),
+        sealed=frozenset(sealed),
         frontends=answering,
         metered=_metered(service, running, own_number),
         claims=sum(len(addresses) for _, addresses in attached) + len(answering.balanced),

@@ -513,3 +513,14 @@ async def test_a_kernel_that_cannot_log_gets_all_other_rules(rig, nursery, autoj
     assert rig.forwarder.plan.rules["ip"].chains["v_s_net1"].rules[-1] == "drop"
     with pytest.raises(ForwardingFailed, match="it is broken"):
         await rig.forwarder.watch_held_packets(print, print)
+
+
+@pytest.mark.parametrize(("number", "stay"), [(1, False), (2, True)])
+async def test_tunnels_stay_for_a_sleeping_service_that_needs_them(rig, nursery, number, stay):
+    await nursery.start(rig.forwarder.run)
+    rig.forwarder.set_tunnel(LocalTunnel(keys(1)), {keys(1).lanes[0]: "private"})
+    vip = Attachment(f"net{number}", f"10.{number}.9.9")
+    service = ServiceRecord(id="e", name="e", attachments=(vip,), on_demand=True)
+    rig.forwarder.set_tables(replace(encrypted(), services={"e": service}, tasks={}))
+    await rig.forwarder.wait_applied()
+    assert bool(rig.kernel.links.tunnels) == stay
