@@ -59,11 +59,13 @@ def edited_spec(
     seen, spec = requested.labels.get(CURRENT_LABEL), _without_current(requested)
     policy, before, wanted = scaling_policy(spec), service.spec.replicas, spec.replicas
     is_untouched = seen == str(wanted)
-    was_autoscaled = scaling_policy(service.spec) is not None
+    previous = scaling_policy(service.spec)
     if policy is None:
-        return spec.with_replicas(before) if is_untouched and was_autoscaled else spec, None
+        if previous and is_untouched:  # if it is asleep, no client could wake it any more
+            spec = spec.with_replicas(before or (previous.clamp(1) if previous.sleeps else 0))
+        return spec, None
     if seen is None or is_untouched:
-        return keep_replicas(service.spec, spec), service.scaling if was_autoscaled else None
+        return keep_replicas(service.spec, spec), service.scaling if previous else None
     if wanted and _allowed(policy, wanted) != wanted:
         bound = MIN if wanted < policy.minimum else MAX
         raise InvalidInput(

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.api.core.board import service_row
 from swarmlet.control.health import evaluate_health
-from swarmlet.control.scaling_edits import keep_replicas
+from swarmlet.control.scaling_edits import edited_spec, keep_replicas
 from swarmlet.model.objects import TaskState, UpdateState
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.resources.services import service_state
@@ -57,3 +57,13 @@ def test_the_next_task_waits_for_the_one_that_falls_asleep(world):
     assert [task.desired for task in world.store.active_tasks("web")] == [TaskState.READY]
     world.run()
     assert len(world.running()) == 1
+
+
+@pytest.mark.parametrize(
+    ("labels", "replicas"),
+    [({"min": 0, "max": 2}, 2), ({"min": 0, "rate": 5}, 1), ({"min": 1, "rate": 5}, 0)],
+)
+def test_without_its_labels_a_sleeping_service_wakes_and_a_stopped_one_does_not(labels, replicas):
+    service = autoscaled(0, **labels)
+    requested = replace(service.spec, labels={"swarmlet.scale.current": "0"})
+    assert edited_spec(service, requested, 0)[0].replicas == replicas
