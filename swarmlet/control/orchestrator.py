@@ -34,6 +34,7 @@ from swarmlet.control.slot_status import SlotCondition, SlotRank
 from swarmlet.model.objects import Task
 from swarmlet.model.placement import placement_policy
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volume_labels import is_managed
 from swarmlet.state.commands import AnyCommand, CreateTasks
 from swarmlet.state.placement import JobSlots
 from swarmlet.state.store import ChangeSet, SlotKey, StoreView
@@ -146,6 +147,9 @@ class _ReplicatedReconciler(ServiceReconciler):
             reversed(index.positions(SlotCondition.STARTING)),
             self._running_surplus(),
         )
+        if is_managed(self.service.spec):  # a slot's number may name its volume: leave no gaps
+            filled = map(index.positions, (SlotCondition.STARTING, SlotCondition.RUNNING))
+            order = chain(heapq.merge(*(reversed(part) for part in filled), reverse=True))
         surplus = list(islice(order, max(0, min(-missing, self.limit))))
         # A lost slot beyond the cutoff would be one too many when its node is back.
         retained = index.count(SlotCondition.LOST, self.cutoff)

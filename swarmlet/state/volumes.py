@@ -92,7 +92,9 @@ def affinity(view: StoreView, task: Task) -> VolumeAffinity:
     if not task.spec.container.mounts:
         return VolumeAffinity()
     if names := unlocated(view, task):
-        return VolumeAffinity(wait=f"waiting for all nodes to say who has volume {names[0]}")
+        return VolumeAffinity(
+            wait=f"asking all nodes for volume {names[0]} (see swarmlet volume ls)"
+        )
     groups = groups_of(view, task)
     for group in groups:
         if reason := unavailable_reason(view, group):

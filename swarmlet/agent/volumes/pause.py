@@ -57,6 +57,8 @@ class ContainerPauser:
         """
         async with self._lock:
             users = await self._engine.volume_users(names)
+            if any("starting)" in container.get("Status", "") for container in users):
+                raise FailedPrecondition("a container has not passed its first health check yet")
             writers = [
                 container["Id"]
                 for container in users

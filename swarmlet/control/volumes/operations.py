@@ -185,7 +185,8 @@ def succeed(
     if op.kind is Kind.RESTORE:
         if op.target != group.primary and (missing := set(group.names) - set(reply.names)):
             return fail(view, group, f"the backup lacks volume {min(missing)}", now)
-        op = replace(op, names=reply.names, data_at=reply.data_at)
+        fetched = tuple(name for name in group.names if name in reply.names)
+        op = replace(op, names=fetched, data_at=reply.data_at)
     if op.kind in {Kind.MOVE, Kind.RESTORE}:
         return write(enter(group, replace(op, phase=Phase.INSTALL, snapshot=op.attempt)))
     message = reply.message and f"{reply.message} on node {node_name(view, op.target)}"

@@ -160,6 +160,15 @@ class _Planner:
     def _is_in_use(self, node_id: str) -> bool:
         return any(is_placed(task) and task.node_id == node_id for task in self._tasks)
 
+    def _is_starting(self) -> bool:
+        """Such a task may have no volume yet, and a pause would end its start period."""
+        return any(
+            task.desired is TaskState.RUNNING
+            and TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING
+            and not self._has_passed(task.status.at, MAX_RETRY)
+            for task in self._tasks
+        )
+
     def _is_usable(self, copy: VolumeCopy) -> bool:
         node = self._view.node(copy.node_id)
         return node is not None and not settings.unsuitable_reason(self._view, self._group, node)
@@ -270,7 +279,7 @@ class _Planner:
         elif op.kind is Kind.MOVE:
             is_wanted = volumes.moves_with_drain(view, group) and not self._is_move_requested()
         else:
-            is_wanted = True
+            is_wanted = bool(op.attempt) or not self._is_starting()
         return None if is_wanted else write(replace(group, operation=None))
 
     def _interrupt_install(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
@@ -315,9 +324,7 @@ class _Planner:
         if not self._has_primary():
             return
         yield self._drain()
-        # An engine has no volume before the first container, and a pause ends a health check's
-        # start period.
-        if any(is_placed(t) and t.status.state < TaskState.RUNNING for t in self._tasks):
+        if self._is_starting():
             return
         yield self._protect()
         if not self._group.copies:

@@ -10,13 +10,11 @@ from swarmlet.model.volume_requests import NodeVolume
 def parse_volume(volume: Json) -> NodeVolume:
     """Options are left out, because they may hold passwords."""
     driver, options = volume.get("Driver") or "local", volume.get("Options") or {}
-    kind = options.get("type", "options") if options else ""
+    kind = (options.get("type") or "options").replace("none", "bind") if options else ""
     return NodeVolume(
         name=volume["Name"],
         driver=driver,
-        storage={"none": "bind", "": "bind" if options else ""}.get(kind, kind)
-        if driver == "local"
-        else driver,
+        storage=kind if driver == "local" else driver,
         labels=volume.get("Labels") or {},
         created_at=parse_instant(volume.get("CreatedAt") or ""),
     )

@@ -5,7 +5,7 @@ from swarmlet.control.service_notes import service_notes
 from swarmlet.control.volumes import operations, planner, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import service_labels, volume_labels
-from swarmlet.model.objects import NodeState
+from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.model.volume_requests import NodeVolume
 from swarmlet.state.commands import ChangeTasks, DeleteNode, TaskChange
@@ -96,6 +96,24 @@ def test_each_slot_finds_its_own_volume_after_scaling_to_zero():
         )
         world.rest()
     assert places(world) == [one, one, three]
+
+
+def test_scaling_down_removes_the_highest_slots():
+    world = deployed("d{{.Task.Slot}}", replicas=3, volumes_policy="stay")
+    move(world, "d2", places(world)[0])
+    world.service(with_volumes("web", "d{{.Task.Slot}}", replicas=2, volumes_policy="stay"))
+    world.rest()
+    assert [task.slot for task in world.wanted()] == [1, 2]
+
+
+def test_a_task_that_starts_is_not_paused_for_a_copy():
+    world = deployed(volumes_copies="2")
+    world.fates["app:1"] = TaskState.STARTING
+    move(world, "data", "n2")
+    assert world.group().copies == ()
+    world.fates.clear()
+    world.rest()
+    assert len(world.group().copies) == 1
 
 
 def test_a_drain_stops_what_stays_and_keeps_running_what_cannot_move_yet():
