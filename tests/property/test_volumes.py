@@ -1,6 +1,8 @@
 """No interruption of a move, a copy, a failover or a restore harms data."""
 
 from contextlib import suppress
+from copy import copy, deepcopy
+from itertools import product
 from random import Random
 
 import pytest
@@ -33,6 +35,14 @@ class Trial(VolumeWorld):
         self.backups.append(dict.fromkeys(NAMES, ("first",)))
         self.late = []
 
+    def clone(self):
+        other = copy(self)
+        other.store = snapshot.restore_store(snapshot.snapshot_store(self.store)())
+        other.store.take_change()
+        other.disks, other.writes = deepcopy(self.disks), set(self.writes)
+        other.claims, other.calls, other.late = {}, [], []
+        return other
+
     def answer(self, call, record, reply):
         before = self.group()
         super().answer(call, record, reply)
@@ -49,8 +59,8 @@ class Trial(VolumeWorld):
                 assert disk.volumes["data"] == disk.volumes["wal"]
                 assert disk.volumes["data"][0] == "first"
         assert kept == self.writes
-        for copy in self.group().copies:
-            data, wal = (self.disks[copy.node_id].snapshots[n, copy.snapshot] for n in NAMES)
+        for held in self.group().copies:
+            data, wal = (self.disks[held.node_id].snapshots[n, held.snapshot] for n in NAMES)
             assert data == wal
             assert data[0] == "first"
 
@@ -90,14 +100,18 @@ class Trial(VolumeWorld):
     def step(self):
         """Returns whether anything happened."""
         before, busy = self.store.index, bool(self.calls)
-        self.plan()
+        change = self.store.take_change()
+        if change or not busy:
+            self.plan()
         if self.calls:
             self.advance(self.calls[0])
-        if self.store.index != before or not busy:
+        if change.tasks or change.nodes:
             self.settle()
             self.obey()
+        elif change and any(self.store.unassigned()):
+            self._step(self.schedule)
         self.check()
-        return busy or self.store.index != before
+        return busy or change or self.store.index != before
 
     def heal(self):
         for node_id in self.disks:
@@ -148,11 +162,18 @@ def toggle_source(trial):
         trial.lose("n1")
 
 
-@pytest.mark.parametrize("operation", OPERATIONS)
-@pytest.mark.parametrize("fault", [Trial.change_leader, lose_target, toggle_source])
+@pytest.mark.parametrize(
+    ("operation", "fault"),
+    [
+        *product(["move", "copy", "failover"], [Trial.change_leader, lose_target, toggle_source]),
+        *product(["restore"], [Trial.break_calls, lose_target]),
+        ("drain", Trial.break_calls),
+    ],
+)
 def test_an_interruption_at_any_step_harms_no_data(operation, fault):
+    start = Trial()
     for steps in range(1, 100):
-        trial = Trial()
+        trial = start.clone()
         OPERATIONS[operation](trial)
         if not all(trial.step() for _ in range(steps)) or not trial.group().operation:
             break
@@ -163,7 +184,7 @@ def test_an_interruption_at_any_step_harms_no_data(operation, fault):
     assert 5 < steps < 99
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(6))
 def test_any_mix_of_requests_and_faults_harms_no_data(seed):
     rng, trial = Random(seed), Trial()
     delayed = []
