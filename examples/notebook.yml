@@ -13,6 +13,7 @@ services:
     deploy:
       placement: {constraints: [node.labels.notebook == true]}
       update_config: {order: stop-first}  # two tasks must never write at the same time
+      x-swarmlet: {volumes: {policy: stay}}
 
 volumes:
   notes:

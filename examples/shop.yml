@@ -43,13 +43,15 @@ services:
       - {source: users, target: /etc/httpd.conf}
     secrets: [db-password]
     volumes: ["data:/data"]
+    deploy:
+      x-swarmlet: {volumes: {policy: stay}}
 
 networks:
   front:
   back: {internal: true}  # without access to the outside, and without published ports
 
 volumes:
-  data:  # on the node where the database runs; notebook.yml shows how to choose that node
+  data:  # the database stays with it; database.yml adds copies and backups
 
 secrets:
   db-password: {environment: DB_PASSWORD}

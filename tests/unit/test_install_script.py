@@ -63,14 +63,14 @@ class Distribution(NamedTuple):
     offers: str
 
 
-DEBIAN = f"{COMMON} iproute2 conntrack docker.io"
+DEBIAN = f"{COMMON} iproute2 conntrack rsync restic docker.io"
 DEBIAN_12 = Distribution("apt-get", 11, f"{DEBIAN} python3.11-venv")
 DEBIAN_13 = Distribution("apt-get", 0, f"{DEBIAN} docker-cli python3.13-venv")
 UBUNTU_22 = Distribution("apt-get", 10, f"{DEBIAN} python3.10-venv python3.11-venv")
 UBUNTU_24 = Distribution("apt-get", 12, f"{DEBIAN} python3.12-venv")
 ROCKY_9 = Distribution(
     "dnf", 9, "nftables iptables-nft iproute conntrack-tools util-linux wireguard-tools "
-    "python3.11 python3.12"
+    "rsync python3.11 python3.12"
 )  # fmt: skip
 DOCKERS_OWN = "docker-ce docker-ce-cli containerd.io"
 

@@ -192,9 +192,11 @@ def _nft(case: CheckContext) -> CheckOutcome:
 
 
 def _volume_programs(case: CheckContext) -> CheckOutcome:
+    if case.facts.refused is None:
+        return None
     missing = [name for name in VOLUME_PROGRAMS if name in case.facts.missing]
     if not missing:
-        return None
+        return OK, "no program for volumes was found missing", ""
     detail = ", ".join(f"{name} (for {VOLUME_PROGRAMS[name]} of volumes)" for name in missing)
     return (
         WARNING,

@@ -36,7 +36,7 @@ def test_a_machine_that_is_well(api, cli):
         "ok       kernel         Linux 6.1.0, cgroup v2",
         "ok       programs       ip, nft, iptables are installed",
     ]
-    assert done.err == "23 checks, no problem. Nothing was changed.\n"
+    assert done.err == "24 checks, no problem. Nothing was changed.\n"
 
 
 def test_a_problem_has_its_way_out_below_it_and_ends_with_status_1(api, cli):
@@ -95,7 +95,7 @@ def test_a_fix_says_what_it_did_and_what_is_well_is_left_alone(api, cli, monkeyp
     assert done.err.splitlines() == [
         "ip-forward: it is on now",
         "clock: nothing to fix",
-        "23 checks, no problem.",
+        "24 checks, no problem.",
     ]
 
 

@@ -70,6 +70,7 @@ def test_of_a_machine_that_is_well_each_check_says_what_it_found():
     ("check", "result", "change"),
     [
         ("root", WARNING, {"root": False}),
+        ("volume-tools", WARNING, {"missing": ("restic",)}),
         ("kernel", PROBLEM, {"cgroups": 0}),
         ("kernel", WARNING, {"limits_memory": False}),
         ("programs", PROBLEM, {"missing": ("nft",), "refused": None}),
