@@ -101,22 +101,14 @@ class ImageRace:
 
     def _through_registry(self, name: str) -> tuple[float, float]:
         push = _timed(lambda: self._docker("m1", "push", f"{self._peer}/{name}"))
-        pulls = _timed(lambda: self._on_workers("pull", f"{self._peer}/{name}"))
+        pulls = self._pull(f"{self._peer}/{name}", "docker-registry")
         self._on_workers("rmi", f"{self._peer}/{name}")
         return push, pulls
 
     def _through_store(self, name: str) -> tuple[float, float]:
         before = self._sent()
         push = _timed(lambda: self._swarmlet("image", "push", name))
-        with ThreadPoolExecutor(1) as pool:
-            pulls = pool.submit(_timed, lambda: self._on_workers("pull", f"{STORE}/{name}"))
-            slowest = 0.0
-            while not pulls.done():
-                started = time.monotonic()
-                self._playground.client("m1").get("/swarm")
-                slowest = max(slowest, time.monotonic() - started)
-                time.sleep(0.2)
-        self.values["slowest answer of the leader meanwhile", "ms"].append(slowest * 1000)
+        pulls = self._pull(f"{STORE}/{name}", "store")
         first = self._sent()
         sent = [after - start for after, start in zip(first, before, strict=True)]
         self.values["share of the busiest sender", "%"].append(100 * max(sent) / sum(sent))
@@ -129,7 +121,19 @@ class ImageRace:
         self._swarmlet("image", "rm", name, f"{name}:2")
         for worker in self._workers:
             self._playground.client(worker).post("/swarmlet/images/sweep")
-        return push, pulls.result()
+        return push, pulls
+
+    def _pull(self, image: str, side: str) -> float:
+        with ThreadPoolExecutor(1) as pool:
+            pulls = pool.submit(_timed, lambda: self._on_workers("pull", image))
+            slowest = 0.0
+            while not pulls.done():
+                started = time.monotonic()
+                self._playground.client("m1").get("/swarm")
+                slowest = max(slowest, time.monotonic() - started)
+                time.sleep(0.2)
+        self.values[f"slowest answer of the leader, {side}", "ms"].append(slowest * 1000)
+        return pulls.result()
 
     def _build(self, name: str, changed: range) -> None:
         for layer in changed:

@@ -163,7 +163,7 @@ class ImageService:
         """Any local user can connect, so a connection without a login is closed soon."""
         token = trio.lowlevel.current_trio_token()
         login = base64.b64encode(f"{STORE_USER}:{self.password}".encode()).decode()
-        scope = trio.move_on_after(LOGIN_WITHIN)
+        scope = trio.CancelScope(deadline=trio.current_time() + LOGIN_WITHIN)
         if len(self._anonymous) >= MAX_ANONYMOUS:
             oldest = next(iter(self._anonymous))
             del self._anonymous[oldest]

@@ -65,7 +65,7 @@ class ImageArchive:
     def _read_image(self) -> None:
         if "index.json" in self._members:
             entries = manifests.parse_manifest(self._document("index.json")).manifests or ()
-            if len({entry.digest for entry in entries}) != 1:
+            if not entries or len({entry.digest for entry in entries}) != 1:
                 raise ValueError(f"it has {len(entries)} images")
             if entries[0].media_type in INDEX_TYPES or "manifest.json" not in self._members:
                 if self._add_manifest(entries[0]) is None:
