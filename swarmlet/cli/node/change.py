@@ -133,11 +133,12 @@ def lead(app: App, node: str) -> None:
 @pass_app
 def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
     """Move all tasks to other nodes, and run no new tasks on these nodes."""
+    limit = parse_timeout(timeout) if wait else None
 
     def drain_node(name: str) -> None:
         edit_node(app, name, _set("Availability", "drain"))
         if wait:
-            _wait_empty(app, name, parse_timeout(timeout))
+            _wait_empty(app, name, limit)
         app.out(f"Node {name} is {'empty' if wait else 'draining'}.")
 
     for_each_name(app, node, drain_node)
@@ -146,6 +147,18 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
 def _wait_empty(app: App, name: str, limit: float | None) -> None:
     node_id = resolve_node(app, name)["ID"]
     shown: set[str] = set()
+    poller, left, last_up = polling.RetryingPoller(app, app.note), 1, app.monotonic()
+
+    def require_up() -> None:
+        """A node that is down never reports the end of its tasks."""
+        nonlocal last_up
+        if resolve_node(app, node_id)["Status"]["State"] != "down":
+            last_up = app.monotonic()
+        elif app.monotonic() - last_up > polling.SILENCE:
+            raise DidNotConverge(
+                f"{name} is drained, but it is down and its tasks may still run there",
+                advice=f"start it again, or switch it off and run swarmlet node rm {name}",
+            )
 
     def live() -> int:
         node_tasks = tasks.fetch_tasks(app, encode_filters(node=[node_id]))
@@ -156,11 +169,19 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
             if line not in shown:
                 shown.add(line)
                 app.note(strip_control_chars(line))
+        if (count or moving) and limit is None:
+            require_up()
         return count or len(moving)
+
+    def last_known() -> int:
+        nonlocal left
+        if (count := poller.poll(live)) is not None:
+            left = count
+        return left
 
     polling.wait_until_gone(
         app,
-        live,
+        last_known,
         describe=lambda remaining: f"{name}: {polling.format_task_count(remaining)} still running",
         late=lambda remaining: DidNotConverge(
             f"{name} still runs {remaining} tasks", advice=f"swarmlet node ps {name}"

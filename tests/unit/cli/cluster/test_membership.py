@@ -232,6 +232,21 @@ def test_drain_can_wait_until_the_node_is_empty(cli, api):
     assert result.out == "Node wrk-1 is empty.\n"
 
 
+def test_drain_does_not_wait_for_ever_for_a_node_that_is_down(cli, api):
+    _node_routes(api, "wrk-1")
+    node = swarm.node("wrk-1")
+    api.on(f"GET /nodes/{node['ID']}", node | {"Status": {"State": "down"}})
+    api.on("GET /tasks", [swarm.task(swarm.service("web"), 1)])
+    result = cli("node", "drain", "--wait", "wrk-1")
+    assert result.status != 0
+    assert "wrk-1 is drained, but it is down" in result.err
+
+
+def test_a_wrong_timeout_drains_nothing(cli, api):
+    assert cli("node", "drain", "--wait", "--timeout=soon", "wrk-1").status == 2
+    assert not api.requests
+
+
 @pytest.mark.parametrize(
     "args", [["node", "ls"], ["node", "ps"], ["node", "inspect", "self"], ["join-token", "worker"]]
 )
