@@ -46,8 +46,8 @@ def decide(view: StoreView, nodes: Iterable[str], now: Instant) -> Decision:
         for task in _tasks_to_evict(view, node_id, now, templates):
             if not _drains_gradually(view, task):
                 changes.append(shut_down(task.id))
-            elif not task.is_leaving and not evictions.is_queued(task, EvictionReason.DRAIN):
-                notes.append(evictions.record(task, Eviction(reason=EvictionReason.DRAIN)))
+            elif eviction := _drain_eviction(task, now):
+                notes.append(evictions.record(task, eviction))
         given_up_at = _orphan_deadline(view, node_id)
         if given_up_at is None:
             continue
@@ -62,6 +62,16 @@ def decide(view: StoreView, nodes: Iterable[str], now: Instant) -> Decision:
                 TaskChange(id=task.id, status=orphaned) for task in _active_tasks(view, node_id)
             ]
     return build_decision(change_commands(changes) + evictions.annotation_commands(notes), wakeups)
+
+
+def _drain_eviction(task: Task, now: Instant) -> Eviction | None:
+    """The record of a drain, unless the task has it. A move of a rebalance becomes part of it."""
+    old, reason = task.eviction, EvictionReason.DRAIN
+    if old is None or not old.is_open:
+        return Eviction(reason=reason, since=now)
+    if old.reason is reason:
+        return None
+    return Eviction(reason=reason, since=now, state=old.state, successor=old.successor)
 
 
 def _drains_gradually(view: StoreView, task: Task) -> bool:

@@ -29,6 +29,13 @@ from swarmlet.state.store import StoreView
 #: last replica of a service, and for a service that the successor must run beside.
 RETRY_DELAY: Final = 5 * SECOND
 
+#: A drain stops a task after so many failed successors. The scheduler avoids a node after five.
+MAX_FAILURES: Final = 6
+
+#: A drain keeps to parallelism and delay for so long. At its deadline it waits for no successor.
+DRAIN_PACING: Final = 10 * 60 * SECOND
+DRAIN_DEADLINE: Final = 15 * 60 * SECOND
+
 #: Tasks that one decision writes to.
 _STEP: Final = 100
 
@@ -67,17 +74,20 @@ class Migrator:
     def decide(self) -> None:
         """Follow the moves that have started, then start as many as the parallelism allows."""
         tasks = self._view.open_evictions().get(self._service.id, {}).values()
-        busy = sum(self._follow(task) for task in tasks if task.is_leaving)
         queued = [task for task in tasks if not task.is_leaving]
+        queued.sort(key=lambda task: eviction_of(task).reason is not EvictionReason.DRAIN)
+        delay = self._policy.delay if queued else 0
+        busy = sum(self._follow(task, delay) for task in tasks if task.is_leaving)
         if self._has_failed and self._policy.failure_action != "continue":
             rest = (task for task in queued if evictions.is_queued(task, EvictionReason.REBALANCE))
             for task in rest:
                 self.cancel(task, "another move of its service failed")
             return
         for task in queued:
-            if 0 < self._policy.parallelism <= busy or len(self._notes) >= _STEP:
+            if len(self._notes) >= _STEP:
                 break
-            busy += self._start(task)
+            if not 0 < self._policy.parallelism <= busy or self._skips_queue(task):
+                busy += self._start(task)
         for node_id, successor in self._placed:
             self._nodes.loads[node_id].add_task(successor, -1)
         if busy or self._notes or self._expects_room:
@@ -115,9 +125,18 @@ class Migrator:
             return False
         return True
 
+    def _has_drained_for(self, task: Task, period: int) -> bool:
+        """Whether a drain has lasted so long. A new leader's clock may be a little behind."""
+        eviction = eviction_of(task)
+        return (
+            eviction.reason is EvictionReason.DRAIN
+            and evictions.is_drained(self._view, task)
+            and self._has_passed(Instant(eviction.since - period), 2 * period)
+        )
+
     # Moves that have started.
 
-    def _follow(self, task: Task) -> bool:
+    def _follow(self, task: Task, delay: int) -> bool:
         """Take a move further. Returns whether it counts for the parallelism."""
         successor = self._view.task(eviction_of(task).successor)
         if successor is not None and restart.ended_by_itself(successor):
@@ -131,11 +150,11 @@ class Migrator:
             self._stop(successor)
             self._fail(task, "the node of its successor is down")
         elif is_running(successor):
-            if self._has_passed(
-                successor.running_at, max(self._policy.delay, self._policy.monitor)
-            ):
+            if self._has_passed(successor.running_at, max(delay, self._policy.monitor)):
                 self._finish(task)
-            return not self._has_passed(successor.running_at, self._policy.delay)
+            return not self._has_passed(successor.running_at, delay)
+        elif task.is_active and self._has_drained_for(task, DRAIN_DEADLINE):
+            self._finish(task, f"{slot_name(task)} stops: its successor did not start in time")
         else:
             self._await_start(task, successor)
         return True
@@ -162,17 +181,30 @@ class Migrator:
                 self._stop(task)
 
     def _fail(self, task: Task, reason: str) -> None:
-        if eviction_of(task).reason is EvictionReason.REBALANCE:
+        eviction = eviction_of(task)
+        if eviction.reason is EvictionReason.REBALANCE:
             self._has_failed = True
             self.cancel(task, reason)
         elif task.is_active:
-            host = host_name(self._view, task.node_id)
-            message = f"{slot_name(task)} stays on {host} until a successor starts: {reason}"
-            self._notes.append(evictions.advance(task, EvictionState.QUEUED, message))
+            host, failures = host_name(self._view, task.node_id), eviction.failures + 1
+            message = (
+                f"{slot_name(task)} did not leave {host} "
+                f"(attempt {failures} of {MAX_FAILURES}): {reason}"
+            )
+            again = replace(
+                eviction, state=EvictionState.QUEUED, message=message, failures=failures
+            )
+            self._notes.append(evictions.record(task, again))
         else:
             self._finish(task)  # the restart policy has the slot now
 
     # Moves that wait for their turn.
+
+    def _skips_queue(self, task: Task) -> bool:
+        """Whether the drain of a task is overdue, or was called off."""
+        return eviction_of(task).reason is EvictionReason.DRAIN and (
+            not evictions.is_drained(self._view, task) or self._has_drained_for(task, DRAIN_PACING)
+        )
 
     def _start(self, task: Task) -> bool:
         """Start a move if that is possible now. Returns whether it counts for the parallelism."""
@@ -189,7 +221,14 @@ class Migrator:
         elif not eviction.message or self._has_passed(eviction.at, RETRY_DELAY):
             # An update may have started a successor already.
             starting = next((t.id for t in others if t.is_active and not is_running(t)), "")
-            self._begin(task, starting or self._create(task), "another node")
+            if eviction.failures < MAX_FAILURES:
+                self._begin(task, starting or self._create(task), "another node")
+            else:
+                # The task may hold a lock that its successor needs. The restart policy counts the
+                # failures, and might not fill the slot again.
+                self._finish(task, f"{slot_name(task)} stops: no successor starts while it runs")
+                if not starting:
+                    self._create(task, on_hold=True)
         return True
 
     def _start_at_target(self, task: Task, target: str) -> bool:
@@ -230,8 +269,8 @@ class Migrator:
             return "another task of its service has failed"
         return pin_reason(self._service)
 
-    def _create(self, task: Task) -> str:
-        desired = TaskState.RUNNING if self._policy.start_first else TaskState.READY
+    def _create(self, task: Task, *, on_hold: bool = False) -> str:
+        desired = TaskState.RUNNING if self._policy.start_first and not on_hold else TaskState.READY
         self._new.append(NewTask(id=self._new_id(), slot=task.slot, desired=desired))
         if task.usage is not None:
             self._inherited.append(TaskAnnotation(id=self._new[-1].id, usage=task.usage))

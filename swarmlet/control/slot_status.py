@@ -18,7 +18,7 @@ from swarmlet.control.filters import is_eligible
 from swarmlet.control.forwarding import is_serving
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
-from swarmlet.model.defaults import PROGRESS_GRACE, restart_policy
+from swarmlet.model.defaults import PROGRESS_GRACE, restart_policy, update_policy
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import TaskChange
@@ -277,7 +277,9 @@ class SlotEvaluator:
         self, slot: SlotStatus, task: Task, lost: Iterable[Task]
     ) -> Iterator[TaskChange]:
         """Release tasks that are held at READY; stop lost ones whose successor has settled."""
-        for candidate in filter(None, (task, slot.beside if self._terms.start_first else None)):
+        # A move follows the update settings, also after a rollback.
+        terms = update_policy(self._service.spec.update_config) if task.is_leaving else self._terms
+        for candidate in filter(None, (task, slot.beside if terms.start_first else None)):
             if (
                 candidate.desired is TaskState.READY
                 and self._is_due(slot, candidate.not_before)

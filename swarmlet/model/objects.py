@@ -130,7 +130,8 @@ class Eviction(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
     """The latest decision to take a task off its node.
 
     ``target`` is the node for its ``successor``; "" lets the scheduler choose. ``revision`` counts
-    the writes of this record, and ``at`` is the time of the last one.
+    the writes of this record, and ``at`` is the time of the last one. A drain began at ``since``,
+    and ``failures`` of its successors have failed.
     """
 
     reason: EvictionReason
@@ -140,6 +141,8 @@ class Eviction(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
     message: str = ""
     revision: int = 0
     at: Instant = Instant(0)
+    since: Instant = Instant(0)
+    failures: int = 0
 
     @property
     def is_open(self) -> bool:

@@ -3,10 +3,12 @@
 import pytest
 from swarmlet.clock import SECOND
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
-from swarmlet.model.specs import Placement, UpdateConfig
+from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 
 from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume
 from tests.fakes.world import a_job, a_node, a_service
+
+HOURLY = UpdateConfig(parallelism=1, order="start-first", delay=3600 * SECOND)
 
 
 def lopsided(replicas=4, **options):
@@ -121,15 +123,86 @@ def test_a_drain_keeps_a_task_and_tries_other_nodes_while_successors_fail():
     world = lopsided(1, update=START_FIRST, labels=policy(prefer="node.id==n1"))
     world.nodes(a_node("n2"))
     world.drain("n0")
-    for _ in range(5):
+    for attempt in range(1, 6):
         world.settle()
         (successor,) = (task for task in world.wanted() if task.node_id == "n1")
         world.report(successor.id, TaskState.REJECTED, err="no image")
         world.run()
-        assert "name-web.1 stays on host-n0 until a successor starts: no image" in world.notes()
+        assert (
+            f"name-web.1 did not leave host-n0 (attempt {attempt} of 6): no image" in world.notes()
+        )
         world.pass_time(5)
     world.finish_moves()
     assert world.places() == {"n2": 1}
+
+
+def test_a_drain_stops_a_task_whose_successors_cannot_start_beside_it():
+    world = lopsided(1, update=START_FIRST, restart=RestartPolicy(condition="none"))
+    world.drain("n0")
+    for _ in range(6):
+        world.settle()
+        assert world.places() == {"n0": 1}
+        (successor,) = (task for task in world.wanted() if task.node_id == "n1")
+        world.report(successor.id, TaskState.FAILED, err="locked")
+        world.settle()
+        world.pass_time(5)
+        world.elect()
+    world.settle()
+    assert [(task.node_id, task.desired) for task in world.wanted()] == [("n1", TaskState.READY)]
+    world.run()
+    assert world.places() == {"n1": 1}
+
+
+@pytest.mark.parametrize(("fate", "minutes"), [(TaskState.RUNNING, 10), (TaskState.PREPARING, 15)])
+def test_a_drain_ends_despite_a_long_delay_or_successors_that_hang(fate, minutes):
+    world = lopsided(update=HOURLY)
+    world.fates["app:1"], start = fate, world.now
+    world.ok(*world.plan().commands())
+    world.settle()
+    world.drain("n0")
+    world.run()
+    world.pass_time(-2)
+    world.elect()
+    world.run()
+    while world.places()["n0"] and world.now < start + 3600 * SECOND:
+        assert world.timers.wake_at is not None
+        world.now = world.timers.wake_at
+        world.run()
+    assert (world.now - start) // (60 * SECOND) == minutes
+    assert [task.node_id for task in world.wanted()] == ["n1"] * 4
+
+
+def test_the_last_move_of_a_rebalance_waits_for_no_delay():
+    world = lopsided(2, update=HOURLY)
+    world.ok(*world.plan().commands())
+    world.run()
+    world.pass_time(5)
+    world.run()
+    assert not world.store.open_evictions()
+
+
+def test_a_drain_goes_before_the_waiting_moves_of_a_rebalance():
+    world = PlacementWorld(2)
+    world.deploy(replicas=6, update=START_FIRST)
+    world.nodes(a_node("n2"))
+    world.ok(*world.plan().commands())
+    world.drain("n0")
+    world.settle()
+    assert [task.node_id for task in world.wanted() if task.is_leaving] == ["n0"]
+
+
+def test_a_move_stays_stop_first_after_a_start_first_rollback():
+    options = {"update": UpdateConfig(parallelism=1), "rollback": START_FIRST}
+    world = PlacementWorld(1)
+    world.deploy(replicas=1, **options)
+    world.update(a_service(replicas=1, image="app:2"))
+    world.finish()
+    world.roll_back()
+    world.finish()
+    world.nodes(a_node("n1"))
+    world.drain("n0")
+    world.settle()
+    assert [task.desired for task in world.store.tasks_on_node("n1")] == [TaskState.READY]
 
 
 def test_a_drain_empties_its_node_even_if_no_other_has_room():
