@@ -58,5 +58,6 @@ def test_a_task_preempts_another_with_an_event(cluster):
     cluster.create("shop", *whole_node, "--label=swarmlet.placement.priority=10")
     cluster.wait_running("shop", 1)
     message = "batch.1 (priority 0) is preempted on w1 by shop.1 (priority 10)"
-    assert message in cluster.docker("m1", "events", "--since=10m", "--until=0s").stdout
+    events = ("events", "--since=10m", "--until=0s")  # the client rounds down to a whole second
+    eventually(lambda: message in cluster.docker("m1", *events).stdout, "the event is listed")
     assert message in cluster.swarmlet("m1", "service", "why", "batch", check=False).stdout

@@ -192,9 +192,8 @@ def test_a_drain_goes_before_the_waiting_moves_of_a_rebalance():
 
 
 def test_a_move_stays_stop_first_after_a_start_first_rollback():
-    options = {"update": UpdateConfig(parallelism=1), "rollback": START_FIRST}
     world = PlacementWorld(1)
-    world.deploy(replicas=1, **options)
+    world.deploy(replicas=1, update=UpdateConfig(parallelism=1), rollback=START_FIRST)
     world.update(a_service(replicas=1, image="app:2"))
     world.finish()
     world.roll_back()
