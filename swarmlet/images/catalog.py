@@ -98,11 +98,12 @@ class ImageCatalog:
         readers = [n for n in self._readers.get(image.repository, ()) if n != node_id]
         self._readers[image.repository] = [node_id, *readers][:RECENT_READERS]
         peers = [peer for peer in await self.manager.addresses() if peer.id != node_id]
-        return messages.ImageLocation(
-            image,
-            tuple(peer for peer in peers if peer.id in image.holders),
-            tuple(peer for peer in peers if peer.id in readers and peer.id not in image.holders),
-        )
+        holders = [peer for peer in peers if peer.id in image.holders]
+        # The leader's processor and link carry all heartbeats, so it sends only if it has to.
+        leader = self.manager.member.leadership.leader
+        first = [peer for peer in holders if peer.id != leader] or holders
+        others = [p for p in peers if (p in holders or p.id in readers) and p not in first]
+        return messages.ImageLocation(image, tuple(first), tuple(others))
 
     # --- deleting -------------------------------------------------------------------------------
 

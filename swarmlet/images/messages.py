@@ -22,7 +22,7 @@ class LocateImage(ImageMessage, frozen=True, tag="LocateImage"):
 
 
 class ImageLocation(ImageMessage, frozen=True, tag="ImageLocation"):
-    """An image and its nodes. ``others`` have fetched it lately, and may have its blobs too."""
+    """An image and its nodes. ``others`` are asked last: the leader, and recent readers."""
 
     image: StoredImage
     holders: tuple[Peer, ...]

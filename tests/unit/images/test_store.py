@@ -55,6 +55,7 @@ class Rig:
     def __init__(self, root, nursery):
         self.root, self.nursery = root, nursery
         self.replica, self.leader, self.proposer = Replica(), object(), self
+        self.member = SimpleNamespace(leadership=SimpleNamespace(leader="m1"))
         self.barrier = AsyncMock()
         self.view = self.replica.view
         self.view.format = commands.FORMAT
@@ -168,6 +169,17 @@ async def test_a_push_ends_when_its_copies_are_on_disk_and_sends_only_new_layers
     await rig.push(LAYER, b"new", tag="2")
     after = sum(node.transfers.received for node in rig.nodes.values())
     assert after - before == 2 * sum(map(len, image_blobs(LAYER, b"new")[1:]))
+
+
+async def test_the_leader_sends_only_if_no_other_holder_does(rig):
+    rig.set(copies="2")
+    await rig.push(LAYER)
+    _, holder = rig.view.images.find("app", "1").holders
+    first, second = sorted({*NODES} - {"m1", holder})
+    location = await rig.nodes[first].ask(messages.LocateImage("app", "1"))
+    assert [peer.id for peer in location.holders] == [holder]
+    del rig.nodes[holder]
+    assert (await rig.http(second, "GET", BLOB)).body == LAYER
 
 
 async def test_a_push_warns_if_too_few_nodes_take_a_copy(rig):
