@@ -28,7 +28,10 @@ TIMEOUT: Final = 300.0
 
 _NODE_SUBNET: Final = "10.77.32.0/19"
 
+#: Nodes that share a process read far slower than real ones, and the leader's kernel drops a peer
+#: whose window stays closed for 3 s. So their buffers hold the first messages of a session.
 _SWITCH: Final = f"""
+echo 4096 1048576 6291456 > /proc/sys/net/ipv4/tcp_rmem
 ip link set lo up
 ip link add br0 address 02:00:00:00:00:10 type bridge
 ip addr add 10.77.0.10/24 dev br0
