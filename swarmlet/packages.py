@@ -32,4 +32,6 @@ def detect_package_manager() -> str:
 def install_command(programs: Iterable[str], package_manager: str) -> str:
     """The command that installs these programs with a package manager."""
     names = dict.fromkeys(_PACKAGES[program][package_manager == DNF] for program in programs)
-    return f"sudo {package_manager} install {' '.join(names)}"
+    needs_epel = package_manager == DNF and "restic" in names
+    first = "sudo dnf install epel-release && " if needs_epel else ""
+    return f"{first}sudo {package_manager} install {' '.join(names)}"

@@ -239,3 +239,14 @@ def test_only_root_installs_packages(tmp_path):
     assert done.returncode == 1
     assert "packages are missing: python3.11-venv" in done.stderr
     assert "sudo " in done.stderr
+
+
+@pytest.mark.parametrize("is_offered", [False, True])
+def test_the_programs_for_volumes_are_optional(tmp_path, is_offered):
+    offers = DEBIAN_12.offers if is_offered else DEBIAN_12.offers.replace("restic", "")
+    machine = Machine(tmp_path, DEBIAN_12._replace(offers=offers))
+    done = machine.install()
+    assert done.returncode == 0, done.stderr
+    assert "rsync" in machine.installed
+    assert ("restic" in machine.installed) is is_offered
+    assert ("restic is not installed" in done.stdout) is not is_offered
