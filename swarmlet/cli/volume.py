@@ -108,7 +108,7 @@ def inspect(app: App, volumes: tuple[str, ...], style: str) -> None:
 @click.command(epilog=example("swarmlet volume rm shop_data"))
 @_NAMES
 @click.option("--node", default="", type=NODE, help="The node, if several have such a volume.")
-@click.option("-f", "--force", is_flag=True, help="Give up the data on nodes that are down.")
+@click.option("-f", "--force", is_flag=True, help="Also if a service mounts it or a node is down.")
 @YES
 @pass_app
 def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool) -> None:

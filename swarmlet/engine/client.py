@@ -210,6 +210,7 @@ class Engine:
     async def remove_volume(self, name: str) -> None:
         """Remove a volume with its data. One that is gone is fine."""
         with contextlib.suppress(NotFound):
+            await self.volume(name)  # else Podman removes one whose name begins like this
             await self.http.call(EngineRequest("DELETE", f"/volumes/{name}", read_timeout=FOREVER))
 
     async def unpause(self, container: str) -> None:

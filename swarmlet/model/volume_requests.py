@@ -117,6 +117,8 @@ class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     labels: dict[str, str] = {}
     created_at: Instant = Instant(0)
     is_snapshot: bool = False
+    #: The complete snapshots, and when each was completed.
+    snapshots: dict[int, Instant] = {}
     size: int | None = None
     modified_at: Instant = Instant(0)
 

@@ -380,7 +380,7 @@ async def require_volumes(engine: Engine, task: Assignment, protected: Collectio
         except NotFound:
             raise PreparationFailed(
                 f"volume {name} was removed, but not by swarmlet; start from a copy (swarmlet "
-                "volume move --from), from a backup (volume restore), or empty (volume rm)"
+                "volume move --from), from a backup (volume restore), or empty (volume rm -f)"
             ) from None
 
 

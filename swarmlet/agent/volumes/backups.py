@@ -87,6 +87,11 @@ class _Repository:
         summary = output.strip().rpartition(b"\n")[2]
         return msgspec.json.decode(summary, type=_ResticSummary).snapshot_id
 
+    async def restore(self, ident: str, folder: Path) -> None:
+        """Write the files of a snapshot into a folder."""
+        argv = ("restic", "restore", "--verify", "--no-lock", ident, f"--target={folder}")
+        await files.run_with_reserve(folder, *argv, env=self._env)
+
 
 class VolumeBackups:
     """The backups of one node. Methods raise SwarmletError or OSError."""
@@ -127,15 +132,16 @@ class VolumeBackups:
         await partial.unlink(missing_ok=True)
         await partial.touch(durable.OWNER_ONLY, exist_ok=False)
         argv = (*_TAR, "--create", "--sparse", f"--file={partial}", *_relative(folders))
+        target, cwd = Path(path.parent), folders[0].parents[1]
         try:
             if request.backup.pause:
                 async with self._pauser.paused(request.names, request.max_pause):
                     scans = {folder: await files.scan(folder) for folder in folders}
-                    await files.run(*argv, cwd=folders[0].parents[1])
+                    await files.run_with_reserve(target, *argv, cwd=cwd)
                     for folder, scan in scans.items():
                         await files.require_unchanged(folder, scan)
             else:
-                await files.run(*argv, cwd=folders[0].parents[1], allowed=[1])  # files changed
+                await files.run_with_reserve(target, *argv, cwd=cwd, allowed=[1])  # files changed
             await files.run("sync", str(partial))
             await partial.rename(path)
             await files.run("sync", str(path.parent))
@@ -217,7 +223,8 @@ class VolumeBackups:
         """Returns the time of the backup."""
         spec, name = request.backup, request.names[0]
         if is_archive(spec.repository):
-            await files.run(*_TAR, "--extract", f"--file={spec.repository}", cwd=folder)
+            argv = (*_TAR, "--extract", f"--file={spec.repository}")
+            await files.run_with_reserve(folder, *argv, cwd=folder)
             return Instant((await trio.Path(spec.repository).stat()).st_mtime_ns)
         repository = await self._repository(request)
         snapshots = await repository.snapshots(f"volume:{name}")
@@ -225,9 +232,7 @@ class VolumeBackups:
         if not matches:
             known = ", ".join(f"{s.id[:8]} ({s.time[:16]})" for s in snapshots[-10:]) or "none"
             raise NotFound(f"there is no such backup of volume {name}; the latest are: {known}")
-        await repository.run(
-            "restore", "--verify", "--no-lock", matches[-1].id, f"--target={folder}"
-        )
+        await repository.restore(matches[-1].id, folder)
         return parse_instant(matches[-1].time)
 
 

@@ -14,9 +14,16 @@ import trio
 
 from swarmlet import packages
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.sizes import format_bytes
 
 #: A file that changed less than so many nanoseconds ago may change again with the same ctime.
 SETTLE_TIME: Final = 1_100_000_000
+
+#: Bytes that a transfer leaves free on the target, whose tasks and Raft log need the disk too.
+RESERVE: Final = 256 << 20
+
+#: Seconds between two looks at a disk that is being filled.
+_SPACE_CHECK: Final = 0.05
 
 _MAX_ERROR: Final = 400
 
@@ -96,6 +103,36 @@ async def run(*argv: str | Path, allowed: Collection[int] = (), **options: Any) 
         said = " ".join(done.stderr.decode(errors="replace").split())[:_MAX_ERROR]
         raise FailedPrecondition(f"{argv[0]} ended with status {done.returncode}: {said}")
     return done.stdout
+
+
+async def free_space(folder: Path) -> int:
+    """The bytes that are free on the disk of a folder."""
+    return (await trio.to_thread.run_sync(shutil.disk_usage, folder)).free
+
+
+async def run_with_reserve(folder: Path, *argv: str | Path, **options: Any) -> None:  # noqa: ANN401 - those of run
+    """Run a program that writes to a folder, and end it before the disk is full."""
+    failure: Exception | None = FailedPrecondition(
+        f"it would leave less than {format_bytes(RESERVE)} free in {folder}"
+    )
+
+    async def watch(scope: trio.CancelScope) -> None:
+        with suppress(OSError):  # the program reports it
+            while await free_space(folder) >= RESERVE:  # noqa: ASYNC110 - the kernel has no event
+                await trio.sleep(_SPACE_CHECK)
+            scope.cancel()
+
+    if await free_space(folder) >= RESERVE:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch, nursery.cancel_scope)
+            try:
+                await run(*argv, **options)
+                failure = None
+            except (FailedPrecondition, OSError) as exc:
+                failure = exc
+            nursery.cancel_scope.cancel()
+    if failure:
+        raise failure
 
 
 async def flush(path: Path) -> None:

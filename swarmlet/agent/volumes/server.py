@@ -51,7 +51,7 @@ class VolumeServer:
         self._is_manager = is_manager
         self._pull = pull
         self.pauser = ContainerPauser(engine, ledger)
-        self._storage = VolumeStorage(engine)
+        self._storage = VolumeStorage(engine, ledger)
         self._receiver = VolumeReceiver(self._storage)
         self._sender = VolumeSender(self._storage, self.pauser, dial)
         self._backups = VolumeBackups(engine, self._storage, self.pauser)
@@ -153,7 +153,6 @@ class VolumeServer:
                     return await self._backups.fetch(request)
                 case _:
                     asides = await self._change(request)
-            self._ledger.protected.update(asides)
             await self._ledger.save()
         if asides:
             log.warning("volume-data-set-aside", volumes=asides)

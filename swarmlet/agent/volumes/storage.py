@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from swarmlet import durable
 from swarmlet.agent.volumes import files
+from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.clock import Instant
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
@@ -35,7 +36,8 @@ _LAST_INSTANT: Final = 2**63 - 1
 class VolumeStorage:
     """The volumes and snapshots of one node. Methods raise SwarmletError or OSError."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, ledger: VolumeLedger) -> None:
+        self._ledger = ledger
         self._engine = engine
         self._root: Path | None = None
 
@@ -93,6 +95,8 @@ class VolumeStorage:
         while await self.find(aside):
             aside = f"{stem}-{next(numbers)}"
         await self._engine.create_volume(aside, {ASIDE_LABEL: name})
+        self._ledger.protected.add(aside)
+        await self._ledger.save()
         await _rename(folder, await self.folder(aside))
         await trio.Path(folder).mkdir()
         return aside
@@ -101,9 +105,11 @@ class VolumeStorage:
         """The volumes and snapshots of one name, or of all ("")."""
         found = [(parse_volume(v), Path(v["Mountpoint"])) for v in await self._engine.volumes()]
         for folder in await _entries(await self.root()):
-            has_data = [await trio.Path(path, "data").is_dir() for path in await _entries(folder)]
-            if any(has_data) and not folder.name.startswith("."):
-                found.append((NodeVolume(name=folder.name, is_snapshot=True), folder))
+            paths = [p for p in await _entries(folder) if await trio.Path(p, "data").is_dir()]
+            if paths and not folder.name.startswith("."):
+                times = await _completion_times(paths)
+                volume = NodeVolume(name=folder.name, is_snapshot=True, snapshots=times)
+                found.append((volume, folder))
         volumes: list[NodeVolume] = []
         for volume, folder in found:
             if name in {"", volume.name} and volume.name != SNAPSHOTS:
@@ -193,6 +199,15 @@ async def _entries(folder: Path) -> list[Path]:
         return await trio.to_thread.run_sync(lambda: list(folder.iterdir()))
     except (FileNotFoundError, NotADirectoryError):
         return []
+
+
+async def _completion_times(snapshots: list[Path]) -> dict[int, Instant]:
+    times: dict[int, Instant] = {}
+    for path in (path for path in snapshots if path.name.isdecimal()):
+        with suppress(FileNotFoundError):
+            status = await trio.Path(path, "labels.json").stat()
+            times[int(path.name)] = Instant(status.st_mtime_ns)
+    return times
 
 
 async def _rename(source: Path, target: Path) -> None:

@@ -7,7 +7,6 @@ leaves the last complete snapshot as it is.
 
 import os
 import secrets
-import shutil
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext, suppress
@@ -26,9 +25,6 @@ from swarmlet.model.volume_requests import ReceiveVolumes, SendVolumes, VolumeNa
 from swarmlet.rpc import bulk
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.rpc.volumes import DATA_PURPOSE, BulkDialer, exchange
-
-#: Bytes that a transfer leaves free on the target, whose tasks and Raft log need the disk too.
-RESERVE: Final = 256 << 20
 
 #: Passes beside running tasks: at most so many, until one takes less than so many seconds.
 _LIVE_PASSES: Final = 3
@@ -116,10 +112,10 @@ class VolumeReceiver:
         name, lineage = step.name, self._lineages[step.name]
         folder = await self._storage.data(name)
         if step.action == "rsync":
-            free = (await trio.to_thread.run_sync(shutil.disk_usage, folder)).free
-            if step.size + RESERVE > free:
+            free = await files.free_space(folder)
+            if step.size + files.RESERVE > free:
                 await self._discard(name)
-                needed = format_bytes(step.size + RESERVE)
+                needed = format_bytes(step.size + files.RESERVE)
                 raise FailedPrecondition(
                     f"its disk has {format_bytes(free)} free and needs {needed}"
                 )
@@ -140,7 +136,7 @@ class VolumeReceiver:
         env = {**os.environ, "SNAPSHOT": str(folder)}
         with suppress(FailedPrecondition):
             await _run_on(stream, lambda fd: files.run(*argv, stdin=fd, stdout=fd, env=env))
-        if (await trio.to_thread.run_sync(shutil.disk_usage, folder)).free < RESERVE // 2:
+        if await files.free_space(folder) < files.RESERVE // 2:
             await self._discard(name)
 
     async def _discard(self, name: str) -> None:

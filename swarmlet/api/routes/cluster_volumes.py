@@ -124,6 +124,9 @@ def _entry(view: StoreView, node_id: str, volume: NodeVolume) -> Json:
     if volume.is_snapshot:
         copy = next((c for c in group.copies if c.node_id == node_id), None) if group else None
         role, data_at = ("copy", copy.data_at) if copy else ("partial", data_at)
+        if volume.snapshots and group and not copy and planner.is_lost(view, group.primary):
+            role, data_at = "copy", volume.snapshots[max(volume.snapshots)]
+            status = "used only by volume move --from"
     elif volume.storage:
         role = volume.storage
     elif group and group.primary == node_id:
@@ -285,6 +288,11 @@ async def remove_volume(call: ApiCall) -> ApiResponse:
     chosen = find_node(view, call.query["node"]).id if call.query.get("node") else ""
     group = view.volumes.get(name)
     if group and group.primary and chosen in {"", group.primary}:
+        if chosen and group.copies:
+            raise FailedPrecondition(
+                f"the copies of volume {name} on other nodes would be removed too",
+                advice="leave out --node if you want that; swarmlet volume move keeps the data",
+            )
         await remove_managed(call, group, name, force=call.flag("force"))
         return ApiResponse(status=204)
     survey = await call.backend.volume_client().survey(name)
@@ -306,9 +314,9 @@ async def remove_volume(call: ApiCall) -> ApiResponse:
 
 
 async def remove_managed(call: ApiCall, group: VolumeGroup, name: str, *, force: bool) -> None:
-    """Remove a volume of a group with its copies. ``force`` passes over nodes that are down."""
+    """Remove a volume of a group with its copies. ``force``: despite services and lost nodes."""
     backend, view = call.backend, call.backend.view()
-    user_requests.require_unused(view, name)
+    user_requests.require_unused(view, name, force=force)
     others = {copy.node_id for copy in group.copies} | {stale.node_id for stale in group.stale}
     nodes = [group.primary, *sorted(others - {group.primary})]
     lost = [node_id for node_id in nodes if planner.is_lost(view, node_id)]

@@ -19,6 +19,7 @@ from swarmlet.errors import FailedPrecondition, NotSupported, SwarmletError
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, NodeState
+from swarmlet.model.volume_requests import ASIDE_LABEL
 
 # --- volumes ------------------------------------------------------------------------------------
 
@@ -99,6 +100,7 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
         for volume in disk.volumes or ()
         if (include_named or _ANONYMOUS.fullmatch(volume.name))
         and volume.name not in protected
+        and ASIDE_LABEL not in (volume.labels or {})
         and volume.driver == "local"
         and not volume.options
         and volume.usage_data is not None

@@ -59,6 +59,11 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
         return
     place = f"on node {volumes.node_name(view, group.primary)}" if group.primary else "no data yet"
     yield volumes.unavailable_reason(view, group).removeprefix(f"{group.title} ") or place
+    if group.primary and view.node(group.primary) is None:
+        yield (
+            "to use data that swarmlet volume ls shows: "
+            f"swarmlet volume move {group.id} NODE --from NODE"
+        )
     if line := progress(view, group):
         yield line
     yield from _copy_lines(view, group)

@@ -184,7 +184,22 @@ class _Planner:
             scheduled_at = self._now
         owners = settings.current_owners(self._view, group)
         updated = replace(group, owners=owners, scheduled_at=scheduled_at)
+        if owners and not group.owners:
+            updated = self._with_other_data(updated)
         return None if updated == group else write(updated)
+
+    def _with_other_data(self, group: VolumeGroup) -> VolumeGroup:
+        """Tasks may have written on other nodes while their policy was ``none``."""
+        known = {group.primary, *(stale.node_id for stale in group.stale if stale.volumes)}
+        others = {
+            task.node_id for task in self._tasks if task.is_active and is_placed(task)
+        } - known
+        if not others or not group.primary or group.operation:
+            return group
+        candidates = tuple(sorted({group.primary, *others}))
+        for copy in group.copies:
+            group = operations.with_stale(group, StaleData(copy.node_id))
+        return replace(group, primary="", candidates=candidates, copies=(), protected=False)
 
     def _neighbours(self) -> Iterator[VolumeGroup]:
         """Other groups on the same node that a task mounts beside this one."""
@@ -283,13 +298,15 @@ class _Planner:
         return None if is_wanted else write(replace(group, operation=None))
 
     def _interrupt_install(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
-        """An install is given up only for other data."""
+        """An install is given up only for other data, or when its node was removed."""
         view, group = self._view, self._group
         if is_lost(view, op.target) and not op.failed:
             return operations.fail(view, group, "the node is down", self._now)
         if op.kind is Kind.FAILOVER and not op.request_id and self._has_primary():
             event = f"node {volumes.node_name(view, group.primary)} is back; no failover"
             return write(replace(group, operation=None), event)
+        if view.node(op.target) is None:
+            return write(replace(group, operation=None))
         if op.failed and not op.attempt:
             is_restored = group.requested and group.requested.kind is Kind.RESTORE
             if self._has_primary() or is_restored or self._failover():

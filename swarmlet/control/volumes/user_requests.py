@@ -14,8 +14,10 @@ from swarmlet.model.volumes import (
     BackupSpec,
     OperationPhase,
     StaleData,
+    VolumeCopy,
     VolumeGroup,
     VolumeOperation,
+    slot_volumes,
 )
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.state.commands import AnyCommand, ReplaceVolumeGroups
@@ -48,15 +50,26 @@ def move(
 def with_found_data(
     view: StoreView, group: VolumeGroup, node_id: str, listed: Iterable[NodeVolume]
 ) -> VolumeGroup:
-    """Let a node's own volumes stand in for a lost primary: that machine may have joined anew."""
-    names = {volume.name for volume in listed if not (volume.is_snapshot or volume.storage)}
-    is_lost = group.primary and planner.is_lost(view, group.primary) and not group.operation
-    has_copy = any(copy.node_id == node_id for copy in group.copies)
-    if not is_lost or has_copy or not names.issuperset(group.names):
+    """Let a node's own data stand in for a lost primary: that machine may have joined anew."""
+    holders = group.candidates or (group.primary,)
+    if group.operation or not all(ident and planner.is_lost(view, ident) for ident in holders):
         return group
-    if any(stale.node_id == node_id and stale.volumes for stale in group.stale):
-        return group  # they may be half installed, or about to be set aside
-    return replace(group, candidates=(group.primary, node_id), incomplete=False, protected=False)
+    if any(copy.node_id == node_id for copy in group.copies):
+        return group
+    own = [volume for volume in listed if volume.name in group.names and not volume.storage]
+    # Stale volumes may be half installed, or about to be set aside.
+    is_stale = any(stale.node_id == node_id and stale.volumes for stale in group.stale)
+    if not is_stale and sum(not volume.is_snapshot for volume in own) == len(group.names):
+        return replace(group, candidates=(*holders, node_id), incomplete=False, protected=False)
+    copies = [
+        VolumeCopy(node_id, group.names, number, completed_at)
+        for volume in own
+        for number, completed_at in volume.snapshots.items()
+        if sum(number in other.snapshots for other in own) == len(group.names)
+    ]
+    if not copies:
+        return group
+    return replace(group, copies=(*group.copies, max(copies, key=lambda copy: copy.snapshot)))
 
 
 def _fail_over(
@@ -91,7 +104,7 @@ def back_up(
 def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
     """Ask for a restore; without a target, on the primary. Raises FailedPrecondition."""
     _require_idle(group, replaces=Kind.MOVE)
-    if group.candidates:
+    if any(map(view.node, group.candidates)):
         raise FailedPrecondition(unavailable_reason(view, group))
     target = view.node(op.target or group.primary)
     if target is None or planner.is_lost(view, target.id):
@@ -116,8 +129,11 @@ def cancel(group: VolumeGroup) -> VolumeGroup:
     return replace(group, requested=None, results=results)
 
 
-def require_unused(view: StoreView, name: str) -> None:
-    """Refuse to remove the cluster's volume while it is needed. Raises FailedPrecondition."""
+def require_unused(view: StoreView, name: str, *, force: bool) -> None:
+    """Refuse to remove the cluster's volume while it is needed. Raises FailedPrecondition.
+
+    Without ``force``, that includes services that wait, sleep or are stopped for a move.
+    """
     if (group := view.volumes.get(name)) and not group.shared:
         _require_idle(group, replaces=Kind.MOVE)
     for task in tasks_of(view, name):
@@ -125,6 +141,14 @@ def require_unused(view: StoreView, name: str) -> None:
             raise FailedPrecondition(
                 f"volume {name} is in use by service {task.service_name}",
                 advice="remove the service or scale it to 0, and wait until its tasks have stopped",
+            )
+    slots = [(task.service_id, task.number) for task in tasks_of(view, name) if task.is_active]
+    for service_id, number in () if force else (*slots, *(group.owners if group else ())):
+        spec = service.spec if (service := view.service(service_id)) else None
+        if spec and name in slot_volumes(spec.task_template, service_id, spec.name, number):
+            raise FailedPrecondition(
+                f"volume {name} belongs to service {spec.name}",
+                advice="remove the service, or use --force: its next task starts empty",
             )
 
 

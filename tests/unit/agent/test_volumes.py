@@ -9,9 +9,10 @@ from unittest import mock
 
 import pytest
 import trio
-from swarmlet.agent.volumes import files, storage, transfer
+from swarmlet.agent.volumes import files, storage
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.server import VolumeServer
+from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import parse_container
 from swarmlet.engine.core.volumes import mask_passwords
 from swarmlet.errors import FailedPrecondition, NotFound
@@ -195,7 +196,7 @@ async def test_the_source_of_a_move_goes_only_if_all_of_it_moved(pair, written_s
 
 
 async def test_a_full_disk_another_sender_and_an_old_attempt_are_refused(pair, monkeypatch):
-    monkeypatch.setattr(transfer, "RESERVE", 1 << 60)
+    monkeypatch.setattr(files, "RESERVE", 1 << 60)
     with pytest.raises(FailedPrecondition, match="free and needs"):
         await pair.send(1, final=False)
     assert not pair.snapshot("incoming").exists()
@@ -228,6 +229,21 @@ async def test_an_install_that_crashed_is_finished_and_keeps_what_was_there(pair
     await server_of(pair.source).handle(install)
     texts = [path.read_text() for path in sorted(pair.source.root.glob("volumes/*/_data/file"))]
     assert texts == ["one", "two"]
+    assert VolumeLedger(pair.source.root / "volumes.json").protected == set(pair.source.labels)
+
+
+async def test_a_program_is_ended_before_it_fills_the_disk(tmp_path, monkeypatch):
+    free = mock.AsyncMock(side_effect=[files.RESERVE, files.RESERVE, files.RESERVE - 1])
+    monkeypatch.setattr(files, "free_space", free)
+    with pytest.raises(FailedPrecondition, match="less than 256MiB free"):
+        await files.run_with_reserve(tmp_path, "sleep", "30")
+
+
+async def test_no_engine_is_asked_to_remove_a_missing_volume():
+    """Podman would remove ``data-aside-1`` in its place."""
+    engine = mock.AsyncMock(**{"volume.side_effect": NotFound("data")})
+    await Engine.remove_volume(engine, "data")
+    engine.http.call.assert_not_called()
 
 
 async def test_a_pause_ends_at_its_limit_and_after_a_restart(tmp_path_factory, nursery):

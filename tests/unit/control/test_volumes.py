@@ -1,6 +1,7 @@
 """Where tasks with local volumes run, and what the leader does with the volumes."""
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.volumes import operations, planner, user_requests
 from swarmlet.errors import FailedPrecondition
@@ -166,6 +167,61 @@ def test_a_machine_that_joined_anew_brings_its_data_back():
     assert places(world) == ["n2"]
 
 
+def test_a_copy_that_the_cluster_has_forgotten_takes_over_if_it_is_complete():
+    world = deployed("data", "wal", volumes_policy="stay")
+    world.ok(DeleteNode(id="n1", expect=world.store.node("n1").version))
+    world.rest()
+    assert "volume move data NODE --from NODE" in notes(world)
+    listed = [
+        NodeVolume(name="data", is_snapshot=True, snapshots={7: 70, 8: 80, 9: 90}),
+        NodeVolume(name="wal", is_snapshot=True, snapshots={7: 70, 8: 80}),
+    ]
+    view, group = world.store, world.group()
+    assert user_requests.with_found_data(view, group, "n2", listed[:1]) == group
+    found = user_requests.with_found_data(view, group, "n2", listed)
+    op = user_requests.move(view, found, view.node("n2"), "n2", "r").operation
+    assert (op.kind, op.snapshot, op.data_at) == ("failover", 8, 80)
+
+
+@pytest.mark.parametrize("was_installing", [False, True])
+def test_records_that_name_only_removed_nodes_leave_a_way_to_the_data(was_installing):
+    world = deployed(volumes_copies="2")
+    view, group = world.store, world.group()
+    installing = operations.enter(group, operations.failover_to(group.copies[0], group))
+    undecided = replace(group, primary="", candidates=("n1", "n2"), copies=())
+    world.ok(operations.write(installing if was_installing else undecided))
+    world.ok(*(DeleteNode(id=n, expect=view.node(n).version) for n in ("n1", "n2")))
+    world.rest()
+    found = user_requests.with_found_data(view, world.group(), "n3", [NodeVolume(name="data")])
+    world.ok(operations.write(user_requests.move(view, found, view.node("n3"), "n3", "r")))
+    world.rest()
+    assert places(world) == ["n3"]
+
+
+def test_a_policy_that_returns_does_not_take_a_task_back_to_old_data():
+    world = deployed(volumes_copies="2")
+    world.service(with_volumes("web", "data", volumes_policy="none"))
+    for availability in (Availability.DRAIN, Availability.ACTIVE):
+        world.availability("n1", availability)
+        world.rest()
+    (task,) = world.wanted()
+    world.service(with_volumes("web", "data", volumes_copies="2"))
+    world.rest()
+    assert "exists on several nodes" in notes(world)
+    move(world, "data", task.node_id, task.node_id)
+    assert (world.wanted(), world.disks["n1"].aside) == ([task], [("first",)])
+
+
+@pytest.mark.parametrize("replicas", [0, 1])
+def test_the_volume_of_a_service_that_sleeps_or_waits_is_not_removed(replicas):
+    world = deployed(volumes_policy="stay")
+    world.service(with_volumes("web", "data", replicas=replicas, volumes_policy="stay"))
+    world.availability("n1", Availability.DRAIN)
+    world.rest()
+    with pytest.raises(FailedPrecondition, match="belongs to service name-web"):
+        user_requests.require_unused(world.store, "data", force=False)
+
+
 def test_shared_storage_is_left_alone():
     world = VolumeWorld()
     world.service(with_volumes("web", "data", replicas=3, volumes_copies="2"))
@@ -181,8 +237,9 @@ def test_shared_storage_is_left_alone():
 def test_a_volume_that_is_given_up_lets_its_task_start_elsewhere():
     world = deployed(volumes_policy="stay")
     with pytest.raises(FailedPrecondition, match="in use by service name-web"):
-        user_requests.require_unused(world.store, "data")
+        user_requests.require_unused(world.store, "data", force=True)
     world.node_state("n1", NodeState.DOWN)
+    user_requests.require_unused(world.store, "data", force=True)
     world.ok(*user_requests.forget(world.store, "data", world.new_id))
     world.rest()
     assert places(world) == [world.group().primary] != ["n1"]
