@@ -19,7 +19,7 @@ _TEXTS = {
 
 #: For ``docker import``.
 CHANGES = (
-    f"--change=ENV PGDATA={_DATA} PATH={HOME}/bin:/bin",
+    f"--change=ENV TZ=UTC PGDATA={_DATA} PATH={HOME}/bin:/bin",
     "--change=USER 70:70",
     '--change=CMD ["sh", "/start"]',
 )
@@ -37,9 +37,9 @@ def write_root(path):
             *modules,
             *libraries,
             "/usr/share/postgresql/15",
-            "/usr/share/zoneinfo",
+            "/usr/share/zoneinfo/UTC",
         ):
-            tar.add(file, filter=lambda entry: None if "/zoneinfo/posix" in entry.name else entry)
+            tar.add(file)
         tar.add("/bin/busybox", "bin/sh")
         for name, text in _TEXTS.items():
             entry = tarfile.TarInfo(name)

@@ -66,8 +66,9 @@ class Database:
                 client.kill()
 
     def locations(self):
-        lines = self.cli("volume", "ls", "--format", "json").splitlines()
-        return [(row["Node"], row["Role"]) for row in map(json.loads, lines)]
+        rows = self.cluster.client("m1").get("/swarmlet/volumes")["Volumes"]
+        rows.sort(key=lambda row: (row["Name"], row["Role"] != "primary"))
+        return [(row["Node"], row["Role"]) for row in rows]
 
     def wait_locations(self, *expected):
         eventually(
@@ -138,4 +139,5 @@ def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db):
     db.wait_locations(("m1", "primary"), ("w1", "copy"), *asides)
     cluster.client("w1").post("/volumes/prune", query={"filters": '{"all": ["true"]}'})
     db.cli("stack", "rm", "--volumes", "--yes", "app")
-    assert db.locations() == asides
+    rows = map(json.loads, db.cli("volume", "ls", "--format", "json").splitlines())
+    assert [(row["Node"], row["Role"]) for row in rows] == asides
