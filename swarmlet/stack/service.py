@@ -351,7 +351,9 @@ def convert_extensions(deploy: FieldReader) -> ExtensionLabels:
             supported = sorted(
                 text.removeprefix(PREFIX) for text in _SERVICE_LABELS | _CONTAINER_LABELS
             )
-            hint = did_you_mean(name, supported) or f"; there are {', '.join(supported)}"
+            siblings = [key for key in supported if key.split(".")[0] == name.split(".")[0]]
+            listed = siblings or sorted({key.split(".")[0] for key in supported})
+            hint = did_you_mean(name, supported) or f"; there are {', '.join(listed)}"
             path = f"{deploy.path_of(EXTENSION_KEY)}.{name}"
             deploy.findings.report(leaf.mark, path, f"swarmlet has no such setting{hint}")
     return labels
