@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
+from swarmlet.clock import SECOND, wall_clock
 
 from tests.e2e.cluster import IMAGE, Cluster, eventually
 
@@ -30,7 +31,8 @@ def following(cluster: Cluster, host: str, *words: str) -> Iterator["subprocess.
 
 def told(cluster: Cluster, host: str, *words: str, form: str = SHORT) -> list[str]:
     """What a node remembers."""
-    past = ("events", "--since=10m", "--until=0s", f"--format={form}")
+    now = f"{wall_clock() / SECOND:.6f}"  # the client would round "0s" down to a whole second
+    past = ("events", "--since=10m", f"--until={now}", f"--format={form}")
     return cluster.docker(host, *past, *words).stdout.splitlines()
 
 

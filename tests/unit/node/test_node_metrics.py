@@ -44,4 +44,6 @@ def test_the_leader_tells_what_is_missing():
         (metrics.TASKS, "failed"): 1,
         (metrics.SERVICE_WANTED, "web"): 3,
         (metrics.SERVICE_RUNNING, "web"): 1,
+        (metrics.TASKS_MOVING,): 0,
+        (metrics.TASKS_PREEMPTING,): 0,
     }

@@ -22,6 +22,7 @@ from swarmlet.net.plan.links import LinkState, diff_links
 from swarmlet.net.plan.planner import ForwardingPlan, build_plan, removed_backends
 from swarmlet.net.plan.report import ObservedHost, find_drift, format_plan
 from swarmlet.net.plan.ruleset import expected_listing, replace_script, update_script
+from swarmlet.net.plan.services import WeightedBackend
 
 from tests.unit.net.clusters import clusters, hosts, network
 from tests.unit.net.kernel_model import obey
@@ -214,7 +215,7 @@ def test_backends_are_those_that_serve(tables, host):
             if not place.address:
                 continue
             wanted = {
-                (p.address, t.weight)
+                WeightedBackend(p.address, t.weight)
                 for t in serving
                 for p in t.attachments
                 if p.network_id == place.network_id and exchanges(tables, host, t, p.network_id)
@@ -432,7 +433,7 @@ def test_a_port_of_two_services_is_the_first_ones():
     )
     made = build_plan(tables, HostNetworkFacts())
     assert made.problems == ("tcp . 80: two services have it",)
-    assert made.balanced["tcp . 80"] == (("10.1.0.5", 1),)
+    assert made.balanced["tcp . 80"] == (WeightedBackend("10.1.0.5", 1),)
     assert made.rules["ip"].chains["p_tcp_80"].rules[1].endswith("dnat to 10.1.0.5:8080")
 
 
