@@ -1,5 +1,6 @@
 """Hypothesis profiles: ``HYPOTHESIS_PROFILE=explore pytest tests/property``."""
 
+import gc
 import os
 import signal
 from pathlib import Path
@@ -23,6 +24,13 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "seeded"))
 # A shell starts its background jobs with SIGINT ignored, and so would everything that tests start:
 # ^C could not be tested then (scripts/test runs pytest in the background, to clean up after it).
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Modules and collected tests are millions of objects that never become garbage.
+gc.set_threshold(20_000)
+
+
+def pytest_collection_finish():
+    gc.freeze()
 
 
 @pytest.fixture
