@@ -27,6 +27,7 @@ import msgspec
 
 from swarmlet.clock import SECOND, Instant, Seconds
 from swarmlet.model.defaults import HEARTBEAT, cluster_size, failure_timeouts, heartbeat_period
+from swarmlet.model.naming import NODE_SHUT_DOWN
 from swarmlet.model.objects import HEARD_BY_OTHERS, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 
@@ -367,7 +368,7 @@ def _needs_transition(record: _NodeLiveness, stored_state: NodeState, new_state:
 
 def _message(record: _NodeLiveness, state: NodeState, now: float) -> str:
     if record.session is SessionState.GONE:
-        return "the node shut down"
+        return NODE_SHUT_DOWN
     if state is not NodeState.READY and record.session is SessionState.NONE:
         return UNHEARD
     if state is NodeState.DISCONNECTED:

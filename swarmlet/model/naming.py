@@ -43,3 +43,7 @@ def familiar_image_name(image: str) -> str:
 def docker_name(field: str) -> str:
     """Docker's spelling of a field: ``nano_cpus`` is ``NanoCPUs``, ``service_id`` ``ServiceID``."""
     return "".join(_WORDS.get(word, word.capitalize()) for word in field.strip("_").split("_"))
+
+
+#: The status message of a node that said goodbye: it left the cluster, or its host shut down.
+NODE_SHUT_DOWN: Final = "the node shut down"

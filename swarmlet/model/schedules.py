@@ -100,6 +100,12 @@ def schedule_policy(spec: "ServiceSpec") -> SchedulePolicy | None:
     )
 
 
+def has_schedule(labels: dict[str, str]) -> bool:
+    """Whether these labels give a job a schedule, of either kind."""
+    is_cronjob = CRONJOB_ENABLE.read(labels) and _CRONJOB_SCHEDULE.read(labels)
+    return SCHEDULE.name in labels or bool(is_cronjob)
+
+
 def is_cronjob_tool(spec: "ServiceSpec") -> bool:
     """Whether a service runs swarm-cronjob itself."""
     name = spec.task_template.container.image.partition("@")[0].rpartition("/")[2]

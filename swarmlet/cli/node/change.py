@@ -13,6 +13,7 @@ from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError, strip_cont
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.client import RemoteError, encode_filters, quote_segment
 from swarmlet.errors import OutOfSequence
+from swarmlet.model.naming import NODE_SHUT_DOWN
 
 Json = Any
 
@@ -144,6 +145,10 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
     for_each_name(app, node, drain_node)
 
 
+def _has_shut_down(node: Json) -> bool:
+    return bool(node["Status"].get("Message") == NODE_SHUT_DOWN)
+
+
 def _wait_empty(app: App, name: str, limit: float | None) -> None:
     node_id = resolve_node(app, name)["ID"]
     shown: set[str] = set()
@@ -165,10 +170,13 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
         count = sum(1 for t in node_tasks if (t.get("Status") or {}).get("State") in LIVE)
         # The last changes of a volume are copied after its tasks have stopped.
         moving = app.client.find(f"/swarmlet/nodes/{node_id}/moving-volumes") or ()
-        for line in moving:
-            if line not in shown:
-                shown.add(line)
-                app.note(strip_control_chars(line))
+        for line in (line for line in moving if line not in shown):
+            app.note(strip_control_chars(line))
+        shown.update(moving)
+        # After its goodbye a node stops its tasks, but cannot report that. Volumes may be left.
+        if count and not shown and _has_shut_down(resolve_node(app, node_id)):
+            app.note(f"{name} has left the cluster or shut down")
+            return 0
         if (count or moving) and limit is None:
             require_up()
         return count or len(moving)

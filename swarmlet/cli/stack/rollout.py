@@ -19,7 +19,7 @@ from swarmlet.client import RemoteError, quote_segment
 from swarmlet.model.defaults import ON_CHANGE, RERUN_LABEL
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.scaling import CURRENT_LABEL, replica_range
-from swarmlet.model.schedules import SCHEDULE
+from swarmlet.model.schedules import SCHEDULE, has_schedule
 from swarmlet.model.spec_diff import comparable, diff_specs
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 
@@ -264,7 +264,7 @@ def runs_again(spec: Json) -> bool:
     """Whether the service is a job that any update runs again, even with the same spec."""
     mode, labels = spec.get("Mode") or {}, spec.get("Labels") or {}
     is_job = mode.get("ReplicatedJob") is not None or mode.get("GlobalJob") is not None
-    return is_job and SCHEDULE.name not in labels and labels.get(RERUN_LABEL) != ON_CHANGE
+    return is_job and not has_schedule(labels) and labels.get(RERUN_LABEL) != ON_CHANGE
 
 
 def replaces_tasks(before: Json, after: Json) -> bool:

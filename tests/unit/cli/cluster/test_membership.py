@@ -242,6 +242,15 @@ def test_drain_does_not_wait_for_ever_for_a_node_that_is_down(cli, api):
     assert "wrk-1 is drained, but it is down" in result.err
 
 
+def test_drain_ends_well_when_the_node_leaves(cli, api):
+    _node_routes(api, "wrk-1")
+    node = swarm.node("wrk-1") | {"Status": {"State": "down", "Message": "the node shut down"}}
+    api.on(f"GET /nodes/{node['ID']}", node)
+    api.on("GET /tasks", [swarm.task(swarm.service("web"), 1)])
+    result = cli("node", "drain", "--wait", "wrk-1")
+    assert (result.status, result.out) == (0, "Node wrk-1 is empty.\n")
+
+
 def test_a_wrong_timeout_drains_nothing(cli, api):
     assert cli("node", "drain", "--wait", "--timeout=soon", "wrk-1").status == 2
     assert not api.requests

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from swarmlet.api.core.shapes import service_spec_to_json, strip_client_defaults
 from swarmlet.cli.stack.deploy import describe_published_ports
-from swarmlet.cli.stack.rollout import preserve_unmanaged_fields
+from swarmlet.cli.stack.rollout import preserve_unmanaged_fields, runs_again
 from swarmlet.model.spec_diff import comparable
 from swarmlet.model.specs import ServiceSpec
 
@@ -590,3 +590,9 @@ def test_files_may_be_a_list_with_commas_and_know_the_stacks_name(cli, tmp_path,
     assert "COMPOSE_PROJECT_NAME is not set" in unnamed.err
     Path("a.yml,b.yml").write_text("services: {one: {image: y}}")
     assert "one:" in cli("stack", "config", "-c", "a.yml,b.yml").out
+
+
+@pytest.mark.parametrize(("enable", "runs"), [("true", False), ("false", True)])
+def test_a_deploy_does_not_run_a_cronjob(enable, runs):
+    labels = {"swarm.cronjob.enable": enable, "swarm.cronjob.schedule": "@hourly"}
+    assert runs_again({"Mode": {"ReplicatedJob": {}}, "Labels": labels}) is runs
