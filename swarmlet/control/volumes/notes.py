@@ -7,6 +7,7 @@ from typing import Final
 from swarmlet.control.volumes.operations import format_time
 from swarmlet.control.volumes.planner import is_lost
 from swarmlet.model import volume_labels as labels
+from swarmlet.model.cron import NEVER
 from swarmlet.model.objects import Service
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.specs import ServiceSpec
@@ -70,7 +71,11 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     yield from (f"{r.message} ({format_time(r.at)})" for r in group.results if r.message)
     schedule = labels.SCHEDULE.read(volumes.group_labels(view, group))
     if schedule and group.scheduled_at:
-        yield f"next backup at {schedule.format_time(schedule.next_after(group.scheduled_at))}"
+        due = schedule.next_after(group.scheduled_at)
+        if due == NEVER:
+            yield "no next backup: the schedule is never due"
+        else:
+            yield f"next backup at {schedule.format_time(due)}"
 
 
 def progress(view: StoreView, group: VolumeGroup) -> str:

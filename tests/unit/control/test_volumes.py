@@ -269,3 +269,9 @@ def test_a_secret_gives_restic_only_credentials():
         parse(b"RESTIC_PASSWORD_COMMAND=id", "/b")
     with pytest.raises(ValueError, match="AWS_ACCESS_KEY_ID"):
         parse(b"RESTIC_PASSWORD=a", "s3:http://127.0.0.1/b")
+
+
+def test_a_backup_that_is_never_due_has_no_date():
+    skipped = "CRON_TZ=Europe/Berlin */5 2 * 3 0L"
+    world = deployed(backup_to="/b", backup_secret="key", backup_schedule=skipped)
+    assert "no next backup: the schedule is never due" in notes(world)
