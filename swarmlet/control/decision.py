@@ -78,6 +78,14 @@ def earlier(instant: Instant | None, other: Instant | None) -> Instant | None:
     return min(instant, other)
 
 
+def is_far_ahead(deadline: int, period: int, now: Instant) -> bool:
+    """Whether the end of a period is so far away that the clock must have been set back.
+
+    A small difference between the clocks of two leaders does not count.
+    """
+    return deadline - now > 2 * period + SECOND
+
+
 def change_commands(changes: list[TaskChange]) -> tuple[AnyCommand, ...]:
     """One command for these changes, or none."""
     return (ChangeTasks(changes=tuple(changes)),) if changes else ()

@@ -9,9 +9,10 @@ from bisect import bisect_left, bisect_right, insort
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import islice, takewhile
+from operator import itemgetter
 from typing import Any, Final
 
-from swarmlet.clock import Instant
+from swarmlet.clock import SECOND, Instant
 from swarmlet.control import updater
 from swarmlet.control.slot_status import SlotCondition, SlotEvaluator, SlotRank, SlotStatus
 from swarmlet.model.objects import Service
@@ -39,16 +40,24 @@ class SlotIndex:
         self._used_numbers: list[int] = []
         self._decision_times: list[tuple[Instant, SlotPosition]] = []
         self._expiries: list[tuple[Instant, SlotKey]] = []
+        self._refresh_order: list[SlotKey] = []
+        self._refreshed_at = Instant(0)
 
     def refresh(self, view: StoreView, service: Service, now: Instant, limit: int) -> int:
         """Evaluate up to ``limit`` stale slots; returns how many. It is valid when none is left."""
         if service is not self._service:
             self._follow(view, service)
+        if now < self._refreshed_at - SECOND:  # the clock was set back
+            self.stale.update(self._slots)
+        self._refreshed_at = now
         expired = takewhile(lambda entry: entry[0] <= now, self._expiries[: limit + 1])
         self.stale.update(key for _, key in expired)
         evaluator, count = SlotEvaluator(view, service, now), min(limit, len(self.stale))
         for _ in range(count):
-            key = self.stale.pop()
+            if not self._refresh_order:  # lowest first, so that the sorted lists grow at their ends
+                self._refresh_order = sorted(self.stale, key=itemgetter(1), reverse=True)
+            key = self._refresh_order.pop()
+            self.stale.discard(key)
             self._put(key, evaluator.evaluate(key))
         if not self.stale:
             self.stale.clear()  # frees the table of a set that was large
@@ -127,7 +136,10 @@ class SlotIndex:
         for entries, entry in self._entries(old, unless=slot):
             del entries[bisect_left(entries, entry)]
         for entries, entry in self._entries(slot, unless=old):
-            insort(entries, entry)
+            if entries and entry < entries[-1]:
+                insort(entries, entry)
+            else:
+                entries.append(entry)
 
     def _entries(
         self, slot: SlotStatus | None, *, unless: SlotStatus | None

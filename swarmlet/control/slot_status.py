@@ -12,13 +12,13 @@ import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes, restart, updater
-from swarmlet.control.decision import earlier, shut_down
+from swarmlet.control.decision import earlier, is_far_ahead, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.forwarding import is_serving
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
-from swarmlet.model.defaults import PROGRESS_GRACE, restart_policy, update_policy
+from swarmlet.model.defaults import PROGRESS_GRACE, progress_timeout, restart_policy, update_policy
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import TaskChange
@@ -170,7 +170,7 @@ class SlotEvaluator:
         for task in sorted(tasks, key=lost_nodes.age_rank):
             if task.desired >= TaskState.REMOVE:
                 continue
-            if restart.ended_by_itself(task) or self._is_due(slot, task.late_at or None):
+            if restart.ended_by_itself(task) or self._is_late(slot, task):
                 slot.canary = task
                 yield SlotCondition.CANARY_FAILED
                 return
@@ -198,6 +198,13 @@ class SlotEvaluator:
         if deadline is not None and deadline > self._now:
             slot.expires_at = earlier(slot.expires_at, Instant(deadline))
         return deadline is not None and deadline <= self._now
+
+    def _is_over(self, slot: SlotStatus, end: int | None, period: int) -> bool:
+        """Whether a period has ended, or the clock was set back to long before it."""
+        return end is not None and (is_far_ahead(end, period, self._now) or self._is_due(slot, end))
+
+    def _is_late(self, slot: SlotStatus, task: Task) -> bool:
+        return updater.missed_deadline(task, self._now) or self._is_due(slot, task.late_at or None)
 
     def _takes_tasks(self, key: SlotKey) -> bool:
         """Whether the service may create a task in a slot. A paused node gets no new one."""
@@ -233,7 +240,7 @@ class SlotEvaluator:
         lost: list[Task] = []
         for task in tasks:
             if task.late_at:
-                self._is_due(slot, task.late_at)
+                self._is_late(slot, task)
             if task.is_active:
                 is_lost = task.node_id in self._down and lost_nodes.may_resume(
                     self._view.node(task.node_id), task
@@ -282,12 +289,15 @@ class SlotEvaluator:
         for candidate in filter(None, (task, slot.beside if terms.start_first else None)):
             if (
                 candidate.desired is TaskState.READY
-                and self._is_due(slot, candidate.not_before)
+                and self._is_over(
+                    slot, candidate.not_before, max(self._policy.delay, restart.GUARD_PERIOD)
+                )
                 and not self.is_occupied(slot.key, task, slot.beside)
             ):
                 yield TaskChange(id=candidate.id, desired=TaskState.RUNNING)
         for predecessor in lost:
-            if self._is_due(slot, lost_nodes.replacement_final_at(predecessor, task)):
+            final_at = lost_nodes.replacement_final_at(predecessor, task)
+            if self._is_over(slot, final_at, lost_nodes.SETTLED_AFTER):
                 yield shut_down(predecessor.id)
 
     def _empty_slot_conditions(
@@ -366,10 +376,13 @@ class SlotEvaluator:
         return True
 
     def _watch_progress(self, slot: SlotStatus, service: Service, starting: Task) -> None:
-        if not starting.late_at and self._is_due(
-            slot, updater.progress_deadline(service, starting)
-        ):
-            late_at = Instant(self._now + PROGRESS_GRACE)
+        deadline = updater.progress_deadline(service, starting)
+        if starting.late_at or deadline is None:
+            return
+        timeout = progress_timeout(starting.spec)
+        if self._is_over(slot, deadline, timeout + self._policy.delay):
+            # If the clock was set back, the timeout begins anew.
+            late_at = Instant(self._now + PROGRESS_GRACE + (timeout if deadline > self._now else 0))
             slot.stops += (TaskChange(id=starting.id, late_at=late_at),)
             slot.expires_at = earlier(slot.expires_at, late_at)
 
@@ -382,6 +395,10 @@ class SlotEvaluator:
         """
         proof = slot.proof = updater.deciding_attempt(attempts, self._now)
         slot.through = updater.decided_at(proof, self._now) if proof else None
+        delay = self._terms.delay
+        longest = max(delay, self._terms.monitor)
+        if slot.through and is_far_ahead(slot.through + longest, longest, self._now):
+            slot.through = Instant(0)  # neither the delay nor the monitor waits for it
         if proof or required:
             yield SlotCondition.IN_SCOPE
             if slot.through is None and not (proof and skipped):
@@ -389,9 +406,7 @@ class SlotEvaluator:
         failed = self._updating and proof and updater.has_failed(self._service, proof, self._now)
         if failed:
             yield SlotCondition.FAILED
-        rests = slot.through is not None and not self._is_due(
-            slot, slot.through + self._terms.delay
-        )
+        rests = slot.through is not None and not self._is_over(slot, slot.through + delay, delay)
         if rests or slot.beside or (down and not failed and not skipped):
             yield SlotCondition.BUSY
 

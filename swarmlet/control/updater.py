@@ -16,13 +16,20 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Instant
 from swarmlet.control import release, restart
+from swarmlet.control.decision import is_far_ahead
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.nodeset import load_without
 from swarmlet.control.scaling_edits import keep_replicas
 from swarmlet.control.task_template import TaskTemplate, is_same_version
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.defaults import UpdatePolicy, progress_timeout, restart_policy, update_policy
+from swarmlet.model.defaults import (
+    PROGRESS_GRACE,
+    UpdatePolicy,
+    progress_timeout,
+    restart_policy,
+    update_policy,
+)
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
 from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import ServiceSpec
@@ -182,7 +189,9 @@ def progress_deadline(service: Service, task: Task) -> Instant | None:
 
 def missed_deadline(task: Task, now: Instant) -> bool:
     """Whether an update has given a task up."""
-    return 0 < task.late_at <= now
+    if task.late_at <= now:
+        return task.late_at > 0
+    return is_far_ahead(task.late_at, progress_timeout(task.spec) + PROGRESS_GRACE, now)
 
 
 def deciding_attempt(attempts: Sequence[Task], now: Instant) -> Task | None:

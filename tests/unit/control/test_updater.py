@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND
 from swarmlet.control.lost_nodes import is_down
+from swarmlet.control.slot_index import SlotIndex
 from swarmlet.model.objects import (
     THE_CLUSTER,
     NodeState,
@@ -924,3 +925,33 @@ def test_a_wide_update_takes_tasks_of_one_node_together(parallelism, nodes):
     stopping = world.store.stopping_tasks("web")
     assert len(stopping) == parallelism
     assert len({task.node_id for task in stopping}) == nodes
+
+
+def test_an_update_goes_on_when_the_clock_is_set_back(world):
+    config = UpdateConfig(parallelism=1, delay=60 * SECOND, monitor=30 * SECOND)
+    deployed(world, 2)
+    world.update(a_service(replicas=2, image=NEW, update=config))
+    world.run()
+    for seconds, second, state in [
+        (-5, OLD, UpdateState.UPDATING),
+        (-3600, NEW, UpdateState.UPDATING),
+        (30, NEW, UpdateState.COMPLETED),
+    ]:
+        world.pass_time(seconds)
+        world.run()
+        assert (images(world), status(world).state) == ([NEW, second], state)
+
+
+def test_a_restart_delay_ends_when_the_clock_is_set_back(world):
+    deployed(world, 1, image=BROKEN, restart=RestartPolicy(delay=60 * SECOND))
+    assert [task.desired for task in world.wanted()] == [TaskState.READY]
+    world.pass_time(-3600)
+    world.settle()
+    assert [task.desired for task in world.wanted()] == [TaskState.RUNNING]
+
+
+def test_a_new_slot_index_is_built_by_appending(world, monkeypatch):
+    deployed(world, 20)
+    monkeypatch.setattr("swarmlet.control.slot_index.insort", lambda *_: pytest.fail("inserted"))
+    index = SlotIndex(world.store, world.found())
+    assert [index.refresh(world.store, world.found(), world.now, 8) for _ in range(3)] == [8, 8, 4]
