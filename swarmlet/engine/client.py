@@ -120,10 +120,16 @@ class Engine:
                     digest = status.removeprefix("Digest: ")
         return digest
 
-    async def image_digests(self) -> list[str]:
-        """The names with digests of all images."""
-        images = await self.http.call(EngineRequest("GET", "/images/json"))
-        return [name for image in images for name in image.get("RepoDigests") or ()]
+    async def untagged_digests(self) -> list[str]:
+        """The names with digests of images that have no tag in the same repository.
+
+        The containerd image store lists a digest for each tag, and removes the tag with it.
+        """
+        names: list[str] = []
+        for image in await self.http.call(EngineRequest("GET", "/images/json")):
+            tagged = {tag.rpartition(":")[0] for tag in image.get("RepoTags") or ()}
+            names += (n for n in image.get("RepoDigests") or () if n.split("@")[0] not in tagged)
+        return names
 
     async def remove_image(self, name: str) -> None:
         """Remove a name, and its image if that has no other. One in use is an EngineError."""

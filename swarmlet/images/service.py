@@ -211,7 +211,7 @@ class ImageService:
         """Free the space of deleted images, in the store and in the engine."""
         pulled: list[str] = []
         with suppress(SwarmletError):  # first, so that the catalog's answer is newer
-            pulled = await self.engine.image_digests()
+            pulled = await self.engine.untagged_digests()
         held = await _in_thread(
             partial(self.store.sweep, cache_life=cache_life, lease_life=lease_life)
         )

@@ -3,6 +3,7 @@
 import json
 import tempfile
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -207,3 +208,16 @@ async def test_podmans_containers_live_as_long_as_the_host(engine, fake):
     of_podman = await engine.incarnation()
     assert of_docker.name.startswith(of_podman.name + ",")
     assert of_podman.started_at < of_docker.started_at
+
+
+async def test_the_digest_of_an_image_that_a_user_tagged_is_not_offered_for_removal(engine):
+    images = [
+        {"RepoTags": ["h:377/built:1"], "RepoDigests": ["h:377/built@sha256:1"]},
+        {"RepoTags": ["h:377/a@sha256:2"], "RepoDigests": ["h:377/a@sha256:2"]},  # containerd
+        {"RepoTags": ["b:1"], "RepoDigests": ["b@sha256:3", "h:377/b@sha256:3"]},
+        {"RepoTags": None, "RepoDigests": ["h:377/c@sha256:4"]},
+        {"RepoTags": None, "RepoDigests": None},
+    ]
+    engine.http.call = AsyncMock(return_value=images)
+    pulled = ["h:377/a@sha256:2", "h:377/b@sha256:3", "h:377/c@sha256:4"]
+    assert await engine.untagged_digests() == pulled

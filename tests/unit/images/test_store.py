@@ -83,7 +83,7 @@ class Rig:
             managers=lambda: [Peer("m1", "m1")],
             dial=partial(self.dial, name),
         )
-        engine = AsyncMock(**{"image_digests.return_value": []})
+        engine = AsyncMock(**{"untagged_digests.return_value": []})
         node = service.ImageService(
             self.root / name, host, engine, self.nursery, port=1, rng=Random(1)
         )
