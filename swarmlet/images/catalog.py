@@ -168,4 +168,7 @@ class ImageCatalog:
 
 def _unknown(repository: str, reference: str) -> NotFound:
     separator = "" if not repository else "@" if ":" in reference else ":"
-    return NotFound(f"the cluster's store has no {repository}{separator}{reference}")
+    return NotFound(
+        f"the cluster's store has no {repository}{separator}{reference}",
+        advice="swarmlet image ls shows its images",
+    )

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.errors import BadValue
+from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.image.archive import ImageArchive
 from swarmlet.cli.image.local_engine import EngineCli
 from swarmlet.client import DaemonUnreachable, RemoteError
@@ -42,8 +42,16 @@ def push_from_engine(app: App, engine: EngineCli, image: str) -> str:
     """Push an image of the user's engine; returns its name with its digest."""
     upload = ImageUpload(app, parse_target(image))
     has_tag = image.endswith(f":{upload.reference.tag}")  # else the engine saves all tags
-    # /tmp is often in memory.
-    with tempfile.TemporaryFile(dir=os.environ.get("TMPDIR", "/var/tmp")) as file:  # noqa: S108
+    folder = os.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108 - /tmp is often in memory
+    try:
+        file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - closed below
+    except OSError as exc:
+        raise CliError(
+            f"cannot write a temporary file in {folder}",
+            why=exc.strerror or str(exc),
+            advice="set TMPDIR to a folder with room for the image",
+        ) from exc
+    with file:
         with app.note_if_slow(f"reading {image} from the engine"):
             engine.run("save", image if has_tag else f"{image}:latest", stdout=file)
         return upload.run(ImageArchive(file, image))

@@ -5,8 +5,9 @@ import json
 import tempfile
 
 import pytest
-from swarmlet.cli.errors import InvalidSpec
+from swarmlet.cli.errors import CliError, InvalidSpec
 from swarmlet.cli.image.archive import ImageArchive
+from swarmlet.cli.image.upload import push_from_engine
 from swarmlet.model.manifests import OCI_LAYER, digest_of, parse_manifest
 
 from tests.fakes.images import image_blobs, index_of, oci_archive, tar_of
@@ -39,3 +40,9 @@ def test_other_files_are_refused():
     for data in (b"", whole[:3000], gzip.compress(whole), tar_of({"manifest.json": b"[]"})):
         with pytest.raises(InvalidSpec, match="no archive of one image"):
             read(data)
+
+
+def test_a_missing_folder_for_the_archive_is_named(tmp_path, monkeypatch):
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
+    with pytest.raises(CliError, match=r"temporary file in .*missing"):
+        push_from_engine(None, None, "app:1")
