@@ -45,6 +45,11 @@ def wall_clock() -> Instant:
     return Instant(micros * 1_000)
 
 
+def format_time(instant: int) -> str:
+    """A time in a message."""
+    return f"{dt.datetime.fromtimestamp(instant // SECOND, dt.UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
 def system_rng() -> Rng:
     """Return randomness from the operating system, good enough for identifiers and tokens."""
     return random.SystemRandom()

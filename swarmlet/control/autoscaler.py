@@ -4,7 +4,6 @@ All windows count in seconds of the leader's monotonic clock. They are not repli
 fills them with the present number, so it shrinks a service later than the last one, never earlier.
 """
 
-import datetime as dt
 import math
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -12,7 +11,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
+from swarmlet.clock import SECOND, Instant, format_time
 from swarmlet.control import updater
 from swarmlet.control.traffic import TrafficTable
 from swarmlet.model.objects import ScalingStatus, Service, Task, TaskState
@@ -317,16 +316,12 @@ def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
         yield f"paused; to resume: swarmlet service update --no-scale-paused {service.spec.name}"
     elif status.manual:
         verb = "shrink" if status.manual > 0 else "grow"
-        since, hold = _time(status.manual_at), _duration(policy.hold)
+        since, hold = format_time(status.manual_at), _duration(policy.hold)
         yield f"scaled by hand at {since}, so it does not {verb} for {hold}"
     if status.message:
-        yield f"last change at {_time(status.at)}, {status.message}"
+        yield f"last change at {format_time(status.at)}, {status.message}"
     if status.problem:
         yield f"problem: {status.problem}"
-
-
-def _time(timestamp: Instant) -> str:
-    return f"{dt.datetime.fromtimestamp(timestamp // SECOND, dt.UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _duration(seconds: float) -> str:

@@ -61,9 +61,3 @@ def annotation_commands(annotations: Sequence[TaskAnnotation]) -> tuple[AnyComma
 def slot_name(task: Task) -> str:
     """``web.3``; only the service for a task of a global one."""
     return f"{task.service_name}.{task.number}" if task.slot else task.service_name
-
-
-def host_name(view: StoreView, node_id: str) -> str:
-    """The host name of a node, or its identifier."""
-    node = view.node(node_id)
-    return (node.hostname if node else "") or node_id

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import evictions, restart, scheduler, updater
 from swarmlet.control.decision import change_commands, earlier, shut_down
-from swarmlet.control.evictions import eviction_of, host_name, slot_name
+from swarmlet.control.evictions import eviction_of, slot_name
 from swarmlet.control.filters import explain
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.rebalancer import pin_reason
@@ -23,6 +23,7 @@ from swarmlet.control.slot_status import is_running
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import EvictionReason, EvictionState, Service, Task, TaskState
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskAnnotation, TaskChange
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
 #: A drain tries again so long after a successor failed. It also waits so long for a place for the
@@ -106,7 +107,7 @@ class Migrator:
 
     def cancel(self, task: Task, reason: str) -> None:
         """Give a move up."""
-        target = host_name(self._view, eviction_of(task).target)
+        target = node_name(self._view, eviction_of(task).target)
         message = f"{slot_name(task)} did not move to {target}: {reason}"
         self._notes.append(evictions.advance(task, EvictionState.CANCELLED, message))
 
@@ -186,7 +187,7 @@ class Migrator:
             self._has_failed = True
             self.cancel(task, reason)
         elif task.is_active:
-            host, failures = host_name(self._view, task.node_id), eviction.failures + 1
+            host, failures = node_name(self._view, task.node_id), eviction.failures + 1
             message = (
                 f"{slot_name(task)} did not leave {host} "
                 f"(attempt {failures} of {MAX_FAILURES}): {reason}"
@@ -277,7 +278,7 @@ class Migrator:
         return self._new[-1].id
 
     def _begin(self, task: Task, successor: str, target: str) -> None:
-        message = f"{slot_name(task)} moves from {host_name(self._view, task.node_id)} to {target}"
+        message = f"{slot_name(task)} moves from {node_name(self._view, task.node_id)} to {target}"
         started = replace(
             eviction_of(task), state=EvictionState.STARTED, successor=successor, message=message
         )

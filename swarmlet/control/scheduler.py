@@ -41,6 +41,7 @@ from swarmlet.state import ingress, volumes
 from swarmlet.state.allocator import network_full_message
 from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.ipam import REST
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
 #: A node on which a version of a service failed this often within the period comes last
@@ -241,7 +242,7 @@ class _SchedulingPass:
         if load is None or reason is not None:
             text = explain([] if reason is None else [reason], needs.affinities)
             if not task.node_id:
-                text += f": its volumes are on node {volumes.node_name(self._view, node_id)}"
+                text += f": its volumes are on node {node_name(self._view, node_id)}"
             self._refuse(task, text)
             return
         load.add_task(task)

@@ -24,8 +24,9 @@ from swarmlet.obs.metrics import MetricSample
 from swarmlet.pacing import Pacer
 from swarmlet.rpc.volumes import PrefetchImages
 from swarmlet.state.commands import AnyCommand, ReplaceVolumeGroups
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import ChangeSet, StoreView
-from swarmlet.state.volumes import node_name, tasks_of
+from swarmlet.state.volumes import tasks_of
 
 log = structlog.get_logger()
 

@@ -27,6 +27,7 @@ from swarmlet.model.tunnels import lane_ports
 from swarmlet.state import ingress
 from swarmlet.state.commands import Refusal
 from swarmlet.state.ipam import first_free_subnet
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import PortKey, Store, StoreView
 
 #: Published ports that the cluster chooses (swarmkit's range).
@@ -103,7 +104,7 @@ def network_in_use(store: Store, network_id: str) -> Refusal | None:
     owners = () if services else store.address_holders(network_id)
     tasks = sorted(task.name for owner in owners if (task := store.task(owner)) is not None)
     containers = sorted(
-        f"{container.name} on node {hostname(store, container.node_id)}"
+        f"{container.name} on node {node_name(store, container.node_id)}"
         for owner in owners
         if (container := store.container(owner)) is not None
     )
@@ -119,12 +120,6 @@ def network_in_use(store: Store, network_id: str) -> Refusal | None:
                 FailedPrecondition.code, f"rpc error: code = FailedPrecondition desc = {reason}"
             )
     return None
-
-
-def hostname(store: StoreView, node_id: str) -> str:
-    """What a user calls a node."""
-    node = store.node(node_id)
-    return (node.hostname if node else "") or node_id
 
 
 # --- services -----------------------------------------------------------------------------------

@@ -9,8 +9,9 @@ from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, Not
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import is_address
 from swarmlet.model.objects import AttachedContainer, Network
-from swarmlet.state.allocator import hostname, no_address_message
+from swarmlet.state.allocator import no_address_message
 from swarmlet.state.commands import Refusal
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import Store
 
 #: Attached containers of one node: who has one node must not be able to take all that there is.
@@ -50,7 +51,7 @@ def _container_refusal(
     if old is None and len(list(store.containers_on_node(new.node_id))) >= MAX_CONTAINERS:
         return Refusal(
             FailedPrecondition.code,
-            f"node {hostname(store, new.node_id)} has {MAX_CONTAINERS} attached containers, and "
+            f"node {node_name(store, new.node_id)} has {MAX_CONTAINERS} attached containers, and "
             "that is the most",
         )
     return None
@@ -101,7 +102,7 @@ def _describe_owner(store: Store, ident: str) -> str:
     if task is not None:
         return f"task {task.name}"
     if container is not None:
-        return f"container {container.name} on node {hostname(store, container.node_id)}"
+        return f"container {container.name} on node {node_name(store, container.node_id)}"
     return ident
 
 
@@ -117,5 +118,5 @@ def _full(store: Store, network: Network) -> str:
         return text
     node_id, max_count = min(counts.items(), key=lambda item: (-item[1], item[0]))
     return (
-        f"{text}; containers on node {hostname(store, node_id)} have {max_count} of its addresses"
+        f"{text}; containers on node {node_name(store, node_id)} have {max_count} of its addresses"
     )

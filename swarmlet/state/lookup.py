@@ -15,6 +15,12 @@ def find_node(view: StoreView, reference: str) -> Node:
     return view.node(reference) or _find("node", view.nodes(), reference, lambda n: n.hostname)
 
 
+def node_name(view: StoreView, node_id: str) -> str:
+    """What messages call a node: its hostname, or else its identifier."""
+    node = view.node(node_id)
+    return (node.hostname if node else "") or node_id
+
+
 def find_service(view: StoreView, reference: str) -> Service:
     """The service of that identifier, name or unique prefix of an identifier."""
     service = view.service(reference) or view.service_by_name(reference)

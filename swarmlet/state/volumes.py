@@ -14,6 +14,7 @@ from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import VolumeGroup, task_volumes
 from swarmlet.state.commands import Outcome, Refusal, ReplaceVolumeGroups
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import Store, StoreView
 
 
@@ -22,12 +23,6 @@ class VolumeAffinity(NamedTuple):
 
     node_id: str = ""
     wait: str = ""
-
-
-def node_name(view: StoreView, node_id: str) -> str:
-    """What messages call a node."""
-    node = view.node(node_id)
-    return (node.hostname if node else "") or node_id
 
 
 def follows_volumes(view: StoreView, task: Task) -> bool:

@@ -17,9 +17,8 @@ from swarmlet.model.sizes import quote_input
 from swarmlet.model.volume_requests import ASIDE_LABEL, NodeVolume, RemoveVolumes
 from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.state.commands import ReplaceVolumeGroups
-from swarmlet.state.lookup import find_node
+from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import node_name
 
 #: The leader writes a group several times for each operation.
 _TRIES: Final = 10

@@ -10,7 +10,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model import placement
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import EvictionState, Task
-from swarmlet.state.lookup import find_service
+from swarmlet.state.lookup import find_service, node_name
 from swarmlet.state.store import StoreView
 
 
@@ -58,8 +58,8 @@ def _move_to_json(view: StoreView, task: Task, target: str) -> Json:
     return {
         "ID": task.id,
         "Name": evictions.slot_name(task),
-        "From": evictions.host_name(view, task.node_id),
-        "To": evictions.host_name(view, target),
+        "From": node_name(view, task.node_id),
+        "To": node_name(view, target),
         "Order": "start-first" if start_first else "stop-first",
     }
 

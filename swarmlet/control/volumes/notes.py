@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from swarmlet.control.volumes.operations import format_time
+from swarmlet.clock import format_time
 from swarmlet.control.volumes.planner import is_lost
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.cron import NEVER
@@ -13,6 +13,7 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import OperationKind, OperationPhase, VolumeGroup
 from swarmlet.state import volumes
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
 #: A service with a volume for each slot may have thousands.
@@ -58,7 +59,7 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     if group.shared:
         yield "has a driver or mount options, so it is not moved, copied or backed up"
         return
-    place = f"on node {volumes.node_name(view, group.primary)}" if group.primary else "no data yet"
+    place = f"on node {node_name(view, group.primary)}" if group.primary else "no data yet"
     yield volumes.unavailable_reason(view, group).removeprefix(f"{group.title} ") or place
     if group.primary and view.node(group.primary) is None:
         yield (
@@ -82,9 +83,9 @@ def progress(view: StoreView, group: VolumeGroup) -> str:
     """What is being done with a group; "" for nothing."""
     op = group.operation
     if op and op.kind not in {OperationKind.PROTECT, OperationKind.CLEANUP}:
-        return f"{op.kind}, node {volumes.node_name(view, op.target)}: {_PHASES[op.phase]}"
+        return f"{op.kind}, node {node_name(view, op.target)}: {_PHASES[op.phase]}"
     if op := group.requested:
-        return f"{op.kind}, node {volumes.node_name(view, op.target)}: waiting"
+        return f"{op.kind}, node {node_name(view, op.target)}: waiting"
     if not volumes.moves_with_drain(view, group):
         return ""
     last = group.result(OperationKind.MOVE)
@@ -103,7 +104,7 @@ def _copy_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     wanted = labels.COPIES.get(settings, 1) - 1
     copies = [copy for copy in group.copies if copy.names == group.names]
     for copy in copies:
-        node = volumes.node_name(view, copy.node_id)
+        node = node_name(view, copy.node_id)
         state = " (down)" if is_lost(view, copy.node_id) else ""
         yield f"copy on node {node}{state} with the data of {format_time(copy.data_at)}"
     if len(copies) < wanted:

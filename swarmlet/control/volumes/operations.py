@@ -4,12 +4,11 @@ A target becomes the primary only after it has installed a complete snapshot. Un
 changes on the old primary.
 """
 
-import datetime as dt
 from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
+from swarmlet.clock import SECOND, Instant, format_time
 from swarmlet.control.volumes.settings import services_of
 from swarmlet.model import volume_labels as labels
 from swarmlet.model import volume_requests as rpc
@@ -25,8 +24,9 @@ from swarmlet.model.volumes import (
     VolumeOperation,
 )
 from swarmlet.state.commands import ReplaceVolumeGroups
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import group_labels, node_name, tasks_of
+from swarmlet.state.volumes import group_labels, tasks_of
 
 
 def write(group: VolumeGroup, event: str = "", *, warning: bool = False) -> ReplaceVolumeGroups:
@@ -37,11 +37,6 @@ def write(group: VolumeGroup, event: str = "", *, warning: bool = False) -> Repl
         event=event and f"{group.title}: {event}",
         warning=warning,
     )
-
-
-def format_time(instant: int) -> str:
-    """A time in a message."""
-    return f"{dt.datetime.fromtimestamp(instant // SECOND, dt.UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def failover_to(copy: VolumeCopy, group: VolumeGroup) -> VolumeOperation:

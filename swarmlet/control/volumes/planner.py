@@ -18,6 +18,7 @@ from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.model.volumes import StaleData, VolumeCopy, VolumeGroup, VolumeOperation
 from swarmlet.state import volumes
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, ReplaceVolumeGroups
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: The wait after a failure triples from the first to the second: a try may pause tasks.
@@ -287,7 +288,7 @@ class _Planner:
             return self._interrupt_install(op)
         needed = [op.target] if op.kind is Kind.RESTORE else [op.target, group.primary]
         if lost := [node_id for node_id in needed if is_lost(view, node_id)]:
-            reason = f"node {volumes.node_name(view, lost[0])} is down"
+            reason = f"node {node_name(view, lost[0])} is down"
             return operations.fail(view, group, reason, self._now)
         if op.request_id:
             is_wanted = group.requested is not None and group.requested.request_id == op.request_id
@@ -303,7 +304,7 @@ class _Planner:
         if is_lost(view, op.target) and not op.failed:
             return operations.fail(view, group, "the node is down", self._now)
         if op.kind is Kind.FAILOVER and not op.request_id and self._has_primary():
-            event = f"node {volumes.node_name(view, group.primary)} is back; no failover"
+            event = f"node {node_name(view, group.primary)} is back; no failover"
             return write(replace(group, operation=None), event)
         if view.node(op.target) is None:
             return write(replace(group, operation=None))
@@ -324,7 +325,7 @@ class _Planner:
             return operations.fail(view, failed, exc.message, self._now)
         if op is None:
             return None
-        event = f"moving to node {volumes.node_name(view, op.target)}"
+        event = f"moving to node {node_name(view, op.target)}"
         return write(operations.enter(group, op), event if op.kind is Kind.MOVE else "")
 
     def _operation(self, kind: Kind, target: str) -> VolumeOperation:

@@ -21,8 +21,9 @@ from swarmlet.model.volumes import (
 )
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.state.commands import AnyCommand, ReplaceVolumeGroups
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import node_name, tasks_of, unavailable_reason
+from swarmlet.state.volumes import tasks_of, unavailable_reason
 
 
 def move(
