@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant, format_time
 from swarmlet.control import updater
+from swarmlet.control.policies import PolicyIndex
 from swarmlet.control.traffic import TrafficTable
 from swarmlet.model.objects import ScalingStatus, Service, Task, TaskState
 from swarmlet.model.quantities import format_duration
@@ -26,6 +27,7 @@ from swarmlet.model.scaling import (
     scaling_policy,
 )
 from swarmlet.model.sizes import format_bytes
+from swarmlet.model.volumes import OperationKind
 from swarmlet.state.commands import ScaleService
 from swarmlet.state.store import StoreView
 
@@ -114,6 +116,8 @@ class ServiceLoad(NamedTuple):
     readings: Mapping[str, MetricReading]
     idle: float | None = None
     sleep_problem: str = ""
+    #: Why the service stays awake without traffic.
+    needed_for: str = ""
 
 
 class Recommendation(NamedTuple):
@@ -200,6 +204,8 @@ class ServiceScaler:
         figures = [_describe(target, load.readings[target.metric]) for target in policy.targets]
         if not replicas:
             wanted, remark = (wanted, "") if policy.sleeps and query.total > 0 else (0, "")
+        elif load.needed_for and self._is_idle(load, now):
+            remark = f"stays awake, because {load.needed_for}"
         elif self._is_idle(load, now):
             wanted, figures, remark = 0, [], f"idle for {_duration(policy.idle)}"
         if (wanted - replicas) * manual < 0:
@@ -269,8 +275,29 @@ class ServiceScaler:
         return result.problem
 
 
+def affinity_reason(view: StoreView, policies: PolicyIndex, service_id: str) -> str:
+    """Which service needs this one awake, or "". Its tasks could not start, and so not wake it."""
+    dependents = policies.affinities(view, service_id).required_by - {service_id}
+    for other in filter(None, map(view.service, sorted(dependents))):
+        if other.spec.replicas or view.active_tasks(other.id):
+            return f"service {other.spec.name} has an affinity with it"
+    return ""
+
+
+def backup_reason(view: StoreView, service_id: str) -> str:
+    """Which backup keeps a service awake, or "". Sleep would end its command half way."""
+    for group in filter(None, map(view.volumes.get, view.volumes.related(service_id))):
+        if group.operation and group.operation.kind is OperationKind.BACKUP:
+            return f"{group.title} is being backed up"
+    return ""
+
+
 def wake_command(
-    service: Service, traffic: TrafficTable, timestamp: Instant
+    view: StoreView,
+    service: Service,
+    traffic: TrafficTable,
+    policies: PolicyIndex,
+    timestamp: Instant,
 ) -> ScaleService | None:
     """The command that wakes a sleeping service, if it must wake. A paused one wakes too."""
     policy = None if service.spec.replicas else scaling_policy(service.spec)
@@ -280,7 +307,7 @@ def wake_command(
         reason = f"a client at {client} waits"
     elif traffic.sleep_blockers and is_load_balanced(service.spec):
         reason = "a node would not notice its clients"
-    else:
+    elif not (reason := affinity_reason(view, policies, service.id)):
         return None
     return _scale_command(service, Recommendation(policy.clamp(1), reason), timestamp)
 

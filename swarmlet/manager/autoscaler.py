@@ -17,8 +17,11 @@ from swarmlet.control.autoscaler import (
     MetricReading,
     ServiceLoad,
     ServiceScaler,
+    affinity_reason,
+    backup_reason,
     wake_command,
 )
+from swarmlet.control.policies import PolicyIndex
 from swarmlet.control.traffic import TrafficTable
 from swarmlet.manager import prometheus
 from swarmlet.manager.proposer import Committer
@@ -59,6 +62,7 @@ class Autoscaler:
         self._usage = usage
         self._traffic = traffic
         self._now = now
+        self._placement = PolicyIndex()
         self._scalers: dict[str, ServiceScaler] = {}
         #: The services of each interval that has a timer.
         self._by_interval: dict[float, set[str]] = {}
@@ -90,7 +94,11 @@ class Autoscaler:
                         await self._pacer.call(lambda: self._follow(dirty.pop(), nursery))
 
     def _follow(self, service_id: str, nursery: trio.Nursery) -> None:
-        service, scaler = self._replica.view.service(service_id), self._scalers.get(service_id)
+        view = self._replica.view
+        self._placement.update(view, [service_id], cluster=False)
+        for partner in self._placement.affinities(view, service_id).required:
+            self._wake_if_needed(partner, nursery)
+        service, scaler = view.service(service_id), self._scalers.get(service_id)
         policy = scaling_policy(service.spec) if service else None
         if scaler is not None and scaler.policy != policy:
             self._by_interval[scaler.policy.interval].remove(service_id)
@@ -104,6 +112,9 @@ class Autoscaler:
             if policy.interval not in self._by_interval:
                 nursery.start_soon(self._tick, policy.interval, nursery)
             self._by_interval.setdefault(policy.interval, set()).add(service_id)
+        self._wake_if_needed(service_id, nursery)
+
+    def _wake_if_needed(self, service_id: str, nursery: trio.Nursery) -> None:
         if service_id not in self._waking and self._wake_command(service_id):
             self._waking.add(service_id)
             nursery.start_soon(self._wake, service_id)
@@ -113,7 +124,7 @@ class Autoscaler:
         service = view.service(service_id)
         if service is None or view.format < SCALING_FORMAT:
             return None
-        return wake_command(service, self._traffic, self._now())
+        return wake_command(view, service, self._traffic, self._placement, self._now())
 
     async def _wake(self, service_id: str) -> None:
         """A waiting client waits for no interval and no figures."""
@@ -159,6 +170,9 @@ class Autoscaler:
             if is_metered and policy.sleeps:
                 idle = self._traffic.idle_for(view, service_id, trio.current_time())
                 load = ServiceLoad(readings, idle, self._traffic.sleep_problem(view))
+            if policy.sleeps:
+                reason = affinity_reason(view, self._placement, service_id)
+                load = load._replace(needed_for=reason or backup_reason(view, service_id))
             command = scaler.decide(service, load, tick, self._now())
             if command := self._wake_command(service_id) or command:
                 self._committer.submit(command)

@@ -145,12 +145,14 @@ def _single_request(
         and task.node_id == op.target
         and op.backup.service_id in {"", task.service_id}
     )
+    container = next(containers, "")
     return rpc.BackUpVolumes(
         names=names,
         attempt=attempt,
-        backup=op.backup,
+        # A task may start meanwhile. Without the command, only the pause gives consistent data.
+        backup=replace(op.backup, pause=True) if op.backup.command and not container else op.backup,
         secret=secret,
-        container=next(containers, ""),
+        container=container,
         max_pause=pause,
     )
 

@@ -9,6 +9,7 @@ from swarmlet.model import service_labels, volume_labels
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.model.volume_requests import NodeVolume
+from swarmlet.model.volumes import BackupSpec
 from swarmlet.state.commands import ChangeTasks, DeleteNode, TaskChange
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
@@ -275,3 +276,16 @@ def test_a_backup_that_is_never_due_has_no_date():
     skipped = "CRON_TZ=Europe/Berlin */5 2 * 3 0L"
     world = deployed(backup_to="/b", backup_secret="key", backup_schedule=skipped)
     assert "no next backup: the schedule is never due" in notes(world)
+
+
+@pytest.mark.parametrize(("replicas", "pause"), [(1, False), (0, True)])
+def test_a_backup_has_its_command_or_a_pause(replicas, pause, monkeypatch):
+    monkeypatch.setattr("swarmlet.model.objects.Task.container_id", "c1")
+    world = deployed(volumes_policy="stay")
+    world.service(with_volumes("web", "data", replicas=replicas, volumes_policy="stay"))
+    world.rest()
+    backup = BackupSpec(repository="/a.tar", command="dump", pause=False)
+    world.ok(operations.write(user_requests.back_up(world.store, world.group(), backup, "r")))
+    world.plan()
+    [(_, request)] = operations.requests(world.store, world.group(), {})
+    assert request.backup.pause is pause

@@ -6,12 +6,14 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 from swarmlet.clock import SECOND
+from swarmlet.control.volumes import operations
 from swarmlet.manager import prometheus
 from swarmlet.manager.autoscaler import Autoscaler
 from swarmlet.model.board import TaskUsage
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.prometheus import QueryFailed
 from swarmlet.model.traffic import TaskTraffic
+from swarmlet.model.volumes import OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.rpc.core.messages import TrafficReport, UsageRequest, UsageResponse
 from swarmlet.state.commands import (
     FORMAT,
@@ -22,8 +24,9 @@ from swarmlet.state.commands import (
     TaskReport,
 )
 
+from tests.fakes.placement import policy
 from tests.fakes.scaling import autoscaled
-from tests.fakes.world import a_network
+from tests.fakes.world import a_network, a_service
 from tests.unit.manager.rig import NOW, Rig, now
 
 
@@ -114,6 +117,37 @@ async def test_it_sleeps_and_wakes_between_two_decisions(autojump_clock):
         scene.report(waiting={"s1": "192.0.2.1"})
         await trio.testing.wait_all_tasks_blocked()
         assert scene.service.scaling.message == "0 -> 1: a client at 192.0.2.1 waits"
+
+
+async def test_a_service_with_an_affinity_wakes_its_partner_at_once(autojump_clock):
+    async with leading(0, min=0, max=1) as scene:
+        for replicas in (0, 1):
+            app = a_service(f"a{replicas}", replicas=replicas, labels=policy(affinity="name-web"))
+            await scene.proposer.propose(PutService(service=app, expect=0))
+            await trio.testing.wait_all_tasks_blocked()
+            assert scene.service.spec.replicas == replicas
+        assert scene.service.scaling.message == "0 -> 1: service name-a1 has an affinity with it"
+
+
+async def test_an_affinity_and_a_backup_keep_an_idle_service_awake(autojump_clock):
+    async with leading(1, min=0, max=1, idle="5s") as scene:
+        scene.report({"t1": TaskTraffic()})
+
+        async def reason_after(*commands):
+            await scene.proposer.propose(*commands)
+            await trio.sleep(10)
+            return (await scene.autoscaler.report("s1", None)).notes[0]
+
+        app = a_service("app", labels=policy(affinity="name-web"))
+        assert "name-app has an affinity" in await reason_after(PutService(service=app, expect=0))
+        backup = VolumeOperation(kind=OperationKind.BACKUP, target="w1", names=("data",))
+        begin = operations.write(
+            VolumeGroup(names=("data",), owners=(("s1", 1),), operation=backup)
+        )
+        assert "data is being backed up" in await reason_after(begin, DeleteService(id="app"))
+        assert scene.service.scaling is None
+        end = operations.write(replace(scene.replica.view.volumes.get("data"), operation=None))
+        assert "idle for 5s" in await reason_after(end)
 
 
 async def test_an_old_worker_keeps_a_service_awake(autojump_clock):
