@@ -1,17 +1,24 @@
 """Which services use a group of volumes, what they ask for, and which nodes suit them."""
 
 from collections.abc import Callable, Mapping
+from itertools import islice
+from typing import Final
 
-from swarmlet.control.filters import is_eligible
-from swarmlet.control.nodeset import NodeInfo
+from swarmlet.control.filters import TaskRequirements, explain, is_eligible
+from swarmlet.control.nodeset import host_ports, load_of
+from swarmlet.control.policies import PolicyIndex
 from swarmlet.errors import InvalidInput
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Node, Service
+from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import Resources
 from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, slot_volumes
 from swarmlet.state.lookup import find_secret
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels, tasks_of
+
+#: So many nodes are tried for a copy that the tasks could start from at once.
+_COPY_TRIALS: Final = 16
 
 
 def current_owners(view: StoreView, group: VolumeGroup) -> tuple[tuple[str, int], ...]:
@@ -44,15 +51,51 @@ def unsuitable_reason(view: StoreView, group: VolumeGroup, node: Node) -> str:
 
 
 def has_room(view: StoreView, group: VolumeGroup, node: Node) -> bool:
-    """Whether the reservations of a group's tasks fit on a node."""
+    """Whether the reservations of a group's tasks fit on a node, also when they wake."""
     moving = [t for t in tasks_of(view, *group.names) if t.is_active and t.node_id != node.id]
-    asked = {task.slot_key: task.spec.reservations for task in moving}.values()
-    load = NodeInfo(node)
-    for task in view.tasks_on_node(node.id):
-        if not task.status.state.ended:
-            load.reserve(task, 1)
+    asked = [
+        *{task.slot_key: task.spec.reservations for task in moving}.values(),
+        *(s.spec.task_template.reservations for s in services_of(view, group) if is_asleep(s.spec)),
+    ]
     cpus, memory = sum(r.nano_cpus for r in asked), sum(r.memory_bytes for r in asked)
-    return load.has_capacity(Resources(nano_cpus=cpus, memory_bytes=memory))
+    return load_of(view, node).has_capacity(Resources(nano_cpus=cpus, memory_bytes=memory))
+
+
+def colocation_needs(view: StoreView, group: VolumeGroup) -> list[TaskRequirements]:
+    """What the services of a group ask of the other tasks on a node."""
+    policies = PolicyIndex()
+    policies.update(view, (service.id for service in view.services()), cluster=False)
+    specs = {service.id: service.spec for service in services_of(view, group)}
+    needs = []
+    for service_id, spec in specs.items():
+        affinities = policies.affinities(view, service_id)
+        required = {  # not those that move along, or have no place yet
+            ident: name
+            for ident, name in affinities.required.items()
+            if ident not in specs and view.active_tasks(ident)
+        }
+        needs.append(
+            TaskRequirements(
+                service_id=service_id,
+                reservations=Resources(),
+                plugins=(),
+                constraints=(),
+                platforms=(),
+                ports=host_ports(spec.ports),
+                max_replicas=spec.task_template.effective_placement.max_replicas,
+                affinities=affinities._replace(required=required),
+            )
+        )
+    return needs
+
+
+def colocation_conflict(view: StoreView, needs: list[TaskRequirements], node: Node) -> str:
+    """The scheduler's reason to keep such tasks from those on a node; "" if it has none."""
+    load = load_of(view, node)
+    for need in needs:
+        if (reason := need.failed_colocation_filter(load)) is not None:
+            return explain([reason], need.affinities)
+    return ""
 
 
 def choose_target(
@@ -71,15 +114,22 @@ def choose_target(
 
     specs = [service.spec.task_template for service in services_of(view, group)]
     suitable = (
-        node.id
+        node
         for node in sorted(view.nodes(), key=rank)
         if node.id not in excluded
         and node.schedulable
         and is_capable(node.id)
         and all(is_eligible(spec, node) for spec in specs)
-        and (kind is OperationKind.COPY or has_room(view, group, node))
     )
-    return next(suitable, "")
+    is_copy = kind is OperationKind.COPY
+    nodes = list(islice(suitable, _COPY_TRIALS if is_copy else None))
+    needs = colocation_needs(view, group) if nodes else []
+    for node in nodes:
+        if is_copy and node.id == failing:
+            break
+        if has_room(view, group, node) and not colocation_conflict(view, needs, node):
+            return node.id
+    return nodes[0].id if is_copy and nodes else ""
 
 
 def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str]) -> BackupSpec:

@@ -44,6 +44,13 @@ def move(
         return replace(group, requested=None)
     _require_data(view, group)
     _require_suitable(view, group, target)
+    # Tasks that run there on other data of this name will be stopped.
+    if not any(t.is_active and t.node_id == target.id for t in tasks_of(view, *group.names)):
+        needs = settings.colocation_needs(view, group)
+        if conflict := settings.colocation_conflict(view, needs, target):
+            raise FailedPrecondition(
+                f"the tasks of {group.title} would stay pending on {target.hostname}: {conflict}"
+            )
     op = VolumeOperation(kind=Kind.MOVE, target=target.id, names=group.names, request_id=request_id)
     return replace(group, requested=op)
 

@@ -7,13 +7,15 @@ from swarmlet.control.volumes import operations, planner, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import service_labels, volume_labels
 from swarmlet.model.objects import NodeState, TaskState
-from swarmlet.model.specs import Availability
+from swarmlet.model.specs import Availability, Placement
 from swarmlet.model.volume_requests import NodeVolume
 from swarmlet.model.volumes import BackupSpec
 from swarmlet.state.commands import ChangeTasks, DeleteNode, TaskChange
 
+from tests.fakes.placement import policy
+from tests.fakes.scaling import autoscaled
 from tests.fakes.volumes import VolumeWorld, with_volumes
-from tests.fakes.world import a_secret
+from tests.fakes.world import a_network, a_secret, a_service
 
 
 def deployed(*sources, **settings):
@@ -289,3 +291,45 @@ def test_a_backup_has_its_command_or_a_pause(replicas, pause, monkeypatch):
     world.plan()
     [(_, request)] = operations.requests(world.store, world.group(), {})
     assert request.backup.pause is pause
+
+
+def beside_others(**options):
+    """``other`` runs on n2, which has fewer tasks than n3."""
+    world = deployed(volumes_policy="move")
+    n2, n3 = (Placement(constraints=(f"node.id=={node}",)) for node in ("n2", "n3"))
+    world.service(a_service("other", replicas=1, placement=n2, **options))
+    world.service(a_service("many", placement=n3))
+    world.rest()
+    return world
+
+
+def test_moves_and_copies_respect_an_anti_affinity():
+    world = beside_others(labels=policy(anti_affinity="name-web"))
+    with pytest.raises(FailedPrecondition, match="anti-affinity with name-other"):
+        move(world, "data", "n2")
+    world.service(with_volumes("web", "data", volumes_policy="move", volumes_copies="2"))
+    world.rest()
+    assert [copy.node_id for copy in world.group().copies] == ["n3"]
+
+
+def test_a_drain_moves_a_volume_to_the_partner_of_its_service():
+    world = beside_others()
+    world.service(
+        with_volumes("web", "data", volumes_policy="move", placement_affinity="name-many")
+    )
+    world.availability("n1", Availability.DRAIN)
+    world.rest()
+    assert places(world) == ["n3"]
+
+
+def test_a_drain_moves_the_volume_of_a_sleeping_service_to_where_it_can_wake():
+    world = beside_others(cpus=8)
+    world.networks(a_network())
+    old, new = world.found().spec, autoscaled(0, min=0, max=1).spec
+    template = replace(new.task_template, container_spec=old.task_template.container)
+    spec = replace(new, labels=old.labels | new.labels, task_template=template)
+    world.service(replace(world.found(), spec=spec))
+    world.rest()
+    world.availability("n1", Availability.DRAIN)
+    world.rest()
+    assert world.group().primary == "n3"
