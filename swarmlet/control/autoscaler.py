@@ -96,13 +96,15 @@ def format_figure(metric: str, value: float, base: float = 0) -> str:
     return f"{number:.0f}" if 100 <= number < 1e12 else f"{number:.3g}"
 
 
-def _describe(target: ScalingTarget, reading: MetricReading) -> str:
+def _describe(target: ScalingTarget, reading: MetricReading, replicas: int) -> str:
     metric, value, base = target
     if not reading.tasks:
         why = reading.error or ("tasks are starting" if reading.starting else "no task runs")
         return f"{metric} unknown ({why})"
     average = format_figure(metric, reading.total / reading.tasks, base)
     remark = f", {reading.starting} starting" if reading.starting else ""
+    if metric != "memory" and 0 < replicas < reading.tasks:
+        remark += f", {reading.tasks} tasks share the load"
     remark += f", {reading.error}" if reading.error else ""
     return f"{metric} {average} per task (target {format_figure(metric, value, base)}{remark})"
 
@@ -201,7 +203,7 @@ class ServiceScaler:
         query = load.readings.get("query", MetricReading())
         if query.total > 0 or query.error:
             self._busy_at = now
-        figures = [_describe(target, load.readings[target.metric]) for target in policy.targets]
+        figures = [_describe(t, load.readings[t.metric], replicas) for t in policy.targets]
         if not replicas:
             wanted, remark = (wanted, "") if policy.sleeps and query.total > 0 else (0, "")
         elif load.needed_for and self._is_idle(load, now):

@@ -170,3 +170,10 @@ def test_a_replay_follows_the_same_rules_and_holds_over_gaps():
     steps = list(replay(policy, {"rate": rates}))
     assert [step.replicas for step in steps] == [1, 4, 4, 4, 4, 1]
     assert [step.time for step in steps if step.overloaded] == [10]
+
+
+def test_growth_below_the_target_names_the_extra_tasks_of_a_release():
+    policy = scaling_policy(autoscaled(rate=2).spec)
+    assert policy is not None
+    result = ServiceScaler(policy).recommend(3, ServiceLoad({"rate": MetricReading(8, 5)}), 0)
+    assert result[:2] == (4, "rate 1.6 per task (target 2, 5 tasks share the load)")
