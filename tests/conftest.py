@@ -28,6 +28,20 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # Modules and collected tests are millions of objects that never become garbage.
 gc.set_threshold(20_000)
 
+#: Modules that take minutes. They start first, so that all processes end at about the same time.
+LONGEST = (
+    "tests/e2e/test_chaos.py",
+    "tests/e2e/test_failures.py",
+    "tests/e2e/test_membership.py",
+    "tests/netns/test_change.py",
+    "tests/netns/test_encrypted.py",
+)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(items):
+    items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
+
 
 def pytest_collection_finish():
     gc.freeze()

@@ -37,6 +37,7 @@ DAEMON: Final = (sys.executable, "-m", "swarmlet", "daemon")
 #: Names of processes that outlive an engine: Docker's, and Podman's.
 _ENGINE_HELPERS: Final = ("containerd", "conmon")
 
+
 #: What the daemon must not inherit from whoever runs the playground: where another daemon is, and
 #: the systemd unit whose watchdog it is not.
 _NOT_INHERITED: Final = frozenset(
@@ -98,6 +99,8 @@ def start_engine(site: PlaygroundLayout, record: PlaygroundRecord, paths: HostLa
         path.unlink(missing_ok=True)
     (paths.run_dir / "daemon.json").write_text("{}\n")
     environ = {"PATH": _path(record.engine_of(paths.name)), "HOME": "/root"}
+    if "GOGC" in os.environ:  # the tests give engines more memory, to save processor time
+        environ["GOGC"] = os.environ["GOGC"]
     program = _Program("Docker Engine", paths.engine_pidfile, paths.engine_log, paths.engine_socket)
     with _surviving_namespaces(paths) as namespaces:
         program.launch(
