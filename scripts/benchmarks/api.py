@@ -2,6 +2,7 @@
 
 import time
 from base64 import b64encode
+from statistics import median
 from typing import Final
 
 from scripts.benchmarks import swarm
@@ -43,10 +44,12 @@ def reads(lab: Lab, trials: int) -> list[Figure]:
                     took[kind].append((time.perf_counter() - called) * 1e3)
     lab.clear(leader)
     targets = {kind: None if "Swarm" in kind else at_most(3.0) for kind in kinds}
-    return [
+    figures = [
         Figure(f"list of {SERVICES} services, {kind}", "ms", tuple(times), targets[kind])
         for kind, times in took.items()
     ]
+    ratio = median(took["leader"]) / median(took["Docker Swarm's leader"])
+    return [*figures, Figure("list: leader : Docker Swarm's leader", "x", (ratio,), at_most(1))]
 
 
 def writes(lab: Lab, trials: int) -> list[Figure]:

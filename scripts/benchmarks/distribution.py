@@ -29,6 +29,7 @@ STORE = "127.0.0.1:377"
 def add_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--image-mib", type=int, default=500, help="images: size (500)")
     parser.add_argument("--image-nodes", type=int, default=10, help="images: nodes that pull (10)")
+    parser.add_argument("--image-mbit", type=int, help="images: speed of each link (no limit)")
     parser.add_argument(
         "--image-random", action="store_true", help="images: random bytes, not the files of /usr"
     )
@@ -44,6 +45,8 @@ def measure(options: argparse.Namespace, trials: int) -> list[Figure]:
         progress=ConsoleStepReporter(),
     )
     try:
+        if options.image_mbit:
+            _limit_links(playground, options.image_mbit)
         with (
             tempfile.TemporaryDirectory(dir="/var/tmp") as folder,
             registry.running(playground.record.gateway, Path(folder)) as peer,
@@ -54,10 +57,21 @@ def measure(options: argparse.Namespace, trials: int) -> list[Figure]:
     finally:
         playground.down()
     title = f"{options.image_mib} MiB to {options.image_nodes} nodes"
+    title += f" at {options.image_mbit} Mbit/s" if options.image_mbit else ""
     return [
         Figure(f"{title}: {name}", unit, tuple(values), at_most(1) if unit == "×" else None)
         for (name, unit), values in race.values.items()
     ]
+
+
+def _limit_links(playground: Playground, mbit: int) -> None:
+    """Limit what each host sends and receives, and what the registry sends through the bridge."""
+    limit = ("root", "tbf", "rate", f"{mbit}mbit", "burst", "1m", "latency", "50ms")
+    hosts = [playground.layout.host(host.name) for host in playground.record.hosts]
+    for host in hosts:
+        playground.run(host.name, "tc", "qdisc", "add", "dev", "eth0", *limit)
+    for device in (playground.layout.bridge, *(host.cable for host in hosts)):
+        subprocess.run(["tc", "qdisc", "add", "dev", device, *limit], check=True)
 
 
 def _pieces(*, random: bool) -> Iterator[bytes]:
