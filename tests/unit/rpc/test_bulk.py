@@ -19,9 +19,12 @@ async def cat(stream, _caller):
     near, far = socket.socketpair()
     with far:
         child = await trio.lowlevel.open_process(["head", "-c3000000"], stdin=far, stdout=far)
-    with near:
-        await bulk.relay(stream, near)
-    await child.wait()
+    try:
+        with near:
+            await bulk.relay(stream, near)
+    finally:
+        with trio.move_on_after(30, shield=True):  # the test may end before the child does
+            await child.wait()
 
 
 @pytest.fixture
