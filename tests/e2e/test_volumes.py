@@ -3,13 +3,15 @@
 import json
 import shutil
 import subprocess
+import sys
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from swarmlet.agent.volumes import pause_guard
 
 from tests.e2e import postgres
-from tests.e2e.cluster import eventually
+from tests.e2e.cluster import FOREVER, IMAGE, eventually
 
 pytestmark = [
     pytest.mark.netns,
@@ -96,6 +98,18 @@ def db(hosts, tmp_path, monkeypatch):
     db.wait_locations(("w1", "primary"), ("m1", "copy"))
     db.run("psql", "-c", "create table t (id uuid primary key default gen_random_uuid())")
     return db
+
+
+def test_a_pause_ends_although_it_froze_a_health_check_that_was_starting(hosts, defer):
+    """With checks this frequent, about every third pause does."""
+    health = ("--health-cmd=true", "--health-interval=30ms", "--network=none")
+    container = hosts.engine("m1", "run", "-d", *health, IMAGE, *FOREVER).stdout.strip()
+    defer(hosts.engine, "m1", "rm", "-f", container)
+    engine = hosts.playground.layout.host("m1").engine_socket
+    for _ in range(12):
+        argv = [sys.executable, "-IS", pause_guard.__file__, engine, "60", container]
+        subprocess.run(argv, input=b"", process_group=0, check=False, timeout=60)
+        assert hosts.inspect("m1", container)["State"]["Status"] == "running"
 
 
 @pytest.mark.timeout(900)

@@ -94,6 +94,8 @@ class ContainerPauser:
             with trio.move_on_after(_GUARD_TIMEOUT, shield=True):
                 await guard.stdio.aclose()
                 await guard.wait()
+        if guard.returncode is None:
+            raise FailedPrecondition("the engine does not unpause the containers; check its log")
         if limit.cancelled_caught or guard.returncode != 0:
             raise FailedPrecondition(
                 f"the pause did not end within {seconds:g} s; {MAX_PAUSE.name} sets the limit"
