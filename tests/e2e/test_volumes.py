@@ -3,7 +3,6 @@
 import json
 import shutil
 import subprocess
-import sys
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -11,7 +10,7 @@ import pytest
 from swarmlet.agent.volumes import pause_guard
 
 from tests.e2e import postgres
-from tests.e2e.cluster import FOREVER, IMAGE, eventually
+from tests.e2e.cluster import IMAGE, eventually
 
 pytestmark = [
     pytest.mark.netns,
@@ -100,16 +99,21 @@ def db(hosts, tmp_path, monkeypatch):
     return db
 
 
-def test_a_pause_ends_although_it_froze_a_health_check_that_was_starting(hosts, defer):
-    """With checks this frequent, about every third pause does."""
-    health = ("--health-cmd=true", "--health-interval=30ms", "--network=none")
-    container = hosts.engine("m1", "run", "-d", *health, IMAGE, *FOREVER).stdout.strip()
+def test_the_guard_kills_a_frozen_exec_and_nothing_else(hosts, defer):
+    """A shell with the command line of a starting exec stands in: the race cannot be timed."""
+    script = "mkfifo /f; sh -c 'read _ </f' runc init & exec sleep 1000"
+    container = hosts.engine("m1", "run", "-d", IMAGE, "sh", "-c", script).stdout.strip()
     defer(hosts.engine, "m1", "rm", "-f", container)
-    engine = hosts.playground.layout.host("m1").engine_socket
-    for _ in range(12):
-        argv = [sys.executable, "-IS", pause_guard.__file__, engine, "60", container]
-        subprocess.run(argv, input=b"", process_group=0, check=False, timeout=60)
-        assert hosts.inspect("m1", container)["State"]["Status"] == "running"
+
+    def processes():
+        return hosts.engine("m1", "top", container).stdout
+
+    eventually(lambda: "runc init\n" in processes() and "mkfifo" not in processes(), "both run")
+    hosts.engine("m1", "pause", container)
+    pause_guard._kill_starting_execs(container)
+    eventually(lambda: "runc init" not in processes(), "the exec ends")
+    assert "sleep 1000" in processes()
+    hosts.engine("m1", "unpause", container)
 
 
 @pytest.mark.timeout(900)

@@ -10,13 +10,19 @@ import trio
 
 from swarmlet.agent.volumes import pause_guard
 from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.clock import wall_clock
 from swarmlet.engine.client import Engine
+from swarmlet.engine.core.volumes import is_health_check_due
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model.volume_labels import MAX_PAUSE
 
 #: Seconds for the guard to unpause, and between two tries if it could not.
-_GUARD_TIMEOUT: Final = 15.0
+_GUARD_TIMEOUT: Final = 45.0
 _RETRY: Final = 1.0
+
+#: Seconds to wait for a gap between health checks, and between two looks.
+_GAP_TIMEOUT: Final = 10.0
+_GAP_CHECK: Final = 0.1
 
 
 class ContainerPauser:
@@ -69,10 +75,20 @@ class ContainerPauser:
                 self._ledger.paused.update(writers)
                 self._released.set()  # run() waits for the lock
                 await self._ledger.save()
+                await self._wait_between_checks(writers)
                 async with self._guard(writers, seconds) as group:
                     yield group
                 return
         yield None
+
+    async def _wait_between_checks(self, containers: list[str]) -> None:
+        """A pause that meets the start of a health check can block containerd."""
+        with trio.move_on_after(_GAP_TIMEOUT):
+            while True:
+                details = [await self._engine.inspect(container) for container in containers]
+                if not any(is_health_check_due(each, wall_clock()) for each in details):
+                    return
+                await trio.sleep(_GAP_CHECK)
 
     @asynccontextmanager
     async def _guard(self, containers: list[str], seconds: float) -> AsyncGenerator[int]:

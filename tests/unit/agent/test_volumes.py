@@ -14,7 +14,7 @@ from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.server import VolumeServer
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import parse_container
-from swarmlet.engine.core.volumes import mask_passwords
+from swarmlet.engine.core.volumes import is_health_check_due, mask_passwords
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.volumes import BackupSpec
@@ -277,3 +277,15 @@ def test_a_pause_does_not_make_a_container_unhealthy(streak, health):
 def test_a_failed_mount_does_not_show_its_password():
     message = "mount //127.0.0.1/x, data: user=a,password={}: no such device"
     assert mask_passwords(message.format("a b,,c:d")) == message.format("***")
+
+
+@pytest.mark.parametrize(
+    ("interval", "age", "due"),
+    [(2, 0.3, False), (2, 1, True), (2, 5, True), (0, 20, False), (0, 28, True)],
+)
+def test_a_pause_waits_for_a_gap_between_health_checks(interval, age, due):
+    container = {
+        "Config": {"Healthcheck": {"Interval": interval * 10**9}},
+        "State": {"Health": {"Log": [{"End": "1970-01-01T00:01:40Z"}]}},
+    }
+    assert is_health_check_due(container, (100 + age) * 10**9) is due
