@@ -5,6 +5,7 @@ import re
 from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.engine.core.dialect import Json
+from swarmlet.model.defaults import HEALTH_PERIOD
 from swarmlet.model.volume_requests import NodeVolume
 
 
@@ -26,7 +27,7 @@ def is_health_check_due(container: Json, now: Instant) -> bool:
     results = (container["State"].get("Health") or {}).get("Log")
     if not results:
         return False
-    interval: int = (container["Config"].get("Healthcheck") or {}).get("Interval") or 30 * SECOND
+    interval: int = (container["Config"].get("Healthcheck") or {}).get("Interval") or HEALTH_PERIOD
     margin = min(3 * SECOND, interval * 3 // 4)
     return now > parse_instant(results[-1]["End"]) + interval - margin
 
