@@ -1,4 +1,4 @@
-"""Pauses the containers on some volumes, and never leaves one paused."""
+"""Pauses the containers on some volumes, and unpauses them even if the daemon crashes."""
 
 import subprocess
 import sys
