@@ -189,9 +189,8 @@ class Leader:
         """Have the cluster write the newest format as soon as all managers read it."""
         while self._replica.view.format < FORMAT:
             view = self._replica.view
-            level = min(
-                formats.common_format(view.nodes(), self.dispatcher.supported_formats()), FORMAT
-            )
+            reads = self.dispatcher.supported_formats() | {self._reach.me: FORMAT}
+            level = min(formats.common_format(view.nodes(), reads), FORMAT)
             if level > view.format:
                 with suppress(SwarmletError):
                     await self._proposer.adopt_format(level)

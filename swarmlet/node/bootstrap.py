@@ -14,7 +14,15 @@ from swarmlet.node import addresses, join
 from swarmlet.security import ca, ca_rotation, keyring, tokens
 from swarmlet.security.identity import Identity
 from swarmlet.state import fsm, snapshot
-from swarmlet.state.commands import AnyCommand, Batch, DeleteNode, PutCluster, PutNetwork, PutNode
+from swarmlet.state.commands import (
+    FORMAT,
+    AnyCommand,
+    Batch,
+    DeleteNode,
+    PutCluster,
+    PutNetwork,
+    PutNode,
+)
 from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
 from swarmlet.state.store import Store
 
@@ -172,7 +180,7 @@ def restore_cluster(
         PutCluster(cluster=cluster, expect=cluster.version),
         PutNode(node=node, expect=0),
     )
-    outcomes = fsm.apply(store, Batch(store.format, timestamp, commands), store.index + 1)
+    outcomes = fsm.apply(store, Batch(FORMAT, timestamp, commands), store.index + 1)
     assert not any(outcomes), outcomes
     identity = _identity(cluster, node_id, now=now)
     return ClusterBootstrap(identity, state=snapshot.snapshot_store(store)(), index=store.index)

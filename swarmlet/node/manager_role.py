@@ -114,6 +114,7 @@ class RoleManager:
             if self._identities.identity.role is Role.MANAGER:
                 manager = await self._start(nursery, bootstrap=bool(founding))
                 if founding:
+                    await manager.proposer.adopt_format(FORMAT)
                     await manager.proposer.propose(*founding)
             elif self._state.keyring.path.exists():
                 self._forget_raft()  # a demotion that was interrupted
