@@ -21,6 +21,7 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
+from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.objects import Cluster, Node
 from swarmlet.pacing import Pacer
 from swarmlet.state.store import StoreView
@@ -151,10 +152,6 @@ def error_response(exc: SwarmletError) -> ApiResponse:
 # whichever manager (ReadIndex, Raft §6.4). Where nobody can confirm that, a reader gets what is
 # known, at once or nearly so, and is told why it may be behind; a writer is refused. A leader
 # that holds a lease answers readers without asking.
-
-#: Seconds that a reader waits for the leader's word. It takes milliseconds; a leader that died is
-#: missed by its followers only after an election timeout, and a reader shall not wait for that.
-READ_BARRIER_TIMEOUT: Final = 0.5
 
 #: Why nobody can confirm that the replica is up to date.
 UNCONFIRMED: Final = (NoQuorum, LeaderTimeout, ReplicaBehind)

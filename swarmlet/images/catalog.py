@@ -13,6 +13,7 @@ from swarmlet.errors import FailedPrecondition, NotAllowed, NotFound, SwarmletEr
 from swarmlet.images import messages
 from swarmlet.images.messages import ImageReply, ImageRequest
 from swarmlet.manager.manager import Manager
+from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.images import IMAGES_SINCE
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Role
@@ -25,9 +26,6 @@ from swarmlet.state.store import StoreView
 log = structlog.get_logger()
 
 NodeCaller = Callable[[Peer, ImageRequest], Awaitable[ImageReply]]
-
-#: Seconds that a reader waits for a quorum; then it gets what this manager knows.
-READ_BARRIER: Final = 0.5
 
 #: Seconds for holders to free the space of deleted images, and how many are asked at once.
 SWEEP_WITHIN: Final = 20.0
@@ -59,7 +57,7 @@ class ImageCatalog:
             held = frozenset(decisions.held_blobs(images, node_id))
             return messages.HeldBlobs(held, frozenset(image.id for image in images))
         with suppress(SwarmletError):
-            await self.manager.proposer.barrier(within=READ_BARRIER)
+            await self.manager.proposer.barrier(within=READ_BARRIER_TIMEOUT)
         if isinstance(request, messages.LocateImage):
             return await self._locate(self._find(request), node_id)
         if isinstance(request, messages.ListImages):

@@ -47,6 +47,10 @@ DOWN_AFTER: Final = Nanos(33 * SECOND // 10)
 #: Heartbeats that a setting must leave: one may be late by half.
 MIN_SILENT_PERIODS: Final = 1.5
 
+#: Seconds that a reader waits for the leader; then it gets what its manager knows. An answer takes
+#: milliseconds, and a reader must not wait for an election.
+READ_BARRIER_TIMEOUT: Final = 0.5
+
 #: Above this many nodes the heartbeat stretches in proportion: 1,000 nodes beat every 5 s.
 NODES_PER_HEARTBEAT: Final = 200
 

@@ -12,9 +12,9 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.api.backend import InitRequest, LocalState
 from swarmlet.api.core import bodies, messages
-from swarmlet.api.handler import READ_BARRIER_TIMEOUT
 from swarmlet.api.server import Api
 from swarmlet.errors import LeaderTimeout, OutOfSequence, ReplicaBehind
+from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.objects import (
     ApiClient,
     NodeState,
