@@ -215,6 +215,16 @@ class BlobStore:
             if (lease := self._leases.get(repository)) and not lease.users:
                 lease.names.difference_update(digests)
 
+    def evict(self, digest: str) -> None:
+        """Remove a blob that was only passed on, unless a push or a copy relies on it."""
+        with self._lock:
+            if digest in self._verified and not self._is_in_use(digest):
+                self._verified.remove(digest)
+                (self.ingest / digest).unlink(missing_ok=True)
+
+    def _is_in_use(self, name: str) -> bool:
+        return name in self._writing or any(name in lease.names for lease in self._leases.values())
+
     def sweep(self, held: Collection[str], *, used_before: float, leased_before: float) -> None:
         """Remove all other files that are idle. ``held`` must be newer than ``used_before``."""
         with self._lock:
@@ -227,9 +237,8 @@ class BlobStore:
             with self._lock:
                 if (
                     name in held
-                    or name in self._writing
                     or self._used_at.get(name, self._started_at) >= used_before
-                    or any(name in lease.names for lease in self._leases.values())
+                    or self._is_in_use(name)
                 ):
                     continue
                 self._verified.discard(name)

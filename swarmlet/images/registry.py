@@ -36,6 +36,10 @@ from swarmlet.model.objects import StoredImage
 SILENCE: Final = 60.0
 LINGER: Final = 2.0
 
+#: A node that does not hold a layer of so many bytes removes it once its engine has read it.
+#: The file then seldom reaches the disk, and its memory serves the next layer.
+EVICT_FROM: Final = 16 << 20
+
 _PATH: Final = re.compile(r"/v2/(.+)/(blobs/uploads|blobs|manifests|tags|referrers)/([^/]*)")
 _UPLOAD: Final = re.compile(r"[0-9a-f]{32}")
 _NUMBER: Final = re.compile(r"[0-9]{1,19}")
@@ -181,6 +185,8 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             headers["Content-Range"] = f"bytes {span.start}-{span.stop - 1}/{size}"
             self._reply(206, headers, length=len(span))
         sum(self._store.transfers.send(self.connection, digest, span or range(size)))
+        if span is None and size >= EVICT_FROM:
+            self._blobs.evict(digest)
 
     def _lease_blob(self, digest: str) -> int:
         """A client that hears of a blob will not upload it: fetch it and keep it."""

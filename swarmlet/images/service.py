@@ -179,6 +179,7 @@ class ImageService:
         with scope:
             async with self._connections:
                 sock = socket.socket(fileno=stream.socket.detach())
+                bulk.allow_large_writes(sock)
                 await _supervise(partial(bulk.run_blocking, sock, serve))
         self._anonymous.pop(scope, None)
 

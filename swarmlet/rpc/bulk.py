@@ -65,7 +65,13 @@ def detach(stream: TlsStream) -> ssl.SSLSocket:
     sock = stream.detach()
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STALL_TIMEOUT)
     sock.settimeout(None)
+    allow_large_writes(sock)
     return sock
+
+
+def allow_large_writes(sock: socket.socket) -> None:
+    """Undo trio's limit of 16 KiB of unsent bytes, which triples the packets of a transfer."""
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 0)  # the system's default
 
 
 async def run_blocking(sock: socket.socket, work: Callable[[socket.socket], T]) -> T:

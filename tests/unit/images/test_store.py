@@ -17,7 +17,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.errors import NotAllowed, Unavailable
-from swarmlet.images import messages, service, transfer
+from swarmlet.images import messages, registry, service, transfer
 from swarmlet.images.upstream import UpstreamImage
 from swarmlet.manager.replica import Replica
 from swarmlet.model.images import ImageReference
@@ -30,6 +30,7 @@ from swarmlet.rpc.listener import RemoteNode
 from swarmlet.state import commands
 
 from tests.fakes.images import image_blobs, index_of
+from tests.waiting import eventually
 
 LAYER = Random(1).randbytes(1_200_000)
 DIGEST = digest_of(LAYER)
@@ -194,6 +195,17 @@ async def test_a_download_continues_after_the_bytes_on_disk(rig):
     assert (await rig.http("w1", "GET", BLOB)).body == LAYER
     assert rig.nodes["w1"].transfers.received == 500_000
     assert (await rig.http("w2", "GET", BLOB, Range="bytes=5-9")).body == LAYER[5:10]
+
+
+async def test_a_large_layer_stays_only_where_it_is_held_or_promised(rig, monkeypatch):
+    monkeypatch.setattr(registry, "EVICT_FROM", len(LAYER))
+    await rig.push(LAYER)
+    await rig.http("w1", "HEAD", BLOB)
+    for name in ("m1", "w1", "w2"):
+        assert (await rig.http(name, "GET", BLOB)).body == LAYER
+    await eventually(lambda: not rig.files("w2"))
+    assert DIGEST in rig.files("m1") & rig.files("w1")
+    assert (await rig.http("w2", "GET", BLOB)).body == LAYER
 
 
 async def test_a_transfer_that_breaks_off_continues_at_its_byte(rig, monkeypatch):
