@@ -13,7 +13,7 @@ from tests.fakes.world import a_node, a_service
 NAMES = "abcd"
 ZONES = (PlacementPreference(spread=SpreadOver(spread_descriptor="node.labels.zone")),)
 RELATIONS = ("affinity", "anti_affinity", "soft_affinity", "soft_anti_affinity")
-#: Seeds in which two tasks need each other's node, which takes two plans.
+#: Seeds in which two tasks need each other's node, so that one rebalance has two rounds.
 DETOURS = (1048, 1072, 1339, 2531, 2699, 2800)
 
 

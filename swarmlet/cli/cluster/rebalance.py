@@ -1,6 +1,6 @@
 """``rebalance``: move tasks to where a new deployment would put them."""
 
-from typing import Final
+from typing import Any, Final
 
 import click
 
@@ -42,19 +42,30 @@ def rebalance(
             raise UsageError("--cancel takes no service and no --dry-run")
         app.note(f"{format_task_count(app.client.delete(_PATH)['Cancelled'])} will not move.")
         return
-    plan = app.client.post(_PATH, {"Services": service, "DryRun": flags["dry_run"]})
+    start, body = app.monotonic(), {"Services": service, "DryRun": flags["dry_run"]}
+    plan = app.client.post(_PATH, body)
     for name, reason in plan["Skipped"].items():
         app.note(strip_control_chars(f"{name} stays: {reason}"))
     if not plan["Moves"]:
         app.note("Nothing to move.")
-        return
-    print_table(app, COLUMNS, plan["Moves"], style=style)
-    if plan["Partial"]:
+    while plan["Moves"]:
+        print_table(app, COLUMNS, plan["Moves"], style=style)
+        if flags["dry_run"] or flags["detach"]:
+            _describe(app, plan, dry_run=flags["dry_run"])
+            return
+        left = None if limit is None else limit - (app.monotonic() - start)
+        _wait(app, {move["ID"] for move in plan["Moves"]}, left)
+        if not plan["Partial"]:
+            return
+        plan = app.client.post(_PATH, body)
+
+
+def _describe(app: App, plan: dict[str, Any], *, dry_run: bool) -> None:
+    if dry_run:
+        more = ", and more after that" if plan["Partial"] else ""
+        app.note(f"{format_task_count(len(plan['Moves']))} would move{more}.")
+    elif plan["Partial"]:
         app.warn("these moves are only the first part; rebalance again after them")
-    if flags["dry_run"]:
-        app.note(f"{format_task_count(len(plan['Moves']))} would move.")
-    elif not flags["detach"]:
-        _wait(app, {move["ID"] for move in plan["Moves"]}, limit)
 
 
 def _wait(app: App, task_ids: set[str], limit: float | None) -> None:

@@ -25,6 +25,14 @@ def test_a_cancelled_move_fails_the_command_with_its_reason(api, cli):
     assert "earlier" not in result.err
 
 
+def test_a_partial_plan_is_followed_by_the_next(api, cli):
+    plans = iter([PLAN | {"Partial": True}, PLAN | {"Moves": [MOVE | {"To": "w2"}]}])
+    api.on("POST /swarmlet/rebalance", lambda _: next(plans))
+    api.on("GET /swarmlet/rebalance", {"Open": [], "Cancelled": {}})
+    result = cli("rebalance", "--format", "{{.To}}")
+    assert (result.status, result.out) == (0, "w1\nw2\n")
+
+
 def test_wrong_options_reach_no_daemon(api, cli):
     assert cli("rebalance", "--cancel", "web").status == 2
     assert cli("update", "--rebalance-after", "soon").status == 2
