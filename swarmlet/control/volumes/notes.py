@@ -6,6 +6,7 @@ from typing import Final
 
 from swarmlet.clock import format_time
 from swarmlet.control.volumes.planner import is_lost
+from swarmlet.control.volumes.settings import has_partners
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.cron import NEVER
 from swarmlet.model.objects import Service
@@ -112,3 +113,5 @@ def _copy_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     if wanted and copies and is_lost(view, group.primary):
         after = labels.FAILOVER_AFTER.get(settings, labels.DEFAULT_FAILOVER_AFTER)
         yield f"a copy on an active node takes over after {format_duration(after)}"
+        if not any(has_partners(view, group, copy.node_id) for copy in copies):
+            yield "the failover also waits for a node that meets the affinities of the service"

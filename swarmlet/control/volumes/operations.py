@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant, format_time
-from swarmlet.control.volumes.settings import services_of
+from swarmlet.control.volumes.settings import is_pending_since_failover, services_of
 from swarmlet.model import volume_labels as labels
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.objects import TaskState
@@ -217,6 +217,9 @@ def _promote(
         Kind.FAILOVER: f"the copy on node {target} took over from {source} {data}",
         Kind.RESTORE: f"restored on node {target} {data}",
     }[op.kind] + (remark and f"; {remark} there")
+    kept = {Kind.BACKUP}
+    if op.kind is Kind.MOVE and is_pending_since_failover(view, group):
+        kept.add(Kind.FAILOVER)  # it says how old the data is
     if group.primary:
         moved_as = op.snapshot if op.kind is Kind.MOVE else 0
         group = with_stale(group, StaleData(group.primary, group.names, moved_as))
@@ -227,7 +230,7 @@ def _promote(
         incomplete=False,
         protected=op.names == group.names,
         restored_as=op.snapshot if op.kind is Kind.RESTORE else group.restored_as,
-        results=tuple(r for r in group.results if r.kind is Kind.BACKUP),
+        results=tuple(r for r in group.results if r.kind in kept),
     )
     return write(_record(group, op, message, now), message, warning=op.kind is Kind.FAILOVER)
 

@@ -162,7 +162,7 @@ class _Planner:
         return any(is_placed(task) and task.node_id == node_id for task in self._tasks)
 
     def _is_starting(self) -> bool:
-        """Such a task may have no volume yet, and a pause would end its start period."""
+        """Such a task may have no volume yet, and a pause would use up its start period."""
         return any(
             task.desired is TaskState.RUNNING
             and TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING
@@ -293,7 +293,7 @@ class _Planner:
         if op.request_id:
             is_wanted = group.requested is not None and group.requested.request_id == op.request_id
         elif op.kind is Kind.MOVE:
-            is_wanted = volumes.moves_with_drain(view, group) and not self._is_move_requested()
+            is_wanted = self._must_move()
         else:
             is_wanted = bool(op.attempt) or not self._is_starting()
         return None if is_wanted else write(replace(group, operation=None))
@@ -341,7 +341,7 @@ class _Planner:
         yield self._failover()
         if not self._has_primary():
             return
-        yield self._drain()
+        yield self._move()
         if self._is_starting():
             return
         yield self._protect()
@@ -374,7 +374,17 @@ class _Planner:
         usable = [c for c in group.copies if c.names == group.names and self._is_usable(c)]
         if not usable or not self._has_passed(self._now - self._given.lost_for, after):
             return None
-        return operations.failover_to(max(usable, key=lambda copy: copy.snapshot), group)
+        usable.sort(key=lambda copy: copy.snapshot, reverse=True)
+        copy = next(self._useful_copies(usable), None)
+        return operations.failover_to(copy, group) if copy else None
+
+    def _useful_copies(self, copies: list[VolumeCopy]) -> Iterator[VolumeCopy]:
+        """A failover costs the latest writes, so it waits until the tasks may start after it."""
+        view, group = self._view, self._group
+        if settings.can_start_on(view, group, copies[0].node_id) or self._to_best_node(Kind.MOVE):
+            yield copies[0]
+        # Preemption may make room, but it brings no partner.
+        yield from (copy for copy in copies if settings.has_partners(view, group, copy.node_id))
 
     def _to_best_node(self, kind: Kind) -> VolumeOperation | None:
         target = settings.choose_target(self._view, self._group, kind, self._given.is_capable)
@@ -382,9 +392,19 @@ class _Planner:
             self._delays.append(TARGET_RECHECK)
         return self._operation(kind, target) if target else None
 
-    def _drain(self) -> VolumeOperation | None:
-        is_due = volumes.moves_with_drain(self._view, self._group) and not self._is_move_requested()
-        return self._to_best_node(Kind.MOVE) if is_due and self._may_retry(Kind.MOVE) else None
+    def _must_move(self) -> bool:
+        """Whether the primary is drained, or has taken over and does not suit the tasks."""
+        view, group = self._view, self._group
+        if self._is_move_requested():
+            return False
+        return volumes.moves_with_drain(view, group) or (
+            settings.is_pending_since_failover(view, group)
+            and not settings.can_start_on(view, group, group.primary)
+        )
+
+    def _move(self) -> VolumeOperation | None:
+        is_due = self._must_move() and self._may_retry(Kind.MOVE)
+        return self._to_best_node(Kind.MOVE) if is_due else None
 
     def _protect(self) -> VolumeOperation | None:
         group = self._group

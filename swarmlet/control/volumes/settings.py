@@ -98,6 +98,34 @@ def colocation_conflict(view: StoreView, needs: list[TaskRequirements], node: No
     return ""
 
 
+def can_start_on(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
+    """Whether the tasks of a group fit beside those of a node."""
+    node = view.node(node_id)
+    return (
+        node is not None
+        and has_room(view, group, node)
+        and not colocation_conflict(view, colocation_needs(view, group), node)
+    )
+
+
+def has_partners(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
+    """Whether a node runs all services that those of a group have an affinity with."""
+    present = {task.service_id for task in view.tasks_on_node(node_id) if task.is_active}
+    return all(present.issuperset(n.affinities.required) for n in colocation_needs(view, group))
+
+
+def is_pending_since_failover(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a copy has taken over, and tasks still wait for their first start on it."""
+    failover = group.result(OperationKind.FAILOVER)
+    if failover is None or failover.failures:
+        return False
+    tasks = tasks_of(view, *group.names)
+    return any(task.is_active for task in tasks) and not any(
+        task.node_id == group.primary and (task.is_active or task.running_at >= failover.at)
+        for task in tasks
+    )
+
+
 def choose_target(
     view: StoreView, group: VolumeGroup, kind: OperationKind, is_capable: Callable[[str], bool]
 ) -> str:

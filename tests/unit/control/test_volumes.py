@@ -322,6 +322,28 @@ def test_a_drain_moves_a_volume_to_the_partner_of_its_service():
     assert places(world) == ["n3"]
 
 
+def test_a_failover_waits_for_the_partner_of_its_service_and_moves_on_to_it():
+    def put_partner(node):
+        world.service(a_service("partner", placement=Placement(constraints=(f"node.id=={node}",))))
+        world.rest()
+
+    world = deployed(volumes_copies="2")
+    put_partner("n1")
+    world.service(
+        with_volumes("web", "data", volumes_copies="2", placement_affinity="name-partner")
+    )
+    world.node_state("n1", NodeState.DOWN)
+    world.rest()
+    world.now += volume_labels.DEFAULT_FAILOVER_AFTER
+    world.rest()
+    assert (world.group().primary, world.group().copies[0].node_id) == ("n1", "n2")
+    assert "waits for a node that meets the affinities" in notes(world)
+    put_partner("n3")
+    assert places(world) == ["n3"]
+    assert world.disks["n3"].volumes["data"][0] == "first"
+    assert "the copy on node host-n2 took over" in notes(world)
+
+
 def test_a_drain_moves_the_volume_of_a_sleeping_service_to_where_it_can_wake():
     world = beside_others(cpus=8)
     world.networks(a_network())
