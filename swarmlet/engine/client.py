@@ -219,10 +219,6 @@ class Engine:
             await self.volume(name)  # else Podman removes one whose name begins like this
             await self.http.call(EngineRequest("DELETE", f"/volumes/{name}", read_timeout=FOREVER))
 
-    async def unpause(self, container: str) -> None:
-        """Let a paused container go on."""
-        await self.http.call(EngineRequest("POST", f"/containers/{container}/unpause"))
-
     async def stop(self, container: str, *, grace: Seconds | None = None, signal: str = "") -> None:
         """Send the stop signal, and SIGKILL after ``grace``; returns when the container ended.
 

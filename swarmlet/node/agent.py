@@ -135,6 +135,7 @@ class Agent:
             clock=now,
             rng=rng,
             protected_volumes=self.volume_ledger.protected,
+            pauser=self._volumes.pauser,
             awaits_leader=lambda: self.session.awaits_leader or identities.awaits_leader,
             images=self.images.service,
             engine_back=self.session.refresh_description,  # it may be another version
@@ -152,11 +153,11 @@ class Agent:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Do what was assigned here, until cancelled. The session is run by who holds this."""
         async with trio.open_nursery() as nursery:
+            await self._volumes.pauser.recover()
             await nursery.start(self.networking.run)
             await nursery.start(self._keys.run)
             await nursery.start(self.images.run)
             await nursery.start(self._worker.run)
-            nursery.start_soon(self._volumes.pauser.run)
             nursery.start_soon(self.attachments.run)
             nursery.start_soon(self._peer_monitor.run)
             nursery.start_soon(self._traffic.run)

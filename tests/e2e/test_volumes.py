@@ -7,10 +7,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from swarmlet.agent.volumes import pause_guard
 
 from tests.e2e import postgres
-from tests.e2e.cluster import IMAGE, eventually
+from tests.e2e.cluster import eventually
 
 pytestmark = [
     pytest.mark.netns,
@@ -97,23 +96,6 @@ def db(hosts, tmp_path, monkeypatch):
     db.wait_locations(("w1", "primary"), ("m1", "copy"))
     db.run("psql", "-c", "create table t (id uuid primary key default gen_random_uuid())")
     return db
-
-
-def test_the_guard_kills_a_frozen_exec_and_nothing_else(hosts, defer):
-    """A shell with the command line of a starting exec stands in: the race cannot be timed."""
-    script = "mkfifo /f; sh -c 'read _ </f' runc init & exec sleep 1000"
-    container = hosts.engine("m1", "run", "-d", IMAGE, "sh", "-c", script).stdout.strip()
-    defer(hosts.engine, "m1", "rm", "-f", container)
-
-    def processes():
-        return hosts.engine("m1", "top", container).stdout
-
-    eventually(lambda: "runc init\n" in processes() and "mkfifo" not in processes(), "both run")
-    hosts.engine("m1", "pause", container)
-    pause_guard._kill_starting_execs(container)
-    eventually(lambda: "runc init" not in processes(), "the exec ends")
-    assert "sleep 1000" in processes()
-    hosts.engine("m1", "unpause", container)
 
 
 @pytest.mark.timeout(900)

@@ -107,6 +107,7 @@ class FakeEngine:
         container["State"]["Health"] = {
             "Status": status,
             "FailingStreak": streak if status == "unhealthy" else 0,
+            "Log": [{"ExitCode": int(status == "unhealthy")}],
         }
         self._emit(f"health_status: {status}", container)
 

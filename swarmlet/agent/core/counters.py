@@ -81,13 +81,7 @@ def parse_cgroup(text: str, container_id: str) -> CgroupFiles | None:
     What the container has made of it, for its own processes, counts too. None: the process is of
     something else, or cannot be told to be the container's.
     """
-    paths: dict[str, str] = {}
-    for line in text.splitlines():
-        _, controllers, path = line.split(":", 2)
-        before, matched_id, after = path.partition(container_id)
-        if matched_id:
-            group_path = before + matched_id + after.partition("/")[0]
-            paths |= dict.fromkeys(controllers.split(","), group_path)
+    paths = _cgroup_paths(text, container_id)
     if {"cpuacct", "memory", "blkio"} <= paths.keys():
         memory = f"memory{paths['memory']}/memory"
         return CgroupFiles(
@@ -107,6 +101,26 @@ def parse_cgroup(text: str, container_id: str) -> CgroupFiles | None:
         blocks=f"{folder}/io.stat",
         unified=True,
     )
+
+
+def parse_freezer(text: str, container_id: str) -> str | None:
+    """Like :func:`parse_cgroup`, for the file that freezes the container."""
+    paths = _cgroup_paths(text, container_id)
+    if "freezer" in paths:
+        return f"freezer{paths['freezer']}/freezer.state"
+    return f"{paths[''].lstrip('/')}/cgroup.freeze" if "" in paths else None
+
+
+def _cgroup_paths(text: str, container_id: str) -> dict[str, str]:
+    """By controller; that of version 2 is ""."""
+    paths: dict[str, str] = {}
+    for line in text.splitlines():
+        _, controllers, path = line.split(":", 2)
+        before, matched_id, after = path.partition(container_id)
+        if matched_id:
+            group_path = before + matched_id + after.partition("/")[0]
+            paths |= dict.fromkeys(controllers.split(","), group_path)
+    return paths
 
 
 def parse_cpu_time(text: str, *, unified: bool) -> int:

@@ -5,17 +5,20 @@ the health of those again (moby/moby#41871): what was healthy stays so whatever 
 what was starting never serves. So the agent checks them (:mod:`swarmlet.agent.tasks.prober`).
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Nanos
+from swarmlet.clock import Instant, Nanos
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.engine.incarnation import Incarnation
 
 #: The first API version of which the engines go on to check.
 FIXED_SINCE: Final = (1, 42)
+
+#: Whether swarmlet had a container paused at some time between two instants.
+WasPaused = Callable[[str, Instant, Instant], bool]
 
 
 class ContainerHealth(msgspec.Struct, frozen=True):
@@ -41,6 +44,14 @@ def unchecked_containers(
         and container.check is not None
         and max(container.started_at, container.checked_at) < engine.started_at
     ]
+
+
+def is_unhealthy_from_pause(container: Container, was_paused: WasPaused) -> bool:
+    """Whether a container is unhealthy only because checks failed while it was paused."""
+    if container.health != "unhealthy" or container.check is None:
+        return False
+    paused = [was_paused(container.id, *times) for times in container.failed_checks]
+    return any(paused) and paused.count(False) < container.check.retries
 
 
 def health_after_check(

@@ -1,6 +1,7 @@
 """The executor: calls to the engine that carry out the next step of a task."""
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import nullcontext
 from typing import Any, Final, Protocol, assert_never
 
 import structlog
@@ -12,6 +13,7 @@ from swarmlet.agent.description import describe_node
 from swarmlet.agent.tasks.monitor import EngineWatcher
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import TaskHandle, TaskPersister
+from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container
@@ -92,6 +94,7 @@ class TaskExecutor:
         *,
         calls: trio.CapacityLimiter,
         protected_volumes: Collection[str] = (),
+        pauser: ContainerPauser | None = None,
         images: OpenImages | None,
     ) -> None:
         self._engine = engine
@@ -103,6 +106,7 @@ class TaskExecutor:
         self._pulls = ImagePuller(engine, images)
         self._calls = calls
         self._protected_volumes = protected_volumes
+        self._pauser = pauser
         # Fewer creates at once than starts, so that the first tasks start while others are created.
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
 
@@ -221,7 +225,8 @@ class TaskExecutor:
                 unit.draining = scope
                 await self._endpoints.drain_connections(unit.task)
             unit.draining = None
-        await self._engine.stop(unit.container_ref, grace=grace)
+        with self._pauser.stopping(unit.container_ref) if self._pauser else nullcontext():
+            await self._engine.stop(unit.container_ref, grace=grace)
         await self._watch.inspect(unit)
 
     # --- refusals -------------------------------------------------------------------------------

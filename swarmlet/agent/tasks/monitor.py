@@ -13,13 +13,14 @@ from typing import Final, NoReturn, Protocol
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from swarmlet.agent.backoff import Backoff
 from swarmlet.agent.core import healthcheck
 from swarmlet.agent.core.lifecycle import ContainerExit, ended_by_host
 from swarmlet.agent.tasks.prober import HealthChecker, check_when_due
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
-from swarmlet.clock import Rng, Seconds, WallClock
+from swarmlet.clock import SECOND, Rng, Seconds, WallClock
 from swarmlet.engine.client import ContainerEvent, Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container
@@ -58,6 +59,7 @@ class EngineWatcher:
         changed: Callable[[], None],
         halted: Callable[[TaskHandle], None],
         resynced: Callable[[], None],
+        was_paused: healthcheck.WasPaused,
     ) -> None:
         self._engine = engine
         self._units = units
@@ -69,7 +71,11 @@ class EngineWatcher:
         self._incarnation = Incarnation(name="", started_at=convert.parse_instant(""))
         self._ready = trio.Event()  # the event stream is up and the units know their containers
         self._health_monitor = EngineMonitor(engine, missed=self._on_missed_ping)
-        self._prober = HealthChecker(engine, self._health_changed, clock=clock)
+        self._prober = HealthChecker(
+            engine, self._health_changed, clock=clock, was_paused=was_paused
+        )
+        self._was_paused = was_paused
+        self._rechecks: set[str] = set()
         self._check_scope = trio.CancelScope()
         self._engine_runs_checks = True
         self._stream = trio.CancelScope()  # of the present try to hold a stream of events
@@ -109,6 +115,11 @@ class EngineWatcher:
     def observe(self, unit: TaskHandle, container: Container | None) -> None:
         """Take over what the engine showed of a unit's container; None: there is none."""
         container = self._prober.with_health(container) if container else None
+        if container and healthcheck.is_unhealthy_from_pause(container, self._was_paused):
+            container = replace(container, health="starting" if container.running else "")
+            if self._nursery and container.running and container.id not in self._rechecks:
+                self._rechecks.add(container.id)
+                self._nursery.start_soon(self._recheck, container)
         unit.observe(container=container)
         self._track_process(unit, container)
         if container is not None and container.running:
@@ -118,6 +129,13 @@ class EngineWatcher:
                 self._changed()
         else:
             self._units.wake_slot(unit)
+
+    async def _recheck(self, container: Container) -> None:
+        """The engine sends no further event if the container stays unhealthy."""
+        assert container.check is not None
+        await trio.sleep(container.check.interval / SECOND)
+        self._rechecks.remove(container.id)
+        self._health_changed(container)
 
     # --- its process ----------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.core.healthcheck import ContainerHealth, health_after_check
+from swarmlet.agent.core.healthcheck import ContainerHealth, WasPaused, health_after_check
 from swarmlet.clock import SECOND, Nanos, Seconds, WallClock
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
@@ -64,11 +64,17 @@ class HealthChecker:
     """Knows the health of the containers that it checks. ``changed`` is told of whom it changed."""
 
     def __init__(
-        self, engine: ExecRunner, changed: Callable[[Container], None], *, clock: WallClock
+        self,
+        engine: ExecRunner,
+        changed: Callable[[Container], None],
+        *,
+        clock: WallClock,
+        was_paused: WasPaused = lambda *_: False,
     ) -> None:
         self._engine = engine
         self._changed = changed
         self._clock = clock
+        self._was_paused = was_paused
         self._probes: dict[str, _CheckedContainer] = {}
 
     def with_health(self, container: Container) -> Container:
@@ -76,7 +82,7 @@ class HealthChecker:
         probe = self._probes.get(container.id)
         if probe is None or not probe.is_same(container):
             return container
-        return replace(container, health=probe.health.status)
+        return replace(container, health=probe.health.status, failed_checks=())
 
     async def run(self, containers: Iterable[Container]) -> None:
         """Check these until they end or are started anew, and no others any more."""
@@ -103,13 +109,19 @@ class HealthChecker:
         container, check = probe.container, probe.container.check
         assert check is not None
         running: str | None = None  # a check that did not end in time, and may still run
+        began_at = self._clock()
         with suppress(NotFound):  # it is gone
             while True:
                 await trio.sleep(check.interval / SECOND)
+                if running is None:
+                    began_at = self._clock()
                 try:
                     passed, running = await self._passes(container.id, check, running)
                 except (EngineError, EngineUnavailable):
                     continue  # it is paused, or about to end, or the engine is slow
+                if not passed and self._was_paused(container.id, began_at, self._clock()):
+                    began_at = self._clock()  # a check that hangs from now on counts
+                    continue
                 age = Nanos(self._clock() - container.started_at)
                 health = health_after_check(probe.health, check, passed=passed, age=age)
                 changed, probe.health = health.status != probe.health.status, health

@@ -26,6 +26,7 @@ from swarmlet.agent.tasks.store import (
     TaskPersister,
     TaskStorage,
 )
+from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.clock import Rng, Seconds, WallClock
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
@@ -75,6 +76,7 @@ class Worker:
         clock: WallClock,
         rng: Rng,
         protected_volumes: Collection[str] = (),
+        pauser: ContainerPauser | None = None,
         awaits_leader: Callable[[], bool] = lambda: False,
         engine_back: Callable[[], None] = lambda: None,
         images: OpenImages | None = None,
@@ -103,6 +105,7 @@ class Worker:
             changed=self._persister.mark_dirty,
             halted=self._on_halted,
             resynced=self._on_resync,
+            was_paused=pauser.was_paused if pauser else lambda *_: False,
         )
         self._supervisor = TaskSupervisor(
             self._units,
@@ -115,6 +118,7 @@ class Worker:
                 self._persister,
                 calls=calls,
                 protected_volumes=protected_volumes,
+                pauser=pauser,
                 images=images,
             ),
             publish=self._publish,

@@ -7,15 +7,24 @@ import structlog
 import trio
 
 from swarmlet import durable
+from swarmlet.clock import Instant
 
 log = structlog.get_logger(__name__)
+
+
+class PauseRecord(msgspec.Struct):
+    """One pause of a container, with the file that thaws it. ``ended_at`` is 0 while it lasts."""
+
+    freezer: str
+    began_at: Instant
+    ended_at: Instant = Instant(0)
 
 
 class _LedgerFile(msgspec.Struct):
     format: int = 1
     attempts: dict[str, int] = {}
     protected: set[str] = set()
-    paused: set[str] = set()
+    pauses: dict[str, list[PauseRecord]] = {}
 
 
 class VolumeLedger:
@@ -35,8 +44,8 @@ class VolumeLedger:
         self.attempts = self._file.attempts
         #: The volumes that prunes spare: primaries, also former ones, and data that is set aside.
         self.protected = self._file.protected
-        #: Containers that swarmlet may have paused.
-        self.paused = self._file.paused
+        #: The latest pauses of each container.
+        self.pauses = self._file.pauses
 
     async def save(self) -> None:
         """Write the file if the disk takes it: a full disk must not prevent a move away."""

@@ -1,59 +1,78 @@
-"""Pauses the containers on some volumes, and unpauses them even if the daemon crashes."""
+"""Pauses the containers on some volumes through their cgroups (docs/design/volumes.md#pauses)."""
 
 import subprocess
 import sys
-from collections.abc import AsyncGenerator, Collection
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Collection, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
 from typing import Final
 
 import trio
 
+from swarmlet.agent.core.counters import parse_freezer
 from swarmlet.agent.volumes import pause_guard
-from swarmlet.agent.volumes.ledger import VolumeLedger
-from swarmlet.clock import wall_clock
+from swarmlet.agent.volumes.ledger import PauseRecord, VolumeLedger
+from swarmlet.clock import Instant, wall_clock
 from swarmlet.engine.client import Engine
-from swarmlet.engine.core.volumes import is_health_check_due
-from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model.volume_labels import MAX_PAUSE
 
-#: Seconds for the guard to unpause, and between two tries if it could not.
-_GUARD_TIMEOUT: Final = 45.0
-_RETRY: Final = 1.0
+PROC: Final = Path("/proc")
+CGROUPS: Final = Path("/sys/fs/cgroup")
 
-#: Seconds to wait for a gap between health checks, and between two looks.
-_GAP_TIMEOUT: Final = 10.0
-_GAP_CHECK: Final = 0.1
+#: Seconds for the guard to end.
+_GUARD_TIMEOUT: Final = 10.0
+
+#: Earlier pauses that are remembered for each container.
+_HISTORY: Final = 16
+
+_STOPPING: Final = "a task on the volume is stopping, so it cannot be paused"
 
 
 class ContainerPauser:
-    """A guard process pauses and unpauses. :meth:`run` makes up for one that failed."""
+    """A guard process freezes and thaws. The daemon thaws too, in case the guard was killed."""
 
     def __init__(self, engine: Engine, ledger: VolumeLedger) -> None:
         self._engine = engine
         self._ledger = ledger
-        self._released = trio.Event()
+        self._stopping: set[str] = set()
+        self._scopes: dict[str, trio.CancelScope] = {}
         #: Two groups of volumes may have a container in common.
         self._lock = trio.Lock()
 
-    async def run(self) -> None:
-        """Unpause what a guard, or the previous daemon, left paused."""
-        while True:
-            self._released = trio.Event()
-            try:
-                async with self._lock:
-                    await self._unpause_all()
-            except SwarmletError:
-                await trio.sleep(_RETRY)
-            else:
-                await self._released.wait()
+    def was_paused(self, container: str, start: Instant, end: Instant) -> bool:
+        """Whether a container was paused at some time between two instants."""
+        pauses = self._ledger.pauses.get(container, ())
+        return any(pause.began_at <= end and start <= (pause.ended_at or start) for pause in pauses)
 
-    async def _unpause_all(self) -> None:
-        for container in list(self._ledger.paused):
-            with suppress(NotFound):
-                if (await self._engine.inspect(container))["State"].get("Paused"):
-                    await self._engine.unpause(container)
-            self._ledger.paused.remove(container)
-            await self._ledger.save()
+    @contextmanager
+    def stopping(self, container: str) -> Iterator[None]:
+        """Inside, a container is not paused: it needs its grace period."""
+        if container in self._scopes:
+            self._scopes[container].cancel()
+        self._stopping.add(container)
+        try:
+            yield
+        finally:
+            self._stopping.discard(container)
+
+    async def recover(self) -> None:
+        """End the pause that the previous daemon left open."""
+        async with self._lock:
+            await self._thaw_all()
+
+    async def _thaw_all(self) -> None:
+        pauses = self._ledger.pauses
+        if not pauses:
+            return
+        for container, (*_, last) in list(pauses.items()):
+            freezer = Path(last.freezer)
+            if not last.ended_at:
+                pause_guard.thaw(freezer)
+                last.ended_at = wall_clock()
+            elif not await trio.Path(freezer).exists():
+                del pauses[container]
+        await self._ledger.save()
 
     @asynccontextmanager
     async def paused(self, names: Collection[str], seconds: float) -> AsyncGenerator[int | None]:
@@ -62,57 +81,70 @@ class ContainerPauser:
         Gives a process group whose members end before the containers go on.
         """
         async with self._lock:
-            users = await self._engine.volume_users(names)
-            if any("starting)" in container.get("Status", "") for container in users):
-                raise FailedPrecondition("a container has not passed its first health check yet")
-            writers = [
-                container["Id"]
-                for container in users
+            freezers = {
+                container["Id"]: await self._find_freezer(container["Id"])
+                for container in await self._engine.volume_users(names)
                 if container["State"] == "running"
                 and any(m.get("Name") in names and m.get("RW") for m in container["Mounts"])
-            ]
-            if writers:
-                self._ledger.paused.update(writers)
-                self._released.set()  # run() waits for the lock
-                await self._ledger.save()
-                await self._wait_between_checks(writers)
-                async with self._guard(writers, seconds) as group:
+            }
+            if freezers:
+                async with self._recorded(freezers), _guard(freezers.values(), seconds) as group:
                     yield group
                 return
         yield None
 
-    async def _wait_between_checks(self, containers: list[str]) -> None:
-        """A pause that meets the start of a health check can block containerd."""
-        with trio.move_on_after(_GAP_TIMEOUT):
-            while True:
-                details = [await self._engine.inspect(container) for container in containers]
-                if not any(is_health_check_due(each, wall_clock()) for each in details):
-                    return
-                await trio.sleep(_GAP_CHECK)
+    async def _find_freezer(self, container: str) -> str:
+        pid = (await self._engine.inspect(container))["State"]["Pid"]
+        with suppress(OSError):
+            cgroups = await trio.Path(PROC, str(pid), "cgroup").read_text()
+            if freezer := parse_freezer(cgroups, container):
+                return str(CGROUPS / freezer)
+        raise FailedPrecondition(f"container {container[:12]} has ended, or has no cgroup to pause")
 
     @asynccontextmanager
-    async def _guard(self, containers: list[str], seconds: float) -> AsyncGenerator[int]:
-        program = [sys.executable, "-I", "-S", pause_guard.__file__]
-        guard = await trio.lowlevel.open_process(
-            [*program, str(self._engine.socket_path), str(seconds), *containers],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            process_group=0,
-        )
-        assert guard.stdio is not None
+    async def _recorded(self, freezers: dict[str, str]) -> AsyncGenerator[None]:
+        """Inside, the ledger has open pauses of these containers, and a stop of one cancels."""
+        if not self._stopping.isdisjoint(freezers):
+            raise FailedPrecondition(_STOPPING)
+        for container, freezer in freezers.items():
+            earlier = self._ledger.pauses.get(container, [])[-_HISTORY:]
+            self._ledger.pauses[container] = [*earlier, PauseRecord(freezer, wall_clock())]
         try:
-            with trio.move_on_after(seconds) as limit:
-                if await guard.stdio.receive_some(1):
-                    yield guard.pid
-                else:
-                    raise FailedPrecondition("the engine did not pause the containers")
+            with trio.CancelScope() as scope:
+                self._scopes = dict.fromkeys(freezers, scope)
+                await self._ledger.save()
+                yield
         finally:
-            with trio.move_on_after(_GUARD_TIMEOUT, shield=True):
-                await guard.stdio.aclose()
-                await guard.wait()
-        if guard.returncode is None:
-            raise FailedPrecondition("the engine does not unpause the containers; check its log")
-        if limit.cancelled_caught or guard.returncode != 0:
-            raise FailedPrecondition(
-                f"the pause did not end within {seconds:g} s; {MAX_PAUSE.name} sets the limit"
-            )
+            self._scopes = {}
+            with trio.CancelScope(shield=True):
+                await self._thaw_all()
+        if scope.cancelled_caught:
+            raise FailedPrecondition(_STOPPING)
+
+
+@asynccontextmanager
+async def _guard(freezers: Collection[str], seconds: float) -> AsyncGenerator[int]:
+    guard = await trio.lowlevel.open_process(
+        [sys.executable, "-I", "-S", pause_guard.__file__, str(seconds), *freezers],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        process_group=0,
+    )
+    assert guard.stdio is not None
+    output = b""
+    try:
+        with trio.move_on_after(seconds) as limit:
+            if (output := bytes(await guard.stdio.receive_some())) == b"!":
+                yield guard.pid
+    finally:
+        with trio.move_on_after(_GUARD_TIMEOUT, shield=True):
+            await guard.stdio.aclose()
+            await guard.wait()
+    if limit.cancelled_caught or guard.returncode == pause_guard.EXPIRED:
+        raise FailedPrecondition(
+            f"the pause did not end within {seconds:g} s; {MAX_PAUSE.name} sets the limit"
+        )
+    if guard.returncode != 0 or output != b"!":
+        reason = output.decode(errors="replace").strip("!\n") or "its guard process was stopped"
+        raise FailedPrecondition(f"the pause failed: {reason}")

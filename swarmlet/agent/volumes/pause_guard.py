@@ -1,67 +1,71 @@
-"""A program that pauses containers until its input ends or its time is up, then unpauses them.
+"""A program that freezes cgroups until its input ends or its time is up, then thaws them.
 
-It outlives a daemon that crashes or hangs. Arguments: the engine's socket, seconds, containers.
-Before it unpauses, it ends its process group: those programs rely on the pause.
+It outlives a daemon that crashes or hangs. Arguments: seconds, and each cgroup's ``freezer.state``
+(v1) or ``cgroup.freeze`` (v2). Before it thaws, it ends its process group: those programs rely on
+the pause.
 """
 
 import os
 import select
 import signal
-import socket
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
 #: The exit status if the time was up.
 EXPIRED = 3
 
-#: Seconds after which an engine that does not answer may be blocked by a frozen exec.
-_BLOCKED_AFTER = 0.5
+_V1 = "freezer.state"
 
-#: With cgroup v1, a frozen process dies only after it has moved here.
-_THAWED = Path("/sys/fs/cgroup/freezer/cgroup.procs")
+#: Seconds between two looks whether all processes have stopped.
+_POLL = 0.01
 
-
-def _kill_starting_execs(container: str) -> None:
-    """End each ``runc init`` in a container: an exec or health check that has not begun yet.
-
-    If the pause freezes one, containerd waits for it, and cannot unpause the container.
-    """
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            command = (process / "cmdline").read_bytes()
-            if command.endswith(b"runc\0init\0") and container in (process / "cgroup").read_text():
-                os.kill(int(process.name), signal.SIGKILL)
-                _THAWED.write_text(process.name)
+#: v1 can stay at FREEZING if a process forks meanwhile. It gets a new try after so many seconds.
+_FIRST_RETRY = 0.2
 
 
-def _post(engine: str, container: str, action: str) -> bool:
-    with socket.socket(socket.AF_UNIX) as connection:
-        try:
-            connection.connect(engine)
-            connection.sendall(f"POST /containers/{container}/{action} HTTP/1.0\r\n\r\n".encode())
-            while (
-                action == "unpause" and not select.select([connection], [], [], _BLOCKED_AFTER)[0]
-            ):
-                _kill_starting_execs(container)
-            return connection.recv(4096)[9:12] == b"204"
-        except OSError:
-            return False
+def thaw(freezer: Path) -> None:
+    """Let the processes of a cgroup go on. One that is gone is fine."""
+    with suppress(OSError):
+        freezer.write_text("THAWED" if freezer.name == _V1 else "0")
 
 
-def main(engine: str, seconds: str, *containers: str) -> int:
-    """Write one byte when all are paused. Returns 0 if they were until the input ended."""
+def _freeze(freezer: Path) -> bool:
+    """Returns whether all processes have stopped yet."""
+    if freezer.name == _V1:
+        freezer.write_text("FROZEN")
+        return freezer.read_text().strip() == "FROZEN"
+    freezer.write_text("1")
+    return "frozen 1" in freezer.with_name("cgroup.events").read_text()
+
+
+def _input_ends(within: float) -> bool:
+    return bool(select.select([0], [], [], max(within, 0))[0])
+
+
+def main(seconds: float, freezers: list[Path]) -> int:
+    """Write one byte when all are frozen. Returns 0 if they were until the input ended."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    deadline = time.monotonic() + seconds
     try:
-        if not all(_post(engine, container, "pause") for container in containers):
-            return 1
+        for freezer in freezers:
+            began_at, retry_after = time.monotonic(), _FIRST_RETRY
+            while not _freeze(freezer):
+                if freezer.name == _V1 and time.monotonic() > began_at + retry_after:
+                    thaw(freezer)
+                    retry_after *= 2
+                if _input_ends(_POLL) or time.monotonic() > deadline:
+                    return EXPIRED
         os.write(1, b"!")
-        return 0 if select.select([0], [], [], float(seconds))[0] else EXPIRED
+        return 0 if _input_ends(deadline - time.monotonic()) else EXPIRED
+    except OSError as exc:
+        sys.exit(str(exc))
     finally:
         os.killpg(os.getpid(), signal.SIGTERM)
-        for container in containers:
-            _post(engine, container, "unpause")
+        for freezer in freezers:
+            thaw(freezer)
 
 
 if __name__ == "__main__":
-    sys.exit(main(*sys.argv[1:]))
+    sys.exit(main(float(sys.argv[1]), [Path(name) for name in sys.argv[2:]]))

@@ -384,6 +384,8 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     health: str = ""
     check: HealthCheck | None = None
     checked_at: Instant = Instant(0)
+    #: Start and end of the latest checks that failed in a row. Engines keep five.
+    failed_checks: tuple[tuple[Instant, Instant], ...] = ()
     started_at: Instant = Instant(0)
     finished_at: Instant = Instant(0)
     memory_limit: int = 0
@@ -428,6 +430,10 @@ def parse_container(details: Json) -> Container:
         health=_health_of(state, check),
         check=check,
         checked_at=parse_instant(checks[-1].get("Start", "")) if checks else Instant(0),
+        failed_checks=tuple(
+            (parse_instant(result.get("Start", "")), parse_instant(result.get("End", "")))
+            for result in checks[::-1][: health.get("FailingStreak", 0)]
+        ),
         started_at=parse_instant(state.get("StartedAt", "")),
         finished_at=parse_instant(state.get("FinishedAt", "")),
         memory_limit=(details.get("HostConfig") or {}).get("Memory", 0),

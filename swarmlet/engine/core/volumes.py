@@ -1,11 +1,9 @@
-"""Reads what an engine says of a volume and of its containers."""
+"""Reads what an engine says of a volume."""
 
 import re
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.engine.core.dialect import Json
-from swarmlet.model.defaults import HEALTH_PERIOD
 from swarmlet.model.volume_requests import NodeVolume
 
 
@@ -20,16 +18,6 @@ def parse_volume(volume: Json) -> NodeVolume:
         labels=volume.get("Labels") or {},
         created_at=parse_instant(volume.get("CreatedAt") or ""),
     )
-
-
-def is_health_check_due(container: Json, now: Instant) -> bool:
-    """Whether a health check of an inspected container runs, or begins soon."""
-    results = (container["State"].get("Health") or {}).get("Log")
-    if not results:
-        return False
-    interval: int = (container["Config"].get("Healthcheck") or {}).get("Interval") or HEALTH_PERIOD
-    margin = min(3 * SECOND, interval * 3 // 4)
-    return now > parse_instant(results[-1]["End"]) + interval - margin
 
 
 def mask_passwords(message: str) -> str:

@@ -3,18 +3,21 @@
 import mmap
 import os
 import shutil
+import signal
 import socket
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import trio
-from swarmlet.agent.volumes import files, storage
+from swarmlet.agent.core.healthcheck import is_unhealthy_from_pause
+from swarmlet.agent.volumes import files, pause, storage
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.server import VolumeServer
+from swarmlet.clock import SECOND, wall_clock
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import parse_container
-from swarmlet.engine.core.volumes import is_health_check_due, mask_passwords
+from swarmlet.engine.core.volumes import mask_passwords
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.volumes import BackupSpec
@@ -28,8 +31,8 @@ class FolderEngine:
     """The volumes of an engine, and one container."""
 
     def __init__(self, root):
-        self.root, self.socket_path = root, root / "e"
-        self.labels, self.users, self.paused = {}, [], False
+        self.root = root
+        self.labels, self.users = {}, []
         (root / "volumes").mkdir(parents=True)
 
     def folder(self, name="data"):
@@ -55,14 +58,7 @@ class FolderEngine:
         return self.users
 
     async def inspect(self, _container):
-        return {"State": {"Paused": self.paused}}
-
-    async def unpause(self, _container):
-        self.paused = False
-
-    async def serve(self, stream):
-        self.paused = b"/pause" in await stream.receive_some()
-        await stream.send_all(b"HTTP/1.0 204 No Content\r\n\r\n")
+        return {"State": {"Pid": 7}}
 
 
 def server_of(engine, dial=None):
@@ -246,29 +242,85 @@ async def test_no_engine_is_asked_to_remove_a_missing_volume():
     engine.http.call.assert_not_called()
 
 
-async def test_a_pause_ends_at_its_limit_and_after_a_restart(tmp_path_factory, nursery):
-    engine = FolderEngine(tmp_path_factory.mktemp("p"))
-    engine.users = [{"Id": "c", "State": "running", "Mounts": [{"Name": "data", "RW": True}]}]
-    listener = trio.socket.socket(socket.AF_UNIX)
-    await listener.bind(str(engine.socket_path))
-    listener.listen()
-    nursery.start_soon(trio.serve_listeners, engine.serve, [trio.SocketListener(listener)])
-    pauser = server_of(engine).pauser
-    async with pauser.paused(NAMES, 60):
-        assert engine.paused
-    assert not engine.paused
+FREEZERS = {
+    "v1": (
+        "6:freezer:/docker/abc\n0::/docker/abc",
+        "freezer/docker/abc/freezer.state",
+        "FROZEN",
+        "THAWED",
+    ),
+    "v2": ("0::/libpod-abc.scope/container", "libpod-abc.scope/cgroup.freeze", "1", "0"),
+}
+
+
+@pytest.fixture
+def cgroup(request, tmp_path, monkeypatch):
+    """Plain files stand for the kernel's."""
+    listing, name, frozen, thawed = FREEZERS[getattr(request, "param", "v2")]
+    engine, file = FolderEngine(tmp_path), tmp_path / name
+    engine.users = [{"Id": "abc", "State": "running", "Mounts": [{"Name": "data", "RW": True}]}]
+    monkeypatch.setattr(pause, "PROC", tmp_path)
+    monkeypatch.setattr(pause, "CGROUPS", tmp_path)
+    file.parent.mkdir(parents=True)
+    put(tmp_path / "7/cgroup", listing)
+    put(file.with_name("cgroup.events"), "populated 1\nfrozen 1\n")
+    return SimpleNamespace(
+        engine=engine,
+        folder=file.parent,
+        pauser=server_of(engine).pauser,
+        is_frozen=lambda: {frozen: True, thawed: False}[file.read_text()],
+    )
+
+
+@pytest.mark.parametrize("cgroup", FREEZERS, indirect=True)
+async def test_the_next_daemon_ends_a_pause_and_knows_its_time(cgroup):
+    before = wall_clock()
+    async with cgroup.pauser.paused(NAMES, 60):
+        assert cgroup.is_frozen()
+        during, successor = wall_clock(), server_of(cgroup.engine).pauser
+        await successor.recover()
+        assert not cgroup.is_frozen()
+    times = (before, during, wall_clock())
+    assert [successor.was_paused("abc", at, at) for at in times] == [False, True, False]
+
+
+@pytest.mark.parametrize("frozen", [0, 1])
+async def test_a_pause_ends_at_its_limit(cgroup, frozen):
+    put(cgroup.folder / "cgroup.events", f"frozen {frozen}")
+
+    async def copy():
+        assert frozen
+        await trio.sleep_forever()
+
     with pytest.raises(FailedPrecondition, match="max-pause"):
-        async with pauser.paused(NAMES, 0.1):
+        async with cgroup.pauser.paused(NAMES, 0.1):
+            await copy()
+    assert not cgroup.is_frozen()
+
+
+async def test_a_pause_fails_and_ends_if_its_guard_is_killed(cgroup):
+    with pytest.raises(FailedPrecondition, match="guard process was stopped"):
+        async with cgroup.pauser.paused(NAMES, 60) as guard:
+            os.kill(guard, signal.SIGKILL)
+    assert not cgroup.is_frozen()
+
+
+async def test_a_task_that_stops_is_not_paused(cgroup):
+    async def stop():
+        with cgroup.pauser.stopping("abc"):
             await trio.sleep_forever()
-    assert not engine.paused
-    engine.paused = True
-    nursery.start_soon(server_of(engine).pauser.run)
-    await trio.testing.wait_all_tasks_blocked()
-    assert not engine.paused
+
+    with pytest.raises(FailedPrecondition, match="is stopping"):
+        async with cgroup.pauser.paused(NAMES, 60):
+            await stop()
+    assert not cgroup.is_frozen()
+    with cgroup.pauser.stopping("abc"), pytest.raises(FailedPrecondition, match="is stopping"):
+        async with cgroup.pauser.paused(NAMES, 60):
+            pass
 
 
 @pytest.mark.parametrize(("streak", "health"), [(0, "starting"), (3, "unhealthy")])
-def test_a_pause_does_not_make_a_container_unhealthy(streak, health):
+def test_the_engines_pause_does_not_make_a_container_unhealthy(streak, health):
     state = {"Running": True, "Health": {"Status": "unhealthy", "FailingStreak": streak}}
     config = {"Healthcheck": {"Test": ["CMD", "true"]}}
     assert parse_container({"Id": "c", "State": state, "Config": config}).health == health
@@ -280,12 +332,17 @@ def test_a_failed_mount_does_not_show_its_password():
 
 
 @pytest.mark.parametrize(
-    ("interval", "age", "due"),
-    [(2, 0.3, False), (2, 1, True), (2, 5, True), (0, 20, False), (0, 28, True)],
+    ("checks", "excused"),
+    [("++ppp", True), ("++p--", True), ("pp---", False), ("-p-p-", False), ("-+--p", True)],
 )
-def test_a_pause_waits_for_a_gap_between_health_checks(interval, age, due):
-    container = {
-        "Config": {"Healthcheck": {"Interval": interval * 10**9}},
-        "State": {"Health": {"Log": [{"End": "1970-01-01T00:01:40Z"}]}},
-    }
-    assert is_health_check_due(container, (100 + age) * 10**9) is due
+def test_checks_that_fail_in_a_pause_do_not_count(checks, excused):
+    """One check in each second: + passed, - failed, p failed in a pause."""
+    log = [dict.fromkeys(("Start", "End"), f"2026-01-01T00:00:0{n}Z") for n in range(5)]
+    health = {"Status": "unhealthy", "FailingStreak": len(checks.split("+")[-1]), "Log": log}
+    config = {"Healthcheck": {"Test": ["CMD", "true"]}}
+    container = parse_container({"Id": "c", "State": {"Health": health}, "Config": config})
+
+    def was_paused(_container, start, _end):
+        return checks[start // SECOND % 60] == "p"
+
+    assert is_unhealthy_from_pause(container, was_paused) is excused

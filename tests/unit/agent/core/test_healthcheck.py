@@ -144,11 +144,11 @@ class Engine:
         return code
 
 
-async def healths(engine: Engine, one: Container = ONE) -> list[str]:
+async def healths(engine: Engine, one: Container = ONE, **options) -> list[str]:
     """How a container's health changes while it is checked."""
     found: list[str] = []
     prober = HealthChecker(
-        engine, lambda c: found.append(prober.with_health(c).health), clock=lambda: AFTER
+        engine, lambda c: found.append(prober.with_health(c).health), clock=lambda: AFTER, **options
     )
     with trio.move_on_after(60):
         await prober.run([one])
@@ -159,6 +159,10 @@ async def test_a_container_falls_ill_and_recovers(autojump_clock):
     engine = Engine(0, 1, 0, 1, 1, 0)
     assert await healths(engine) == ["unhealthy", "healthy"]
     assert engine.commands[0] == ("c1", ("true",))
+
+
+async def test_checks_in_a_pause_do_not_count(autojump_clock):
+    assert await healths(Engine(1, 1, 1), was_paused=lambda *_: True) == []
 
 
 async def test_one_that_was_starting_becomes_healthy(autojump_clock):

@@ -4,6 +4,7 @@ import copy
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from unittest import mock
 
 import msgspec
 import pytest
@@ -318,6 +319,19 @@ async def test_health_decides_when_a_task_runs(rig, fake):
     status = await rig.until(one, TaskState.FAILED)
     assert status.err == "unhealthy container"
     assert fake.count("POST .*/stop") == 1
+
+
+async def test_a_task_outlives_a_pause_and_fails_if_it_stays_unhealthy(rig, fake):
+    one = task(healthcheck=HealthConfig(test=("CMD", "true"), interval=10_000_000, retries=1))
+    rig.worker._watch._was_paused = was_paused = mock.Mock(return_value=True)
+    rig.assign(one)
+    fake_id = await eventually(lambda: next(iter(fake.containers), ""))
+    await eventually(lambda: fake.containers[fake_id]["State"]["Running"])
+    fake.health(fake_id, "unhealthy")
+    await eventually(lambda: was_paused.call_count > 2)
+    assert not fake.count("POST .*/stop")
+    was_paused.return_value = False
+    assert (await rig.until(one, TaskState.FAILED)).err == "unhealthy container"
 
 
 async def test_an_engine_without_a_timer_is_told_when_to_check_health(directory):
