@@ -10,11 +10,12 @@ HOME = Path("/usr/lib/postgresql/15")
 IMAGE = "postgres:lab"
 
 _DATA = "/var/lib/postgresql/data"
-_PROGRAMS = ("postgres", "initdb", "psql", "pg_isready", "pg_dump", "pg_amcheck", "pgbench")
+_PROGRAMS = ("postgres", "initdb", "psql", "pg_isready", "pg_dump", "pg_amcheck")
+_UNUSED = re.compile(r"/15/(man|extension/(?!plpgsql|amcheck))")
 _TEXTS = {
     "etc/passwd": "postgres:x:70:70::/tmp:/bin/sh\n",
     "start": '[ -f "$PGDATA/PG_VERSION" ] || initdb -A trust -N -k --wal-segsize=1\n'
-    "exec postgres -c jit=off\n",
+    "exec postgres -c jit=off -c shared_buffers=8MB\n",
 }
 
 #: For ``docker import``.
@@ -39,7 +40,7 @@ def write_root(path):
             "/usr/share/postgresql/15",
             "/usr/share/zoneinfo/UTC",
         ):
-            tar.add(file)
+            tar.add(file, filter=lambda entry: None if _UNUSED.search(entry.name) else entry)
         tar.add("/bin/busybox", "bin/sh")
         for name, text in _TEXTS.items():
             entry = tarfile.TarInfo(name)

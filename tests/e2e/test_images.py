@@ -37,6 +37,10 @@ def nobody(tmp_path, monkeypatch):
     monkeypatch.delenv("DOCKER_HOST", raising=False)
 
 
+def layer_with(word):
+    return tar_of({"bin/busybox": Path("/bin/busybox").read_bytes(), "word": word})
+
+
 def stored(cluster, repository):
     return [i for i in cluster.get("m1", "/swarmlet/images") if i["Repository"] == repository]
 
@@ -52,7 +56,8 @@ def word_on(cluster, host, service):
         f"{service} runs on {host}",
         seen=lambda: [task["Status"] for task in cluster.tasks(service)],
     )
-    return cluster.engine(host, "exec", found["Id"], "/bin/busybox", "cat", "/word").stdout.strip()
+    pid = cluster.client(host).get(f"/containers/{found['Id']}/json")["State"]["Pid"]
+    return Path(f"/proc/{pid}/root/word").read_text().strip()
 
 
 def run_on(cluster, host, service, image, *options):
@@ -95,7 +100,7 @@ def test_a_stack_is_built_and_only_a_changed_layer_travels(cluster, tmp_path):
 
 def test_an_index_gives_each_engine_its_platform(cluster, tmp_path):
     own = normalize_architecture(platform.machine())
-    layer = tar_of({"bin/busybox": Path("/bin/busybox").read_bytes(), "word": b"native"})
+    layer = layer_with(b"native")
     native, foreign = image_blobs(layer, architecture=own), image_blobs(b"x", architecture="s390x")
     index = index_of(**{"s390x": foreign[-1], own: native[-1]})
     (tmp_path / "multi.tar").write_bytes(oci_archive(*native, *foreign, index))
@@ -124,10 +129,10 @@ def test_the_cache_outlives_a_registry_and_takes_no_private_image(cluster, tmp_p
     assert "shut" not in cluster.swarmlet("m1", "image", "ls", "-q").stdout
 
 
-def test_a_stock_push_needs_a_login_and_outlives_its_node(hosts):
+def test_a_stock_push_needs_a_login_and_outlives_its_node(hosts, tmp_path):
     name = "127.0.0.1:377/app:2"
-    hosts.engine("w1", "run", "--name=draft", IMAGE, "sh", "-c", "echo stock >/word")
-    hosts.engine("w1", "commit", "draft", name)
+    (tmp_path / "root.tar").write_bytes(layer_with(b"stock"))
+    hosts.engine("w1", "import", f"{tmp_path}/root.tar", name)
     assert "only managers accept images" in hosts.docker("w1", "push", name, check=False).stderr
     hosts.swarmlet("m1", "update", "--image-worker-push=true")
     assert "no basic auth credentials" in hosts.engine("w1", "push", name, check=False).stderr

@@ -3,6 +3,7 @@
 import json
 import shutil
 import subprocess
+import time
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -36,10 +37,13 @@ class Database:
         return self.cluster.swarmlet("m1", *words).stdout
 
     def wait_on(self, host):
-        eventually(
-            lambda: self.cluster.places("app_db") == {host: 1}, f"db on {host}", within=WITHIN
-        )
-        (task,) = self.cluster.running("app_db")
+        node_id = self.cluster.nodes()[host]["ID"]
+
+        def only_task():
+            tasks = self.cluster.running("app_db")
+            return [task["NodeID"] for task in tasks] == [node_id] and tasks[0]
+
+        task = eventually(only_task, f"db on {host}", within=WITHIN)
         self.host, self.container = host, task["Status"]["ContainerStatus"]["ContainerID"]
 
     def run(self, *words):
@@ -71,8 +75,12 @@ class Database:
         return [(row["Node"], row["Role"]) for row in rows]
 
     def wait_locations(self, *expected):
+        def is_reached():
+            time.sleep(0.5)  # each look costs a TLS handshake with each node
+            return self.locations() == list(expected)
+
         eventually(
-            lambda: self.locations() == list(expected),
+            is_reached,
             str(expected),
             within=WITHIN,
             seen=lambda: self.cli("volume", "inspect", "app_data"),
