@@ -18,6 +18,7 @@ from swarmlet.rpc.calls import (
     JoinClusterResponse,
     NodeKnownRequest,
     NodeKnownResponse,
+    call_on,
     call_once,
 )
 from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted
@@ -133,7 +134,9 @@ async def join_cluster(
         target = addresses.join_host_port(*addresses.split_host_port(remote))
         try:
             with trio.fail_after(JOIN_TIMEOUT):
-                admission = await _join_via(target, parsed, addr=addr, availability=availability)
+                admission = await _join_via(
+                    target, parsed, addr=addr, availability=availability, now=now
+                )
         except (ConnectionLost, RemoteProtocolError) as exc:
             failures.append(exc.message)
         except trio.TooSlowError:
@@ -167,11 +170,9 @@ _RETRYABLE = frozenset(
 
 
 async def _join_via(
-    target: str, token: tokens.JoinToken, *, addr: str, availability: Availability
+    target: str, token: tokens.JoinToken, *, addr: str, availability: Availability, now: WallClock
 ) -> JoinResult:
-    authority = await _trusted_ca(target, token)
     key = ca.new_key()
-    stream = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
     request = JoinClusterRequest(
         token=str(token),
         csr=ca.signing_request(key),
@@ -179,7 +180,14 @@ async def _join_via(
         availability=availability,
         reads=FORMAT,
     )
-    answer = await call_once(stream, request, peer=target)
+    async with await dial(target, joining_context(None), name=ca.MANAGER_NAME) as stream:
+        authority = await _trusted_ca(stream, target, token)
+        # The handshake has proved that the other side holds the key of this certificate.
+        if ca.certifies_manager(authority, stream.peer_certificate, now()):
+            verified = stream
+        else:  # TLS also follows a cross certificate, and gives the reason of a refusal
+            verified = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
+        answer = await call_once(verified, request, peer=target)
     if not isinstance(answer, JoinClusterResponse):
         raise RemoteProtocolError(f"{target} sent an unexpected answer")
     identity = Identity(
@@ -193,10 +201,9 @@ async def _join_via(
     return JoinResult(identity, answer.managers)
 
 
-async def _trusted_ca(target: str, token: tokens.JoinToken) -> str:
+async def _trusted_ca(stream: trio.abc.Stream, target: str, token: tokens.JoinToken) -> str:
     """The cluster's CA, if it is the one that the token pins. Nothing secret was said so far."""
-    stream = await dial(target, joining_context(None), name=ca.MANAGER_NAME)
-    answer = await call_once(stream, CaRequest(), peer=target)
+    answer = await call_on(stream, CaRequest(), peer=target)
     if not isinstance(answer, CaResponse):
         raise RemoteProtocolError(f"{target} sent an unexpected answer")
     if ca.digest(answer.cert) != token.digest:
@@ -205,4 +212,4 @@ async def _trusted_ca(target: str, token: tokens.JoinToken) -> str:
             advice="check the address, and get the current token on a manager of the cluster that "
             "you want to join: swarmlet join-token worker",
         )
-    return answer.cert
+    return ca.first_certificate(answer.cert)  # the digest covers no further one

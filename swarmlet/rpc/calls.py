@@ -430,12 +430,17 @@ class RpcClient:
 
 async def call_once(stream: trio.abc.Stream, body: RpcRequest, *, peer: str) -> RpcResponse:
     """Make one call on a stream of its own and close it. Raises CallRefused or ConnectionLost."""
-    channel: Channel[RpcEnvelope] = Channel(stream, RpcEnvelope, peer=peer)
     try:
-        await channel.send(_envelope(0, body))
-        answer = _answer(await channel.receive())
+        return await call_on(stream, body, peer=peer)
     finally:
-        await channel.aclose()
+        await trio.aclose_forcefully(stream)
+
+
+async def call_on(stream: trio.abc.Stream, body: RpcRequest, *, peer: str) -> RpcResponse:
+    """As :func:`call_once`, but the stream stays open for the next call."""
+    channel: Channel[RpcEnvelope] = Channel(stream, RpcEnvelope, peer=peer)
+    await channel.send(_envelope(0, body))
+    answer = _answer(await channel.receive())
     if isinstance(answer, ErrorResponse):
         raise CallRefused(answer)
     return answer

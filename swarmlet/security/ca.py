@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.x509 import verification
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from swarmlet.clock import Instant, Nanos
@@ -164,6 +165,23 @@ def digest(ca_pem: str) -> str:
     return digest_of(hashlib.sha256(der).digest())
 
 
+def first_certificate(pem: str) -> str:
+    """The certificate that :func:`digest` reads, without anything around it."""
+    return as_pem(x509.load_pem_x509_certificate(pem.encode()))
+
+
+def certifies_manager(ca_pem: str, cert_der: bytes, now: Instant) -> bool:
+    """Whether a certificate is a manager's, is valid now, and was signed by this CA itself."""
+    store = verification.Store([x509.load_pem_x509_certificate(ca_pem.encode())])
+    policy = verification.PolicyBuilder().store(store).time(_time(now))
+    try:
+        cert = x509.load_der_x509_certificate(cert_der)
+        policy.build_server_verifier(x509.DNSName(MANAGER_NAME)).verify(cert, [])
+        return _subject(cert.subject).role is Role.MANAGER
+    except (ValueError, InvalidInput, x509.InvalidVersion, verification.VerificationError):
+        return False
+
+
 def credentials(trusted: str, chain: str) -> Credentials:
     """What a node has that trusts this CA and shows these certificates, its own one first."""
     _, mark, cross = chain.partition(_BEGIN)[2].partition(_BEGIN)
@@ -180,6 +198,7 @@ def signing_request(key_pem: bytes) -> bytes:
     )
 
 
+@functools.lru_cache(maxsize=16)  # a join reads its request before and after its commit
 def load_request(csr_pem: bytes) -> x509.CertificateSigningRequest:
     """Read a request. Raises InvalidInput for none, and where its signature does not hold."""
     try:
@@ -217,6 +236,12 @@ def issue(
     return sign(root, csr_pem, holder, now=now, lifetime=lifetime)
 
 
+@functools.lru_cache(maxsize=1)
+def _load_issuer(root: RootCa) -> tuple[x509.Name, x509.AuthorityKeyIdentifier, SigningKey]:
+    cert = x509.load_pem_x509_certificate(root.cert.encode())
+    return cert.subject, _issued_by(cert), load_key(root.key.encode())
+
+
 def sign(
     root: RootCa, csr_pem: bytes, holder: CertificateProfile, *, now: Instant, lifetime: Nanos
 ) -> str:
@@ -225,12 +250,12 @@ def sign(
     The cross certificate of the CA follows it, if there is one. Raises as ``load_request`` does.
     """
     csr = load_request(csr_pem)
-    issuer = x509.load_pem_x509_certificate(root.cert.encode())
+    issuer, key_identifier, key = _load_issuer(root)
     start = _time(now)
     builder = (
         x509.CertificateBuilder()
         .subject_name(_name(holder.organization, holder.unit, holder.common))
-        .issuer_name(issuer.subject)
+        .issuer_name(issuer)
         .public_key(csr.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(start - BACKDATE)
@@ -238,12 +263,12 @@ def sign(
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(holder.uses), critical=False)
-        .add_extension(_issued_by(issuer), critical=False)
+        .add_extension(key_identifier, critical=False)
     )
     if holder.names:
         names = x509.SubjectAlternativeName(holder.names)
         builder = builder.add_extension(names, critical=False)
-    return as_pem(builder.sign(load_key(root.key.encode()), hashes.SHA256())) + root.cross
+    return as_pem(builder.sign(key, hashes.SHA256())) + root.cross
 
 
 def subject_of(cert_der: bytes) -> CertificateSubject:

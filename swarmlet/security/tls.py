@@ -65,8 +65,8 @@ def client_context(files: IdentityFiles, protocol: AlpnProtocol) -> ssl.SSLConte
 def joining_context(ca_pem: str | None) -> ssl.SSLContext:
     """Context of a machine that wants to join: it has no certificate yet.
 
-    With ``ca_pem`` None nothing is verified: good only for asking for the CA, whose digest is then
-    compared with the token's.
+    With ``ca_pem`` None nothing is verified: the caller asks for the CA, compares its digest with
+    the token's, and verifies the certificate of the other side before it says more.
     """
     context = _dialling_context(AlpnProtocol.JOIN)
     if ca_pem is None:

@@ -3,19 +3,21 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from random import Random
 
 import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
+from swarmlet.errors import NotAllowed
 from swarmlet.model.objects import RootCa
-from swarmlet.model.specs import Role
+from swarmlet.model.specs import Availability, Role
 from swarmlet.node import join
-from swarmlet.rpc.calls import serve_calls
+from swarmlet.rpc.calls import CaRequest, CaResponse, serve_calls
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode, serve
-from swarmlet.security import ca
+from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity, IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, server_context
 
@@ -27,11 +29,13 @@ OLD, PLAIN = ca.create_root(NOW), ca.create_root(NOW)
 NEXT = replace(PLAIN, cross=ca.cross_certify(OLD, PLAIN, NOW))
 
 
-def identity(node_id: str, trusted: RootCa, issuer: RootCa, life: Nanos = DAY) -> Identity:
+def identity(
+    node_id: str, trusted: RootCa, issuer: RootCa, life: Nanos = DAY, role: Role = Role.MANAGER
+) -> Identity:
     key = ca.new_key()
-    subject = ca.CertificateSubject(node_id, Role.MANAGER, "c1")
+    subject = ca.CertificateSubject(node_id, role, "c1")
     cert = ca.issue(issuer, ca.signing_request(key), subject, now=NOW, lifetime=life)
-    return Identity(node_id, Role.MANAGER, "c1", key.decode(), cert, trusted.cert)
+    return Identity(node_id, role, "c1", key.decode(), cert, trusted.cert)
 
 
 @asynccontextmanager
@@ -107,3 +111,44 @@ async def test_a_cluster_that_is_alive_is_found_by_its_ca(tmp_path):
         assert await join.find_alive(managers, NEXT.cert) == peer.addr
         assert await join.find_alive(managers, OLD.cert) == peer.addr
         assert not await join.find_alive(managers, ca.create_root(NOW).cert)
+
+
+@pytest.mark.parametrize(
+    ("server", "offered", "token_on"),
+    [
+        pytest.param(identity("m1", OLD, OLD), OLD.cert, [1], id="manager"),
+        pytest.param(identity("m1", OLD, NEXT), OLD.cert, [2], id="cross-certified"),
+        pytest.param(identity("w1", OLD, OLD, role=Role.WORKER), OLD.cert, [], id="worker"),
+        pytest.param(identity("m1", OLD, OLD, Nanos(-SECOND)), OLD.cert, [], id="expired"),
+        pytest.param(identity("m1", PLAIN, PLAIN), OLD.cert, [], id="other-ca"),
+        pytest.param(identity("m1", PLAIN, PLAIN), OLD.cert + PLAIN.cert, [], id="appended-ca"),
+    ],
+)
+async def test_the_token_goes_only_to_a_manager_of_its_ca(
+    server, offered, token_on, tmp_path, nursery
+):
+    """``token_on`` numbers the connections that carry it."""
+    files, connections, carried = IdentityFiles(tmp_path), [], []
+    files.save(server)
+
+    async def handle(request):
+        if isinstance(request, CaRequest):
+            return CaResponse(cert=offered)
+        carried.append(len(connections))
+        raise NotAllowed("not today")
+
+    async def answer(stream, who):
+        connections.append(stream)
+        await serve_calls(stream, handle, peer=who.host)
+
+    [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    nursery.start_soon(serve, listener, lambda: server_context(files), {AlpnProtocol.JOIN: answer})
+    with pytest.raises(join.JoinRefused if token_on else join.JoinUnreachable):
+        await join.join_cluster(
+            [f"127.0.0.1:{listener.socket.getsockname()[1]}"],
+            tokens.new_token(ca.digest(OLD.cert), Random(1)),
+            addr="",
+            availability=Availability.ACTIVE,
+            now=wall_clock,
+        )
+    assert carried == token_on
