@@ -47,7 +47,6 @@ from swarmlet.rpc.core.messages import (
     StatusReport,
     TrafficReport,
     UsageResponse,
-    Welcome,
 )
 from swarmlet.state import formats
 from swarmlet.state.commands import ChangeNodes, ChangeTasks, NodeChange
@@ -160,13 +159,17 @@ class Dispatcher:
             affected = self.sessions if reset or settings != before else change.nodes
             size = settings[Role.WORKER].cluster_size
             spacing = SETTINGS_SPREAD * self._period() / size if size else 0.0
+            grown = not reset and _has_only_grown(before[Role.WORKER], settings[Role.WORKER])
             for position, session in enumerate(filter(None, map(self.sessions.get, affected))):
                 node = view.node(session.node_id)
                 if node is None:
                     session.scope.cancel()  # removed: its next connection is told so
                 else:
                     role = roles.effective_role(node)
-                    session.set_settings(settings[role], delay=position * spacing)
+                    delay = (
+                        math.inf if grown and node.id not in change.nodes else position * spacing
+                    )
+                    session.set_settings(settings[role], delay=delay)
 
     async def serve(
         self, stream: trio.abc.Stream, node_id: str, host: str, *, caller: str = ""
@@ -283,28 +286,17 @@ class Dispatcher:
         if node is None:
             await session.channel.send(_REMOVED)
             return
-        settings = assignments.session_settings(view)[roles.effective_role(node)]
-        session.set_settings(settings)
-        await session.channel.send(
-            Welcome(
-                heartbeat=settings.heartbeat,
-                managers=settings.managers,
-                role=settings.role,
-                credentials=settings.credentials,
-                cluster_size=settings.cluster_size,
-            )
-        )
-        session.welcomed = True
+        await session.welcome(assignments.session_settings(view)[roles.effective_role(node)])
         log.info("session-started", node=session.node_id, host=host)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._send_updates, session, settings)
+            nursery.start_soon(self._send_updates, session)
             await self._read(session, nursery)
             nursery.cancel_scope.cancel()
 
-    async def _send_updates(self, session: DispatcherSession, settings: SessionSettings) -> None:
+    async def _send_updates(self, session: DispatcherSession) -> None:
         """Send all that a node works by, then each change. Raises ConnectionLost."""
         try:
-            await self._fanout.serve(session, settings)
+            await self._fanout.serve(session)
         except ConnectionLost:
             await trio.sleep(FINAL_READ_TIMEOUT)
             raise
@@ -393,7 +385,8 @@ class Dispatcher:
             self._liveness.on_heartbeat(session.node_id)
             match message:
                 case Heartbeat():
-                    await session.channel.reply(HeartbeatResponse(shift=self._beat_shift()))
+                    response = HeartbeatResponse(shift=self._beat_shift())
+                    await session.channel.reply(response, *session.take_settings())
                 case StatusReport():
                     # Agents keep a window far below this: to stop reading here would be to stop
                     # hearing their beats.
@@ -494,6 +487,14 @@ class Dispatcher:
         node = self._replica.view.node(node_id)
         host = node.status.addr if node else ""
         return f"{host}:{self.ports.get(node_id, DEFAULT_PORT)}"
+
+
+def _has_only_grown(old: SessionSettings, new: SessionSettings) -> bool:
+    """Whether the news is only a larger cluster. It can wait for the answer to a heartbeat."""
+    resized = replace(
+        old, cluster_size=new.cluster_size, heartbeat=max(old.heartbeat, new.heartbeat)
+    )
+    return new.cluster_size > old.cluster_size and new == resized
 
 
 async def _hello(channel: Channel[AgentMessage]) -> Hello:

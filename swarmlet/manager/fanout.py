@@ -20,7 +20,7 @@ from swarmlet.manager.replica import Replica, Watch
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.model.objects import NodeState, Task
 from swarmlet.pacing import Pacer
-from swarmlet.rpc.core.messages import SessionMessage, SessionSettings
+from swarmlet.rpc.core.messages import SessionMessage
 from swarmlet.state.store import StoreView, full_change_set
 
 log = structlog.get_logger()
@@ -89,11 +89,8 @@ class Fanout:
                         await self._watch.wait()
                     await self._catch_up()
 
-    async def serve(self, session: DispatcherSession, sent_settings: SessionSettings) -> None:
-        """Send all that a node works by, then each change. Raises ConnectionLost.
-
-        ``sent_settings`` are the settings that the node was welcomed with.
-        """
+    async def serve(self, session: DispatcherSession) -> None:
+        """Send all that a node works by, then each change. Raises ConnectionLost."""
         node_id, holds = session.node_id, self._withdrawals.is_draining
         feed = ForwardingSync(node_id, self._table)
         self._disconnect(node_id)
@@ -104,7 +101,8 @@ class Fanout:
             while True:
                 await session.wait_changed()
                 await self._send(session, lambda view: session.changes(view, feed, holds))
-                sent_settings = await session.send_settings(sent_settings)
+                if settings := session.take_settings():
+                    await session.channel.send(*settings)
         finally:
             if self._feed_of(session):
                 self._disconnect(node_id)

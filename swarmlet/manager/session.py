@@ -27,6 +27,7 @@ from swarmlet.rpc.core.messages import (
     ProbeResponse,
     SessionMessage,
     SessionSettings,
+    Welcome,
 )
 from swarmlet.state.store import StoreView
 
@@ -69,6 +70,7 @@ class DispatcherSession:
         self._sent: dict[str, TaskState] = {}
         self._dirty: dict[str, None] = {}
         self._settings: SessionSettings | None = None
+        self._sent_settings: SessionSettings | None = None
         #: When tasks or settings are due to be sent, and when records are.
         self._work_due = self._records_due = math.inf
         self._assigned_at = -math.inf
@@ -115,10 +117,29 @@ class DispatcherSession:
             self._wake(self._assigned_at + min(START_SPACING * size, MAX_START_SPACING))
 
     def set_settings(self, settings: SessionSettings, *, delay: float = 0.0) -> None:
-        """Send these if they differ from what the agent knows."""
+        """Send these after a delay, or earlier with another message, unless the agent has them."""
         if self._settings != settings:
             self._settings = settings
             self._wake(trio.current_time() + delay)
+
+    def take_settings(self) -> list[SessionSettings]:
+        """The settings, if the agent does not have them. The caller sends them at once."""
+        sent, self._sent_settings = self._sent_settings, self._settings
+        return [self._settings] if self._settings and self._settings != sent else []
+
+    async def welcome(self, settings: SessionSettings) -> None:
+        """Accept the agent, with its first settings. Raises ConnectionLost."""
+        self._settings = self._sent_settings = settings
+        await self.channel.send(
+            Welcome(
+                heartbeat=settings.heartbeat,
+                managers=settings.managers,
+                role=settings.role,
+                credentials=settings.credentials,
+                cluster_size=settings.cluster_size,
+            )
+        )
+        self.welcomed = True
 
     def _wake(self, earliest: float = -math.inf) -> None:
         due = max(earliest, trio.current_time() + FLUSH_DELAY)
@@ -186,16 +207,6 @@ class DispatcherSession:
             return messages
         self._records_due = math.inf
         return chain(feed.next_messages(view), messages)
-
-    async def send_settings(self, sent_settings: SessionSettings) -> SessionSettings:
-        """Send the settings unless they are ``sent_settings``, and return them.
-
-        Raises ConnectionLost.
-        """
-        settings = self._settings or sent_settings
-        if settings != sent_settings:
-            await self.channel.send(settings)
-        return settings
 
     def _difference(self, view: StoreView, dirty: Iterable[str]) -> Assignments:
         tasks: list[Assignment] = []

@@ -50,9 +50,11 @@ def has_hung_up(sock: trio.socket.SocketType) -> bool:
 
 
 async def _peek(sock: trio.socket.SocketType, size: int) -> bytes:
-    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
-    await trio.lowlevel.wait_readable(sock)
     data = await sock.recv(size, socket.MSG_PEEK)
+    if len(data) < size:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+        await trio.lowlevel.wait_readable(sock)
+        data = await sock.recv(size, socket.MSG_PEEK)
     if len(data) < size:
         raise ConnectionLost("the caller hung up before it had said hello")
     return data

@@ -43,8 +43,9 @@ LAST_NUMBER: Final = 4095
 
 def free_node_number(store: Store) -> int:
     """The lowest number that no node has; 0 when there is none: such a node has no overlay."""
-    used_numbers = {node.number for node in store.nodes()}
-    return next((n for n in range(1, LAST_NUMBER + 1) if n not in used_numbers), 0)
+    free = ~(store.node_numbers | 1)
+    lowest = (free & -free).bit_length() - 1
+    return lowest if lowest <= LAST_NUMBER else 0
 
 
 # --- networks -----------------------------------------------------------------------------------

@@ -333,6 +333,8 @@ class Store:
         self._containers: dict[str, AttachedContainer] = {}
         self._containers_by_node: dict[str, dict[str, AttachedContainer]] = {}
         self._nodes: dict[str, Node] = {}
+        #: Bit n is set while a node has the number n.
+        self.node_numbers = 0
         self._down: set[str] = set()
         self._manager_addrs: dict[str, str] = {}
         self._nodes_by_key: dict[str, dict[str, None]] = {}
@@ -540,6 +542,7 @@ class Store:
         self._nodes[node.id] = node
         if old is not None:
             self._unindex_node(old)
+        self.node_numbers |= (1 << node.number) & ~1
         if node.manager_addr:
             self._manager_addrs[node.id] = node.manager_addr
         for key in _tunnel_keys(node):
@@ -556,6 +559,7 @@ class Store:
         self.change.nodes.add(node_id)
 
     def _unindex_node(self, node: Node) -> None:
+        self.node_numbers &= ~(1 << node.number)
         self._down.discard(node.id)
         self._manager_addrs.pop(node.id, None)
         for key in _tunnel_keys(node):

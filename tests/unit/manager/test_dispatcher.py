@@ -569,6 +569,20 @@ async def test_heartbeats_of_a_large_cluster_are_grouped(rig, autojump_clock):
             assert (await agent.hear()).shift == pytest.approx(shift)
 
 
+async def test_growth_is_told_with_the_next_heartbeat_and_shrinkage_at_once(rig, autojump_clock):
+    for number in range(297):
+        await rig.node(f"n{number}")
+    async with rig.welcomed() as agent:
+        await trio.sleep(1)
+        await rig.node("last")
+        await trio.sleep(0.9)
+        await agent.say(Heartbeat())
+        assert isinstance(await agent.hear(), HeartbeatResponse)
+        assert (await agent.hear()).cluster_size == 300
+        await rig.proposer.propose(DeleteNode(id="last", expect=rig.the_node("last").version))
+        assert (await agent.hear()).cluster_size == 200
+
+
 async def test_new_tasks_gather_in_a_large_cluster_but_stops_do_not(rig, autojump_clock):
     async def received() -> tuple[float, list[str]]:
         tasks = (await agent.hear()).tasks
