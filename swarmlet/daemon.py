@@ -5,7 +5,6 @@ It connects settings → :class:`~swarmlet.node.node.LocalNode` (this machine in
 """
 
 import errno
-import gc
 import os
 import resource
 import signal
@@ -22,7 +21,7 @@ import click
 import structlog
 import trio
 
-from swarmlet import __version__, clock
+from swarmlet import __version__, clock, garbage
 from swarmlet.agent import api_socket
 from swarmlet.agent.backoff import Backoff
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
@@ -51,18 +50,6 @@ DESCRIPTORS: Final = 65_536
 
 #: Connections of those who collect metrics: a Prometheus has one, and there may be a few.
 COLLECTORS: Final = 16
-
-#: New objects after which Python looks for garbage in circles. Its own 700 are a few requests, and
-#: the daemon leaves little that reference counts do not take away. Each thousand adds 1 to 2 ms to
-#: the pause.
-GARBAGE_AFTER: Final = 2_000
-
-#: A full collection stops the daemon, for some tenths of a second with a thousand sessions. Python
-#: starts one when many objects are new, which is when a leader is busiest. So the daemon decides:
-#: it looks every so many seconds whether its heap grew by this factor since the last one.
-FULL_COLLECTION_CHECK: Final = 600.0
-FULL_COLLECTION_GROWTH: Final = 1.25
-_NEVER: Final = (1 << 31) - 1
 
 #: A daemon that ran for so many seconds has started; one that ended before may not be able to.
 STARTED_AFTER: Final = 60.0
@@ -101,16 +88,6 @@ async def _watchdog() -> None:
     while period is not None:
         notify("WATCHDOG=1")
         await trio.sleep(period)
-
-
-async def collect_garbage() -> None:
-    """Collect old garbage whenever the heap has grown, until cancelled."""
-    baseline = sys.getallocatedblocks()
-    while True:
-        await trio.sleep(FULL_COLLECTION_CHECK)
-        if sys.getallocatedblocks() > baseline * FULL_COLLECTION_GROWTH:
-            gc.collect()
-            baseline = sys.getallocatedblocks()
 
 
 def raise_descriptors() -> int:
@@ -228,7 +205,7 @@ async def run(config: DaemonConfig) -> None:
                 for metrics_listener in await listen_for_metrics(config):
                     await nursery.start(collectors.serve, metrics_listener)
             nursery.start_soon(_watchdog)
-            nursery.start_soon(collect_garbage)
+            nursery.start_soon(garbage.run)
             notify("READY=1")
             log.info("ready", socket=config.socket)
             await _until_stopped()
@@ -301,8 +278,7 @@ def command(config: str, **flags: str | None) -> None:
     settings = configured.config
     logs.configure(form=settings.log_format, level=settings.log_level)
     log_settings(configured)
-    gc.freeze()  # what was imported stays
-    gc.set_threshold(GARBAGE_AFTER, 0, _NEVER)
+    garbage.configure()
     # systemd names the directory, and starts again what ended. Elsewhere nobody does.
     directory = os.environ.get("RUNTIME_DIRECTORY")
     starts = StartCounter(Path(directory)) if directory else None

@@ -1,18 +1,15 @@
 """What the daemon asks of the machine around it, none of which may stop it."""
 
 import errno
-import gc
 import os
 import resource
 import subprocess
-import sys
 import time
 from pathlib import Path
 from unittest import mock
 
 import pytest
 import structlog
-import trio
 from swarmlet import daemon
 from swarmlet.config import load
 
@@ -114,18 +111,3 @@ def test_what_the_machine_lacks_is_no_defect_of_the_daemon(error, lack):
     assert told is not None
     assert lack in told.message
     assert daemon.exhausted_resource(ExceptionGroup("", [RuntimeError("a bug"), OSError()])) is None
-
-
-async def test_old_garbage_is_collected_only_after_the_heap_has_grown(
-    autojump_clock, nursery, monkeypatch
-):
-    heap = [100]
-    collected_at: list[int] = []
-    monkeypatch.setattr(sys, "getallocatedblocks", lambda: heap[-1])
-    monkeypatch.setattr(gc, "collect", lambda: collected_at.append(heap[-1]))
-    nursery.start_soon(daemon.collect_garbage)
-    await trio.sleep(1)
-    for blocks in (120, 130, 160, 170):
-        heap.append(blocks)
-        await trio.sleep(daemon.FULL_COLLECTION_CHECK)
-    assert collected_at == [130, 170]

@@ -172,6 +172,10 @@ class HollowCluster:
         """End hollow nodes; their tasks no longer count as running."""
         self._nodes.call("kill", count)
 
+    def collect_garbage(self) -> None:
+        """Have the leader collect its old garbage now."""
+        self._managers[self.leader].call("collect_garbage")
+
     def counters(self) -> Counter[str]:
         """What the nodes have counted."""
         return Counter(self._nodes.call("counters", _addr(self.leader)))

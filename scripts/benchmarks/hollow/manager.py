@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import trio
 from scripts.benchmarks.hollow import remote
-from swarmlet import daemon
+from swarmlet import daemon, garbage
 
 #: Seconds of processor time between two samples of a profile.
 SAMPLE_INTERVAL: Final = 0.004
@@ -71,6 +71,10 @@ class LoopMonitor(trio.abc.Instrument):
         self._stall, self._samples, self._stall_samples = 0.0, [], []
         if profile:
             signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL, SAMPLE_INTERVAL)
+
+    def collect_garbage(self) -> None:
+        """Do what the daemon does when its heap has grown."""
+        trio.from_thread.run(garbage.collect, trio_token=self._token)
 
     def stop(self) -> dict[str, Any]:
         """End it: the longest stall in seconds, its stacks, and all stacks."""

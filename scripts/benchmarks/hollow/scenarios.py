@@ -168,6 +168,14 @@ def backup(cluster: HollowCluster, _size: ClusterSize) -> Iterator[Figure]:
     yield _stall(usage)
 
 
+def garbage(cluster: HollowCluster, _size: ClusterSize) -> Iterator[Figure]:
+    """The leader collects the garbage of all generations."""
+    with cluster.measure("garbage") as usage:
+        cluster.collect_garbage()
+    yield _figure("leader's processor", usage.cpu, "s")
+    yield _stall(usage)
+
+
 def node_loss(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
     """A tenth of the nodes is lost, and their tasks start elsewhere."""
     with cluster.measure("node-loss") as usage:
@@ -246,6 +254,7 @@ SCENARIOS: Final = (
     HollowScenario("idle", idle, (MEDIUM,)),
     HollowScenario("list", lists, (LARGE,)),
     HollowScenario("backup", backup, (LARGE,)),
+    HollowScenario("garbage", garbage, (LARGE,)),
     HollowScenario("heartbeat", heartbeat, (MEDIUM,)),
     HollowScenario("update", update, (MEDIUM,)),
     HollowScenario("failover", failover, (MEDIUM, LARGE)),

@@ -1,0 +1,120 @@
+"""Collects old reference cycles in time slices.
+
+Python's full collection cannot be divided, and with a thousand sessions it stops the daemon for
+tenths of a second. So the daemon looks for objects that no task or module reaches, and moves them
+to the youngest generation, a few at a time. Python's collector then decides whether they are
+garbage: a wrong guess costs time, but frees nothing that is in use.
+"""
+
+import ctypes
+import gc
+import operator
+import sys
+from collections.abc import Callable, Generator, Iterator
+from functools import partial
+from itertools import chain, compress, repeat
+from typing import Final
+
+import trio
+
+from swarmlet.pacing import Pacer
+
+#: New objects after which Python collects young cycles. Its own 700 are a few requests, and the
+#: daemon leaves little that reference counts do not free. Each thousand takes 1 to 2 ms.
+YOUNG_THRESHOLD: Final = 2_000
+
+#: Old cycles are collected at most every so many seconds, if the heap has grown by this factor.
+CHECK_INTERVAL: Final = 600.0
+GROWTH: Final = 1.25
+
+#: Objects in one step, unless more of them refer to each other.
+_BATCH: Final = 1_000
+
+_NEVER: Final = (1 << 31) - 1
+
+#: A further reference to these does harm. A tuple that another thread is filling can no longer grow
+#: (CPython's bpo-15108), and a view locks the size of its buffer.
+_MAY_HOLD: Final[dict[type, bool]] = {tuple: False, memoryview: False}
+
+
+def configure() -> None:
+    """Leave only young objects to Python. What was imported so far is never collected."""
+    gc.freeze()
+    gc.set_threshold(YOUNG_THRESHOLD, 0, _NEVER)
+
+
+async def run() -> None:
+    """Collect whenever the heap has grown, until cancelled."""
+    baseline = sys.getallocatedblocks()
+    while True:
+        await trio.sleep(CHECK_INTERVAL)
+        if sys.getallocatedblocks() > baseline * GROWTH:
+            await collect()
+            baseline = sys.getallocatedblocks()
+
+
+async def collect() -> None:
+    """Free the cycles of all generations."""
+    await Pacer().collect(_steps([trio.lowlevel.current_root_task(), *sys.modules.values()]))
+
+
+def _steps(roots: list[object]) -> Generator[None, None, None]:
+    objects = _tracked_objects()
+    unreached: dict[int, object] = {}  # newer than that list, so the search does not enter it
+    while objects:
+        yield
+        unreached.update((id(item), item) for item in objects[-_BATCH:])
+        del objects[-_BATCH:]
+    yield from (None for _ in _take_reachable(roots, unreached))
+    batches: list[list[object]] = [[]]
+    for address in list(unreached):
+        if len(batches[-1]) >= _BATCH:
+            batches.append([])
+        yield from map(batches[-1].append, _take_reachable([unreached.get(address)], unreached))
+    while batches:  # no batch refers to a later one
+        _collect_batch(batches.pop())
+        yield
+
+
+def _tracked_objects() -> list[object]:
+    """The objects of all generations that may be held."""
+    found: list[object] = []
+    held: list[object] = []
+    _call_atomically(
+        partial(found.extend, chain.from_iterable(map(gc.get_objects, [None]))),
+        partial(held.extend, compress(found, map(_MAY_HOLD.get, map(type, found), repeat(1)))),
+        found.clear,
+    )
+    return held
+
+
+def _take_reachable(stack: list[object], unreached: dict[int, object]) -> Iterator[object]:
+    """Remove these objects from ``unreached``, with all that they lead to, and yield them."""
+    while stack:
+        item = stack.pop()
+        if unreached.pop(id(item), None) is not None or type(item) is tuple:
+            stack.extend(filter(gc.is_tracked, gc.get_referents(item)))
+            yield item
+
+
+def _collect_batch(batch: list[object]) -> None:
+    """Make these objects young, drop them, and collect the young generation."""
+    prototype = ctypes.PYFUNCTYPE(None, ctypes.c_void_p)
+    untrack = prototype(("PyObject_GC_UnTrack", ctypes.pythonapi))
+    track = prototype(("PyObject_GC_Track", ctypes.pythonapi))
+    addresses = {id(item) for item in batch if gc.is_tracked(item)}
+    _call_atomically(  # it is fatal to track an object twice, and a write to a dict may track it
+        partial(list, map(untrack, addresses)),
+        partial(list, map(track, addresses)),
+        batch.clear,
+        partial(gc.collect, 0),
+    )
+
+
+def _call_atomically(*builtins: Callable[[], object]) -> None:
+    """Call functions of C without Python code between them, so that no other thread runs."""
+    gc.disable()  # a collection would run finalizers
+    try:
+        list(map(operator.call, builtins))
+    finally:
+        gc.enable()
