@@ -250,6 +250,7 @@ class AgentSession:
         self._address_changed = trio.Event()
         self._stopped = False
         self._resumed = self._copy = False
+        self._digests: tuple[tuple[str, bytes], ...] = ()
         #: Whether there is a leader, which has not said yet whether it takes this node.
         self.awaits_leader = False
         self._logged_ends: set[tuple[str, str]] = set()  # manager and reason, since a session began
@@ -422,6 +423,7 @@ class AgentSession:
                 resumed=self._resumed,
                 copy=self._copy,
                 running=running,
+                digests=self._digests,
             )
             if not await self._handshake(channel, hello):
                 return
@@ -508,7 +510,8 @@ class AgentSession:
             case Payloads() | Assignments():
                 self._node.on_assignments(message)
             case ForwardingUpdate():
-                self._node.on_forwarding(message)
+                self._node.on_forwarding(message.decompress())
+                self._digests = message.digests
                 if message.last and message.confirm:
                     nursery.start_soon(self._confirm, channel, message.seq)
             case StatusAck():

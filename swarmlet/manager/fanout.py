@@ -21,6 +21,7 @@ from swarmlet.manager.session import DispatcherSession
 from swarmlet.model.objects import NodeState, Task
 from swarmlet.pacing import Pacer
 from swarmlet.rpc.core.messages import SessionMessage
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView, full_change_set
 
 log = structlog.get_logger()
@@ -40,8 +41,8 @@ JOIN_BURST: Final = 8
 #: Sessions that begin to send in one round of the loop.
 _SENDERS: Final = 16
 
-#: Seconds between the timers of two sessions: hundreds that fire together stall the loop.
-_STAGGER: Final = 0.0003
+#: Seconds between two such groups: hundreds of sessions that wake together stall the loop.
+_STAGGER: Final = 0.004
 
 #: Messages in the first write: the usual update is tasks with their records.
 _FIRST_WRITE: Final = 2
@@ -71,7 +72,9 @@ class Fanout:
         self._pacer = Pacer()
         self._readers = trio.Semaphore(_SENDERS)
         self._writers = trio.Semaphore(_SENDERS)
-        self._last_slot = self._last_timer = float("-inf")
+        #: The nodes of the next broadcast.
+        self._behind: dict[str, None] = {}
+        self._broadcast_needed = trio.Event()
         #: Nodes before their first session, and whether a record of one is not published yet.
         self._joining: set[str] = set()
         self._unannounced = False
@@ -82,6 +85,7 @@ class Fanout:
         with self._replica.watch() as self._watch:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._end_withdrawals)
+                nursery.start_soon(self._broadcast)
                 task_status.started()
                 while True:
                     due = self._next_announcement if self._unannounced else float("inf")
@@ -92,7 +96,12 @@ class Fanout:
     async def serve(self, session: DispatcherSession) -> None:
         """Send all that a node works by, then each change. Raises ConnectionLost."""
         node_id, holds = session.node_id, self._withdrawals.is_draining
-        feed = ForwardingSync(node_id, self._table)
+        feed = ForwardingSync(
+            node_id,
+            self._table,
+            session.hello.digests,
+            compress=session.hello.reads > formats.FIRST,
+        )
         self._disconnect(node_id)
         self._sessions[node_id] = session, feed
         self._withdrawals.on_reconnect(node_id, FIRST_SEQ)
@@ -175,7 +184,7 @@ class Fanout:
             self._next_announcement = max(self._next_announcement, earliest) + interval
         self._unannounced = False
         for feed in self._table.publish():
-            self._schedule(self._sessions[feed.node_id][0])
+            self._schedule(feed.node_id)
 
     def _apply_changes(self, view: StoreView) -> None:
         if not self._watch.pending:
@@ -211,7 +220,7 @@ class Fanout:
         self._other_backlog.update(container.id for container in view.containers_on_node(ident))
         container = view.container(ident)
         if container is not None and (session := self._session_of(container.node_id)):
-            session.flush_records(deadline=trio.current_time())  # its start waits for the record
+            session.flush_records()  # its start waits for the record
 
     def _refresh_task(self, view: StoreView, task: Task) -> None:
         session, current = self._session_of(task.node_id), view.task(task.id)
@@ -223,7 +232,7 @@ class Fanout:
         if not task.attachments and task.id not in self._table.records:
             return
         if self._table.refresh(view, task.id) and session is not None:
-            self._schedule(session)  # the node may have entered a network
+            self._schedule(task.node_id)  # the node may have entered a network
         record = self._table.records.get(task.id)
         if record is None or not forwarding.is_stopping(task):
             self._stopping.discard(task.id)
@@ -231,15 +240,31 @@ class Fanout:
             self._stopping.add(task.id)
             self._to_withdraw[record.exposure].append(task.id)
 
-    def _schedule(self, session: DispatcherSession) -> None:
-        """Give a session the next free time to send records (a token bucket)."""
-        if not session.flush_scheduled:
-            spacing = min(1 / RECORD_RATE, MAX_RECORD_DELAY / len(self._sessions))
-            now = trio.current_time()
-            slot = max(self._last_slot, now - RECORD_BURST * spacing) + spacing
-            self._last_slot = min(slot, now + spacing * len(self._sessions))
-            self._last_timer = max(self._last_timer, now) + _STAGGER
-            session.flush_records(deadline=max(self._last_slot, self._last_timer))
+    # --- broadcasts -----------------------------------------------------------------------------
+
+    def _schedule(self, node_id: str) -> None:
+        self._behind[node_id] = None
+        self._broadcast_needed.set()
+
+    async def _broadcast(self) -> None:
+        """Send records to all nodes that are behind, then pause (a token bucket).
+
+        Nodes that get their records together need the same ones next time, and share the messages.
+        """
+        paid_until = float("-inf")
+        while True:
+            await self._broadcast_needed.wait()
+            spacing = min(1 / RECORD_RATE, MAX_RECORD_DELAY / max(1, len(self._sessions)))
+            paid_until = max(paid_until, trio.current_time() - RECORD_BURST * spacing)
+            await trio.sleep_until(paid_until + spacing)
+            node_ids, self._behind, self._broadcast_needed = self._behind, {}, trio.Event()
+            paid_until += spacing * len(node_ids)
+            for count, node_id in enumerate(node_ids, start=1):
+                self._behind.pop(node_id, None)
+                if session := self._session_of(node_id):
+                    session.flush_records()
+                if not count % _SENDERS:
+                    await trio.sleep(_STAGGER)
 
     # --- withdrawals ----------------------------------------------------------------------------
 
@@ -257,9 +282,8 @@ class Fanout:
             topics, task_ids = self._to_withdraw.popitem()
             lagging = self._table.unconfirmed(topics)
             for node_id, seq in lagging.items():
-                session, feed = self._sessions[node_id]
-                if feed.request_confirmation(seq):
-                    self._schedule(session)
+                if self._sessions[node_id][1].request_confirmation(seq):
+                    self._schedule(node_id)
             self._withdrawals.begin(task_ids, unsynced | lagging, trio.current_time())
         self._expiry.deadline = self._withdrawals.wake_at
 

@@ -147,14 +147,9 @@ class DispatcherSession:
             self._work_due = due
             self._timer.deadline = min(self._work_due, self._records_due)
 
-    @property
-    def flush_scheduled(self) -> bool:
-        """Whether a time is set to send the records that changed."""
-        return self._records_due < math.inf
-
-    def flush_records(self, *, deadline: float) -> None:
-        """Send the records that changed at this time, unless a task needs them earlier."""
-        self._records_due = min(self._records_due, max(deadline, trio.current_time() + FLUSH_DELAY))
+    def flush_records(self) -> None:
+        """Send the records that changed."""
+        self._records_due = min(self._records_due, trio.current_time() + FLUSH_DELAY)
         self._timer.deadline = min(self._work_due, self._records_due)
 
     async def wait_changed(self) -> None:

@@ -4,10 +4,12 @@ Each record belongs to topics (:func:`swarmlet.control.forwarding.topics`). A no
 to topics and keeps no copy of what it sent, only its position in the logs of their changes.
 """
 
+import hashlib
 import math
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import chain
+import zlib
+from collections import Counter, defaultdict, deque
+from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import Any, Final, TypeVar
 
 import msgpack
@@ -31,8 +33,21 @@ T = TypeVar("T")
 #: Records in one message, about 200 bytes each. A TLS connection keeps a buffer of that size.
 MAX_RECORDS: Final = 400
 
-#: The number of a session's first message, which replaces all that the node knew.
+#: The number of a session's first message, which brings the node up to date in all topics.
 FIRST_SEQ: Final = 1
+
+#: Changes of a topic that a node may have missed, and still get only those in its next session.
+MAX_HISTORY: Final = 1000
+
+#: Recent updates that are kept for other feeds at the same position.
+_SHARED_UPDATES: Final = 4
+
+#: A page of so many rows is compressed once so many nodes have got it. That costs as much as ten
+#: messages do.
+COMPRESS_ROWS: Final = 50
+COMPRESS_AFTER: Final = 10
+
+_DIGEST_BYTES: Final = 32
 
 _FIELDS: Final[dict[type[ForwardingRecord], str]] = {
     PeerRecord: "peers",
@@ -41,9 +56,6 @@ _FIELDS: Final[dict[type[ForwardingRecord], str]] = {
     TaskRecord: "tasks",
 }
 
-#: Fields of one message. The encoder copies Raw values as they are, so they stand in for records.
-_Page = dict[str, Any]
-
 #: Rows for one field of a message: encoded records, or identifiers for :data:`_GONE`.
 _Rows = tuple[str, list[Any]]
 
@@ -51,13 +63,65 @@ _GONE: Final = "gone"
 
 
 class EncodedRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record as it is sent. ``exposure`` is every topic that it has ever been in."""
+    """A record as it is sent. ``exposure`` is every topic that it has ever been in.
+
+    ``node`` is the number of the node of a task or container.
+    """
 
     id: str
     field: str
     data: bytes
     topics: tuple[str, ...]
     exposure: tuple[str, ...]
+    node: int | None
+
+
+class _Page:
+    """The rows of one message, by field."""
+
+    def __init__(self, rows: dict[str, list[Any]]) -> None:
+        self._rows = rows
+        self._is_large = sum(map(len, rows.values())) >= COMPRESS_ROWS
+        self._uses = 0
+        self._compressed = b""
+
+    def fields(self, *, compress: bool) -> dict[str, Any]:
+        """The fields of the message for one more node."""
+        self._uses += 1
+        if not (compress and self._is_large and self._uses > COMPRESS_AFTER):
+            return _encode_page(self._rows)
+        if not self._compressed:
+            content = ForwardingUpdate(seq=0, **_encode_page(self._rows))
+            self._compressed = zlib.compress(msgspec.msgpack.encode(content), level=1)
+        return {"compressed": self._compressed}
+
+
+class TopicHistory:
+    """The digest of a topic's records, and its latest changes.
+
+    The digest is a sum of hashes, so each leader gets the same one for the same records.
+    """
+
+    def __init__(self) -> None:
+        self.digest = bytes(_DIGEST_BYTES)
+        #: For each change, newest first: the record, and the digest before it.
+        self._idents: deque[str] = deque(maxlen=MAX_HISTORY)
+        self._digests: deque[bytes] = deque(maxlen=MAX_HISTORY)
+
+    def add(self, ident: str, difference: int) -> None:
+        """Note a change of a record, with the difference that it makes to the sum."""
+        self._idents.appendleft(ident)
+        self._digests.appendleft(self.digest)
+        total = int.from_bytes(self.digest) + difference
+        self.digest = (total % (1 << 8 * _DIGEST_BYTES)).to_bytes(_DIGEST_BYTES)
+
+    def changed_since(self, digest: bytes) -> list[str] | None:
+        """The records that changed since the topic had this digest; None if that is unknown."""
+        if digest == self.digest:
+            return []
+        if digest not in self._digests:
+            return None
+        return list(islice(self._idents, self._digests.index(digest) + 1))
 
 
 class TopicSnapshot:
@@ -73,7 +137,7 @@ class TopicSnapshot:
         self._pages: list[_Page] = []
 
     def __iter__(self) -> Iterator[_Page]:
-        """Each page is encoded when it is first needed."""
+        """Each page is made when it is first needed."""
         for number in range(math.ceil(self.size / MAX_RECORDS)):
             if number == len(self._pages):
                 self._pages.append(next(self._source))
@@ -106,14 +170,19 @@ class ChangeLog:
         self._rows.append(row)
 
     def take(self, feed: "ForwardingSync") -> list[Any]:
-        """The rows that a feed has yet to send. Those that all feeds have sent are dropped."""
-        rows = list(filter(None, self._rows[self.cursors.pop(feed) - self._first :]))
+        """The rows that a feed has yet to send."""
+        rows = list(filter(None, self._rows[self.cursors[feed] - self._first :]))
+        self.skip(feed)
+        return rows
+
+    def skip(self, feed: "ForwardingSync") -> None:
+        """Move a feed to the end. Rows that all feeds have passed are dropped."""
+        del self.cursors[feed]
         oldest = next(iter(self.cursors.values()), self.end)
         if 2 * (oldest - self._first) > len(self._rows):
             del self._rows[: oldest - self._first]
             self._first = oldest
             self._positions = {i: p for i, p in self._positions.items() if p >= oldest}
-        return rows
 
 
 class RecordTable:
@@ -129,6 +198,11 @@ class RecordTable:
         self.logs: dict[tuple[str, str], ChangeLog] = {}
         self._changed = defaultdict[tuple[str, str], dict[str, bytes | str | None]](dict)
         self._snapshots: dict[str, TopicSnapshot] = {}
+        self.histories = defaultdict[str, TopicHistory](TopicHistory)
+        #: Pages of recent updates, by the position of the feeds that need them.
+        self.shared: dict[Hashable, list[_Page]] = {}
+        #: By node number: grows whenever the node may have entered or left a network.
+        self.revisions = Counter[int | None]()
         #: Whether a change that is not published yet must not wait.
         self.urgent = False
 
@@ -139,6 +213,9 @@ class RecordTable:
         if new == old:
             return False
         self.urgent |= urgent
+        self.shared.clear()
+        for record in filter(None, (old, new)):
+            self.revisions[record.node] += 1
         before, after = old.topics if old else (), new.topics if new else ()
         if new is None:
             del self.records[ident]
@@ -152,6 +229,9 @@ class RecordTable:
                 self._changed[topic, old.field][ident] = None
                 self._changed[topic, _GONE][ident] = ident
                 _discard(self.members, topic, ident)
+            self.histories[topic].add(ident, _hash(new, topic) - _hash(old, topic))
+            if topic not in self.members:
+                del self.histories[topic]
             if snapshot := self._snapshots.get(topic):
                 snapshot.stale.add(ident)
                 if len(snapshot.stale) > min(snapshot.size // 2, MAX_RECORDS):
@@ -165,6 +245,12 @@ class RecordTable:
             self._snapshots[topic] = TopicSnapshot(topic, [self.records[i] for i in members])
         return self._snapshots.get(topic)
 
+    def digests(self, topics: Iterable[str]) -> tuple[tuple[str, bytes], ...]:
+        """The digests of those topics that have records; none while a change is not published."""
+        if self._changed:
+            return ()
+        return tuple((t, self.histories[t].digest) for t in topics if t in self.histories)
+
     def is_published(self, ident: str) -> bool:
         """Whether a record goes to all nodes because of a published port."""
         return ident in self.members.get(forwarding.PUBLISHED, ())
@@ -174,6 +260,7 @@ class RecordTable:
         notified: set[ForwardingSync] = set()
         self.urgent = False
         while self._changed:
+            self.shared.clear()
             (topic, field), rows = self._changed.popitem()
             if topic not in self.subscribers:
                 continue
@@ -196,11 +283,21 @@ class RecordTable:
 
 
 class ForwardingSync:
-    """One session's subscription to the table."""
+    """One session's subscription to the table. ``digests`` say what the node has from before."""
 
-    def __init__(self, node_id: str, table: RecordTable) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        table: RecordTable,
+        digests: Iterable[tuple[str, bytes]] = (),
+        *,
+        compress: bool = False,
+    ) -> None:
         self.node_id = node_id
         self._table = table
+        self._digests = dict(digests)
+        self._compress = compress
+        self._revision = -1
         self._topics: frozenset[str] = frozenset()
         self._pending: list[Collection[str]] = []
         self._unread_logs: list[tuple[str, str]] = []
@@ -242,34 +339,79 @@ class ForwardingSync:
 
     def close(self) -> None:
         """Leave the table."""
-        self._read_logs()
+        self._skip_logs()
         for topic in self._topics:
             _discard(self._table.subscribers, topic, self)
         for topic in self.unconfirmed:
             _discard(self._table.lagging, topic, self)
 
     def next_messages(self, view: StoreView) -> Iterable[ForwardingUpdate]:
-        """The messages that bring the node up to date. Later changes do not affect them."""
-        snapshots = self._subscribe(forwarding.subscriptions(view, self.node_id))
+        """The messages that bring the node up to date. Later changes do not affect them.
+
+        The table must have all changes of the view.
+        """
+        node, cluster = view.node(self.node_id), view.cluster
+        number = node.number if node else 0
+        full, snapshots = False, []
+        if self._revision != self._table.revisions[number]:
+            self._revision = self._table.revisions[number]
+            topics = forwarding.subscriptions(view, self.node_id)
+            full = not self._seq and not self._resume(topics)
+            snapshots = self._subscribe(topics)
         if not self._pending:
             return ()
+        pages = self._own_pages() if any(self._pending) else self._shared_pages()
+        self._pending = []
+        self._seq += 1
+        header = ForwardingUpdate(
+            seq=self._seq,
+            full=full,
+            confirm=self._seq == self._confirmation_seq,
+            me=number,
+            data_port=cluster.data_port if cluster else DEFAULT_DATA_PORT,
+            digests=self._table.digests(self._topics),
+        )
+        return _messages(header, chain(*snapshots, pages), compress=self._compress)
+
+    def _resume(self, topics: frozenset[str]) -> bool:
+        """Continue from the records that the node has; return whether that is possible."""
+        missed: dict[str, list[str]] = {}
+        for topic, digest in self._digests.items():
+            history = self._table.histories.get(topic) if topic in topics else None
+            if history is None or (idents := history.changed_since(digest)) is None:
+                return False
+            missed[topic] = idents
+        for topic, idents in missed.items():
+            self._enqueue(topic, idents)
+            self._table.subscribers.setdefault(topic, set()).add(self)
+        self._topics, self._confirmation_seq = frozenset(missed), FIRST_SEQ
+        return bool(missed)
+
+    def _own_pages(self) -> Iterator[_Page]:
         logged = self._read_logs()
         # A record that left one topic may be in another one, or be back.
         idents = set[str]().union(*self._pending, logged.pop(_GONE, ()))
-        self._pending = []
-        self._seq += 1
-        node, cluster = view.node(self.node_id), view.cluster
-        header = ForwardingUpdate(
-            seq=self._seq,
-            confirm=self._seq == self._confirmation_seq,
-            me=node.number if node else 0,
-            data_port=cluster.data_port if cluster else DEFAULT_DATA_PORT,
-        )
         records = self._table.records
         deleted = idents.difference(records)
         others = _rows([records[ident] for ident in idents - deleted], self._topics)
-        rows = chain(logged.items(), [(_GONE, list(deleted))], others)
-        return _messages(header, chain(*snapshots, _pages(rows)))
+        return _pages(chain(logged.items(), [(_GONE, list(deleted))], others))
+
+    def _shared_pages(self) -> list[_Page]:
+        """The rest of the logs, read once for all feeds with these topics and cursors."""
+        logs, shared = self._table.logs, self._table.shared
+        position = self._topics, frozenset((k, logs[k].cursors[self]) for k in self._unread_logs)
+        pages = shared[position] = shared.pop(position, []) or list(self._own_pages())
+        self._skip_logs()
+        if len(shared) > _SHARED_UPDATES:
+            del shared[next(iter(shared))]
+        return pages
+
+    def _skip_logs(self) -> None:
+        while self._unread_logs:
+            key = self._unread_logs.pop()
+            self._table.logs[key].skip(self)
+            if not self._table.logs[key].cursors:
+                del self._table.logs[key]
 
     def _read_logs(self) -> dict[str, list[Any]]:
         """Catch up with all logs; return the rows that concern the node, by field."""
@@ -311,7 +453,15 @@ def _encode(view: StoreView, ident: str, exposure: tuple[str, ...]) -> EncodedRe
     topics = forwarding.topics(view, record)
     exposure = tuple(dict.fromkeys(exposure + topics)) if exposure else topics
     data = msgspec.msgpack.encode(record)
-    return EncodedRecord(ident, _FIELDS[type(record)], data, topics, exposure)
+    node = record.node if isinstance(record, TaskRecord) else None
+    return EncodedRecord(ident, _FIELDS[type(record)], data, topics, exposure, node)
+
+
+def _hash(record: EncodedRecord | None, topic: str) -> int:
+    """What a record adds to the digest of a topic."""
+    if record is None or topic not in record.topics:
+        return 0
+    return int.from_bytes(hashlib.blake2b(record.data, digest_size=_DIGEST_BYTES).digest())
 
 
 def _rows(records: Sequence[EncodedRecord], topics: frozenset[str]) -> Iterator[_Rows]:
@@ -334,15 +484,16 @@ def _pages(fields: Iterable[_Rows]) -> Iterator[_Page]:
         start = 0
         while start < len(rows):
             if not room:
-                yield _encode_page(page)
+                yield _Page(page)
                 page, room = {}, MAX_RECORDS
             part = rows[start : start + room]
             page.setdefault(field, []).extend(part)
             start, room = start + len(part), room - len(part)
-    yield _encode_page(page)
+    yield _Page(page)
 
 
-def _encode_page(page: dict[str, list[Any]]) -> _Page:
+def _encode_page(page: dict[str, list[Any]]) -> dict[str, Any]:
+    """The encoder copies Raw values as they are, so they stand in for records."""
     header = msgpack.Packer(buf_size=16).pack_array_header
     return {
         field: tuple(rows) if field == _GONE else msgspec.Raw(b"".join([header(len(rows)), *rows]))
@@ -350,12 +501,14 @@ def _encode_page(page: dict[str, list[Any]]) -> _Page:
     }
 
 
-def _messages(header: ForwardingUpdate, pages: Iterator[_Page]) -> Iterator[ForwardingUpdate]:
-    page, full = next(pages), header.seq == FIRST_SEQ
+def _messages(
+    header: ForwardingUpdate, pages: Iterator[_Page], *, compress: bool
+) -> Iterator[ForwardingUpdate]:
+    page, full = next(pages), header.full
     for following in pages:
-        yield replace(header, full=full, last=False, **page)
+        yield replace(header, full=full, last=False, digests=(), **page.fields(compress=compress))
         page, full = following, False
-    yield replace(header, full=full, **page)
+    yield replace(header, full=full, **page.fields(compress=compress))
 
 
 def _discard(index: dict[str, set[T]], topic: str, member: T) -> None:

@@ -8,6 +8,7 @@ the version in the protocol's ALPN name (:mod:`swarmlet.security.tls`).
 """
 
 import enum
+import zlib
 from typing import Final
 
 import msgspec
@@ -32,6 +33,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.specs import GenericResource, PortConfig, Role, TaskSpec
 from swarmlet.model.traffic import TaskTraffic
+from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError
 from swarmlet.state.formats import FIRST
 
 #: Reports that an agent may have sent without an acknowledgement; newer statuses coalesce.
@@ -56,6 +58,7 @@ class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
     ``resumed``: that process had a session before, perhaps with another leader. ``copy``: it knows
     that another machine is this node, and only wants that to be known.
     ``running`` are the tasks that have a process now; empty as well while the node does not know.
+    ``digests`` are those of the last :class:`ForwardingUpdate` that this process received.
     """
 
     description: NodeDescription
@@ -67,6 +70,7 @@ class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
     resumed: bool = False
     copy: bool = False
     running: tuple[str, ...] = ()
+    digests: tuple[tuple[str, bytes], ...] = ()
 
 
 class DescriptionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Described"):
@@ -233,6 +237,9 @@ class ForwardingUpdate(SessionMessage, frozen=True, kw_only=True, tag="Forwardin
 
     ``gone`` names records of any kind. What belongs together may come in pieces: only when ``last``
     is set it counts. Without ``confirm`` the leader needs no :class:`ForwardingAck` for it.
+    ``digests``, if any, stand for all records that the node has after this message, by topic.
+    ``compressed`` is another update (zlib) that has the records and ``gone`` of this one. The first
+    release cannot read it.
     """
 
     seq: int
@@ -246,6 +253,21 @@ class ForwardingUpdate(SessionMessage, frozen=True, kw_only=True, tag="Forwardin
     services: tuple[ServiceRecord, ...] = ()
     tasks: tuple[TaskRecord, ...] = ()
     gone: tuple[str, ...] = ()
+    digests: tuple[tuple[str, bytes], ...] = ()
+    compressed: bytes = b""
+
+    def decompress(self) -> "ForwardingUpdate":
+        """This update with its records in their fields. Raises RemoteProtocolError."""
+        if not self.compressed:
+            return self
+        try:
+            data = zlib.decompressobj().decompress(self.compressed, MAX_FRAME)
+            content = msgspec.msgpack.decode(data, type=ForwardingUpdate)
+        except (zlib.error, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
+            raise RemoteProtocolError("the manager sent records that cannot be read") from exc
+        names = ("peers", "networks", "services", "tasks", "gone")
+        rows = {name: getattr(content, name) for name in names}
+        return msgspec.structs.replace(self, compressed=b"", **rows)
 
 
 class StatusAck(SessionMessage, frozen=True, kw_only=True, tag="Acknowledged"):

@@ -2,9 +2,11 @@
 
 import math
 import random
+import zlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+import msgspec
 import pytest
 import trio
 import trio.testing
@@ -284,6 +286,25 @@ async def test_what_the_kernel_forwards_by_is_confirmed(autojump_clock):
         await trio.testing.wait_all_tasks_blocked()
         await manager.send(ForwardingUpdate(seq=3))
         assert await said(manager) == ForwardingAck(seq=3)
+
+
+@pytest.mark.parametrize(
+    ("following", "digests"),
+    [
+        (ForwardingUpdate(seq=2, digests=(("net", b"2"),)), (("net", b"2"),)),
+        (ForwardingUpdate(seq=2, digests=(("net", b"2"),), compressed=b"?"), (("net", b"1"),)),
+        (ForwardingUpdate(seq=2, last=False), ()),
+    ],
+)
+async def test_the_next_hello_names_the_records_of_the_node(following, digests, autojump_clock):
+    content = zlib.compress(msgspec.msgpack.encode(ForwardingUpdate(seq=0, gone=("t1",))))
+    async with connected() as (side, _, manager):
+        await welcome(manager)
+        first = ForwardingUpdate(seq=1, digests=(("net", b"1"),), compressed=content)
+        await manager.send(first, following)
+        hello = await said(await side.calls.receive())
+        assert isinstance(hello, Hello)
+        assert (side.forwarding[0].gone, hello.digests) == (("t1",), digests)
 
 
 async def test_a_node_finds_a_manager_that_says_where_it_is(autojump_clock):

@@ -184,6 +184,7 @@ class Rig:
         resumed: bool = False,
         runs: tuple[str, ...] = (),
         reads: int = FIRST,
+        digests: tuple[tuple[str, bytes], ...] = (),
     ) -> "Agent":
         """Connect an agent and let it say hello."""
         ours, theirs = memory_stream_pair()
@@ -198,6 +199,7 @@ class Rig:
                 resumed=resumed,
                 running=runs,
                 reads=reads,
+                digests=digests,
             )
         )
         return agent

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import msgspec
 import pytest
 import trio
 from swarmlet.agent.networks.records import ForwardingReceiver
@@ -9,12 +10,14 @@ from swarmlet.control import forwarding
 from swarmlet.manager import fanout
 from swarmlet.manager.core import forwarding_sync
 from swarmlet.manager.core.drain import PATIENCE
+from swarmlet.manager.core.forwarding_sync import ForwardingSync, RecordTable
 from swarmlet.model.forwarding import ForwardingRecord
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig
 from swarmlet.pacing import TIME_SLICE
 from swarmlet.rpc.core.messages import Assignments, ForwardingAck, ForwardingUpdate
 from swarmlet.state.commands import (
+    FORMAT,
     ChangeTasks,
     CreateTasks,
     NewTask,
@@ -41,15 +44,34 @@ class Subscribers:
         self.records = {node_id: ForwardingReceiver() for node_id in NODES}
         self.messages = dict.fromkeys(NODES, 0)
         self.stopped: set[str] = set()
+        self.updates = {node_id: list[ForwardingUpdate]() for node_id in NODES}
+        self._scopes: dict[str, trio.CancelScope] = {}
 
     async def connect(self, nursery: trio.Nursery) -> None:
         for node_id in NODES:
-            nursery.start_soon(self._follow, node_id, await self.rig.agent(nursery, node_id))
+            nursery.start_soon(self.session, node_id)
         await trio.sleep(PATIENCE)
+
+    async def session(self, node_id: str, pause: float = 0) -> None:
+        """End the node's session, and hold a new one. ``w4`` runs the first release."""
+        if old := self._scopes.get(node_id):
+            old.cancel()
+        async with trio.open_nursery() as nursery:
+            self._scopes[node_id] = nursery.cancel_scope
+            await trio.sleep(pause)
+            if node_id == "w4":
+                agent = await self.rig.agent(nursery, node_id)
+            else:
+                digests = self.updates[node_id][-1].digests if self.updates[node_id] else ()
+                agent = await self.rig.agent(nursery, node_id, reads=FORMAT, digests=digests)
+            await self._follow(node_id, agent)
 
     async def _follow(self, node_id: str, agent: Agent) -> None:
         while True:
             message = await agent.channel.receive()
+            if isinstance(message, ForwardingUpdate):
+                self.updates[node_id].append(message)
+                message = message if node_id == "w4" else message.decompress()
             if isinstance(message, ForwardingUpdate) and self.records[node_id].apply(message):
                 self.messages[node_id] += 1
                 if message.confirm:
@@ -142,6 +164,9 @@ async def test_nodes_converge_on_their_records(rig, seed, autojump_clock, monkey
 
     monkeypatch.setattr(forwarding, "find_record", slow_record)
     monkeypatch.setattr(forwarding_sync, "MAX_RECORDS", 2)
+    monkeypatch.setattr(forwarding_sync, "MAX_HISTORY", 3)
+    for name in ("COMPRESS_ROWS", "COMPRESS_AFTER"):
+        monkeypatch.setattr(forwarding_sync, name, 1)
     for name in ("RECORD_RATE", "RECORD_BURST", "_STEP"):
         monkeypatch.setattr(fanout, name, 1)
     for number, network in enumerate(NETWORKS):
@@ -149,6 +174,8 @@ async def test_nodes_converge_on_their_records(rig, seed, autojump_clock, monkey
     async with rig.running() as nursery:
         await agents.connect(nursery)
         for slot in range(1, 81):
+            if slot % 3 == 0:
+                nursery.start_soon(agents.session, rng.choice(NODES), 0.5)
             await change_something(rig, rng, slot)
             await trio.sleep(rng.choice((0, 0.004, 0.3)))
             if slot % 8:
@@ -157,6 +184,31 @@ async def test_nodes_converge_on_their_records(rig, seed, autojump_clock, monkey
             assert {t.id for t in view.tasks() if forwarding.is_stopping(t)} <= agents.stopped
             for node_id, records in agents.records.items():
                 assert records.tables.services | records.tables.tasks == expected(view, node_id)
+    updates = [update for node_id in NODES for update in agents.updates[node_id]]
+    assert any(update.compressed for update in updates)
+    assert sum(u.full for u in updates) < sum(u.seq == 1 and u.last for u in updates)
+
+
+async def test_a_new_leader_sends_only_what_a_node_has_missed(rig):
+    def first_update(table, digests=(), node_id="w1"):
+        table.publish()
+        [update] = ForwardingSync(node_id, table, digests).next_messages(view)
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(update), type=ForwardingUpdate)
+
+    await deploy(rig, 0, "a")
+    for slot in (1, 2, 3):
+        await start(rig, 0, slot, "w1")
+    view, old, new = rig.replica.view, RecordTable(), RecordTable()
+    for slot in (1, 2, 3):
+        old.refresh(view, f"t{slot}")
+        new.refresh(view, f"t{4 - slot}")
+    digests = first_update(old).digests
+    assert first_update(new, digests, "w2").full  # it is not in that network
+    await report(rig, "t2", "w1", TaskState.FAILED)
+    new.refresh(view, "t2")
+    update = first_update(new, digests)
+    assert (update.full, update.confirm, update.tasks, update.gone) == (False, True, (), ("t2",))
+    assert first_update(old, update.digests).full
 
 
 async def test_changes_gather_and_go_only_to_their_network(rig, autojump_clock, monkeypatch):

@@ -257,13 +257,16 @@ async def test_a_node_is_not_known_to_have_stopped_before_it_says_so(rig, autoju
     await rig.task("t2", "w2", slot=2)
     table = RecordTable()
     table.refresh(rig.replica.view, "t1")
+    table.refresh(rig.replica.view, "t2")
     feed = ForwardingSync("w2", table)
     feed.next_messages(rig.replica.view)
     feed.confirm(1)
     assert table.unconfirmed(["net"]) == {}
     report = TaskReport("t2", TaskStatus(state=TaskState.FAILED, at=NOW))
     await rig.proposer.propose(ReportTasks(node_id="w2", reports=(report,)))
-    assert [message.gone for message in feed.next_messages(rig.replica.view)] == [("t1",)]
+    table.refresh(rig.replica.view, "t2")
+    table.publish()
+    assert [message.gone for message in feed.next_messages(rig.replica.view)] == [("t2", "t1")]
     feed.confirm(1)
     assert table.unconfirmed(["net"]) == {"w2": 2}
     assert table.unconfirmed(["another"]) == {}
