@@ -129,7 +129,8 @@ class SyncObjConsensus:
             dial=dial, rng=rng, received=self._receive, changed=self._stream_changed
         )
         self._run_blocking: RunBlocking = run_blocking or _thread_runner(trio.CapacityLimiter(2))
-        self._inbox_in, self._inbox = trio.open_memory_channel[tuple[str, RaftMessage]](INBOX)
+        self._inbox: list[tuple[str, RaftMessage]] = []
+        self._inbox_emptied = trio.lowlevel.ParkingLot()
         # A new client with each life of this member, even if the randomness were not random.
         self._client = f"{member_id}-{self._core.wal.life}-{rng.getrandbits(64):016x}"
         self._sequence = count(1)
@@ -350,11 +351,14 @@ class SyncObjConsensus:
     async def _loop(self, nursery: trio.Nursery) -> NoReturn:
         core = self._core
         while True:
-            await self._turns.wait_for_work()
+            was_woken = await self._turns.wait_for_work()
             self._peers.set_peers(core.contact_ids(), nursery)
             self._read_inbox()
             self._submit_batches()
-            done = core.round(trio.current_time())
+            now = trio.current_time()
+            done = core.round(now)
+            is_busy = was_woken or done.jobs or self._turns.has_waiters
+            self._peers.set_polling(enabled=not is_busy and core.is_idle_leader(now))
             self._rounds += 1
             self._send(done.now)
             self._settle(done)
@@ -367,13 +371,11 @@ class SyncObjConsensus:
 
     def _read_inbox(self) -> None:
         now = trio.current_time()
-        for _ in range(INBOX):
-            try:
-                source, message = self._inbox.receive_nowait()
-            except trio.WouldBlock:
-                return
+        messages, self._inbox = self._inbox, []
+        if len(messages) >= INBOX:
+            self._inbox_emptied.unpark_all()
+        for source, message in messages + self._peers.poll(now):
             self._core.deliver(source, message, now)
-        self._turns.wake()
 
     def _submit_batches(self) -> None:
         while self._promises.queued and not self._core.transferring:
@@ -464,10 +466,10 @@ class SyncObjConsensus:
             self._peers.send(peer, message)
 
     async def _receive(self, peer: str, message: RaftMessage) -> None:
-        try:
-            self._inbox_in.send_nowait((peer, message))
-        except trio.WouldBlock:
-            await self._inbox_in.send((peer, message))
+        while len(self._inbox) >= INBOX:
+            self._turns.wake()
+            await self._inbox_emptied.park()
+        self._inbox.append((peer, message))
         if self._turns.has_waiters or self._core.is_urgent(message):
             self._turns.wake()
 

@@ -219,14 +219,14 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     #: A member that heard no leader for between ``election_min`` and ``election_max`` asks whether
     #: it may campaign. The minimum must be several heartbeats; the spread must exceed a round trip.
-    election_min: float = 0.65
-    election_max: float = 1.1
+    election_min: float = 0.76
+    election_max: float = 1.05
     #: A leader that no majority answered for this long steps down. At most ``election_max``: longer
     #: would leave two leaders side by side.
-    leader_timeout: float = 1.1
+    leader_timeout: float = 1.05
     #: How often an idle leader says that it is there: nearly all that it costs then, on every
     #: manager. A third of ``election_min`` or less. TCP loses none, but stalls delay them.
-    heartbeat: float = 0.2
+    heartbeat: float = 0.25
     #: Entries kept before the snapshot, for followers that lag a little.
     retain_entries: int = 500
     #: A snapshot is due after that many entries, unless they are small beside the last snapshot ...

@@ -158,13 +158,13 @@ class RoundNotifier:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._work = trio.Event()
-        self._round_done = trio.Event()
+        self._round_done = trio.lowlevel.ParkingLot()
         self._stopped: SwarmletError | None = None
 
     # -- what the loop does
 
-    async def wait_for_work(self) -> None:
-        """Return once somebody has work for the next round, or the core something to do by itself.
+    async def wait_for_work(self) -> bool:
+        """Wait until somebody has work for the next round (True), or the core has by itself.
 
         Work that comes from now on is the round's after that.
         """
@@ -172,15 +172,18 @@ class RoundNotifier:
         if core.applied_index < core.commit or core.next_deadline < trio.current_time():
             await trio.lowlevel.checkpoint()
         else:
-            with trio.move_on_at(core.next_deadline + 0.001):
+            with trio.move_on_at(core.next_deadline + 1e-6):
                 await self._work.wait()
                 await trio.lowlevel.checkpoint()  # what arrived at the same time shares the round
+        if not self._work.is_set():
+            return False
         self._work = trio.Event()
+        return True
 
     def notify_round(self) -> None:
         """Let everybody who waits for a round look again."""
-        self._round_done.set()
-        self._round_done = trio.Event()
+        if self._round_done:
+            self._round_done.unpark_all()
 
     def stop(self, reason: SwarmletError) -> SwarmletError:
         """There are no more rounds. Returns why: the first reason counts."""
@@ -193,7 +196,7 @@ class RoundNotifier:
     @property
     def has_waiters(self) -> bool:
         """Whether somebody waits for a round."""
-        return self._round_done.statistics().tasks_waiting > 0
+        return bool(self._round_done)
 
     def wake(self) -> None:
         """There is work for the loop."""
@@ -203,7 +206,7 @@ class RoundNotifier:
         """Wait until a round has passed. Raises what the member stopped of."""
         if self._stopped is not None:
             raise self._stopped
-        await self._round_done.wait()
+        await self._round_done.park()
 
     def require_leader(self) -> None:
         """Go on only while this member leads. Raises NotLeader, or what the member stopped of."""

@@ -4,11 +4,15 @@ Each member dials every other one it knows; both directions of a stream are used
 cannot dial back (it was added a moment ago and knows no addresses) answers on the stream it was
 dialled on. Messages may be lost or, when a stream replaces another, reordered: Raft does not mind.
 Who can dial whom is told to Raft all the same: a leader must be dialled by agents and managers.
+
+A task reads each stream. An idle leader polls them with each heartbeat instead, because a wake-up
+for each answer would be a third of all that it costs.
 """
 
 import math
+import select
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 import trio
@@ -41,6 +45,11 @@ ANSWER: Final = 1.0
 #: Between attempts, plus up to as much again.
 REDIAL_AFTER: Final = 0.1
 
+#: Records of one stream in one poll, so that a peer cannot hold up the loop.
+_POLLED_RECORDS: Final = 64
+
+_PING: Final = encode_frame(Ping())
+_PONG: Final = encode_frame(Pong())
 _RECEIVE_BYTES: Final = 256 << 10
 _BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, ProtocolError)
 
@@ -48,8 +57,11 @@ _BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, P
 class _PeerConnection:
     """One stream that is up."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, peer: str, stream: Stream) -> None:
+        self.peer = peer
         self._stream = stream
+        self._reader = FrameReader(skipped=SkippedMessages(peer).add)
+        self.expires_at = trio.current_time() + SILENCE
         self._is_writing = False
         self.scope = trio.CancelScope()
         self._frames: deque[bytes] = deque()
@@ -62,7 +74,7 @@ class _PeerConnection:
         if self.last_seen.is_set():
             self.last_seen = trio.Event()
         reply_received = self.last_seen
-        self.put(encode_frame(Ping()))
+        self.put(_PING)
         with trio.move_on_after(ANSWER):
             await reply_received.wait()
         return reply_received.is_set()
@@ -75,6 +87,15 @@ class _PeerConnection:
             self._frames.append(frame)
             self._size += len(frame)
             self._has_frames.set()
+
+    def feed(self, data: bytes) -> Iterator[RaftMessage]:
+        """Answer pings, and yield the other messages. Raises ProtocolError."""
+        self.last_seen.set()
+        for message in self._reader.feed(data):
+            if isinstance(message, Ping):
+                self.put(_PONG)
+            elif not isinstance(message, Pong):
+                yield message
 
     async def write(self) -> None:
         """Send the frames that are queued, until cancelled."""
@@ -105,12 +126,44 @@ class RaftTransport:
         self._outbound: dict[str, _PeerConnection] = {}
         self._inbound: dict[str, _PeerConnection] = {}
         self._dialers: dict[str, trio.CancelScope] = {}
+        self._is_polling = False
+        self._parked_readers = trio.lowlevel.ParkingLot()
+        self._poller = select.poll()
+        self._polled: dict[int, tuple[TlsStream, _PeerConnection]] = {}
 
     def send(self, peer: str, message: RaftMessage) -> None:
         """Queue a message if there is any stream to that peer."""
         conversation = self._outbound.get(peer) or self._inbound.get(peer)
         if conversation is not None:
             conversation.put(encode_frame(message))
+
+    def set_polling(self, *, enabled: bool) -> None:
+        """Whether messages may wait for :meth:`poll`, which must then be called again and again."""
+        if self._is_polling and not enabled:
+            self._parked_readers.unpark_all()
+        self._is_polling = enabled
+
+    def poll(self, now: float) -> list[tuple[str, RaftMessage]]:
+        """Read the streams that no task reads, and end those that are broken or silent."""
+        messages: list[tuple[str, RaftMessage]] = []
+        for _ in range(_POLLED_RECORDS):
+            if not self._polled or not (readable := self._poller.poll(0)):
+                break
+            for descriptor, _events in readable:
+                stream, connection = self._polled[descriptor]
+                try:
+                    if data := stream.receive_nowait():
+                        messages += [(connection.peer, m) for m in connection.feed(data)]
+                        connection.expires_at = now + SILENCE
+                except _BROKEN:
+                    data = b""
+                if data == b"":
+                    self._stop_polling(descriptor)
+                    connection.scope.cancel()
+        for _, connection in self._polled.values():
+            if connection.expires_at < now:
+                connection.scope.cancel()
+        return messages
 
     def has_outbound(self, peer: str) -> bool:
         """Whether the stream stands that this member dialled."""
@@ -122,6 +175,8 @@ class RaftTransport:
 
     def set_peers(self, peers: set[str], nursery: trio.Nursery) -> None:
         """Dial exactly these members."""
+        if peers == self._dialers.keys():
+            return
         for peer in self._dialers.keys() - peers:
             self._dialers.pop(peer).cancel()
         for peer in sorted(peers - self._dialers.keys()):
@@ -160,7 +215,7 @@ class RaftTransport:
     async def _run_connection(
         self, peer: str, stream: Stream, table: dict[str, _PeerConnection], *, pings: bool
     ) -> None:
-        conversation = table[peer] = _PeerConnection(stream)
+        conversation = table[peer] = _PeerConnection(peer, stream)
         self._changed(peer)
         try:
             with conversation.scope:
@@ -179,22 +234,30 @@ class RaftTransport:
             await trio.aclose_forcefully(stream)
 
     async def _read(self, peer: str, stream: Stream, conversation: _PeerConnection) -> None:
-        reader = FrameReader(skipped=SkippedMessages(peer).add)
         while True:
-            conversation.scope.deadline = trio.current_time() + SILENCE
+            conversation.scope.deadline = conversation.expires_at
             data = await stream.receive_some(_RECEIVE_BYTES)
             if not data:
                 return
             conversation.scope.deadline = math.inf
-            conversation.last_seen.set()
-            for message in reader.feed(bytes(data)):
-                if isinstance(message, Ping):
-                    conversation.put(encode_frame(Pong()))
-                elif not isinstance(message, Pong):
-                    await self._received(peer, message)
+            for message in conversation.feed(bytes(data)):
+                await self._received(peer, message)
+            conversation.expires_at = trio.current_time() + SILENCE
+            if self._is_polling and isinstance(stream, TlsStream):
+                descriptor = stream.fileno()
+                self._polled[descriptor] = stream, conversation
+                self._poller.register(descriptor, select.POLLIN)
+                try:
+                    await self._parked_readers.park()
+                finally:
+                    self._stop_polling(descriptor)
+
+    def _stop_polling(self, descriptor: int) -> None:
+        if self._polled.pop(descriptor, None):
+            self._poller.unregister(descriptor)
 
 
 async def _ping(conversation: _PeerConnection) -> None:
     while True:
-        conversation.put(encode_frame(Ping()))
+        conversation.put(_PING)
         await trio.sleep_until(next_tick(trio.current_time(), PING_EVERY))

@@ -104,6 +104,18 @@ class TlsStream(trio.abc.Stream):
             await self._retry(self._peek)
         return await self._retry(self._socket.recv, min(max_bytes or _RECORD, _RECORD))
 
+    def receive_nowait(self) -> bytes | None:
+        """Return a record, b"" at the end, or None if none is there yet. Raises OSError."""
+        self._check_open()
+        try:
+            return self._socket.recv(_RECORD)
+        except ssl.SSLWantReadError:
+            return None
+
+    def fileno(self) -> int:
+        """The socket's descriptor. It is readable when a new record has begun to arrive."""
+        return self._socket.fileno()
+
     async def aclose(self) -> None:
         """See trio.abc.AsyncResource."""
         self._close()

@@ -19,6 +19,7 @@ docs/design/consensus.md gives the reasons. Each correction of the library has a
 tests/sim/test_holes.py that fails against the stock library.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
@@ -102,7 +103,7 @@ SPLIT_PEER_TTL: Final = 10.0
 UNDIALLED_SECONDS: Final = 0.7
 
 #: The part of ``election_min`` for which a leader's lease holds. The rest allows for clocks that
-#: run at different rates.
+#: run at different rates, and for members of the first release, whose minimum is 0.65 s.
 LEASE_PART: Final = 0.75
 
 #: Entries a learner may lack when it gets its vote.
@@ -195,7 +196,7 @@ class RaftCore(SyncObjAdapter):
     def _prepare(self, now: float) -> None:
         """Set what the library's constructor will find when it walks over this object."""
         self._out: list[OutgoingMessage] = []
-        self._progress: dict[RaftPeer, Progress] = {}
+        self._progress = defaultdict[RaftPeer, Progress](Progress)
         # Send times that each peer answered, as this leader's clock read then (ReadIndex).
         self._acked_at: dict[RaftPeer, float] = {}
         self._last_led_term = -1
@@ -293,8 +294,10 @@ class RaftCore(SyncObjAdapter):
     def deliver(self, source: str, message: RaftMessage, now: float) -> None:
         """Take one message of an authenticated peer."""
         self.set_time(now)
-        if not isinstance(message, RemovalRejected | Ping | Pong) and self._is_from_old_cluster(
-            source, message.term
+        if (
+            self.wal.forks
+            and not isinstance(message, RemovalRejected | Ping | Pong)
+            and self._is_from_old_cluster(source, message.term)
         ):
             self._notify_if_removed(RaftPeer(source))
             return
@@ -310,6 +313,16 @@ class RaftCore(SyncObjAdapter):
             isinstance(message, AppendResponse)
             and message.matched
             and message.next_index > self.wal.last == self.commit
+        )
+
+    def is_idle_leader(self, now: float) -> bool:
+        """Whether this member leads, and expects nothing but answers to its heartbeats."""
+        last = self.wal.last
+        return (
+            self.has_lease(now)
+            and self.applied_index == last
+            and not (self.learners or self.transferring)
+            and all(self.match_index[peer] == last for peer in self.voters & self.reachable)
         )
 
     def rekey(self, key: bytes) -> None:
@@ -393,7 +406,7 @@ class RaftCore(SyncObjAdapter):
         return [partial(reseal, self._disk, old=old, new=new)]
 
     def _emit(self, peer: RaftPeer, message: RaftMessage) -> None:
-        self._out.append((str(peer.id), message))
+        self._out.append((peer.id, message))
 
     # -- elections
 
@@ -405,7 +418,7 @@ class RaftCore(SyncObjAdapter):
     @property
     def leader_id(self) -> str | None:
         """The member that leads, if one is known."""
-        return None if self.leader_peer is None else str(self.leader_peer.id)
+        return None if self.leader_peer is None else self.leader_peer.id
 
     def _campaign_if_due(self) -> None:
         if self.role == LEADER:
@@ -429,7 +442,7 @@ class RaftCore(SyncObjAdapter):
 
     def _request_pre_votes(self) -> None:
         question = PreVote(self.term + 1, self.wal.last, self.wal.last_term)
-        for peer in sorted(self.voters, key=_by_id):
+        for peer in sorted(self.voters):
             self._emit(peer, question)
 
     def _on_pre_vote(self, peer: RaftPeer, m: PreVote) -> None:
@@ -453,7 +466,7 @@ class RaftCore(SyncObjAdapter):
         Others can dial it, and not the candidate. That counts for a while: it may fail to win.
         """
         return (
-            not self.is_dialable(str(peer.id))
+            not self.is_dialable(peer.id)
             and self.is_dialable(self.me)
             and self.is_voter
             and (m.last_term, m.last_index) == (self.wal.last_term, self.wal.last)
@@ -490,7 +503,7 @@ class RaftCore(SyncObjAdapter):
     def _on_vote_request(self, peer: RaftPeer, m: VoteRequest) -> None:
         if (not m.transfer and self._is_sticky()) or self._is_old(peer, m.term):
             return
-        if m.term == self.term and self.wal.vote == str(peer.id):
+        if m.term == self.term and self.wal.vote == peer.id:
             self._emit(peer, VoteGranted(self.term))  # the first answer was lost
             return
         self.hand_to_library(
@@ -536,13 +549,13 @@ class RaftCore(SyncObjAdapter):
         if self.role != LEADER:
             return []
         beat = RaftHeartbeat(self.term, now)
-        return [(str(peer.id), beat) for peer in self.voters | self.learners]
+        return [(peer.id, beat) for peer in self.voters | self.learners]
 
     def _replicate(self, peers: Iterable[RaftPeer], *, beat: bool) -> None:
-        for peer in sorted(peers, key=_by_id):
+        for peer in sorted(peers):
             if peer not in self.reachable:
                 continue
-            progress = self._progress.setdefault(peer, Progress())
+            progress = self._progress[peer]
             if self._awaits_snapshot(peer):
                 if beat:
                     self._emit(peer, RaftHeartbeat(self.term, self.now))
@@ -617,7 +630,7 @@ class RaftCore(SyncObjAdapter):
     def _on_ack(self, peer: RaftPeer, m: AppendResponse) -> None:
         if not self._is_answer(peer, m.term, m.sent):
             return
-        progress = self._progress.setdefault(peer, Progress())
+        progress = self._progress[peer]
         progress.dialled = m.dialled
         self._record_dial_report(peer, dials=m.dials)
         if m.lost:
@@ -671,7 +684,7 @@ class RaftCore(SyncObjAdapter):
 
     def regressed_ids(self) -> list[str]:
         """Followers that said that they lack what they acknowledged."""
-        return sorted(str(peer.id) for peer, p in self._progress.items() if p.regressed)
+        return sorted(peer.id for peer, p in self._progress.items() if p.regressed)
 
     # -- replication: a follower
 
@@ -937,7 +950,7 @@ class RaftCore(SyncObjAdapter):
 
     def learner_ids(self) -> list[str]:
         """Members that receive the log and do not vote."""
-        return sorted(str(peer.id) for peer in self.learners)
+        return sorted(peer.id for peer in self.learners)
 
     def has_caught_up(self, member: str) -> bool:
         """Whether a learner has so much of the log that its vote would not hold up commits."""
@@ -1015,7 +1028,7 @@ class RaftCore(SyncObjAdapter):
         return MemberRemoved(self.term, current.index, self.wal.forks)
 
     def _notify_if_removed(self, peer: RaftPeer) -> bool:
-        notice = self.removal_notice(str(peer.id))
+        notice = self.removal_notice(peer.id)
         if notice is not None:
             self._emit(peer, notice)
         return notice is not None
@@ -1039,12 +1052,12 @@ class RaftCore(SyncObjAdapter):
         if self.removed:
             self.deadline = self.now + self.election_timeout()
         self._removed_at = 0
-        self._split_peers[str(peer.id)] = self.now
+        self._split_peers[peer.id] = self.now
         self._emit(peer, RemovalRejected(self.term))
 
     def _on_kept(self, peer: RaftPeer, _m: RemovalRejected) -> None:
         if self.wal.forks:
-            self._split_peers[str(peer.id)] = self.now
+            self._split_peers[peer.id] = self.now
 
     def split_peers(self, now: float) -> list[str]:
         """Managers of another cluster that was this one, and has writes that this one lacks."""
@@ -1186,18 +1199,13 @@ class RaftCore(SyncObjAdapter):
 
     def successors(self) -> list[str]:
         """Members that answer this leader: first those that others can dial, then by their lag."""
-        candidates = sorted(str(peer.id) for peer in self.voters & self.reachable)
+        candidates = sorted(peer.id for peer in self.voters & self.reachable)
         return sorted(candidates, key=lambda member: (not self._may_lead(member), self.lag(member)))
 
     def _may_lead(self, member: str) -> bool:
         """Whether a majority can dial a follower, as it says, and this leader is part of that."""
         progress = self._progress.get(RaftPeer(member))
         return self.is_dialable(member) and progress is not None and progress.dialled
-
-
-def _by_id(peer: RaftPeer) -> str:
-    """Order peers the same in every process."""
-    return str(peer.id)
 
 
 _HANDLERS: Final[dict[type, Callable[..., None]]] = {

@@ -5,9 +5,10 @@ names; that is why the version is pinned exactly. What is left of it here: terms
 election, the commit rule, and a follower's append.
 """
 
-import zlib
 from abc import abstractmethod
-from typing import Any, Final, Generic, TypeVar, cast, overload
+from functools import cache
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 import pysyncobj.syncobj
 from pysyncobj import SyncObj, SyncObjConf
@@ -64,15 +65,23 @@ pysyncobj.syncobj.monotonicTime = _TIME
 pysyncobj.syncobj.pickle = _NoPickle
 
 
-class RaftPeer(Node):  # type: ignore[misc]  # the library has no types
-    """A member, hashed alike in every process: sets of nodes must iterate in the same order."""
+class RaftPeer(int, Node):  # type: ignore[misc]  # the library has no types
+    """A member, which is compared and hashed as the number that the bytes of its name spell.
 
-    def __init__(self, name: str) -> None:
-        super().__init__(name)
-        self._hash = zlib.crc32(name.encode())  # asked for with each message, many times
+    Sets of numbers iterate in the same order in every process, and look up without a Python call.
+    """
 
-    def __hash__(self) -> int:
-        return self._hash
+    id: str = ""
+
+    @cache
+    def __new__(cls, name: str) -> Self:
+        """Return the member of that name."""
+        peer = int.__new__(cls, int.from_bytes(name.encode()))
+        vars(peer)["id"] = name
+        return peer
+
+    __init__ = object.__init__
+    __repr__ = Node.__str__
 
 
 class _CoreTransport(Transport):  # type: ignore[misc]  # the library has no types
@@ -89,24 +98,23 @@ class _CoreTransport(Transport):  # type: ignore[misc]  # the library has no typ
         return True
 
 
-class PrivateAttribute(Generic[T]):
+class PrivateAttribute(property, Generic[T]):
     """A private attribute of the library under a name and a type of our own.
 
     Reads None until the library's constructor has set it: that constructor walks over dir(self).
     """
 
     def __init__(self, name: str) -> None:
-        self._key = f"{_PRIVATE}{name}"
+        key = self._key = f"{_PRIVATE}{name}"
+        super().__init__(attrgetter(key), lambda instance, value: setattr(instance, key, value))
 
-    @overload
-    def __get__(self, instance: None, owner: type) -> "PrivateAttribute[T]": ...
-    @overload
-    def __get__(self, instance: object, owner: type) -> T: ...
-    def __get__(self, instance: object | None, owner: type) -> "T | PrivateAttribute[T]":
-        return self if instance is None else cast("T", instance.__dict__.get(self._key))
+    def __set_name__(self, owner: type, name: str) -> None:
+        setattr(owner, self._key, None)
 
-    def __set__(self, instance: object, value: T) -> None:
-        instance.__dict__[self._key] = value
+    if TYPE_CHECKING:
+
+        def __get__(self, instance: object, owner: type | None = None) -> T: ...  # type: ignore[override]
+        def __set__(self, instance: object, value: T) -> None: ...
 
 
 class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # the library has no types
@@ -204,6 +212,9 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # the library has no types
 
     def _SyncObj__parseChangeClusterRequest(self, command: bytes) -> None:  # noqa: N802
         """Hide membership entries: the newest configuration in the log counts, see RaftCore."""
+
+    def _checkCommandsToApply(self) -> None:  # noqa: N802
+        """Do nothing: proposals do not pass the library's queue, see RaftCore."""
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
         """Do nothing: snapshots are taken off the loop, see RaftCore."""

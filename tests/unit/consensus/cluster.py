@@ -14,6 +14,7 @@ from swarmlet.consensus.interface import LAN, RaftSettings
 from swarmlet.errors import Damaged
 
 from tests.unit.consensus.faults import KEY
+from tests.unit.rpc.test_tls_stream import connected
 
 T = TypeVar("T")
 
@@ -56,6 +57,8 @@ class Cluster:
         self.directory, self.nursery, self.settings = directory, nursery, settings
         self.members: dict[str, SyncObjConsensus] = {}
         self.journals: dict[str, Journal] = {}
+        #: Whether members talk TLS on real sockets.
+        self.tls = False
         self.cut: set[str] = set()
         #: Members that nobody can dial.
         self.closed: set[str] = set()
@@ -129,7 +132,7 @@ class Cluster:
             await trio.lowlevel.checkpoint()
             if peer not in self.members or self.cut & {me, peer} or peer in self.closed:
                 raise OSError("no route")
-            near, far = trio.testing.memory_stream_pair()
+            near, far = await connected() if self.tls else trio.testing.memory_stream_pair()
             self._streams.append((me, peer, near))
             self.nursery.start_soon(self.members[peer].serve_peer, me, far)
             return near
@@ -139,11 +142,12 @@ class Cluster:
 
 @asynccontextmanager
 async def running(
-    directory: Path, *names: str, settings: RaftSettings = LAN
+    directory: Path, *names: str, settings: RaftSettings = LAN, tls=False
 ) -> AsyncIterator[Cluster]:
     """Run a cluster that was bootstrapped with these members."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(directory, nursery, settings)
+        cluster.tls = tls
         for name in names:
             await cluster.start(name, list(names))
         yield cluster

@@ -26,13 +26,18 @@ def ends(name="node"):
     return TlsStream(near, client, server_name=name), TlsStream(far, server)
 
 
+async def connected():
+    client, server = ends()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(client.do_handshake)
+        nursery.start_soon(server.do_handshake)
+    return client, server
+
+
 @pytest.fixture
 async def pair():
-    client, server = ends()
+    client, server = await connected()
     async with client, server:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(client.do_handshake)
-            nursery.start_soon(server.do_handshake)
         yield client, server
 
 
