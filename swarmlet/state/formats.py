@@ -14,7 +14,7 @@ from swarmlet.model.objects import Node, Revision, Service, Task, UpdateStatus
 from swarmlet.model.problems import api_name
 from swarmlet.model.specs import ResourceRequirements, Role
 
-#: Format of the first release: that of a new log, and what a manager reads that does not say more.
+#: Format of the first release: that of an empty log, and what a manager reads that says nothing.
 FIRST: Final = 5
 
 #: Fields of stored objects that are not in the first release: the format that each came with.

@@ -55,6 +55,7 @@ def restored(world: World, hostname: str = "new") -> tuple[World, Node]:
     again = World()
     again.store, again.now, again._ids = snapshot.restore_store(founded.state), LATER, world._ids
     assert again.store.index == founded.index == world.store.index + 1
+    assert again.store.format == FORMAT
     assert again.store.cluster is not None
     assert again.store.cluster.id == founded.identity.cluster_id
     [node] = again.store.nodes()
