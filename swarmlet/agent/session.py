@@ -547,7 +547,7 @@ class AgentSession:
     async def _beat(self, channel: Channel[ManagerMessage]) -> None:
         while True:
             self._beat_timer = trio.move_on_at(trio.current_time() + _seconds(self._period))
-            await channel.send(Heartbeat())
+            await channel.reply(Heartbeat())
             with self._beat_timer:
                 await trio.sleep_forever()
 

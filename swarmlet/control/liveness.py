@@ -25,7 +25,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import SECOND, Instant, Seconds
+from swarmlet.clock import SECOND, Instant, Seconds, next_tick
 from swarmlet.model.defaults import HEARTBEAT, cluster_size, failure_timeouts, heartbeat_period
 from swarmlet.model.naming import NODE_SHUT_DOWN
 from swarmlet.model.objects import HEARD_BY_OTHERS, NodeState, NodeStatus
@@ -203,7 +203,7 @@ class FailureDetector:
             _reset_deadlines(self._peer_records(), now)
         unreached = self._defer_reachable_suspects(now)
         transitions, probes = [], []
-        wake_at, ask_again = now + TICK, ASK_AGAIN * self.settings.stretch
+        wake_at, ask_again = next_tick(now, TICK), ASK_AGAIN * self.settings.stretch
         doubtful = sorted(self._nodes_to_evaluate(nodes, wake_at))
         self._defer_mass_silence(doubtful, nodes, now)
         for node_id in doubtful:

@@ -74,6 +74,9 @@ OWN_ANSWER: Final = 0.25
 #: Heartbeats that arrive together in a large cluster: a wake-up costs more than a heartbeat does.
 BEAT_GROUP: Final = 20
 
+#: The part of its period by which a heartbeat is moved at once. More would make the node suspect.
+MAX_BEAT_SHIFT: Final = 0.1
+
 #: The part of a heartbeat over which a large cluster is told new settings.
 SETTINGS_SPREAD: Final = 0.1
 
@@ -442,9 +445,9 @@ class Dispatcher:
     def _beat_shift(self) -> float:
         """Seconds from now to the nearest time at which a group of heartbeats shall arrive."""
         size = self._settings[Role.WORKER].cluster_size
-        if not size:
-            return 0.0
-        return -math.remainder(trio.current_time(), self._period() * BEAT_GROUP / size)
+        period = self._period()
+        shift = -math.remainder(trio.current_time(), period * BEAT_GROUP / (size or BEAT_GROUP))
+        return max(-MAX_BEAT_SHIFT * period, min(shift, MAX_BEAT_SHIFT * period))
 
     async def _poll_old_agents(self, old_period: float) -> None:
         """Keep the sessions of the first release alive after the heartbeat became shorter.

@@ -266,7 +266,8 @@ class Leader:
                 if judgement.probes:
                     # Beside: a send that is stuck must not make the detector late.
                     nursery.start_soon(self._probe, judgement.probes)
-                await trio.sleep(TICK_PAUSE_PER_NODE * defaults.cluster_size(len(states)))
+                if size := defaults.cluster_size(len(states)):
+                    await trio.sleep(TICK_PAUSE_PER_NODE * size)
                 with trio.move_on_at(judgement.wake_at):
                     await self._liveness_due.wait()
 

@@ -118,7 +118,8 @@ class AddressAdvertiser:
     def _configured_address(self) -> str:
         """A new address that ``--advertise-addr`` stands for, if this machine has it; or ""."""
         file = self._notes.file
-        if not file.asked_addr:
+        in_use = (file.advertise_addr, file.advertise_addr.rpartition(":")[0])
+        if not file.asked_addr or file.asked_addr in in_use:
             return ""
         try:
             addr = addresses.resolve_advertise_addr(

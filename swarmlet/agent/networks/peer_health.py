@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import Rng, Seconds
+from swarmlet.clock import Rng, Seconds, next_tick
 from swarmlet.model.diagnostics import Connectivity
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.networks import node_address
@@ -92,7 +92,7 @@ class PeerMonitor:
                 pause = Seconds(min(2 * pause, IDLE_ROUND))
                 if is_disconnected:
                     self._on_change(silent)
-            await trio.sleep(ROUND)
+            await trio.sleep_until(next_tick(trio.current_time(), ROUND))
 
 
 # --- probes -------------------------------------------------------------------------------------

@@ -6,7 +6,6 @@ election, the commit rule, and a follower's append.
 """
 
 from abc import abstractmethod
-from functools import cache
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
@@ -73,11 +72,10 @@ class RaftPeer(int, Node):  # type: ignore[misc]  # the library has no types
 
     id: str = ""
 
-    @cache
     def __new__(cls, name: str) -> Self:
         """Return the member of that name."""
         peer = int.__new__(cls, int.from_bytes(name.encode()))
-        vars(peer)["id"] = name
+        object.__setattr__(peer, "id", name)
         return peer
 
     __init__ = object.__init__

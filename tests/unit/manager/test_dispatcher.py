@@ -234,7 +234,7 @@ async def test_beats_are_heard_and_answered(rig, autojump_clock):
     async with rig.welcomed() as agent:
         before = len(rig.ears.nodes)
         await agent.say(Heartbeat())
-        assert await agent.hear() == HeartbeatResponse()
+        assert isinstance(await agent.hear(), HeartbeatResponse)
         assert len(rig.ears.nodes) == before + 1
 
 
@@ -267,7 +267,7 @@ async def test_newer_session_of_a_node_replaces_the_older(rig, autojump_clock):
         with pytest.raises(ConnectionLost):
             await old.hear()
         await new.say(Heartbeat())
-        assert await new.hear() == HeartbeatResponse()
+        assert isinstance(await new.hear(), HeartbeatResponse)
 
 
 @pytest.mark.parametrize(
@@ -557,6 +557,14 @@ async def test_no_probe_comes_before_the_welcome(rig):
         nursery.start_soon(rig.committer.run)
         assert isinstance(await agent.hear(), Welcome)
         nursery.cancel_scope.cancel()
+
+
+async def test_heartbeats_of_a_small_cluster_move_together_in_small_steps(rig, autojump_clock):
+    async with rig.welcomed() as agent:
+        for arrival, shift in ((1.4, -0.1), (2.6, 0.1), (3.97, 0.03)):
+            await trio.sleep_until(arrival)
+            await agent.say(Heartbeat())
+            assert (await agent.hear()).shift == pytest.approx(shift)
 
 
 async def test_heartbeats_of_a_large_cluster_are_grouped(rig, autojump_clock):
