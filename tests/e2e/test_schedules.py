@@ -91,3 +91,7 @@ def test_a_stack_for_swarm_cronjob_runs_each_due_time_once_over_a_lost_leader(cl
         cluster.swarmlet(host, "job", verb, "old_tick")
         job = json.loads(cluster.swarmlet(host, "job", "ls", "--format=json").stdout)
         assert bool(job["NextRun"]) == has_next_run
+
+
+def test_a_new_cluster_never_had_to_wait_for_the_format_of_schedules(cluster):
+    assert not any("format-raised" in cluster.log(host) for host in cluster.managers)
