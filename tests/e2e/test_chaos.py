@@ -3,6 +3,7 @@
 ``SWARMLET_CHAOS_SECONDS`` makes it longer, ``SWARMLET_CHAOS_SEED`` repeats the choices of a run but
 not their timing, ``SWARMLET_CHAOS_FAULTS`` narrows what happens to networks to some kinds of it
 (``update,drain``). A failure shows the seed and what was done when; ``-s`` shows it as it happens.
+Runs of more than a minute add releases, autoscaling, rebalancing and schedules.
 """
 
 import os
@@ -20,7 +21,7 @@ from swarmlet.playground.playground import PlaygroundOptions
 from tests.e2e.chaos import audit, load
 from tests.e2e.chaos.faults import OF_HOSTS, OF_NETWORKS, STEADY
 from tests.e2e.chaos.monkey import SEED, Monkey
-from tests.e2e.chaos.wishes import WISHES
+from tests.e2e.chaos.wishes import SLOW_WISHES, WISHES
 from tests.e2e.chaos.writer import Writer
 from tests.e2e.cluster import Cluster, eventually
 
@@ -31,7 +32,9 @@ SECONDS: Final = float(os.environ.get("SWARMLET_CHAOS_SECONDS", "60"))
 #: All that happens to networks, or what the environment names of it.
 FAULTS: Final = {
     kind: fault
-    for kind, fault in (OF_HOSTS | OF_NETWORKS | WISHES).items()
+    for kind, fault in (
+        OF_HOSTS | OF_NETWORKS | WISHES | (SLOW_WISHES if SECONDS > 60 else {})
+    ).items()
     if kind in (os.environ.get("SWARMLET_CHAOS_FAULTS") or kind).split(",")
 }
 
@@ -160,7 +163,7 @@ def is_wish(name: str) -> bool:
 
     A node that left answers nobody.
     """
-    return name.partition(" ")[0] in WISHES.keys() - {"leave"}
+    return name.partition(" ")[0] in (WISHES | SLOW_WISHES).keys() - {"leave"}
 
 
 def check_writes(cluster: Cluster, writer: Writer, monkey: Monkey) -> None:

@@ -50,6 +50,71 @@ def scale(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     return Broken(f"{name} to {replicas}")
 
 
+def release(cluster, host, rng):
+    """Update a service in steps, as all its later updates, or take the steps away."""
+    name, steps = rng.choice(("web", "echo")), rng.choice(("20%:5s,100%", "100%:5s", ""))
+
+    def edit(spec):
+        _set_labels(spec, "swarmlet.update.", {"steps": steps} if steps else {})
+        spec["TaskTemplate"]["ContainerSpec"]["Env"] = [f"TURN={rng.randrange(1_000_000)}"]
+
+    _change(_client(cluster, host), f"/services/{name}", edit)
+    return Broken(f"{name}, {steps or 'no steps'}")
+
+
+def autoscale(cluster, host, rng):
+    """Let the rate of connections decide the replicas of a service for a while."""
+    name = rng.choice(("web", "sticky"))
+    policy = {"min": REPLICAS[0], "max": REPLICAS[1], "rate": rng.choice((1, 1000))}
+    policy |= {"interval": "2s", "down-window": "4s", "hold": "5s"}
+
+    def use(labels):
+        edit = partial(_set_labels, prefix="swarmlet.scale.", labels=labels)
+        _change(_client(cluster, host), f"/services/{name}", edit)
+
+    return _wished(partial(use, policy), partial(use, {}))
+
+
+def _set_labels(spec, prefix, labels):
+    others = {k: v for k, v in (spec.get("Labels") or {}).items() if not k.startswith(prefix)}
+    spec["Labels"] = others | {prefix + key: str(value) for key, value in labels.items()}
+
+
+def rebalance(cluster, host, _rng):
+    """Move tasks back to nodes that were away."""
+    plan = {}
+    client = _client(cluster, host)
+    asked(lambda: plan.update(client.post("/swarmlet/rebalance", {"Services": SCALED})))
+    return Broken(f"{len(plan['Moves'])} moves")
+
+
+def schedule(cluster, host, _rng):
+    """Run a job again and again for a while; no due time may get two runs."""
+    name = f"job-{host}"
+    spec = {
+        "Name": name,
+        "Labels": {"swarmlet.schedule": "@every 10s", "swarmlet.schedule.missed": "catch-up"},
+        "Mode": {"ReplicatedJob": {}},
+        "TaskTemplate": {"ContainerSpec": {"Image": IMAGE, "Args": ["true"]}},
+    }
+
+    def create():
+        _client(cluster, host).post("/services/create", spec)
+
+    def remove():
+        client = _client(cluster, host)
+        with suppress(RemoteError):  # it may not have been created
+            due = [run["DueAt"] for run in client.get(f"/swarmlet/jobs/{name}")["Runs"]]
+            assert len(due) == len(set(due)), due
+        try:
+            client.delete(f"/services/{name}")
+        except RemoteError as exc:
+            if exc.status != 404:
+                raise
+
+    return _wished(partial(asked, create), partial(asked, remove))
+
+
 def drain(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     """Move all tasks away from a node."""
     via = rng.choice(cluster.managers)
@@ -198,4 +263,12 @@ WISHES: Final[dict[str, Fault]] = {
     "demote": demote,
     "leave": leave,
     "guest": guest,
+}
+
+#: Their effects need more time than a short run has.
+SLOW_WISHES: Final[dict[str, Fault]] = {
+    "release": release,
+    "autoscale": autoscale,
+    "rebalance": rebalance,
+    "schedule": schedule,
 }
