@@ -14,7 +14,7 @@ from types import FrameType
 INTERRUPTED = 130
 
 #: New objects between two garbage collections. Imports make many objects and no garbage.
-GC_THRESHOLD = 100_000
+GC_THRESHOLD = 300_000
 
 
 def main() -> None:
@@ -37,7 +37,13 @@ def _load_and_run() -> None:
 
     if signal.getsignal(signal.SIGINT) is _leave:
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    run()
+    if sys.argv[1:2] == ["daemon"]:
+        # structlog imports rich if it can, which is a tenth of the start. The daemon never uses it.
+        sys.modules["rich"] = None  # type: ignore[assignment]
+    try:
+        run()
+    finally:
+        gc.freeze()  # spares the interpreter its collections at exit
 
 
 def _leave(_signal: int, _frame: FrameType | None) -> None:
