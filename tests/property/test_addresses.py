@@ -11,6 +11,7 @@ from swarmlet.state.commands import AttachContainer, DeleteNode, decode, encode
 from swarmlet.state.ipam import REST, AddressPool
 from swarmlet.state.store import Store, ingress_ports
 
+from tests.examples import given_shared
 from tests.fakes.world import START
 from tests.property.commands import logs, resolved
 
@@ -55,7 +56,7 @@ def check(store: Store) -> None:
     assert max(numbers.values(), default=1) == 1
 
 
-@given(logs)
+@given_shared(logs)
 def test_an_address_has_one_owner_and_no_address_leaks(log):
     """Also when the member restarts from a snapshot at any moment."""
     store = Store()
@@ -68,7 +69,7 @@ def test_an_address_has_one_owner_and_no_address_leaks(log):
         check(store)
 
 
-@given(logs)
+@given_shared(logs)
 def test_an_address_rests_before_it_has_another_owner(log):
     """In the time of the log, as long as that does not go back."""
     store = Store()
@@ -89,7 +90,7 @@ def test_an_address_rests_before_it_has_another_owner(log):
             ended |= dict.fromkeys(before.keys() - after.keys(), at)
 
 
-@given(logs)
+@given_shared(logs)
 def test_whatever_is_removed_gives_everything_back(log):
     """When services, tasks and nodes are gone, nothing is held: containers go with their nodes."""
     store = Store()

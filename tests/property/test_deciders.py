@@ -10,6 +10,7 @@ from swarmlet.model.specs import Availability, Placement, PlacementPreference, S
 from swarmlet.state.commands import AnyCommand, CreateTasks, DeleteTasks, NewTask, PutService
 from swarmlet.state.store import SlotKey
 
+from tests.examples import given_shared
 from tests.fakes.world import World, a_node, a_service
 from tests.property.commands import host_ports, labels, logs, nodes, placements
 from tests.property.test_state import Log, replay
@@ -34,14 +35,14 @@ def test_a_decision_carried_out_leaves_nothing_to_decide(log, later, which):
         assert decide().commands == ()  # a rollback is a new wish: what it needs comes after it
 
 
-@given(logs, seconds)
+@given_shared(logs, seconds)
 def test_decisions_are_never_refused(log, later):
     world = world_of(log, later)
     for decide in world.deciders():
         world.ok(*decide().commands)
 
 
-@given(logs, seconds)
+@given_shared(logs, seconds)
 def test_the_loops_come_to_rest_with_one_wanted_task_in_a_slot(log, later):
     """Or with two: an old one that runs, and its replacement that does not yet."""
     world = world_of(log, later)
@@ -56,7 +57,7 @@ def test_the_loops_come_to_rest_with_one_wanted_task_in_a_slot(log, later):
             assert len(tasks) == 1 or sorted(runs) == [(False, True), (True, False)]
 
 
-@given(logs, seconds)
+@given_shared(logs, seconds)
 def test_no_more_tasks_are_wanted_than_asked_for(log, later):
     world = world_of(log, later)
     world.settle()
@@ -68,7 +69,7 @@ def test_no_more_tasks_are_wanted_than_asked_for(log, later):
             assert len(slots) <= (most or 0)
 
 
-@given(logs, seconds)
+@given_shared(logs, seconds)
 def test_a_decision_names_when_to_look_again(log, later):
     """Nothing is left to chance: what waits for a time has an alarm, in the future."""
     world = world_of(log, later)
@@ -85,7 +86,7 @@ def test_a_decision_names_when_to_look_again(log, later):
             assert again[task.service_id] <= task.not_before
 
 
-@given(logs, seconds)
+@given_shared(logs, seconds)
 def test_the_order_of_the_tables_does_not_matter(log, later):
     """A leader that started from a snapshot places tasks as one that saw the whole log."""
     world = world_of(log, later)
@@ -96,7 +97,7 @@ def test_the_order_of_the_tables_does_not_matter(log, later):
     assert world.schedule() == other
 
 
-@given(logs, seconds)
+@given_shared(logs, seconds)
 def test_the_scheduler_leaves_the_node_set_as_it_was(log, later):
     world = world_of(log, later)
     nodes = NodeSet.from_view(world.store)
@@ -104,7 +105,7 @@ def test_the_scheduler_leaves_the_node_set_as_it_was(log, later):
     assert nodes.loads == NodeSet.from_view(world.store).loads
 
 
-@given(logs, seconds)
+@given_shared(logs, seconds)
 def test_the_reaper_spares_what_may_run(log, later):
     world = world_of(log, later)
     for command in world.reap().commands:
@@ -263,7 +264,7 @@ def test_scaling_there_and_back_keeps_the_count(first, second):
         assert len(world.running()) == replicas
 
 
-@given(logs, seconds)
+@given_shared(logs, seconds)
 def test_new_tasks_get_ids_from_the_caller_only(log, later):
     world = world_of(log, later)
     services = [service.id for service in world.store.services()]

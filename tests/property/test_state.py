@@ -10,6 +10,7 @@ from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import AnyCommand, Batch, decode, encode
 from swarmlet.state.store import Store
 
+from tests.examples import given_shared
 from tests.property.commands import commands, instants, logs, resolved
 
 Log = list[tuple[Instant, tuple[AnyCommand, ...]]]
@@ -64,7 +65,7 @@ def test_every_command_survives_its_encoding(command, at):
     assert encode(decode(data).commands, at) == data
 
 
-@given(logs)
+@given_shared(logs)
 def test_two_replicas_of_one_log_hold_the_same_bytes(log):
     """Also when one of them starts from the other's snapshot in the middle."""
     one, entries = replay(log)
@@ -77,7 +78,7 @@ def test_two_replicas_of_one_log_hold_the_same_bytes(log):
     assert snapshot.digest(one)() == snapshot.digest(other)()
 
 
-@given(logs)
+@given_shared(logs)
 def test_a_snapshot_brings_back_tables_and_indexes(log):
     store, _ = replay(log)
     data = snapshot.snapshot_store(store)()
@@ -89,13 +90,13 @@ def test_a_snapshot_brings_back_tables_and_indexes(log):
         assert again.address_owners(network.id) == store.address_owners(network.id)
 
 
-@given(logs)
+@given_shared(logs)
 def test_histories_are_of_services_that_are_there(log):
     store, _ = replay(log)
     assert store.histories().keys() <= {service.id for service in store.services()}
 
 
-@given(logs)
+@given_shared(logs)
 def test_versions_grow_and_tell_what_changed(log):
     store = Store()
     for at, entry in log:
@@ -107,7 +108,7 @@ def test_versions_grow_and_tell_what_changed(log):
             assert old is None or new.version >= old.version
 
 
-@given(logs, logs)
+@given_shared(logs, logs)
 def test_a_change_of_a_node_conflicts_with_other_peoples_changes_alone(log, more):
     """Whatever is noted between reading and writing: what counts is whether the spec was set."""
     store, _ = replay(log)
@@ -133,7 +134,7 @@ def _step(old: Task, new: Task) -> bool:
     )
 
 
-@given(logs)
+@given_shared(logs)
 def test_tasks_only_move_forward(log):
     store = Store()
     for at, entry in log:
@@ -146,7 +147,7 @@ def test_tasks_only_move_forward(log):
             before = {task.id: task for task in store.tasks()}
 
 
-@given(logs)
+@given_shared(logs)
 def test_what_follows_by_itself_is_settled(log):
     """Nobody wants an ended task; one that nobody wants ends, or an agent has to end it."""
     store, _ = replay(log)
@@ -157,7 +158,7 @@ def test_what_follows_by_itself_is_settled(log):
         assert state < TaskState.ASSIGNED or state.ended or task.node_id
 
 
-@given(logs, logs)
+@given_shared(logs, logs)
 def test_what_was_refused_changes_nothing(log, more):
     store, _ = replay(log)
     for at, entry in more:
@@ -182,7 +183,7 @@ def test_a_node_set_led_by_changes_equals_one_built_anew(log, stride):
     assert nodes.loads == NodeSet.from_view(store).loads
 
 
-@given(logs)
+@given_shared(logs)
 def test_a_snapshot_reads_as_plain_msgpack(log):
     """Other tools can look into it: no object needs this package to be read."""
     store, _ = replay(log)

@@ -1,6 +1,7 @@
 """Clusters for hypothesis: records that fit together, of every sort."""
 
 import base64
+from functools import cache
 
 from hypothesis import strategies as st
 from swarmlet.model.forwarding import (
@@ -41,6 +42,15 @@ def network(n: int, *, internal: bool = False, encrypted: bool = False) -> Netwo
     )
 
 
+#: Arguments of :func:`keys`. Hypothesis validates a strategy each time that it is built.
+lanes = st.none() | st.fixed_dictionaries({"lane": st.integers(0, 1), "both": st.booleans()})
+reaches = st.sampled_from(Reachability)
+protocols = st.sampled_from(["tcp", "udp", "sctp"])
+memberships = st.lists(st.integers(1, NETWORKS - 1), min_size=1, max_size=3, unique=True)
+guarded_chains = st.frozensets(st.sampled_from(["INPUT", "raw PREROUTING"]))
+
+
+@cache
 @st.composite
 def clusters(draw: st.DrawFn) -> ForwardingTables:
     """A cluster, seen by one of its nodes."""
@@ -52,7 +62,7 @@ def clusters(draw: st.DrawFn) -> ForwardingTables:
     services: dict[str, ServiceRecord] = {}
     tasks: dict[str, TaskRecord] = {}
     for s in range(draw(st.integers(0, 4))):
-        joined = draw(st.lists(st.integers(1, NETWORKS - 1), min_size=1, max_size=3, unique=True))
+        joined = draw(memberships)
         services[f"s{s}"] = ServiceRecord(
             id=f"s{s}",
             name=f"service-{s}",
@@ -61,7 +71,7 @@ def clusters(draw: st.DrawFn) -> ForwardingTables:
                 for n in joined
             ),
             ports=tuple(
-                PublishedPort(draw(st.sampled_from(["tcp", "udp", "sctp"])), 8000 + 10 * s + p, 80)
+                PublishedPort(draw(protocols), 8000 + 10 * s + p, 80)
                 for p in range(draw(st.integers(0, 2)))
             ),
             sticky=draw(st.booleans()),
@@ -79,7 +89,7 @@ def clusters(draw: st.DrawFn) -> ForwardingTables:
                 weight=draw(st.integers(0, 1000)),
             )
     for c in range(draw(st.integers(0, 3))):
-        joined = draw(st.lists(st.integers(1, NETWORKS - 1), min_size=1, max_size=3, unique=True))
+        joined = draw(memberships)
         tasks[f"c{c}"] = TaskRecord(
             id=f"c{c}",
             service_id="",
@@ -95,10 +105,8 @@ def clusters(draw: st.DrawFn) -> ForwardingTables:
                 id=f"p{n}",
                 number=n,
                 addr=f"192.0.2.{i + 1}",
-                reach=draw(st.sampled_from(list(Reachability))),
-                tunnel=draw(
-                    st.none() | st.builds(keys, st.just(n), st.integers(0, 1), both=st.booleans())
-                ),
+                reach=draw(reaches),
+                tunnel=keys(n, **lane) if (lane := draw(lanes)) else None,
             )
             for i, n in enumerate(numbers)
         },
@@ -108,10 +116,11 @@ def clusters(draw: st.DrawFn) -> ForwardingTables:
     )
 
 
+@cache
 @st.composite
 def hosts(draw: st.DrawFn) -> HostNetworkFacts:
     """A host, with ports of bridges that may be anybody's."""
-    own = draw(st.none() | st.builds(keys, st.just(5000), st.integers(0, 1), both=st.booleans()))
+    own = keys(5000, **lane) if (lane := draw(lanes)) else None
     return HostNetworkFacts(
         tunnel=LocalTunnel(own, warming=draw(st.booleans())) if own else None,
         has_address=draw(st.booleans()),
@@ -119,14 +128,14 @@ def hosts(draw: st.DrawFn) -> HostNetworkFacts:
         bridge_nf=draw(st.booleans()),
         gateways=frozenset({"02:42:00:00:00:01"}) if draw(st.booleans()) else frozenset(),
         accept_chain=draw(st.sampled_from(["", "DOCKER-USER", "FORWARD"])),
-        guarded=draw(st.frozensets(st.sampled_from(["INPUT", "raw PREROUTING"]))),
+        guarded=draw(guarded_chains),
         ports={
             f"veth{n}": BridgePort(
                 bridge_name(f"net{n}"),
                 number=n,
-                owner=draw(
-                    st.none() | st.just(PortOwner(f"10.{n}.0.10", f"02:42:0a:{n:02x}:00:0a"))
-                ),
+                owner=PortOwner(f"10.{n}.0.10", f"02:42:0a:{n:02x}:00:0a")
+                if draw(st.booleans())
+                else None,
             )
             for n in draw(st.sets(st.integers(1, NETWORKS - 1)))
         },

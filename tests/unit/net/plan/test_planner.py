@@ -24,6 +24,7 @@ from swarmlet.net.plan.report import ObservedHost, find_drift, format_plan
 from swarmlet.net.plan.ruleset import expected_listing, replace_script, update_script
 from swarmlet.net.plan.services import WeightedBackend
 
+from tests.examples import given_shared
 from tests.unit.net.clusters import clusters, hosts, network
 from tests.unit.net.kernel_model import obey
 
@@ -154,7 +155,7 @@ def test_only_the_part_of_who_changed_is_made_anew(tables, host, data):
     assert key in anew.tasks
 
 
-@given(clusters(), hosts())
+@given_shared(clusters(), hosts())
 def test_each_live_remote_task_has_one_route(tables, host):
     """By its node; local tasks and those of lost nodes have none."""
     routes = build_plan(tables, host).links.routes
@@ -177,7 +178,7 @@ def test_each_live_remote_task_has_one_route(tables, host):
             assert routes[f"{place.address}/32"].startswith(f"via {node} dev {device} ")
 
 
-@given(clusters(), hosts())
+@given_shared(clusters(), hosts())
 def test_what_is_not_live_is_dead(tables, host):
     """The addresses of all tasks but those of lost nodes are alive, if they can be reached."""
     living = [t for t in tables.tasks.values() if reach(tables, t) != Reachability.LOST]
@@ -198,7 +199,7 @@ def test_what_has_no_process_is_as_good_as_gone(tables, host, data):
     assert (with_it.links, with_it.bridges) == (without.links, without.bridges)
 
 
-@given(clusters(), hosts())
+@given_shared(clusters(), hosts())
 def test_backends_are_those_that_serve(tables, host):
     """On nodes that are well, with their weights, in that network; all of them and no others."""
     balanced = build_plan(tables, host).balanced
@@ -271,7 +272,7 @@ def test_a_published_port_leads_to_tasks_from_before_the_service_changed_network
     assert backend.address == reached
 
 
-@given(clusters(), hosts())
+@given_shared(clusters(), hosts())
 def test_a_bridge_for_each_network_of_a_local_task(tables, host):
     """With a name that the kernel takes, and room for VXLAN's headers."""
     bridges = build_plan(tables, host).bridges
@@ -283,7 +284,7 @@ def test_a_bridge_for_each_network_of_a_local_task(tables, host):
         assert bridge.mtu == host.underlay_mtu - (130 if encrypted(tables, key) else 50)
 
 
-@given(clusters(), hosts())
+@given_shared(clusters(), hosts())
 def test_only_own_addresses_come_from_a_bridge(tables, host):
     """Of a local task, on each bridge that it is plugged into."""
     rules = build_plan(tables, host).rules
@@ -296,7 +297,7 @@ def test_only_own_addresses_come_from_a_bridge(tables, host):
     }
 
 
-@given(clusters(), hosts())
+@given_shared(clusters(), hosts())
 def test_a_port_brings_what_its_container_was_given(tables, host):
     """Its hardware address, and all addresses of that task; others may have none of that."""
     sets = build_plan(tables, host).rules["bridge"].sets
@@ -313,7 +314,7 @@ def test_a_port_brings_what_its_container_was_given(tables, host):
     assert sets["unclaimed"].items.keys() == addresses(local) - given_out
 
 
-@given(clusters(), hosts())
+@given_shared(clusters(), hosts())
 def test_applying_twice_changes_nothing(tables, host):
     """From nothing to the plan; and from the plan, nothing is to be done, and nothing differs."""
     wanted = build_plan(tables, host)

@@ -14,6 +14,7 @@ from swarmlet.net.plan.links import diff_links
 from swarmlet.net.plan.planner import build_plan
 from swarmlet.net.plan.report import format_plan, plan_to_json
 
+from tests.examples import given_shared
 from tests.unit.net.clusters import clusters, hosts, key, keys, network
 from tests.unit.net.kernel_model import obey
 
@@ -36,7 +37,7 @@ def cluster(**theirs: TunnelKeys | None) -> ForwardingTables:
     )
 
 
-@given(clusters(), hosts())
+@given_shared(clusters(), hosts())
 def test_no_address_of_an_encrypted_network_leads_to_the_plain_device(tables, host):
     """Nor do tunnels lead anywhere but to the node that they are for."""
     links = build_plan(tables, host).links
@@ -60,7 +61,7 @@ def test_no_address_of_an_encrypted_network_leads_to_the_plain_device(tables, ho
             assert address not in inside
 
 
-@given(clusters(), hosts())
+@given_shared(clusters(), hosts())
 def test_what_leaves_plainly_is_dropped_wherever_there_is_an_encrypted_network(tables, host):
     """Also where no tunnel can be; and where there is none, no packet meets such a rule."""
     made = build_plan(tables, host)
@@ -76,7 +77,7 @@ def test_what_leaves_plainly_is_dropped_wherever_there_is_an_encrypted_network(t
         assert made.links.devices.keys() == {DEVICE}
 
 
-@given(clusters(), hosts())
+@given_shared(clusters(), hosts())
 def test_tunnels_are_there_when_packets_may_pass_and_not_else(tables, host):
     """A task of another node is known, or one of this node is published."""
     wanted = host.tunnel is not None and any(
