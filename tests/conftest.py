@@ -1,5 +1,6 @@
 """Hypothesis profiles: ``HYPOTHESIS_PROFILE=explore pytest tests/property``."""
 
+import fcntl
 import gc
 import os
 import signal
@@ -28,14 +29,33 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # Modules and collected tests are millions of objects that never become garbage.
 gc.set_threshold(20_000)
 
-#: Modules that take minutes. They start first, so that all processes end at about the same time.
+#: Modules that take long. They start first, so that all processes end at about the same time.
 LONGEST = (
     "tests/e2e/test_chaos.py",
     "tests/e2e/test_failures.py",
+    "tests/e2e/test_leave.py",
     "tests/e2e/test_membership.py",
     "tests/netns/test_change.py",
     "tests/netns/test_encrypted.py",
+    "tests/unit/net/test_resolver.py",
+    "tests/unit/tui/test_terminal.py",
 )
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Let one process fill the caches of pytest and Hypothesis while the others wait.
+
+    In a fresh clone, that is two thirds of the work of collecting.
+    """
+    if "PYTEST_XDIST_WORKER" not in os.environ:
+        return (yield)
+    with Path(__file__).open() as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            fcntl.flock(lock, fcntl.LOCK_SH)
+        return (yield)
 
 
 @pytest.hookimpl(trylast=True)

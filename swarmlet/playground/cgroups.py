@@ -10,6 +10,7 @@ import signal
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -30,6 +31,7 @@ def hierarchies() -> list[tuple[Path, str]]:
     return mounts
 
 
+@cache
 def process_hierarchy() -> Path:
     """Return the hierarchy that holds the hosts' processes."""
     mounted = hierarchies()
