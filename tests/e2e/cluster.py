@@ -34,6 +34,18 @@ IMAGE: Final = "busybox:lab"
 #: Runs until it is told to stop, and then ends at once (a shell as process 1 would ignore SIGTERM).
 FOREVER: Final = ("sh", "-c", "trap 'exit 0' TERM; while :; do sleep 1000 & wait $!; done")
 
+#: For tests of placement and pace: a network namespace is half of the cost of a container.
+HOST_NETWORK: Final = "--network=host"
+
+#: What a claim may raise while it is not true yet.
+NOT_YET: Final = (
+    SwarmletError,
+    AssertionError,
+    LookupError,
+    ValueError,
+    subprocess.CalledProcessError,
+)
+
 Json = Any
 T = TypeVar("T")
 Done = subprocess.CompletedProcess[str]
@@ -54,9 +66,9 @@ def eventually(
         try:
             found: T | None = claim()
             trouble = f"it is {found!r}"
-        except (SwarmletError, AssertionError, ValueError, subprocess.CalledProcessError) as exc:
+        except NOT_YET as exc:
             found = None
-            trouble = str(exc)
+            trouble = f"{type(exc).__name__}: {exc}"
         if found:
             return found
         if time.monotonic() > deadline:
@@ -160,6 +172,10 @@ class Cluster:
             assert known <= {address, f"{address}:2377", ""}, f"{at} knows {host} at {known}"
         return True
 
+    def token(self, role: str = "worker", host: str = "m1") -> str:
+        """The join token of a role."""
+        return str(self.client(host).get("/swarm")["JoinTokens"][role.title()])
+
     def voters(self, host: str = "m1") -> set[str]:
         """Hostnames of the managers."""
         return {name for name, node in self.nodes(host).items() if node.get("ManagerStatus")}
@@ -222,19 +238,14 @@ class Cluster:
 
     def running(self, service: str, host: str = "m1") -> list[Json]:
         """The tasks of a service that shall run, and do."""
-        return [
-            task
-            for task in self.tasks(service, host)
-            if task["DesiredState"] == "running" and task["Status"]["State"] == "running"
-        ]
+        return list(filter(_is_running, self.tasks(service, host)))
 
     def wait_running(self, service: str, count: int, host: str = "m1") -> list[Json]:
         """Wait until just so many tasks are wanted, and run."""
 
         def settled() -> list[Json]:
-            running = self.running(service, host)
             wanted = self.wanted(service, host)
-            return running if len(running) == len(wanted) == count else []
+            return wanted if len(wanted) == count and all(map(_is_running, wanted)) else []
 
         if count == 0:
             eventually(lambda: not self.wanted(service, host), f"no task of {service} is wanted")
@@ -289,7 +300,8 @@ class Cluster:
         """Remove every overlay but the first one, once their last tasks have stopped."""
 
         def removed(name: str) -> bool:
-            return self.docker(host, "network", "rm", name, check=False).returncode == 0
+            self.client(host).call("DELETE", f"/networks/{name}")
+            return True
 
         for network in self.client(host).get("/networks"):
             if network["Driver"] == "overlay" and not network["Ingress"]:
@@ -395,10 +407,16 @@ def diagnosed(playground: Playground) -> Iterator[None]:
                         )
 
 
+def _is_running(task: Json) -> bool:
+    return bool(task["DesiredState"] == task["Status"]["State"] == "running")
+
+
 def _run(argv: list[str], check: bool, stdin: str | None = None) -> Done:
     done = subprocess.run(
         argv, capture_output=True, text=True, check=False, input=stdin or "", timeout=120
     )
     if check and done.returncode != 0:
-        pytest.fail(f"{argv[3:]}: exit status {done.returncode}\n{done.stdout}{done.stderr}")
+        raise AssertionError(
+            f"{argv[3:]}: exit status {done.returncode}\n{done.stdout}{done.stderr}"
+        )
     return done

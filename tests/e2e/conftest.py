@@ -7,9 +7,11 @@ the test ends. Names carry those of the run and of its process, so that several 
 import itertools
 import os
 from contextlib import ExitStack
+from pathlib import Path
 from typing import Protocol
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.playground import machine
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 
@@ -22,6 +24,10 @@ ENGINES = ("the machine's engine", "two engines")
 
 #: Names a folder with another dockerd, its containerd and docker-proxy.
 ENGINE_VARIABLE = "SWARMLET_TEST_ENGINE"
+
+#: Compiling Docker's seccomp filter is 40 % of the cost of an exec or a health check. Playgrounds
+#: with engine options of their own keep the filter, and so do the engines of tests/docker.
+NO_SECCOMP = (f"--seccomp-profile={Path(__file__).with_name('no_seccomp.json')}",)
 
 
 class MakePlayground(Protocol):
@@ -64,6 +70,8 @@ def _maker(stack: ExitStack) -> MakePlayground:
     def make(
         *, managers: int = 3, workers: int = 2, wish: PlaygroundOptions | None = None
     ) -> Playground:
+        wish = wish or PlaygroundOptions()
+        wish = replace(wish, engine_args=wish.engine_args or NO_SECCOMP)
         return stack.enter_context(
             Playground.up(unique_name(), managers=managers, workers=workers, options=wish)
         )

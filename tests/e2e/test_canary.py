@@ -21,9 +21,9 @@ def web(cluster):
     return cluster
 
 
-def visit(cluster, times=10):
+def visit(cluster, times=10, hosts=("m1", "w1")):
     answers = Counter()
-    for host in cluster.hosts * times:
+    for host in hosts * times:
         try:
             with urllib.request.urlopen(f"http://{cluster.address(host)}:8080", timeout=2) as page:
                 answers[page.read().decode()] += 1
@@ -49,7 +49,10 @@ def test_one_replica_keeps_its_share_through_failures_and_the_stock_client_promo
     web.engine(old["Host"], "kill", old["Id"])
     assert visit(web, 20)["2"] < 25
     web.playground.start_daemon("m1")
-    eventually(lambda: visit(web).keys() == {"1", "2"}, "the old version is back")
+    eventually(
+        lambda: all(visit(web, 20, (host,)).keys() == {"1", "2"} for host in web.hosts),
+        "the old version is back on each host",
+    )
     assert 35 < visit(web, 200)["2"] < 125  # 80, and over five standard deviations
 
     web.docker("m1", "service", "update", "--label-add=swarmlet.update.promote=next", "web")

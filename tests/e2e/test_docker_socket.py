@@ -19,7 +19,7 @@ def asked_inside(cluster: Cluster, host: str, container: str, *words: str) -> Do
 
 
 def test_it_is_the_clusters_also_after_the_daemon_was_replaced(make_playground):
-    playground = make_playground(managers=1, workers=1)
+    playground = make_playground(managers=1, workers=0)
     cluster = Cluster(playground)
     with diagnosed(playground):
         cluster.create("proxy", f"--mount=type=bind,src={SOCKET},dst={SOCKET}", "--read-only",

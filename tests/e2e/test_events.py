@@ -93,7 +93,9 @@ def test_prunes_leave_what_the_cluster_uses(cluster):
 
 
 def test_a_manager_that_is_demoted_loses_what_it_follows(cluster):
-    cluster.create("talk", "--constraint=node.hostname==w1", command=("yes",))
+    # More than all buffers on the way hold.
+    talk = ("sh", "-c", "yes | head -n 100000; while sleep 0.1; do echo y; done")
+    cluster.create("talk", "--constraint=node.hostname==w1", "--init", command=talk)
     cluster.wait_running("talk", 1)
     with following(cluster, "m2", "service", "logs", "--follow", "--raw", "talk") as client:
         assert client.stdout

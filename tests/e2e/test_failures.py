@@ -60,6 +60,7 @@ class Writer:
     def __init__(self, cluster: Cluster, hosts: list[str]) -> None:
         self.acknowledged: list[str] = []
         self._clients = [(host, cluster.client(host, timeout=10)) for host in hosts]
+        self.pause = 0.02
         self._stop = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
@@ -80,7 +81,7 @@ class Writer:
             with suppress(RemoteError, DaemonUnreachable):
                 client.post("/services/create", service(name, replicas=0))
                 self.acknowledged.append(name)
-            self._stop.wait(0.02)
+            self._stop.wait(self.pause)
 
     def wait_more(self, count: int = 5) -> None:
         """Wait until more writes are acknowledged: the cluster accepts them."""
@@ -102,12 +103,14 @@ def test_no_acknowledged_write_is_lost_while_leaders_lose_power(cluster):
     cluster.wait_running("web", 6)
     with Writer(cluster, ["m1", "m2", "m3"]) as writer:
         for _ in range(3):
+            writer.pause = 0.02
             writer.wait_more()
             leader = cluster.wait_leader(alive_manager(cluster))
             cluster.playground.kill(leader)
             other = cluster.other_managers(leader)[0]
             cluster.wait_leader(other, other_than=leader)
             writer.wait_more()
+            writer.pause = 0.2  # until the next leader is about to fail
             cluster.wait_state(leader, "down", at=other)
             cluster.wait_moved("web", 6, leader, other)
             cluster.playground.start(leader)

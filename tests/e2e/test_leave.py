@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from swarmlet.client import Client
 from swarmlet.playground import cgroups
 from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.security.keyring import Keyring
@@ -34,12 +35,10 @@ PARTS = {
     "fdb": "bridge fdb show",
     "ports": "bridge -d link",
     "tunnels": "ip -d tunnel; ip xfrm state; ip xfrm policy",
-    "settings": "sysctl -a -r ^net",
+    "settings": "sysctl net",
     "listening": "ss -Hlntu",
     "namespaces": "ip netns list-id",
 }
-
-NAMED = ("--format", "{{.Driver}}:{{.Name}}")
 
 #: Figures that change by themselves.
 VOLATILE = (
@@ -69,11 +68,12 @@ def look(hosts: Cluster, host: str) -> Host:
     script = "; printf '\\0'; ".join(PARTS.values())
     outputs = playground.run(host, "sh", "-c", script, check=False).stdout.split("\0")
     found = {part: _stable(output) for part, output in zip(PARTS, outputs, strict=True)}
-    # By name: the engine's own networks get a new identifier whenever it starts.
-    found["network"] = sorted(hosts.engine(host, "network", "ls", *NAMED).stdout.split())
-    for kind, options in (("container", ("-a",)), ("volume", ())):
-        found[kind] = sorted(hosts.engine(host, kind, "ls", *options, "-q").stdout.split())
     spot = playground.layout.host(host)
+    engine = Client(spot.engine_socket)
+    # By name: the engine's own networks get a new identifier whenever it starts.
+    found["network"] = sorted(f"{one['Driver']}:{one['Name']}" for one in engine.get("/networks"))
+    found["container"] = sorted(one["Id"] for one in engine.get("/containers/json", {"all": "1"}))
+    found["volume"] = sorted(one["Name"] for one in engine.get("/volumes")["Volumes"] or ())
     found["processes"] = sorted(_names(cgroups.list_pids(spot.processes_cgroup)))
     found["state"] = sorted(str(p.relative_to(spot.state_dir)) for p in spot.state_dir.rglob("*"))
     found["run"] = sorted(p.name for p in spot.run_dir.iterdir())
@@ -120,12 +120,8 @@ def wait_as_before(hosts: Cluster, host: str, before: Host) -> None:
     eventually(same, f"{host} is as it was")
 
 
-def token(hosts: Cluster, role: str = "worker") -> str:
-    return hosts.swarmlet("m1", "join-token", "-q", role).stdout.strip()
-
-
 def join(hosts: Cluster, host: str, role: str = "worker") -> None:
-    hosts.swarmlet(host, "join", "--token", token(hosts, role), f"{hosts.address('m1')}:2377")
+    hosts.swarmlet(host, "join", "--token", hosts.token(role), f"{hosts.address('m1')}:2377")
 
 
 def found(hosts: Cluster, defer: Defer) -> None:
@@ -138,7 +134,7 @@ def dissolve(hosts: Cluster) -> None:
     for host in reversed(hosts.hosts):
         if hosts.playground.host(host).daemon_pid is None:
             hosts.playground.start_daemon(host)
-        hosts.swarmlet(host, "leave", "--force", "--yes", check=False)
+        hosts.docker(host, "swarm", "leave", "--force", check=False)
 
 
 def use(hosts: Cluster, count: int) -> None:
@@ -214,7 +210,7 @@ def test_a_join_that_fails_leaves_nothing(hosts, defer):
     """A foreign token, a manager that does not answer, an address that is not this host's."""
     before = look(hosts, "w1")
     found(hosts, defer)
-    good, where = token(hosts), f"{hosts.address('m1')}:2377"
+    good, where = hosts.token(), f"{hosts.address('m1')}:2377"
     wrong = good[:-1] + ("0" if good[-1] != "0" else "1")
     for words in (
         ("--token", wrong, where),
@@ -268,7 +264,7 @@ def test_a_cluster_that_lost_all_comes_back_from_its_backup(hosts, defer, tmp_pa
     hosts.wait_running("web", 2)
     [old] = hosts.containers_on("w1", "web")
     hosts.swarmlet("m1", "update", "--autolock=true")
-    before, saved = token(hosts), tmp_path / "all.swarm"
+    before, saved = hosts.token(), tmp_path / "all.swarm"
     (tmp_path / "words").write_text("correct horse\n")
     words = ("--passphrase-file", str(tmp_path / "words"), str(saved))
     hosts.swarmlet("m1", "system", "backup", *words)
@@ -280,7 +276,7 @@ def test_a_cluster_that_lost_all_comes_back_from_its_backup(hosts, defer, tmp_pa
     shutil.rmtree(spot.state_dir)
     hosts.playground.start_daemon("m1")
     hosts.swarmlet("m1", "system", "restore", *words)
-    assert token(hosts) == before
+    assert hosts.token() == before
     assert Keyring(spot.state_dir / "raft.key").is_locked()
     tasks = hosts.wait_running("web", 2)
     for task in tasks:

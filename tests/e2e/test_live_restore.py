@@ -22,7 +22,7 @@ def test_health_is_checked_after_a_crash_of_the_engine(make_playground):
     cluster.create("old", *CHECK, "test ! -e /tmp/sick")
     cluster.wait_running("old", 1)
     (before,) = cluster.containers("old")
-    cluster.create("new", *CHECK, "test -e /tmp/well")
+    cluster.create("new", "--health-start-period=10m", *CHECK, "test -e /tmp/well")
     (fresh,) = eventually(lambda: cluster.containers("new"), "it has begun")
     os.kill(playground.host("m1").engine_pid or 0, signal.SIGKILL)
     eventually(lambda: playground.host("m1").state == "engine stopped", "the engine is dead")

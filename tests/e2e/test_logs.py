@@ -24,7 +24,18 @@ def web(cluster):
     """A service ``web`` with a task on each node: its hosts by its containers' names."""
     cluster.create("web", "--replicas=3", command=TALK)
     cluster.wait_running("web", 3)
+    wait_logged(cluster, "web", 2)
     return {one["Id"][:12]: one["Host"] for one in cluster.containers("web")}
+
+
+def wait_logged(cluster, service, count):
+    """Wait until each container has logged so many lines: a task runs before it has written."""
+
+    def logged(container):
+        done = cluster.engine(container["Host"], "logs", container["Id"])
+        return (done.stdout + done.stderr).count("\n") == count
+
+    eventually(lambda: all(map(logged, cluster.containers(service))), f"{service} has logged")
 
 
 def lines(text: str) -> list[str]:
@@ -49,7 +60,7 @@ def test_raw_tail_since_and_times(cluster, web):
     assert time.endswith("Z")
     assert name in web
     assert cluster.docker("m1", "service", "logs", "--raw", "--tail=0", "web").stdout == ""
-    for since, count in (("10m", 3), ("2030-01-01T00:00:00Z", 0)):
+    for since, count in (("10m", 3), ("2100-01-01T00:00:00Z", 0)):
         shown = cluster.docker("m1", "service", "logs", "--raw", f"--since={since}", "web").stdout
         assert len(shown.splitlines()) == count
 
@@ -91,6 +102,7 @@ def test_what_is_said_later_is_followed_and_by_whom_comes_later(cluster, web):
 def test_a_terminals_lines(cluster):
     cluster.create("tty", "--tty", "--replicas=2", command=("sh", "-c", f"hostname; {FOREVER[2]}"))
     cluster.wait_running("tty", 2)
+    wait_logged(cluster, "tty", 1)
     names = sorted(one["Id"][:12] for one in cluster.containers("tty"))
     shown = cluster.docker("m1", "service", "logs", "--raw", "tty").stdout
     assert sorted(shown.split()) == names

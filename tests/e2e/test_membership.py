@@ -45,7 +45,7 @@ def token(cluster: Cluster, role: str, host: str = "m1") -> str:
 
 def join(cluster: Cluster, host: str, role: str, *, via: str = "m1", check: bool = True) -> int:
     address = cluster.address(host)
-    argv = ["join", "--advertise-addr", address, "--token", token(cluster, role, via)]
+    argv = ["join", "--advertise-addr", address, "--token", cluster.token(role, via)]
     return cluster.swarmlet(host, *argv, cluster.address(via), check=check).returncode
 
 
@@ -114,6 +114,7 @@ def test_nodes_join_as_what_their_token_says(cluster):
     for host in ("m1", "m2", "m3"):
         cluster.wait_voters("m1", "m2", "m3", at=host)
         assert set(cluster.nodes(host)) == set(cluster.hosts)
+    assert token(cluster, "manager") == cluster.token("manager")
     assert not swarm(cluster, "w1")["ControlAvailable"]
     assert swarm(cluster, "m2")["ControlAvailable"]
     refused = cluster.docker("w1", "service", "ls", check=False)

@@ -6,12 +6,13 @@ import threading
 from collections import Counter
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import Cluster, Json, diagnosed, eventually
 from tests.e2e.conftest import ENGINES, engines_of
 from tests.e2e.crowd import Crowd
 
@@ -81,6 +82,16 @@ def servers(cluster: Cluster, service: str, url: str, *, times: int, at: int) ->
     return [answer.split()[1] for answer in answers]
 
 
+def wait_listening(cluster: Cluster, service: str) -> None:
+    """Wait until all servers listen at port 80. Without a health check, tasks run before that."""
+
+    def listens(container: Json) -> bool:
+        pid = cluster.inspect(container["Host"], container["Id"])["State"]["Pid"]
+        return any(":0050 " in table.read_text() for table in Path(f"/proc/{pid}/net").glob("tcp*"))
+
+    eventually(lambda: all(map(listens, cluster.containers(service))), f"{service} listens")
+
+
 def vip(cluster: Cluster, service: str) -> str:
     found = cluster.client("m1").get(f"/services/{service}")["Endpoint"]["VirtualIPs"]
     return str(found[0]["Addr"]).partition("/")[0]
@@ -115,7 +126,7 @@ class Visitor(Crowd):
         self._threads = [threading.Thread(target=self._visit, args=(p,)) for p in places]
 
     def _visit(self, place: tuple[str, int]) -> None:
-        while not self._stop.wait(0.01):
+        while not self._stop.wait(0.01 * len(self._places)):
             try:
                 self.answered[who(*place)[1]] += 1
             except (OSError, http.client.HTTPException, ValueError) as exc:
@@ -134,6 +145,7 @@ def test_tasks_reach_each_other_and_services_by_name(cluster):
     cluster.create("client", "--mode=global", "--network=front")
     cluster.wait_running("web", 3)
     cluster.wait_running("client", 3)
+    wait_listening(cluster, "web")
     assert set(cluster.places("web")) == set(cluster.hosts)
     for at in range(3):
         assert vip(cluster, "web") in run_in(cluster, "client", "nslookup", "web", at=at)
@@ -186,6 +198,7 @@ def test_networks_do_not_reach_each_other(cluster):
     cluster.wait_running("web", 2)
     cluster.wait_running("near", 1)
     cluster.wait_running("far", 3)
+    wait_listening(cluster, "web")
     assert gets(cluster, "near", "http://web/cgi-bin/who")
     addresses = [
         task["NetworksAttachments"][0]["Addresses"][0].partition("/")[0]
@@ -203,6 +216,7 @@ def test_a_task_in_two_networks_reaches_both(cluster):
     cluster.wait_running("both", 3)
     for name in ("front", "back"):
         cluster.wait_running(f"web-{name}", 1)
+        wait_listening(cluster, f"web-{name}")
         for at in range(3):
             url = f"http://web-{name}/cgi-bin/who"
             assert run_in(cluster, "both", "timeout", "5", "wget", "-q", "-O", "-", url, at=at)

@@ -8,7 +8,7 @@ import pytest
 from swarmlet.client import Json
 from swarmlet.playground.playground import PlaygroundOptions
 
-from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
+from tests.e2e.cluster import FOREVER, HOST_NETWORK, IMAGE, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -92,7 +92,7 @@ def test_our_command_line_does_the_same(cluster):
 
 
 def test_a_global_service_has_a_task_on_each_node_that_fits(cluster):
-    cluster.create("agent", "--mode=global")
+    cluster.create("agent", "--mode=global", HOST_NETWORK)
     cluster.wait_running("agent", 5)
     assert set(cluster.places("agent")) == set(cluster.hosts)
     cluster.docker("m2", "service", "update", "-d", "--constraint-add=node.role==worker", "agent")
@@ -151,9 +151,9 @@ def test_labels_of_a_service_change_without_a_restart(cluster):
 def test_constraints_choose_nodes_by_label_name_and_role(cluster):
     cluster.docker("m1", "node", "update", "--label-add=disk=ssd", "w1")
     cluster.docker("m2", "node", "update", "--label-add=disk=ssd", "m2")
-    cluster.create("labelled", "--replicas=4", "--constraint=node.labels.disk==ssd")
-    cluster.create("named", "--replicas=2", "--constraint=node.hostname==m3")
-    cluster.create("workers", "--replicas=3", "--constraint=node.role!=manager")
+    cluster.create("labelled", "--replicas=4", HOST_NETWORK, "--constraint=node.labels.disk==ssd")
+    cluster.create("named", "--replicas=2", HOST_NETWORK, "--constraint=node.hostname==m3")
+    cluster.create("workers", "--replicas=3", HOST_NETWORK, "--constraint=node.role!=manager")
     for service, count in (("labelled", 4), ("named", 2), ("workers", 3)):
         cluster.wait_running(service, count)
     assert set(cluster.places("labelled")) == {"w1", "m2"}
@@ -197,7 +197,7 @@ def test_what_fits_nowhere_waits_says_why_and_runs_when_it_can(cluster):
 def test_generic_resources_are_given_to_one_task_each(cluster):
     """Each container is told which it has; who finds none left waits and says so."""
     wants = ("--generic-resource=gpu=1", "--generic-resource=ssd=1")
-    cluster.create("render", "--replicas=4", "--constraint=node.role==worker", *wants)
+    cluster.create("render", "--replicas=4", HOST_NETWORK, "--constraint=node.role==worker", *wants)
     cluster.wait_running("render", 4)
 
     def told(container: Json) -> tuple[str, ...]:
@@ -228,7 +228,9 @@ def test_preferences_spread_tasks_over_zones(cluster):
     for host, zone in (("m2", "a"), ("w1", "b"), ("w2", "b")):
         cluster.docker("m1", "node", "update", f"--label-add=zone={zone}", host)
     where = ("--constraint=node.hostname!=m1", "--constraint=node.hostname!=m3")
-    cluster.create("web", "--replicas=4", *where, "--placement-pref=spread=node.labels.zone")
+    cluster.create(
+        "web", "--replicas=4", HOST_NETWORK, *where, "--placement-pref=spread=node.labels.zone"
+    )
     cluster.wait_running("web", 4)
     assert cluster.places("web") == {"m2": 2, "w1": 1, "w2": 1}
 
@@ -250,7 +252,11 @@ def test_a_nameless_service_in_the_network_of_its_nodes(cluster):
 
 def test_no_more_replicas_on_a_node_than_allowed(cluster):
     cluster.create(
-        "web", "--replicas=5", "--replicas-max-per-node=2", "--constraint=node.role==worker"
+        "web",
+        "--replicas=5",
+        HOST_NETWORK,
+        "--replicas-max-per-node=2",
+        "--constraint=node.role==worker",
     )
     eventually(lambda: len(cluster.running("web")) == 4, "four of five fit")
     assert cluster.places("web") == {"w1": 2, "w2": 2}
@@ -266,8 +272,8 @@ def status(cluster: Cluster, task: str) -> str:
 
 
 def test_drain_moves_tasks_and_pause_keeps_them(cluster):
-    cluster.create("web", "--replicas=5", "--restart-delay=1000s")
-    cluster.create("agent", "--mode=global")
+    cluster.create("web", "--replicas=5", HOST_NETWORK, "--restart-delay=1000s")
+    cluster.create("agent", "--mode=global", HOST_NETWORK)
     cluster.wait_running("web", 5)
     cluster.wait_running("agent", 5)
     cluster.docker("m2", "node", "update", "--availability=pause", "w1")
@@ -322,7 +328,7 @@ def test_a_killed_container_is_replaced_by_a_new_task_in_its_slot(cluster):
 
 def test_no_more_history_is_kept_than_asked_for(cluster):
     """Five tasks that ended, by default, and no container of those that went."""
-    cluster.create("loop", "--restart-delay=0s", command=("sh", "-c", "exit 1"))
+    cluster.create("loop", "--restart-delay=0s", HOST_NETWORK, command=("sh", "-c", "exit 1"))
     eventually(lambda: len(fails(cluster, "loop")) >= 4, "it failed often", seen=lambda: "")
     newest = max(task["CreatedAt"] for task in cluster.tasks("loop"))
     eventually(
@@ -378,7 +384,7 @@ def test_a_task_runs_only_when_it_is_healthy(cluster):
     )
     [container] = cluster.wait_containers("web", 1)
     [task] = cluster.wanted("web")
-    assert task["Status"]["State"] == "starting"
+    eventually(lambda: fails(cluster, "web", "starting"), "the manager hears that it is starting")
     cluster.engine(container["Host"], "exec", container["Id"], "sh", "-c", ": > /tmp/good")
     cluster.wait_running("web", 1)
     cluster.engine(container["Host"], "exec", container["Id"], "sh", "-c", "rm /tmp/good")

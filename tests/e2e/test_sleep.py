@@ -49,6 +49,7 @@ def test_a_chain_sleeps_and_wakes_while_a_silent_connection_keeps_its_service(cl
     monkeypatch.setenv("IDLE", "8s")
     deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(EXAMPLE), "demo")
     cluster.swarmlet("m1", *deploy)
+    wait_held(cluster, "m2", echo)
     with connect(cluster, "m2", 7007) as silent:
         assert echoes(silent)
         (first,) = cluster.wait_running("echo", 1)

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 from swarmlet.client import Json
 
-from tests.e2e.cluster import Cluster, eventually
+from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -19,7 +19,7 @@ BROKEN = "--args=/no/such/program"
 
 def deployed(cluster: Cluster, replicas: int, *words: str) -> dict[str, str]:
     """A service that runs; when each of its containers started."""
-    cluster.create("web", f"--replicas={replicas}", *words)
+    cluster.create("web", f"--replicas={replicas}", HOST_NETWORK, *words)
     cluster.wait_running("web", replicas)
     cluster.wait_containers("web", replicas)
     return cluster.started("web")
