@@ -1,6 +1,14 @@
 """A forwarder in a network namespace, as the test's servant."""
 
+import atexit
+import contextlib
+import functools
+import io
+import os
+import select
 import shutil
+import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -11,9 +19,19 @@ import msgspec
 
 ROOT = Path(__file__).parents[2]
 
-#: A host's own place for wireguard-go's sockets: all hosts have devices of the same name.
-OWN_SOCKETS = 'mkdir -p /run/wireguard && mount --bind "$1" /run/wireguard && shift && exec "$@"'
 PATIENCE = 20.0
+
+
+@functools.cache
+def fork_server() -> socket.socket:
+    """The connection to :mod:`tests.netns.driver`, which ends with this process."""
+    ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with theirs:
+        command = [sys.executable, "-m", "tests.netns.driver"]
+        process = subprocess.Popen(command, stdin=theirs, stdout=theirs, cwd=ROOT)
+    atexit.register(process.wait, PATIENCE)
+    atexit.register(ours.close)
+    return ours
 
 
 class Driven:
@@ -23,30 +41,27 @@ class Driven:
         self.path = path
         self.options = options
         self.directory = Path(tempfile.mkdtemp(prefix="swl-netns-"))
-        self.process: subprocess.Popen[str] | None = None
+        self._orders: io.BufferedRWPair | None = None
+        self._pidfd = -1
 
     def start(self) -> None:
-        sockets = self.directory / "wireguard"
-        sockets.mkdir(exist_ok=True)
-        words = ["unshare", "--mount", "sh", "-c", OWN_SOCKETS, "sh", str(sockets)]
-        words += [sys.executable, "-m", "tests.netns.driver", str(self.directory), *self.options]
-        with (self.directory / "log").open("a") as log:
-            self.process = subprocess.Popen(
-                ["nsenter", f"--net={self.path}", *words],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-                cwd=ROOT,
-            )
+        request = msgspec.json.encode([str(self.directory), *self.options])
+        ours, theirs = socket.socketpair()
+        with (
+            ours,
+            theirs,
+            Path(self.path).open() as space,
+            (self.directory / "log").open("a") as log,
+        ):
+            socket.send_fds(fork_server(), [request], [f.fileno() for f in (space, theirs, log)])
+            _, (self._pidfd,), _, _ = socket.recv_fds(fork_server(), 16, 1)
+            self._orders = ours.makefile("rwb")
 
     def order(self, name: str, value: Any = None) -> Any:
-        assert self.process
-        assert self.process.stdin
-        assert self.process.stdout
-        self.process.stdin.write(msgspec.json.encode({name: value}).decode() + "\n")
-        self.process.stdin.flush()
-        answer = msgspec.json.decode(self.process.stdout.readline())
+        assert self._orders
+        self._orders.write(msgspec.json.encode({name: value}) + b"\n")
+        self._orders.flush()
+        answer = msgspec.json.decode(self._orders.readline())
         assert "error" not in answer, (answer, self.log())
         return answer["result"]
 
@@ -54,15 +69,16 @@ class Driven:
         return (self.directory / "log").read_text()
 
     def kill(self) -> None:
-        if self.process is None:
+        if self._orders is None:
             return
-        assert self.process.stdin
-        assert self.process.stdout
-        self.process.kill()
-        self.process.wait(PATIENCE)
-        self.process.stdin.close()
-        self.process.stdout.close()
-        self.process = None
+        with contextlib.suppress(ProcessLookupError):
+            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+        ended = select.poll()
+        ended.register(self._pidfd)
+        assert ended.poll(PATIENCE * 1000)
+        os.close(self._pidfd)
+        self._orders.close()
+        self._orders = None
 
     def delete(self) -> None:
         self.kill()

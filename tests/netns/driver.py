@@ -1,9 +1,14 @@
-"""A forwarder in a process of its own, told by lines of JSON: ``python -m tests.netns.driver DIR``.
+"""Forwarders in processes of their own, driven by lines of JSON (:mod:`tests.netns.driven`).
 
-A process, since that is what a network namespace belongs to.
+This program forks one for each request, because the imports cost more than most tests.
 """
 
+import ctypes
+import gc
 import math
+import os
+import signal
+import socket
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -17,7 +22,7 @@ from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.clock import SECOND, Nanos, Seconds, wall_clock
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net.forwarder import Forwarder
-from swarmlet.net.kernel import nft
+from swarmlet.net.kernel import monitor, nft
 from swarmlet.net.kernel.port_owners import Sandbox
 from swarmlet.net.plan.facts import PortOwner
 from swarmlet.obs import log
@@ -26,6 +31,10 @@ from swarmlet.obs import log
 PATIENCE = 15.0
 #: A step is due whenever it is asked for, but a new key is not used before others have it.
 HASTY = RotationSchedule(period=Nanos(0), least=Nanos(0), most=Nanos(1800 * SECOND), keep=Nanos(0))
+
+# linux/sched.h, linux/mount.h
+CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
+MS_BIND, MS_REC, MS_PRIVATE = 0x1000, 0x4000, 0x40000
 
 
 async def answer_keys(forwarder: Forwarder, keys: TunnelKeyManager, order: dict[str, Any]) -> Any:
@@ -94,6 +103,8 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
             return await forwarder.counters()
         case {"held": _}:
             return await next_held(forwarder)
+        case {"resync_interval": seconds}:
+            monitor.MIN_RESYNC_INTERVAL = seconds
         case {"statistics": _}:
             return forwarder.statistics()
         case {"clear": _}:
@@ -103,16 +114,14 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
     return None
 
 
-async def main() -> None:
+async def serve(directory: Path, options: list[str]) -> None:
     log.configure(form="console", level="info")
-    if "--without-library" in sys.argv:
+    if "--without-library" in options:
         nft.LIBRARY = "libnftables-is-not-here.so"
     # On a busy machine a test takes longer than the minute after which the keeper looks by itself.
     tunnel_keys.IDLE_POLL = Seconds(math.inf)
-    forwarder = Forwarder(Path(sys.argv[1]))
-    keys = TunnelKeyManager(
-        Path(sys.argv[1]), forwarder, lambda: None, clock=wall_clock, pace=HASTY
-    )
+    forwarder = Forwarder(directory)
+    keys = TunnelKeyManager(directory, forwarder, lambda: None, clock=wall_clock, pace=HASTY)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(forwarder.run)
         await nursery.start(keys.run)
@@ -126,4 +135,39 @@ async def main() -> None:
         nursery.cancel_scope.cancel()
 
 
-trio.run(main)
+def enter(namespace: int, directory: Path) -> None:
+    """Join a network namespace, with a private /run/wireguard: all hosts use the same names."""
+    libc, sockets = ctypes.CDLL(None), directory / "wireguard"
+    for path in (sockets, Path("/run/wireguard")):
+        path.mkdir(exist_ok=True)
+    assert libc.setns(namespace, CLONE_NEWNET) == 0
+    assert libc.unshare(CLONE_NEWNS) == 0
+    assert libc.mount(None, b"/", None, ctypes.c_ulong(MS_REC | MS_PRIVATE), None) == 0
+    assert libc.mount(bytes(sockets), b"/run/wireguard", None, ctypes.c_ulong(MS_BIND), None) == 0
+
+
+def main() -> None:
+    """Fork until the socket on standard input closes. Each child answers with its pidfd."""
+    requests = socket.socket(fileno=os.dup(0))
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    gc.freeze()
+    while True:
+        request, descriptors, _, _ = socket.recv_fds(requests, 4096, 3)
+        if not request:
+            return
+        if os.fork() == 0:
+            break
+        for descriptor in descriptors:
+            os.close(descriptor)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    namespace, orders, errors = descriptors
+    for number, descriptor in enumerate((orders, orders, errors)):
+        os.dup2(descriptor, number)
+    with requests:
+        socket.send_fds(requests, [b"pidfd"], [os.pidfd_open(os.getpid())])
+    directory, *options = msgspec.json.decode(request)
+    enter(namespace, Path(directory))
+    trio.run(serve, Path(directory), options)
+
+
+main()

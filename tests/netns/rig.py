@@ -44,7 +44,7 @@ def require() -> None:
     """Skip where no namespaces can be made."""
     if os.geteuid() != 0:
         pytest.skip("needs root")
-    for tool in ("ip", "nft", "iptables", "nsenter"):
+    for tool in ("ip", "nft", "iptables"):
         if shutil.which(tool) is None:
             pytest.skip(f"needs {tool}")
 
@@ -57,10 +57,11 @@ def sh(*words: str, stdin: str = "", check: bool = True) -> str:
 
 
 def eventually(claim: Callable[[], bool], patience: float = PATIENCE) -> None:
-    deadline = time.monotonic() + patience
+    deadline, pause = time.monotonic() + patience, 0.02
     while not claim():
         assert time.monotonic() < deadline, "it did not come true"
-        time.sleep(0.05)
+        time.sleep(pause)
+        pause = min(2 * pause, 0.2)
 
 
 class Namespace:
@@ -76,10 +77,10 @@ class Namespace:
         self.ip("link set lo up")
 
     def ip(self, *lines: str) -> None:
-        sh("ip", "-n", self.name, "-batch", "-", stdin="\n".join(lines) + "\n")
+        self.run("ip", "-batch", "-", stdin="\n".join(lines) + "\n")
 
     def run(self, *words: str, stdin: str = "", check: bool = True) -> str:
-        return sh("nsenter", f"--net={self.path}", *words, stdin=stdin, check=check)
+        return self.inside(lambda: sh(*words, stdin=stdin, check=check))
 
     def inside(self, act: Callable[[], T]) -> T:
         """Do something in this namespace."""
