@@ -11,13 +11,14 @@ already.
 """
 
 import argparse
+import fcntl
 import logging
 import os
 import resource
 import signal
 import sys
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -30,9 +31,11 @@ from swarmlet.net.dns.files import BadNameTable, NameTable, WatchedFile
 from swarmlet.net.dns.server import DnsServer
 from swarmlet.net.dns.upstreams import RESOLV_CONF, Upstreams
 
-#: Seconds between looks at the files. A name is as late as this, which adds to the time to live of
-#: its answers; five looks a second cost less than two thousandths of a core.
+#: Seconds between looks at the files, at least. A name is at most as late as this.
 LOOK_EVERY: Final = 0.2
+
+#: Seconds between looks while the kernel announces changes, in case the directory is replaced.
+IDLE_LOOK_EVERY: Final = 5.0
 
 #: Without a table there is nothing to do. It is written before this process is started.
 TABLE_WITHIN: Final = 10.0
@@ -116,6 +119,7 @@ class NameTableWatcher:
 
     def __init__(self, path: Path) -> None:
         self._file = WatchedFile(path)
+        self.directory = path.parent
 
     def poll(self) -> NameTable | None:
         """A new table, if there is one that can be read."""
@@ -145,12 +149,32 @@ async def _follow(
     follower: NameTableWatcher, server: DnsServer, own_record: "_PidFile | None"
 ) -> None:
     """Use each new table, until another process is the resolver."""
-    while own_record is None or own_record.is_owned():
-        table = follower.poll()
-        if table is not None:
-            server.set_table(table)
-        await trio.sleep(LOOK_EVERY)
+    with _directory_changes(follower.directory) as changes:
+        while own_record is None or own_record.is_owned():
+            table = follower.poll()
+            if table is not None:
+                server.set_table(table)
+            await trio.sleep(LOOK_EVERY)
+            if changes is not None:
+                with trio.move_on_after(IDLE_LOOK_EVERY):
+                    await anext(changes)
     log.info("succeeded-by-another")
+
+
+@contextmanager
+def _directory_changes(directory: Path) -> Iterator[AsyncIterator[int] | None]:
+    """Signals for files that are replaced or removed (F_NOTIFY); None if the kernel sends none."""
+    signal.signal(signal.SIGIO, signal.SIG_IGN)  # trio raises unread signals again
+    with trio.open_signal_receiver(signal.SIGIO) as signals, ExitStack() as stack:
+        try:
+            descriptor = os.open(directory, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            events = fcntl.DN_CREATE | fcntl.DN_DELETE | fcntl.DN_MULTISHOT
+            fcntl.fcntl(descriptor, fcntl.F_NOTIFY, events)
+        except OSError:
+            yield None
+        else:
+            yield signals
 
 
 async def _wait_signal(signals: AsyncIterator[int], scope: trio.CancelScope) -> None:

@@ -99,6 +99,8 @@ class ResolverSupervisor:
         that takes long: names that are late must not keep containers from their start.
         Raises DiskFailed if the file cannot be written.
         """
+        if not (self._requested.is_set() or listen or _expects_clients(tables)):
+            return
         servers_by_task = {task: tuple(servers) for task, servers in nameservers.items()}
         table = NameTable(
             tables=tables, listen=tuple(listen), nameservers=servers_by_task, port=self._port
@@ -119,7 +121,7 @@ class ResolverSupervisor:
                 await self._running.wait()
 
     async def run(self) -> None:
-        """Keep a resolver running from the first table on, until cancelled; it stays then."""
+        """Keep a resolver running once it is needed, until cancelled; it stays then."""
         self._runs = True
         try:
             await self._supervise()
@@ -234,6 +236,13 @@ class ResolverSupervisor:
         finally:
             if process is not None:
                 process.close()
+
+
+def _expects_clients(tables: ForwardingTables) -> bool:
+    """Whether the cluster uses networks. The resolver starts then, ahead of this node's tasks."""
+    return any(not network.ingress for network in tables.networks.values()) or any(
+        service.ports for service in tables.services.values()
+    )
 
 
 async def is_responding(address: str, port: int) -> bool:

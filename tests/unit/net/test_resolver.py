@@ -16,6 +16,7 @@ import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.errors import DiskFailed
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net import resolver
 from swarmlet.net.dns import files, supervisor
 from swarmlet.net.dns.files import RECORD, TABLE, BadNameTable, NameTable, ProcessRecord
@@ -394,6 +395,16 @@ async def test_table_that_cannot_be_written_is_a_failure_of_the_disk(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(DiskFailed):
         await publish(ResolverSupervisor(tmp_path / "file"), 2)
+
+
+async def test_no_resolver_is_needed_before_the_cluster_uses_networks(tmp_path):
+    keeper = ResolverSupervisor(tmp_path)
+    await keeper.publish(ForwardingTables(me=1), [], {})
+    assert await keeper.problem() == ""
+    await keeper.publish(records(), [], {})
+    assert await keeper.problem() == "the resolver does not run"
+    await keeper.publish(ForwardingTables(me=1), [], {})
+    assert not files.decode_table(keeper.table.read_bytes()).tables.networks
 
 
 async def test_same_table_is_not_written_twice(tmp_path):
