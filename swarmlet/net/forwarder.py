@@ -311,10 +311,9 @@ class Forwarder:
         async with self._lock:
             observed = await self._kernel.read_state(self._tables)
             desired = build_plan(self._tables, self._merge_facts(observed.facts), self._plan)
-            observed = await self._kernel.read_state(self._tables, desired.links.sysctls)
-            return desired, ObservedHost(
-                observed.links, await self._listings(desired), observed.bridges
-            )
+            sysctls = self._kernel.read_sysctls(desired.links.sysctls)
+            links = replace(observed.links, sysctls=sysctls)
+            return desired, ObservedHost(links, await self._listings(desired), observed.bridges)
 
     async def find_drift(self) -> list[str]:
         """Each thing in which the host is not as the records want it; it is only looked at."""
@@ -538,7 +537,7 @@ class Forwarder:
         """
         waiting = await stale_flows.stalled_connections(self._commands, self._plan, new)
         if full_reload:
-            await stale_flows.flush_stale_flows(self._commands, new)
+            await stale_flows.flush_stale_flows(self._commands, self._nft, new)
         else:
             await stale_flows.flush_changed_flows(
                 self._commands,

@@ -117,6 +117,21 @@ def test_a_busy_udp_client_moves_when_its_backend_leaves(fresh):
             fresh.change(leaving, serving=True)
 
 
+def test_flows_from_before_a_reload_of_the_rules_end_with_their_backend(fresh):
+    fresh.change("web1", serving=False)
+    asker = fresh.containers["web1"].space
+    with asker.socket(socket.SOCK_DGRAM) as sender, connect(asker, ("10.10.9.200", 80)) as stream:
+        sender.connect(("10.10.9.200", 80))
+        assert exchange(sender) == exchange(stream) == "web2 10.10.9.11"
+        fresh.network("blue", 10)  # another subnet replaces the tables
+        fresh.settle()
+        fresh.give()
+        del fresh.tables.tasks["web2"]
+        fresh.change("web1", serving=True)
+        assert exchange(sender).startswith("web1")
+        assert reset(stream)
+
+
 def test_nothing_changes_for_connections_while_a_backend_leaves(fresh):
     """A task that is to stop answers those it has, and its other neighbours reach it."""
     socks = [connect(fresh.client, ("10.88.0.1", 8080)) for _ in range(8)]

@@ -9,7 +9,7 @@ import os
 import socket
 import struct
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -53,11 +53,10 @@ _DESTINATION_PORT: Final = 3
 #: struct nfgenmsg: family, version, resource.
 _GENERAL: Final = struct.Struct("!BBH")
 
-#: An element of a set of nftables (linux/netfilter/nf_tables.h), and the set where it is sought.
+#: An element of a set of nftables (linux/netfilter/nf_tables.h).
 GET_ELEMENT: Final = 10 << 8 | 13
-_DATAGRAMS: Final = encode_attribute(1, TABLE.encode() + b"\0") + encode_attribute(
-    2, b"datagrams\0"
-)
+
+_FLOW_COUNT: Final = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 
 #: Seconds: the kernel answers at once.
 _SOCKET_TIMEOUT: Final = 10.0
@@ -106,21 +105,23 @@ def conntrack_socket(purpose: str = "connection tracking") -> Iterator[socket.so
         raise ForwardingFailed(purpose, str(exc)) from exc
 
 
-async def udp_destinations(commands: CommandRunner, addresses: Collection[str]) -> set[str]:
-    """To which of these UDP flows were redirected, as rules noted it. Raises ForwardingFailed."""
-    return await trio.to_thread.run_sync(_datagrams, addresses, limiter=commands.limiter)
+async def set_members(commands: CommandRunner, name: str, addresses: Collection[str]) -> set[str]:
+    """The addresses, of these, that a set of our table holds. Raises ForwardingFailed."""
+    if not addresses:
+        return set()
+    return await trio.to_thread.run_sync(_members, name, addresses, limiter=commands.limiter)
 
 
-def _datagrams(addresses: Collection[str]) -> set[str]:
+def _members(name: str, addresses: Collection[str]) -> set[str]:
+    subject = encode_attribute(1, f"{TABLE}\0".encode()) + encode_attribute(2, f"{name}\0".encode())
     with conntrack_socket() as sock:
-        return {address for address in addresses if _is_in_set(sock, address)}
+        return {address for address in addresses if _is_in_set(sock, subject, address)}
 
 
-def _is_in_set(sock: socket.socket, address: str) -> bool:
-    """Whether the rules' set has it: to list that takes the kernel longer, however empty it is."""
+def _is_in_set(sock: socket.socket, subject: bytes, address: str) -> bool:
     key = encode_attribute(1, encode_attribute(1, socket.inet_aton(address)), nested=True)
     elements = encode_attribute(3, encode_attribute(1, key, nested=True), nested=True)
-    _send_request(sock, GET_ELEMENT, _REQUEST, _DATAGRAMS + elements)
+    _send_request(sock, GET_ELEMENT, _REQUEST, subject + elements)
     (answer,) = parse_messages(sock.recv(65_536))
     if answer.kind != _ERROR:
         return True
@@ -130,6 +131,9 @@ def _is_in_set(sock: socket.socket, address: str) -> bool:
 
 def dump_flows(sock: socket.socket, containing: bytes = b"") -> Iterator[dict[int, bytes]]:
     """The attributes of each IPv4 flow whose message has these bytes. Raises OSError."""
+    with suppress(OSError):
+        if int(_FLOW_COUNT.read_bytes()) == 0:  # a dump visits every bucket even then
+            return iter(())
     return (dict(parse_attributes(body)) for body in dump(sock, _GET) if containing in body)
 
 

@@ -5,6 +5,7 @@ By the programs ip, bridge and iptables (one ``-batch`` each), and by files belo
 
 import contextlib
 import json
+import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -415,5 +416,10 @@ def _settings(keys: Iterable[str]) -> dict[str, str]:
     values: dict[str, str] = {}
     for key in keys:
         with contextlib.suppress(OSError):
-            values[key] = (_SYSCTLS / key).read_text().strip()
+            # This is polled, and paths and file objects cost more than the system calls.
+            descriptor = os.open(f"{_SYSCTLS}/{key}", os.O_RDONLY)
+            try:
+                values[key] = os.read(descriptor, 256).decode().strip()
+            finally:
+                os.close(descriptor)
     return values

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import Reachability
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.core.icmp import checksum
@@ -29,11 +30,11 @@ from swarmlet.net.kernel.conntrack import (
     is_established,
     original_tuple,
     reply_source,
-    udp_destinations,
+    set_members,
 )
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.rtnetlink import lookup_route_type
-from swarmlet.net.plan.constants import PROMPT, PUBLISHED, TABLE
+from swarmlet.net.plan.constants import FLOW_TARGETS, PROMPT, PUBLISHED, TABLE, UDP_TARGETS
 from swarmlet.net.plan.planner import (
     ForwardingPlan,
     newly_dead_addresses,
@@ -47,27 +48,40 @@ from swarmlet.net.plan.planner import (
 _DNS = 53
 
 
-async def flush_stale_flows(commands: CommandRunner, new: ForwardingPlan) -> None:
-    """End the flows to what is no backend or not alive, whoever redirected them and when."""
+async def flush_stale_flows(commands: CommandRunner, nft: Nft, new: ForwardingPlan) -> None:
+    """End the flows to what is no backend or not alive, whoever redirected them and when.
+
+    The targets of the other flows are recorded again: a new table has empty sets.
+    """
     paths, live = UdpRoutes(new, lookup_route_type), new.live
+    targets, udp_targets = set[str](), set[str]()
 
     def stale(flow: Flow) -> bool:
-        if flow.protocol == IPPROTO_UDP:
-            return paths.is_stale(flow)
-        return flow.reply_address not in live and paths.overlay(flow.reply_address)
+        is_udp = flow.protocol == IPPROTO_UDP
+        if is_udp and paths.is_stale(flow):
+            return True
+        if flow.reply_address not in live:
+            return not is_udp and paths.overlay(flow.reply_address)
+        if flow.redirected:
+            (udp_targets if is_udp else targets).add(flow.reply_address)
+        return False
 
     await delete_flows(commands, stale)
+    with suppress(ForwardingFailed):  # a set is full; then flows end at the next full comparison
+        await _change_set(nft, "add", FLOW_TARGETS, targets)
+        await _change_set(nft, "add", UDP_TARGETS, udp_targets)
 
 
 async def flush_changed_flows(
     commands: CommandRunner, nft: Nft, *, old: ForwardingPlan, new: ForwardingPlan, bridge_nf: bool
 ) -> None:
     """End the flows that a change gives another way, if there are any: to walk all is not cheap."""
-    removed = removed_backends(old, new)
-    active = await udp_destinations(commands, removed) if removed else removed
+    active = await set_members(commands, UDP_TARGETS, removed_backends(old, new))
+    dead_targets = await set_members(commands, FLOW_TARGETS, newly_dead_addresses(old, new))
+    await _change_set(nft, "delete", FLOW_TARGETS, dead_targets)
     # What was redirected inside a bridge cannot be refused in the name of the address that was
     # asked; by its next packet it is a new flow, which can. Elsewhere rules do without this.
-    dead = newly_dead_addresses(old, new) if bridge_nf else frozenset[str]()
+    dead = dead_targets if bridge_nf else set[str]()
     if not active and not dead and not opens_udp_ports(old, new):
         return
     paths, retained = UdpRoutes(new, lookup_route_type), set[str]()
@@ -82,8 +96,12 @@ async def flush_changed_flows(
 
     await delete_flows(commands, stale)
     # An address that is still a backend of something may get its next flow at this moment.
-    if unused := active - retained - paths.backends:
-        await nft.run(f"delete element ip {TABLE} datagrams {{ {', '.join(unused)} }}")
+    await _change_set(nft, "delete", UDP_TARGETS, active - retained - paths.backends)
+
+
+async def _change_set(nft: Nft, verb: str, name: str, addresses: Collection[str]) -> None:
+    if addresses:
+        await nft.run(f"{verb} element ip {TABLE} {name} {{ {', '.join(addresses)} }}")
 
 
 class UdpRoutes:

@@ -77,6 +77,10 @@ INPUT_CHAIN: Final = "INPUT"
 #: container from other hosts. That is so for networks that an older engine made.
 RAW_CHAIN: Final = "raw PREROUTING"
 
+#: Sets of the addresses to which flows were redirected: flows of UDP, and flows of any protocol.
+UDP_TARGETS: Final = "datagrams"
+FLOW_TARGETS: Final = "targets"
+
 
 def vtep_mac(number: int) -> str:
     """The hardware address of a node's VXLAN devices."""

@@ -16,10 +16,12 @@ from swarmlet.net.plan.constants import (
     ENCRYPTED_DEVICE,
     ENCRYPTED_VNI,
     ENTRY,
+    FLOW_TARGETS,
     LANE_DEVICES,
     PROMPT,
     PUBLISHED,
     REDIRECTED,
+    UDP_TARGETS,
     VNI,
 )
 from swarmlet.net.plan.facts import BridgePort
@@ -395,7 +397,8 @@ def _nat_out(vtep: str, encrypted_vtep: str) -> NftChain:
     return NftChain(
         (
             # Redirected: where to, so that it is known whose flows must end when it leaves.
-            "meta l4proto udp ip daddr @overlay ct status dnat add @datagrams { ip daddr }",
+            f"meta l4proto udp ip daddr @overlay ct status dnat add @{UDP_TARGETS} {{ ip daddr }}",
+            f"ct status dnat ip daddr @overlay add @{FLOW_TARGETS} {{ ip daddr }}",
             # A task that reaches itself.
             "ip saddr . ip daddr @selves masquerade",
             *(_nat_out_encrypted(vtep, encrypted_vtep) if encrypted_vtep else ()),

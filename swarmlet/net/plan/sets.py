@@ -7,7 +7,9 @@ from swarmlet.net.plan.constants import (
     DEVICE,
     ENCRYPTED_DEVICE,
     ENTRY_SHIFT,
+    FLOW_TARGETS,
     LANE_DEVICES,
+    UDP_TARGETS,
     bridge_name,
     vtep_mac,
 )
@@ -53,8 +55,10 @@ def ip_sets(
         "bridges": _set("ifname", names),
         "doors": NftSet("type ifname : verdict", input_verdicts),
         "selves": _set("ipv4_addr . ipv4_addr", hairpins),
-        # Filled by the rules: where UDP flows go. Most backends have none.
-        "datagrams": NftSet("type ipv4_addr; size 65535; flags dynamic", {}),
+        # Rules add the targets of redirected flows. The kernel limits each set to 65,535 elements;
+        # with a stated size it would allocate all buckets at once, and scan them every second.
+        UDP_TARGETS: NftSet("type ipv4_addr; flags dynamic", {}),
+        FLOW_TARGETS: NftSet("type ipv4_addr; flags dynamic", {}),
         "sources": _set("ifname . ipv4_addr", _sources(local)),
         "egress": _set("ipv4_addr", _egress(topology, local)),
     }

@@ -134,7 +134,7 @@ def rig(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "watch_links", deaf)
     monkeypatch.setattr(module, "watch_rules", deaf)
     monkeypatch.setattr(stale_flows, "delete_flows", forget)
-    monkeypatch.setattr(stale_flows, "udp_destinations", datagrams)
+    monkeypatch.setattr(stale_flows, "set_members", datagrams)
     monkeypatch.setattr(rtnetlink, "namespace_ids", numbers)
     forwarder, kernel, nft = Forwarder(tmp_path), FakeKernel(), FakeNft()
     monkeypatch.setattr(forwarder, "_kernel", kernel)
