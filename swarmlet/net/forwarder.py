@@ -24,7 +24,7 @@ from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net import encryption
 from swarmlet.net.encryption import OverlayEncryption
 from swarmlet.net.forwarder_log import ForwardingLogger
-from swarmlet.net.kernel import conntrack, firewall, rtnetlink, stale_flows, traffic
+from swarmlet.net.kernel import conntrack, firewall, iptables, rtnetlink, stale_flows, traffic
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import ConnectionCounts, delete_flows
 from swarmlet.net.kernel.firewall import required_packets
@@ -208,7 +208,7 @@ class Forwarder:
     async def set_port_owners(self, containers: Sequence[Sandbox]) -> None:
         """Take in who is plugged in now. Raises ForwardingFailed."""
         async with self._lock:
-            ports = await self._kernel.ports()
+            ports = (await self._kernel.read_bridges()).ports
             numbers = await rtnetlink.namespace_ids(
                 self._commands, [guest.namespace for guest in containers]
             )
@@ -264,7 +264,8 @@ class Forwarder:
         """Remove the bridge of a network, unless it is used. Raises ForwardingFailed."""
         name = bridge_name(network_id)
         async with self._lock:
-            if all(port.bridge != name for port in (await self._kernel.ports()).values()):
+            ports = (await self._kernel.read_bridges()).ports
+            if all(port.bridge != name for port in ports.values()):
                 await self._kernel.finish(LinkChanges(removals=[f"link del {name}"]))
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -463,16 +464,30 @@ class Forwarder:
         was_in_sync, self._in_sync = self._in_sync, False
         now = trio.current_time()
         to_check = self._resync.due(now, full=not was_in_sync or now >= self._encryption.retry_at)
+        if to_check:
+            self._resync.begin_resync(now, to_check)
+            if to_check != KernelChange.PORTS or not await self._update_ports():
+                await self._check(tables, to_check, in_sync=was_in_sync)
+                return
         facts = self._facts
-        if not to_check and tables is self._plan.tables and facts is self._planned_by:
+        if tables is self._plan.tables and facts is self._planned_by:
             self._in_sync = was_in_sync
             return
-        if not to_check:
-            await self._advance(build_plan(tables, facts, self._plan))
-            self._planned_by = facts
-            return
-        self._resync.begin_resync(now)
-        await self._check(tables, to_check, in_sync=was_in_sync)
+        await self._advance(build_plan(tables, facts, self._plan))
+        self._planned_by = facts
+
+    async def _update_ports(self) -> bool:
+        """Take in ports that came or went. Returns False if more may have changed."""
+        if iptables.has_legacy_tables():  # an engine may add rules for each container
+            return False
+        found = await self._kernel.read_bridges()
+        hairpin = self._plan.links.hairpin.intersection(found.ports)
+        if found.gateways != self._facts.gateways or not hairpin <= found.hairpin:
+            return False
+        self._owners.retain(found.ports)
+        self._set_facts(self._owners.extend_facts(replace(self._facts, ports=found.ports)))
+        self._ports = frozenset(found.ports)
+        return True
 
     async def _advance(self, new: ForwardingPlan) -> None:
         """From the plan that the kernel holds to a new one."""

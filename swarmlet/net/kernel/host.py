@@ -50,6 +50,14 @@ class KernelState(msgspec.Struct, frozen=True):
     indexes: InterfaceIndexes
 
 
+class BridgeState(msgspec.Struct, frozen=True):
+    """The ports of our bridges, those in hairpin mode, and the bridges' hardware addresses."""
+
+    ports: Mapping[str, BridgePort]
+    hairpin: frozenset[str]
+    gateways: frozenset[str]
+
+
 #: How ip says that what it shall change is not there (ESRCH, ENOENT, ENODEV, and its own words).
 _ABSENCE: Final = (
     "No such process",
@@ -92,11 +100,12 @@ class Kernel:
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
 
-    async def ports(self) -> dict[str, BridgePort]:
-        """The ports of our bridges as they are now."""
+    async def read_bridges(self) -> BridgeState:
+        """Read our bridges alone."""
         answer = await self._commands.check_output("ip", "-j", "-d", "link", "show")
         try:
-            return _ports(json.loads(answer))
+            devices = json.loads(answer)
+            return BridgeState(_ports(devices), _hairpin(devices), _gateways(devices))
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
 
@@ -265,6 +274,7 @@ def _parse_state(
     sysctls: dict[str, str],
 ) -> KernelState:
     devices, routes, rules, neighbours, fdb = documents
+    bridges = _bridges(devices)
     own_devices = {d["ifname"]: d for d in devices if d.get("ifname") in OUR_DEVICES}
     return KernelState(
         _facts(tables, devices, chains),
@@ -293,17 +303,12 @@ def _parse_state(
             routes=dict(map(_route, routes)),
             sysctls=_settings(sysctls),
             accept=chains.accept,
-            hairpin=frozenset(
-                d["ifname"]
-                for d in devices
-                if d.get("linkinfo", {}).get("info_slave_data", {}).get("hairpin")
-                and d.get("master", "").startswith(BRIDGE_PREFIX)
-            ),
+            hairpin=_hairpin(devices),
         ),
-        _bridges(devices),
+        bridges,
         InterfaceIndexes(
             frozenset(d["ifindex"] for d in own_devices.values()),
-            frozenset(d["ifindex"] for d in devices if d["ifname"] in _bridges(devices)),
+            frozenset(d["ifindex"] for d in devices if d["ifname"] in bridges),
             bearer["ifindex"] if (bearer := _underlay_device(tables, devices)) else 0,
         ),
     )
@@ -323,7 +328,7 @@ def _documents(answers: bytes) -> list[list[dict[str, Any]]]:
 def _facts(
     tables: ForwardingTables, devices: list[dict[str, Any]], chains: IptablesChains
 ) -> HostNetworkFacts:
-    bearer, bridges = _underlay_device(tables, devices), _bridges(devices)
+    bearer = _underlay_device(tables, devices)
     # Loopback may hold a node's address; that says nothing of where packets go.
     underlay = bearer if bearer and bearer["ifname"] != "lo" else None
     return HostNetworkFacts(
@@ -334,7 +339,7 @@ def _facts(
         accept_chain=chains.accept_chain,
         guarded=chains.guarded,
         ports=_ports(devices),
-        gateways=frozenset(d["address"] for d in devices if d["ifname"] in bridges),
+        gateways=_gateways(devices),
     )
 
 
@@ -357,6 +362,20 @@ def _ports(devices: list[dict[str, Any]]) -> dict[str, BridgePort]:
         for d in devices
         if d.get("master") in bridges
     }
+
+
+def _hairpin(devices: list[dict[str, Any]]) -> frozenset[str]:
+    return frozenset(
+        d["ifname"]
+        for d in devices
+        if d.get("linkinfo", {}).get("info_slave_data", {}).get("hairpin")
+        and d.get("master", "").startswith(BRIDGE_PREFIX)
+    )
+
+
+def _gateways(devices: list[dict[str, Any]]) -> frozenset[str]:
+    bridges = _bridges(devices)
+    return frozenset(d["address"] for d in devices if d["ifname"] in bridges)
 
 
 def _bridges(devices: list[dict[str, Any]]) -> frozenset[str]:

@@ -1,6 +1,7 @@
 """Keeps an accept rule in each iptables chain that would drop swarmlet's traffic."""
 
 import re
+from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -47,6 +48,14 @@ async def read_chains(commands: CommandRunner) -> IptablesChains:
         if output.status == 0:
             rules_by_chain[chain] = output.stdout.decode(errors="replace").splitlines()
     return evaluate_chains(rules_by_chain)
+
+
+def has_legacy_tables() -> bool:
+    """Whether iptables-legacy is in use. The kernel does not announce changes of its tables."""
+    try:
+        return bool(Path("/proc/net/ip_tables_names").read_bytes())
+    except OSError:
+        return False
 
 
 def evaluate_chains(rules_by_chain: dict[str, list[str]]) -> IptablesChains:

@@ -56,6 +56,7 @@ _NETCONF_ALL: Final = -1
 _FRA_PRIORITY: Final = 6
 _IFLA_IFNAME: Final = 3
 _IFLA_MASTER: Final = 10
+_IFF_UP: Final = 1
 
 # linux/filter.h: a word at a place, jumps, the length of what is let through.
 _LOAD: Final = 0x20
@@ -87,6 +88,8 @@ class KernelChange(enum.Flag):
     NONE = 0
     RULES = enum.auto()
     LINKS = enum.auto()
+    #: The part of the links that each container changes: a port, and the carrier of its bridge.
+    PORTS = enum.auto()
 
 
 async def watch_rules(
@@ -120,8 +123,7 @@ async def watch_links(
         _ignore(sock, port)
         while True:
             for datagram in await read_datagrams(sock):
-                if not datagram or reader.read(datagram):
-                    notify(KernelChange.LINKS)
+                notify(reader.read(datagram) if datagram else KernelChange.LINKS)
 
 
 def _subscribe(protocol: int, *groups: int) -> socket.socket:
@@ -212,23 +214,22 @@ class LinkChangeDecoder:
         self._is_own_pid = is_own_pid
         self._indexes = indexes
 
-    def read(self, datagram: bytes) -> bool:
-        """Whether others changed something that concerns us."""
-        return any(
-            self._is_relevant(kind, body)
-            for kind, pid, body in parse_messages(datagram)
-            if not self._is_own_pid(pid)
-        )
+    def read(self, datagram: bytes) -> KernelChange:
+        """What others changed, as far as it concerns us."""
+        changes = KernelChange.NONE
+        for kind, pid, body in parse_messages(datagram):
+            if self._is_own_pid(pid):
+                continue
+            if kind in _RTM_LINK:
+                changes |= _classify_link(body, self._indexes())
+            elif self._is_relevant(kind, body):
+                changes |= KernelChange.LINKS
+        return changes
 
     def _is_relevant(self, kind: int, body: bytes) -> bool:
         indexes, index = self._indexes(), int.from_bytes(body[4:8], sys.byteorder)
         relevant = False
-        if kind in _RTM_LINK:
-            # Of the underlay: what fits through it may be something else now.
-            relevant = index == indexes.underlay or _is_own_link(
-                dict(parse_attributes(body[16:])), indexes
-            )
-        elif kind in _RTM_ROUTE:
+        if kind in _RTM_ROUTE:
             relevant = body[5] == PROTOCOL
         elif kind in _RTM_RULE:
             pref = dict(parse_attributes(body[12:])).get(_FRA_PRIORITY, b"")
@@ -245,11 +246,17 @@ class LinkChangeDecoder:
         return relevant
 
 
-def _is_own_link(attrs: dict[int, bytes], indexes: InterfaceIndexes) -> bool:
-    """Whether a link is a device of ours, a bridge of ours, or a port of one."""
+def _classify_link(body: bytes, indexes: InterfaceIndexes) -> KernelChange:
+    index, flags = struct.unpack_from("=4xII", body)  # struct ifinfomsg
+    if index in indexes.bridges and flags & _IFF_UP:
+        return KernelChange.PORTS
+    attrs = dict(parse_attributes(body[16:]))
     name = _text(attrs.get(_IFLA_IFNAME, b""))
     master = int.from_bytes(attrs.get(_IFLA_MASTER, b""), sys.byteorder)
-    return name in OUR_DEVICES or name.startswith(BRIDGE_PREFIX) or master in indexes.bridges
+    # Of the underlay: what fits through it may be something else now.
+    if index == indexes.underlay or name in OUR_DEVICES or name.startswith(BRIDGE_PREFIX):
+        return KernelChange.LINKS
+    return KernelChange.PORTS if master in indexes.bridges else KernelChange.NONE
 
 
 def _text(value: bytes) -> str:
@@ -259,7 +266,7 @@ def _text(value: bytes) -> str:
 # --- when to resync -----------------------------------------------------------------------------
 # When the host is inspected, and which part of it. Pure; times are seconds of one clock.
 
-#: Seconds between two looks at the whole host, if nothing happens.
+#: Seconds between two looks at the whole host.
 RECONCILE: Final = 60.0
 
 #: Seconds after news of a foreign change before the look: such changes come in bursts (an engine
@@ -280,12 +287,13 @@ class ResyncSchedule:
         self._pending = _ALL
         self._check_at = -math.inf
         self._looked_at = -math.inf
+        self._reconcile_at = -math.inf
         self.resyncs = 0
 
     @property
     def next_resync(self) -> float:
         """When the next look is due, if nothing happens."""
-        return self._check_at if self._pending else self._looked_at + RECONCILE
+        return self._check_at if self._pending else self._reconcile_at
 
     def invalidate_all(self) -> None:
         """Whatever is known may be wrong: look at once."""
@@ -303,12 +311,14 @@ class ResyncSchedule:
 
     def due(self, now: float, *, full: bool) -> KernelChange:
         """What to look at now; with ``full`` everything, whether or not it is time."""
-        if full or now >= self._looked_at + RECONCILE:
+        if full or now >= self._reconcile_at:
             return _ALL
         return self._pending if now >= self._check_at else KernelChange.NONE
 
-    def begin_resync(self, now: float) -> None:
+    def begin_resync(self, now: float, due: KernelChange = _ALL) -> None:
         """A look at what was due begins."""
+        if KernelChange.RULES in due:  # that look includes the links
+            self._reconcile_at = now + RECONCILE
         self._pending = KernelChange.NONE
         self._looked_at, self._check_at = now, math.inf
         self.resyncs += 1

@@ -18,8 +18,8 @@ from swarmlet.model.forwarding import (
 from swarmlet.net import forwarder as module
 from swarmlet.net.encryption import TUNNEL_RETRY
 from swarmlet.net.forwarder import LAST_RETRY, OWNERS_WITHIN, SYSCTL_INTERVAL, Forwarder
-from swarmlet.net.kernel import rtnetlink, stale_flows
-from swarmlet.net.kernel.host import KernelState
+from swarmlet.net.kernel import iptables, rtnetlink, stale_flows
+from swarmlet.net.kernel.host import BridgeState, KernelState
 from swarmlet.net.kernel.monitor import RECONCILE, InterfaceIndexes, KernelChange
 from swarmlet.net.kernel.port_owners import Sandbox
 from swarmlet.net.plan.constants import bridge_name
@@ -44,9 +44,9 @@ class FakeKernel:
         #: Who was given what is its.
         self.seated: list[PortOwner] = []
 
-    async def ports(self) -> Mapping[str, BridgePort]:
+    async def read_bridges(self) -> BridgeState:
         await trio.lowlevel.checkpoint()
-        return self.facts.ports
+        return BridgeState(self.facts.ports, self.links.hairpin, self.facts.gateways)
 
     async def pin_port_owners(self, ports: Mapping[str, BridgePort]) -> None:
         await trio.lowlevel.checkpoint()
@@ -310,6 +310,29 @@ async def test_all_flows_are_walked_only_when_rules_were_in_doubt(
     rig.forwarder._on_foreign_change(news)
     await trio.sleep(2)
     assert rig.walks - before == walks
+
+
+@pytest.mark.parametrize("other", ["nothing", "hairpin", "gateway", "legacy iptables"])
+async def test_a_new_port_alone_needs_no_look_at_the_whole_host(
+    rig, nursery, autojump_clock, monkeypatch, other
+):
+    monkeypatch.setattr(iptables, "has_legacy_tables", lambda: other == "legacy iptables")
+    kernel, ports = rig.kernel, {f"veth{n}": BridgePort("sl-net1", n) for n in (1, 2)}
+    kernel.facts = HostNetworkFacts(bridge_nf=True, ports={"veth1": ports["veth1"]})
+    await nursery.start(rig.forwarder.run)
+    rig.forwarder.set_tables(tables())
+    await rig.forwarder.wait_applied()
+    before = kernel.looks
+    kernel.facts = replace(kernel.facts, ports=ports)
+    if other == "hairpin":
+        kernel.links = replace(kernel.links, hairpin=frozenset())
+    if other == "gateway":
+        kernel.facts = replace(kernel.facts, gateways=frozenset({"02:42:0a:01:00:01"}))
+    rig.forwarder._on_foreign_change(KernelChange.PORTS)
+    await trio.sleep(2)
+    assert rig.forwarder.ports == ports
+    assert kernel.links.hairpin == set(ports)
+    assert kernel.looks - before == (other != "nothing")
 
 
 async def test_a_changed_setting_is_noticed_though_nobody_tells_of_it(rig, nursery, autojump_clock):

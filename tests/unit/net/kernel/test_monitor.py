@@ -124,8 +124,19 @@ def test_foreign_links_are_news(kind, body, concerns):
     """Ours, ports of our bridges, and what we put on them."""
     indexes = InterfaceIndexes(frozenset({7}), frozenset({8}), 5)
     reader = LinkChangeDecoder(lambda asker: asker == OURS, lambda: indexes)
-    assert reader.read(message(kind, body, OTHERS)) is concerns
+    assert bool(reader.read(message(kind, body, OTHERS))) is concerns
     assert not reader.read(message(kind, body, OURS))
+
+
+def test_a_container_changes_ports_only():
+    reader = LinkChangeDecoder(
+        lambda _: False, lambda: InterfaceIndexes(bridges=frozenset({8}), underlay=5)
+    )
+    down = link("sl-red", index=8)
+    up = down[:8] + struct.pack("=I", 1) + down[12:]
+    assert reader.read(message(16, link("veth1", master=8))) == KernelChange.PORTS
+    assert reader.read(message(16, up)) == KernelChange.PORTS
+    assert reader.read(message(16, down)) == KernelChange.LINKS
 
 
 def test_attributes_survive_the_way():

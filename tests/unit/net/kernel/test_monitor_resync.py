@@ -36,6 +36,11 @@ def test_looks_keep_a_distance(doubts):
     assert doubts.next_resync == MIN_RESYNC_INTERVAL
 
 
+def test_partial_looks_do_not_delay_the_full_one(doubts):
+    doubts.begin_resync(RECONCILE / 2, KernelChange.PORTS)
+    assert doubts.due(RECONCILE, full=False) == ALL
+
+
 def test_without_news_all_is_looked_at_once_a_minute(doubts):
     at = RECONCILE - MIN_RESYNC_INTERVAL
     assert doubts.next_resync == at
