@@ -299,6 +299,15 @@ def test_clear_leaves_the_host_as_it_was(empty, engine):
     assert host.order("differences") == ["bridge sl-red (network red) is missing"]
 
 
+def test_the_addresses_of_a_known_port_are_pinned(fresh):
+    fresh.settle()
+    host, mac = fresh.hosts[1].space, "02:42:0a:0a:09:0b"
+    (port,) = fresh.containers["web1"].ports
+    assert f"10.10.9.11 dev sl-red lladdr {mac} STALE" in host.run("ip", "neigh")
+    assert f"{mac} dev {port} master sl-red static" in host.run("bridge", "fdb")
+    assert fresh.hosts[1].order("differences") == []
+
+
 def test_a_bridge_goes_unless_a_container_is_plugged_into_it(empty):
     host = empty.hosts[2]
     empty.network("red", 9)

@@ -1,4 +1,4 @@
-"""Netlink as bytes: messages, attributes, and the routes that the program ``ip`` would send."""
+"""Netlink as bytes: messages, attributes, and frequent requests of ``ip`` and ``bridge``."""
 
 import enum
 import re
@@ -88,6 +88,24 @@ _OLD: Final = _ROUTE.pack(2, 32, 0, 0, 254, PROTOCOL, 255, 0, 0)
 
 _ANY: Final = _ROUTE.pack(2, 32, 0, 0, 0, 0, 0, 0, 0)
 
+# linux/neighbour.h
+_NEW_NEIGHBOUR: Final = 28
+#: struct ndmsg: family, device, state, flags.
+_NEIGHBOUR: Final = struct.Struct("=B3xIHBx")
+_INET: Final = 2
+_BRIDGE: Final = 7
+_STALE: Final = 0x04
+_STATIC: Final = 0x42
+_MASTER: Final = 4
+_LLADDR: Final = 2
+
+# linux/if_link.h
+_NEW_LINK: Final = 16
+#: struct ifinfomsg, with the device alone.
+_LINK: Final = struct.Struct("=4xI8x")
+#: IFLA_LINKINFO, IFLA_INFO_SLAVE_DATA, IFLA_BRPORT_MODE.
+_HAIRPIN: Final = encode_attribute(18, encode_attribute(5, encode_attribute(4, b"\1")))
+
 #: Where a message has the route's type.
 _TYPE: Final = 7
 
@@ -115,7 +133,10 @@ def encode_routes(lines: Sequence[str], index: Callable[[str], int]) -> bytes | 
     for number, line in enumerate(lines):
         match = _LINE.fullmatch(line)
         if match is None:
-            return None
+            if (request := _port_request(line, number, index)) is None:
+                return None
+            requests.append(request)
+            continue
         new, nexthop, old = match.groups()
         if old:
             requests.append(_message(_DELETE_ROUTE, 0, number, _OLD + _address(_DESTINATION, old)))
@@ -134,6 +155,22 @@ def encode_routes(lines: Sequence[str], index: Callable[[str], int]) -> bytes | 
         body = _NEW + _address(_DESTINATION, new) + nexthops[nexthop]
         requests.append(_message(_NEW_ROUTE, _CREATE | _REPLACE, number, body))
     return b"".join(requests)
+
+
+def _port_request(line: str, number: int, index: Callable[[str], int]) -> bytes | None:
+    """The message for a line about the bridge port of a local task."""
+    match line.split():
+        case ["link", "set", port, "type", "bridge_slave", "hairpin", "on"]:
+            return _message(_NEW_LINK, 0, number, _LINK.pack(index(port)) + _HAIRPIN)
+        case ["neigh", "replace", address, "lladdr", mac, "dev", bridge, "nud", "stale"]:
+            body = _NEIGHBOUR.pack(_INET, index(bridge), _STALE, 0)
+            body += _address(_DESTINATION, address)
+        case ["fdb", "replace", mac, "dev", port, "master", "static"]:
+            body = _NEIGHBOUR.pack(_BRIDGE, index(port), _STATIC, _MASTER)
+        case _:
+            return None
+    body += encode_attribute(_LLADDR, bytes.fromhex(mac.replace(":", "")))
+    return _message(_NEW_NEIGHBOUR, _CREATE | _REPLACE, number, body)
 
 
 def encode_route_query(address: str) -> bytes:

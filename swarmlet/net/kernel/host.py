@@ -140,7 +140,7 @@ class Kernel:
     async def apply(self, changes: LinkChanges) -> None:
         """Do what comes before the rules. All of it is tried, whatever of it fails."""
         failures = [
-            *await self._ip(changes.ip),
+            *await self._batch("ip", changes.ip),
             *await self._batch("bridge", changes.bridge),
             *self.write_sysctls(changes.sysctls),
         ]
@@ -150,7 +150,7 @@ class Kernel:
 
     async def finish(self, changes: LinkChanges) -> None:
         """Do what comes after the rules: nothing leads to it any more."""
-        failures = _without_not_found(await self._ip(changes.removals))
+        failures = _without_not_found(await self._batch("ip", changes.removals))
         for change in changes.gone_tunnels:
             await self.wireguard.remove(change.name)
         for chain in changes.no_accept:
@@ -206,14 +206,11 @@ class Kernel:
         _raise(failures)
         self._saved_sysctls_path.unlink(missing_ok=True)
 
-    async def _ip(self, lines: list[str]) -> list[str]:
-        """Mostly they are routes to tasks, which need no program."""
-        failures = await rtnetlink.apply_routes(self._commands, lines) if lines else []
-        return await self._batch("ip", lines) if failures is None else failures
-
     async def _batch(self, program: str, lines: list[str]) -> list[str]:
         if not lines:
             return []
+        if (failures := await rtnetlink.apply_routes(self._commands, lines)) is not None:
+            return failures  # the frequent lines need no program
         # -force: go on after a line that fails; what is right need not wait for what is not.
         argv = (program, "-force", "-batch", "-")
         output = await self._commands.run(*argv, stdin="\n".join(lines) + "\n")

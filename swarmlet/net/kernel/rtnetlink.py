@@ -35,9 +35,9 @@ _REFUSAL: Final = 1024
 
 
 async def apply_routes(commands: CommandRunner, lines: Sequence[str]) -> list[str] | None:
-    """Do what lines for ``ip -batch`` say, each whatever becomes of the others.
+    """Do what lines for ``ip`` or ``bridge`` say, each whatever becomes of the others.
 
-    Returns those that failed, and why; None, and nothing is done, if some are for ``ip`` itself.
+    Returns those that failed, and why; None, and nothing is done, if some need the program.
     """
     return await trio.to_thread.run_sync(_change, commands.port, lines, limiter=commands.limiter)
 
