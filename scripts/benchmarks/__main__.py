@@ -72,7 +72,7 @@ BENCHES = (
     Bench("replicas", beginnings.replicas, 5),
     Bench("wake", sleep.wake, 5),
     Bench("net", net.traffic, 24),
-    Bench("net-services", net.services, 5),
+    Bench("net-services", net.services, 10),
     Bench("net-plan", steady.forwarding, 5, "namespace"),
     Bench("rollback", releases.rollback, 5),
     Bench("container-killed", losses.container_killed, 5),

@@ -95,12 +95,14 @@ def services(lab: Lab, trials: int) -> list[Figure]:
     """Ten replicas on an overlay, to ten containers straight at the engines; removal.
 
     These are on the engines' default bridges, or each in a new network of its engine: that is what
-    an overlay's tasks are in, and the engine itself does more for each of them.
+    an overlay's tasks are in, and the engine itself does more for each of them. The order is
+    reversed in every other trial, and each part begins when the hosts are quiet again.
     """
     leader = lab.settle()
     lab.client(leader).post("/networks/create", {"Name": "bench", "Driver": "overlay"})
-    created, raw, alike, removed = [], [], [], []
-    for _ in range(trials):
+    created, raw, alike, removed = (list[float]() for _ in range(4))
+
+    def overlay() -> None:
         body = _spec(
             lab.name(), {"Image": IMAGE, "Command": ["sleep", "100000"]}, replicas=REPLICAS
         )
@@ -112,8 +114,16 @@ def services(lab: Lab, trials: int) -> list[Figure]:
         began = time.monotonic()
         lab.remove(leader, service)
         removed.append(time.monotonic() - began)
-        raw.append(_by_hand(lab))
-        alike.append(_by_hand(lab, network="bench-plain"))
+
+    parts: list[Callable[[], None]] = [
+        lambda: raw.append(_by_hand(lab)),
+        overlay,
+        lambda: alike.append(_by_hand(lab, network="bench-plain")),
+    ]
+    for trial in range(trials):
+        for part in parts[:: -1 if trial % 2 else 1]:
+            lab.settle()
+            part()
         say(
             f"   overlay {created[-1]:.2f} s, by hand {raw[-1]:.2f} s, "
             f"in networks {alike[-1]:.2f} s, rm {removed[-1]:.2f} s"
@@ -128,7 +138,9 @@ def services(lab: Lab, trials: int) -> list[Figure]:
         Figure(f"{REPLICAS} containers by hand on bridges", "s", tuple(raw)),
         Figure(f"{REPLICAS} containers by hand in new networks", "s", tuple(alike)),
         Figure(f"{REPLICAS} replicas : containers on bridges", "x", ratio(raw), at_most(1.15)),
-        Figure(f"{REPLICAS} replicas : containers in new networks", "x", ratio(alike)),
+        Figure(
+            f"{REPLICAS} replicas : containers in new networks", "x", ratio(alike), at_most(1.1)
+        ),
         Figure(f"service rm of {REPLICAS} replicas", "s", tuple(removed), at_most(2.0)),
     ]
 
