@@ -31,7 +31,7 @@ from swarmlet.net.dns.files import BadNameTable, NameTable, WatchedFile
 from swarmlet.net.dns.server import DnsServer
 from swarmlet.net.dns.upstreams import RESOLV_CONF, Upstreams
 
-#: Seconds between looks at the files, at least. A name is at most as late as this.
+#: Seconds between looks at the files, if the kernel announces no changes.
 LOOK_EVERY: Final = 0.2
 
 #: Seconds between looks while the kernel announces changes, in case the directory is replaced.
@@ -154,8 +154,9 @@ async def _follow(
             table = follower.poll()
             if table is not None:
                 server.set_table(table)
-            await trio.sleep(LOOK_EVERY)
-            if changes is not None:
+            if changes is None:
+                await trio.sleep(LOOK_EVERY)
+            else:
                 with trio.move_on_after(IDLE_LOOK_EVERY):
                     await anext(changes)
     log.info("succeeded-by-another")
@@ -169,7 +170,7 @@ def _directory_changes(directory: Path) -> Iterator[AsyncIterator[int] | None]:
         try:
             descriptor = os.open(directory, os.O_RDONLY)
             stack.callback(os.close, descriptor)
-            events = fcntl.DN_CREATE | fcntl.DN_DELETE | fcntl.DN_MULTISHOT
+            events = fcntl.DN_DELETE | fcntl.DN_MULTISHOT  # a rename deletes the old name
             fcntl.fcntl(descriptor, fcntl.F_NOTIFY, events)
         except OSError:
             yield None

@@ -44,6 +44,10 @@ log = structlog.get_logger(__name__)
 # The names that this node resolves for its tasks, published again whenever they change.
 
 
+#: Seconds for which changes gather after a publication, unless a container waits for them.
+PUBLISH_EVERY: Final = Seconds(0.2)
+
+
 class DnsService(Protocol):
     """What answers the names of services and tasks (:mod:`swarmlet.net.dns.supervisor`)."""
 
@@ -83,6 +87,7 @@ class DnsPublisher:
         self._nameservers: dict[str, tuple[str, ...]] = {}
         self._version = 1  # of what names must show
         self._published = 0  # the version that names are answered by
+        self._awaited = 0  # the newest version that a container waits for
         self._progress = trio.Event()
 
     def mark_dirty(self) -> None:
@@ -104,7 +109,8 @@ class DnsPublisher:
 
     async def wait_published(self) -> None:
         """Return once names are answered by all that was said so far."""
-        target_version = self._version
+        target_version = self._awaited = self._version
+        self._wake()
         while self._published < target_version:
             await self._progress.wait()
 
@@ -124,6 +130,9 @@ class DnsPublisher:
                 failed = True
             self._published = version  # failed or not: a container that starts matters more
             self._wake()
+            with trio.move_on_after(PUBLISH_EVERY):
+                while self._awaited <= version:
+                    await self._progress.wait()
 
     def _wake(self) -> None:
         self._progress.set()
@@ -403,16 +412,22 @@ class NetworkManager:
     # --- what follows a change ------------------------------------------------------------------
 
     async def _follow_disk(self) -> None:
-        retry, saved_version, in_use, last_error = Backoff(self._rng), 0, False, ""
+        retry, saved_version, pending, last_error = Backoff(self._rng), 0, False, ""
+        pruned_for, prune_at = set[str](), -math.inf
         while True:
-            with trio.move_on_after(SWEEP_EVERY if in_use else math.inf):
+            with trio.move_on_after(SWEEP_EVERY if pending else math.inf):
                 while saved_version == self._version:
                     await self._updated.wait()
             version = self._version
             try:
                 if saved_version != version:
                     await self._file.save(self.tables)
-                in_use = await self._bridges.prune(lambda: self.tables.networks)
+                # Most changes concern tasks alone. Their sweep can wait, and serves many.
+                networks, pending = set(self.tables.networks), True
+                if networks != pruned_for or trio.current_time() >= prune_at:
+                    pending = await self._bridges.prune(lambda: self.tables.networks)
+                    pruned_for = networks
+                    prune_at = -math.inf if pending else trio.current_time() + SWEEP_EVERY
             except SwarmletError as exc:
                 if exc.message != last_error:  # an engine may be away for a night
                     log.warning("networks-not-kept", reason=exc.message)

@@ -67,6 +67,8 @@ class PortOwnerResolver:
         self._rng = rng
         self._calls = trio.CapacityLimiter(AT_ONCE)
         self._started: set[str] = set()  # containers, since the last look
+        #: Bridges by the engine's identifiers of networks; "" for networks of others.
+        self._bridges: dict[str, str] = {}
         self._wake = trio.Event()
 
     async def run(self) -> None:
@@ -122,22 +124,31 @@ class PortOwnerResolver:
 
     async def _identify(self, started: set[str], *, search: bool) -> None:
         """Identify the containers that started and, with ``search``, all that are not known."""
-        local_networks = await self._engine.list_local_networks()
-        copies = {str(n["Id"]): bridge_name(n["Labels"][NETWORK_LABEL]) for n in local_networks}
-        containers = started | await self._unidentified_containers(copies) if search else started
+        containers = started | await self._unidentified_containers() if search else started
         with ExitStack() as files:
             namespaces: list[Sandbox] = []
             async with trio.open_nursery() as nursery:
                 for container in containers:
-                    nursery.start_soon(self._open_namespace, container, copies, files, namespaces)
+                    nursery.start_soon(self._open_namespace, container, files, namespaces)
             if namespaces:
                 await self._kernel.set_port_owners(namespaces)
 
-    async def _unidentified_containers(self, copies: Mapping[str, str]) -> set[str]:
+    async def _bridges_of(self, *containers: Json) -> Mapping[str, str]:
+        """The bridges of these containers' networks. The engine is asked only about new ones."""
+        used = {n: "" for container in containers for n in networks.container_endpoints(container)}
+        if not used.keys() <= self._bridges.keys():
+            copies = await self._engine.list_local_networks()
+            self._bridges = used | {
+                str(n["Id"]): bridge_name(n["Labels"][NETWORK_LABEL]) for n in copies
+            }
+        return self._bridges
+
+    async def _unidentified_containers(self) -> set[str]:
         """Containers of which a port is not known, if there is such a port."""
         if not self._unknown():
             return set()
         containers = await self._engine.containers()
+        copies = await self._bridges_of(*containers)
         ports = self._kernel.ports.values()
         identified = {(port.bridge, port.owner.address) for port in ports if port.owner}
         return {
@@ -150,12 +161,13 @@ class PortOwnerResolver:
         }
 
     async def _open_namespace(
-        self, container: str, copies: Mapping[str, str], files: ExitStack, namespaces: list[Sandbox]
+        self, container: str, files: ExitStack, namespaces: list[Sandbox]
     ) -> None:
         """Open a container's network namespace, if it is sure to be its."""
         async with self._calls:
             with suppress(SwarmletError):  # it is asked for again
                 details = await self._engine.inspect(container)
+                copies = await self._bridges_of(details)
                 process = networks.container_pid(details)
                 if not _port_owners(details, copies) or (namespace := _open(process)) is None:
                     return
@@ -193,5 +205,5 @@ def _port_owners(
     return {
         copies[network]: PortOwner(address, mac, mappings)
         for network, (address, mac) in networks.container_endpoints(container).items()
-        if network in copies and is_address(address) and _MAC.fullmatch(mac)
+        if copies.get(network) and is_address(address) and _MAC.fullmatch(mac)
     }
