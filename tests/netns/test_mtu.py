@@ -66,6 +66,8 @@ def lan(request):
             lan.hosts[number].space.run("ip", "link", "set", "eth0", "mtu", str(mtu))
             for name in ports_to(lan, number):
                 lan.switch.ip(f"link set {name} mtu {mtu}")
+            # The switch silently drops a larger frame of the client, unless offloading hides it.
+            lan.client.ip(f"route add 10.88.0.{number} dev eth0 mtu {min(mtu, 1500)} advmss 1460")
         lan.network("red", 9)
         lan.service(
             "web", Attachment("red", "10.10.9.200"), ports=(PublishedPort("tcp", 8080, PORT),)
