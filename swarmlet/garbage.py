@@ -12,7 +12,7 @@ import operator
 import sys
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
-from itertools import chain, compress, repeat
+from itertools import chain, compress, count, cycle, repeat
 from typing import Final
 
 import trio
@@ -34,7 +34,7 @@ _NEVER: Final = (1 << 31) - 1
 
 #: A further reference to these does harm. A tuple that another thread is filling can no longer grow
 #: (CPython's bpo-15108), and a view locks the size of its buffer.
-_MAY_HOLD: Final[dict[type, bool]] = {tuple: False, memoryview: False}
+_NEVER_HELD: Final = frozenset[type]({tuple, memoryview})
 
 
 def configure() -> None:
@@ -77,15 +77,18 @@ def _steps(roots: list[object]) -> Generator[None, None, None]:
 
 
 def _tracked_objects() -> list[object]:
-    """The objects of all generations that may be held."""
-    found: list[object] = []
-    held: list[object] = []
+    """The objects of all generations, with None in place of those that are never held.
+
+    This step cannot be divided, so it makes no copy of the list.
+    """
+    result: list[list[object]] = []
+    types = map(type, chain.from_iterable(result))
+    positions = compress(count(), map(_NEVER_HELD.__contains__, types))
     _call_atomically(
-        partial(found.extend, chain.from_iterable(map(gc.get_objects, [None]))),
-        partial(held.extend, compress(found, map(_MAY_HOLD.get, map(type, found), repeat(1)))),
-        found.clear,
+        partial(result.extend, map(gc.get_objects, [None])),
+        partial(list, map(operator.setitem, cycle(result), positions, repeat(None))),
     )
-    return held
+    return result[0]
 
 
 def _take_reachable(stack: list[object], unreached: dict[int, object]) -> Iterator[object]:
