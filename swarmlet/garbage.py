@@ -1,8 +1,8 @@
 """Collects old reference cycles in time slices.
 
 Python's full collection cannot be divided, and with a thousand sessions it stops the daemon for
-tenths of a second. So the daemon looks for objects that no task or module reaches, and moves them
-to the youngest generation, a few at a time. Python's collector then decides whether they are
+tenths of a second. So a large daemon looks for objects that no task or module reaches, and moves
+them to the youngest generation, a few at a time. Python's collector then decides whether they are
 garbage: a wrong guess costs time, but frees nothing that is in use.
 """
 
@@ -26,6 +26,12 @@ YOUNG_THRESHOLD: Final = 2_000
 #: Old cycles are collected at most every so many seconds, if the heap has grown by this factor.
 CHECK_INTERVAL: Final = 600.0
 GROWTH: Final = 1.25
+
+#: Blocks of a heap whose full collection takes some 30 ms. Smaller heaps need no slices.
+LARGE_HEAP: Final = 400_000
+
+#: Slices rely on details of CPython with its global lock, and were tried on 3.11 to 3.13.
+CAN_SLICE: Final = sys.version_info < (3, 14) and "t" not in sys.abiflags
 
 #: Objects in one step, unless more of them refer to each other.
 _BATCH: Final = 1_000
@@ -55,6 +61,9 @@ async def run() -> None:
 
 async def collect() -> None:
     """Free the cycles of all generations."""
+    if not CAN_SLICE or sys.getallocatedblocks() < LARGE_HEAP:
+        gc.collect()
+        return
     await Pacer().collect(_steps([trio.lowlevel.current_root_task(), *sys.modules.values()]))
 
 

@@ -1,28 +1,36 @@
-"""Old cycles are freed without a full collection."""
+"""Old cycles are freed, and nothing else is."""
 
 import gc
 import sys
 import weakref
 
+import pytest
 import trio
 from swarmlet import garbage
 
 
-class Link:
-    def __init__(self, other=None):
-        self.cycle = ({"back": self}, other)
+@pytest.mark.parametrize("large", [False, True])
+async def test_old_cycles_are_freed_and_in_batches_if_the_heap_is_large(
+    large, nursery, monkeypatch
+):
+    class Link:
+        def __init__(self, other=None):
+            self.cycle = ({"back": self}, other)
 
-
-async def test_old_cycles_go_in_small_batches_and_live_ones_are_not_collected(monkeypatch):
     sizes, collect_batch = [], garbage._collect_batch
+
+    async def hold(_links):
+        await trio.sleep_forever()
 
     def counting(batch):
         sizes.append(sum(type(item) is Link for item in batch))
         collect_batch(batch)
 
+    monkeypatch.setattr(garbage, "LARGE_HEAP", 0 if large else sys.maxsize)
     monkeypatch.setattr(garbage, "_BATCH", 30)
     monkeypatch.setattr(garbage, "_collect_batch", counting)
     live = [Link() for _ in range(100)]
+    nursery.start_soon(hold, live)
     dead = [Link(live)]
     dead += [Link(dead[0]) for _ in range(99)]
     alive = weakref.WeakSet(live + dead)
@@ -30,11 +38,10 @@ async def test_old_cycles_go_in_small_batches_and_live_ones_are_not_collected(mo
     dead.clear()
     gc.collect(1)
     assert len(alive) == 200
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(garbage.collect)
+    await garbage.collect()
     assert set(alive) == {link.cycle[0]["back"] for link in live}
-    assert sum(sizes) == 100
-    assert max(sizes) < 30
+    assert sum(sizes) == (100 if large and garbage.CAN_SLICE else 0)
+    assert max(sizes, default=0) < 30
 
 
 def test_a_collection_holds_no_tuple_and_no_view_that_is_in_use():
