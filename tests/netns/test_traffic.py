@@ -34,6 +34,7 @@ def counters(lan):
 
 
 def test_each_connection_is_counted_once_whichever_way_it_takes(fresh):
+    assert not fresh.hosts[2].order("counters")
     ways = prepare(fresh, metered=True)
     for way in ways:
         tcp(*way)

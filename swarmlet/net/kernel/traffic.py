@@ -35,7 +35,10 @@ async def read_counters(commands: CommandRunner) -> dict[str, PacketCounts]:
 
 def _read_counters() -> dict[str, PacketCounts]:
     with conntrack_socket() as sock:
-        sets = [dict(_packets(sock, name)) for name in PacketCounts._fields]
+        try:
+            sets = [dict(_packets(sock, name)) for name in PacketCounts._fields]
+        except FileNotFoundError:  # the sets go with the last metered task
+            return {}
     return {address: PacketCounts(*(s.get(address, 0) for s in sets)) for address in sets[0]}
 
 
