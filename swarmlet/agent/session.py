@@ -67,6 +67,9 @@ MAX_SPREAD: Final = 0.8
 GATHER_PER_NODE: Final = 0.001
 MAX_GATHER: Final = 0.5
 
+#: Seconds that such a report waits at least: most containers are created by then.
+MIN_GATHER: Final = 0.1
+
 #: No decision of the leader waits for one of these states.
 _TRANSIENT: Final = frozenset({TaskState.ACCEPTED, TaskState.PREPARING, TaskState.STARTING})
 
@@ -537,7 +540,8 @@ class AgentSession:
             self._beat_timer.deadline = min(self._beat_timer.deadline, soon)
         self._period = settings.heartbeat
         self._role, self._cluster_size = settings.role, settings.cluster_size
-        self._reporter.delay = min(GATHER_PER_NODE * settings.cluster_size, MAX_GATHER)
+        delay = GATHER_PER_NODE * settings.cluster_size
+        self._reporter.delay = min(max(delay, MIN_GATHER), MAX_GATHER)
         self._node.on_settings(settings)
 
     async def _confirm(self, channel: Channel[ManagerMessage], seq: int) -> None:
