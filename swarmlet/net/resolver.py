@@ -37,6 +37,9 @@ LOOK_EVERY: Final = 0.2
 #: Seconds between looks while the kernel announces changes, in case the directory is replaced.
 IDLE_LOOK_EVERY: Final = 5.0
 
+#: Seconds in which queries are answered before the next table is read.
+MIN_LOOK_INTERVAL: Final = 0.1
+
 #: Without a table there is nothing to do. It is written before this process is started.
 TABLE_WITHIN: Final = 10.0
 
@@ -157,6 +160,7 @@ async def _follow(
             if changes is None:
                 await trio.sleep(LOOK_EVERY)
             else:
+                await trio.sleep(MIN_LOOK_INTERVAL)
                 with trio.move_on_after(IDLE_LOOK_EVERY):
                     await anext(changes)
     log.info("succeeded-by-another")
