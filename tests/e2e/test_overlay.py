@@ -126,7 +126,7 @@ class Visitor(Crowd):
         self._threads = [threading.Thread(target=self._visit, args=(p,)) for p in places]
 
     def _visit(self, place: tuple[str, int]) -> None:
-        while not self._stop.wait(0.01 * len(self._places)):
+        while not self._stop.wait(0.01):
             try:
                 self.answered[who(*place)[1]] += 1
             except (OSError, http.client.HTTPException, ValueError) as exc:
