@@ -112,7 +112,9 @@ def swept(cluster: Cluster) -> bool:
         assert bridges == known, f"{host} has bridges {bridges}, its engine {known}"
         for program in PROGRAMS:
             pids = cluster.processes(host, program)
-            assert len(pids) == 1, f"{host}: {program} runs as {pids}"
+            # A resolver starts with the first network beside ingress.
+            least = 0 if program.endswith("resolver") and len(networks) == 1 else 1
+            assert least <= len(pids) <= 1, f"{host}: {program} runs as {pids}"
     return True
 
 
