@@ -70,15 +70,15 @@ class RaftPeer(int, Node):  # type: ignore[misc]  # the library has no types
     Sets of numbers iterate in the same order in every process, and look up without a Python call.
     """
 
-    id: str = ""
+    id: str = ""  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def __new__(cls, name: str) -> Self:
         """Return the member of that name."""
-        peer = int.__new__(cls, int.from_bytes(name.encode()))
-        object.__setattr__(peer, "id", name)
-        return peer
+        return int.__new__(cls, int.from_bytes(name.encode()))
 
-    __init__ = object.__init__
+    def __init__(self, name: str) -> None:
+        object.__setattr__(self, "id", name)
+
     __repr__ = Node.__str__
 
 
