@@ -8,7 +8,6 @@ this stream takes one turn. It needs TLS 1.3, where sending never has to read.
 import socket
 import ssl
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final, TypeVar
 
 import trio
@@ -101,7 +100,7 @@ class TlsStream(trio.abc.Stream):
             await trio.lowlevel.checkpoint()
         else:
             await trio.lowlevel.wait_readable(self._socket)
-            await self._retry(self._peek)
+            self._peek()
         return await self._retry(self._socket.recv, min(max_bytes or _RECORD, _RECORD))
 
     def receive_nowait(self) -> bytes | None:
@@ -154,8 +153,13 @@ class TlsStream(trio.abc.Stream):
 
     def _peek(self) -> None:
         """Raise the error of the connection, if any: ``ssl`` may report a timeout as its end."""
-        with suppress(BlockingIOError):
+        self._check_open()
+        try:
             socket.socket.recv(self._socket, 1, socket.MSG_PEEK)
+        except BlockingIOError:
+            pass
+        except OSError as exc:
+            raise trio.BrokenResourceError from exc
 
     def _check_open(self) -> None:
         if self._is_detached or self._socket.fileno() < 0:

@@ -92,7 +92,10 @@ class PeerMonitor:
                 pause = Seconds(min(2 * pause, IDLE_ROUND))
                 if is_disconnected:
                     self._on_change(silent)
-            await trio.sleep_until(next_tick(trio.current_time(), ROUND))
+            # Nothing is due before the next round, or before the node can count as alone.
+            now = trio.current_time()
+            due = min(next_round, now + ALONE_AFTER - self._disconnected_for()) - ROUND
+            await trio.sleep_until(next_tick(now if is_disconnected else max(now, due), ROUND))
 
 
 # --- probes -------------------------------------------------------------------------------------
