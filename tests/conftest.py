@@ -31,11 +31,15 @@ gc.set_threshold(20_000)
 
 #: Modules that take long. They start first, so that all processes end at about the same time.
 LONGEST = (
+    "tests/docker/test_api_with_docker_cli.py",
+    "tests/docker/test_worker.py",
     "tests/e2e/test_chaos.py",
     "tests/e2e/test_failures.py",
     "tests/e2e/test_leave.py",
     "tests/e2e/test_membership.py",
+    "tests/e2e/test_volumes.py",
     "tests/netns/test_change.py",
+    "tests/netns/test_changes_add_up.py",
     "tests/netns/test_encrypted.py",
     "tests/unit/net/test_resolver.py",
     "tests/unit/tui/test_terminal.py",
