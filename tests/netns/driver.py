@@ -22,7 +22,7 @@ from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.clock import SECOND, Nanos, Seconds, wall_clock
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net.forwarder import Forwarder
-from swarmlet.net.kernel import monitor, nft
+from swarmlet.net.kernel import nft
 from swarmlet.net.kernel.port_owners import Sandbox
 from swarmlet.net.plan.facts import PortOwner
 from swarmlet.obs import log
@@ -103,8 +103,6 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
             return await forwarder.counters()
         case {"held": _}:
             return await next_held(forwarder)
-        case {"resync_interval": seconds}:
-            monitor.MIN_RESYNC_INTERVAL = seconds
         case {"statistics": _}:
             return forwarder.statistics()
         case {"clear": _}:

@@ -204,7 +204,6 @@ def test_what_others_break_is_repaired_and_named(fresh):
     """Each kind of harm, one after the other, and then the tasks reach each other again."""
     host = fresh.hosts[1]
     asker = fresh.containers["web1"].space
-    host.order("resync_interval", 0)
     for command, name in HARM.items():
         seen = len(host.log())
         host.space.run(*command.split())

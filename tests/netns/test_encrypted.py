@@ -152,7 +152,6 @@ def test_whatever_is_broken_nothing_leaves_plainly(lan, wire):
     """Not even for a moment, in the midst of traffic; and it is repaired."""
     host = lan.hosts[2]
     asker = lan.containers["secret2"].space
-    host.order("resync_interval", 0)
     stop = threading.Event()
 
     def talk() -> None:
