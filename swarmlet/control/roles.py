@@ -64,6 +64,14 @@ def demotion_refusal(view: StoreView, node_id: str, reachable: AbstractSet[str])
     return None
 
 
+def awaits_promotion(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> bool:
+    """Whether this manager may not be demoted now, while another node is becoming a manager."""
+    return demotion_refusal(view, node_id, reachable) is not None and any(
+        node.spec.role is Role.MANAGER and node.role is Role.WORKER and node.id in reachable
+        for node in view.nodes()
+    )
+
+
 def check_demotion(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> None:
     """Raise FailedPrecondition, in Docker's words, if the cluster cannot lose this manager."""
     if reason := demotion_refusal(view, node_id, reachable):

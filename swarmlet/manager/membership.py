@@ -81,6 +81,9 @@ JOIN_EXPIRY: Final = 600.0
 #: Seconds between two tries to bring Raft's members in line with the nodes' roles.
 RECONCILE_RETRY: Final = 1.0
 
+#: Seconds for which a request waits for a promotion or demotion that it depends on.
+ROLE_CHANGE_TIMEOUT: Final = 10.0
+
 
 #: Whether the daemon of a node (identifier) answers at an address.
 NodeProbe = Callable[[str, str], Awaitable[bool]]
@@ -354,10 +357,20 @@ class MembershipServer:
     async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
         """Replace a node's whole spec. Raises NotFound, FailedPrecondition or OutOfSequence."""
         await self._proposer.barrier()
-        node = self._node(node_id)
-        if spec.role is Role.WORKER and node.spec.role is Role.MANAGER:
+        if spec.role is Role.WORKER and self._node(node_id).spec.role is Role.MANAGER:
+            await self._wait_while(
+                lambda: roles.awaits_promotion(self._replica.view, node_id, self.reachable())
+            )
             self._refuse_loss(node_id)
+        node = self._node(node_id)
         await self._proposer.propose(PutNode(node=replace(node, spec=spec), expect=expect))
+
+    async def _wait_while(self, changing: Callable[[], object]) -> None:
+        """Roles change in the background, and the next line of a script does not wait for that."""
+        with trio.move_on_after(ROLE_CHANGE_TIMEOUT), self._replica.watch() as watch:
+            while changing():
+                watch.take()
+                await watch.wait()
 
     def _refuse_loss(self, node_id: str) -> None:
         roles.check_demotion(self._replica.view, node_id, self.reachable())
@@ -395,6 +408,7 @@ class MembershipServer:
     async def remove_node(self, node_id: str, *, force: bool) -> None:
         """Forget a node. Raises NotFound or FailedPrecondition (Docker's words)."""
         await self._proposer.barrier()
+        await self._wait_while(lambda: self._demoted_ids([node_id]))
         node = self._node(node_id)
         roles.check_removal(node, force=force)
         await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))

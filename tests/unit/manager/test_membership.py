@@ -30,7 +30,7 @@ from swarmlet.rpc.calls import (
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca, ca_rotation, tokens
 from swarmlet.state import allocator
-from swarmlet.state.commands import FORMAT, PutCluster
+from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster
 
 from tests.unit.manager.rig import NOW, Rig
 
@@ -172,6 +172,48 @@ async def test_manager_and_ready_node_cannot_be_removed(rig):
     assert "--force" in caught.value.advice
     await rig.members.remove_node("w1", force=True)
     assert rig.replica.view.node("w1") is None
+
+
+async def _set_role(rig, node_id, role):
+    node = rig.the_node(node_id)
+    await rig.members.update_node(node_id, node.version, replace(node.spec, role=role))
+
+
+async def _set_ready(rig, node_id):
+    status = replace(rig.the_node(node_id).status, state=NodeState.READY)
+    await rig.proposer.propose(ChangeNodes(changes=(NodeChange(id=node_id, status=status),)))
+
+
+async def test_removal_waits_for_the_demotion_before_it(rig, nursery, autojump_clock):
+    await _set_ready(rig, "m1")
+    await rig.node("m2", role=Role.MANAGER)
+    await _set_role(rig, "m2", Role.WORKER)
+    with pytest.raises(FailedPrecondition, match="is a member of the raft"):
+        await rig.members.remove_node("m2", force=True)
+
+    async def reconcile_late():
+        await trio.sleep(3)
+        await rig.members.reconcile()
+
+    nursery.start_soon(reconcile_late)
+    await rig.members.remove_node("m2", force=True)
+    assert rig.replica.view.node("m2") is None
+
+
+async def test_demotion_waits_for_the_promotion_before_it(rig, nursery, autojump_clock):
+    await rig.node("w1")
+    await _set_ready(rig, "w1")
+    await _set_role(rig, "w1", Role.MANAGER)
+    with pytest.raises(FailedPrecondition, match="the last manager"):
+        await _set_role(rig, "m1", Role.WORKER)
+
+    async def promote_late():
+        await trio.sleep(3)
+        await rig.proposer.propose(ChangeNodes(changes=(NodeChange(id="w1", role=Role.MANAGER),)))
+
+    nursery.start_soon(promote_late)
+    await _set_role(rig, "m1", Role.WORKER)
+    assert rig.the_node("m1").spec.role is Role.WORKER
 
 
 @pytest.mark.parametrize(
