@@ -6,13 +6,14 @@ the test ends. Names carry those of the run and of its process, so that several 
 
 import itertools
 import os
+import sys
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Protocol
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.playground import machine
+from swarmlet.playground import machine, provision
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed
@@ -28,6 +29,9 @@ ENGINE_VARIABLE = "SWARMLET_TEST_ENGINE"
 #: Compiling Docker's seccomp filter is 40 % of the cost of an exec or a health check. Playgrounds
 #: with engine options of their own keep the filter, and so do the engines of tests/docker.
 NO_SECCOMP = (f"--seccomp-profile={Path(__file__).with_name('no_seccomp.json')}",)
+
+#: Replaces the daemon when SWARMLET_TEST_LAG is set.
+LAGGING_DAEMON = (sys.executable, "-m", "tests.e2e.lagging_daemon", "daemon")
 
 
 class MakePlayground(Protocol):
@@ -72,6 +76,8 @@ def _maker(stack: ExitStack) -> MakePlayground:
     ) -> Playground:
         wish = wish or PlaygroundOptions()
         wish = replace(wish, engine_args=wish.engine_args or NO_SECCOMP)
+        if wish.daemon == provision.DAEMON and os.environ.get("SWARMLET_TEST_LAG"):
+            wish = replace(wish, daemon=LAGGING_DAEMON)
         return stack.enter_context(
             Playground.up(unique_name(), managers=managers, workers=workers, options=wish)
         )
