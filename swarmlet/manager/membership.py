@@ -84,6 +84,9 @@ RECONCILE_RETRY: Final = 1.0
 #: Seconds for which a request waits for a promotion or demotion that it depends on.
 ROLE_CHANGE_TIMEOUT: Final = 10.0
 
+#: Seconds for which a removal waits for the leader to record that the node has just left.
+GOODBYE_TIMEOUT: Final = 2.0
+
 
 #: Whether the daemon of a node (identifier) answers at an address.
 NodeProbe = Callable[[str, str], Awaitable[bool]]
@@ -409,6 +412,9 @@ class MembershipServer:
         """Forget a node. Raises NotFound or FailedPrecondition (Docker's words)."""
         await self._proposer.barrier()
         await self._wait_while(lambda: self._demoted_ids([node_id]))
+        if not force and self._node(node_id).role is Role.WORKER:
+            with trio.move_on_after(GOODBYE_TIMEOUT):
+                await self._wait_while(lambda: self._node(node_id).status.state is NodeState.READY)
         node = self._node(node_id)
         roles.check_removal(node, force=force)
         await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))

@@ -158,7 +158,7 @@ async def test_refused_demotion_leaves_the_rest_of_the_spec(rig):
         await rig.members.update_node("gone", 1, spec)
 
 
-async def test_manager_and_ready_node_cannot_be_removed(rig):
+async def test_manager_and_ready_node_cannot_be_removed(rig, autojump_clock):
     """Docker's words again, for both refusals; force overrides the second only."""
     with pytest.raises(FailedPrecondition, match="is a member of the raft"):
         await rig.members.remove_node("m1", force=True)
@@ -198,6 +198,20 @@ async def test_removal_waits_for_the_demotion_before_it(rig, nursery, autojump_c
     nursery.start_soon(reconcile_late)
     await rig.members.remove_node("m2", force=True)
     assert rig.replica.view.node("m2") is None
+
+
+async def test_removal_waits_for_the_goodbye_before_it(rig, nursery, autojump_clock):
+    await rig.node("w1")
+    await _set_ready(rig, "w1")
+
+    async def record_late():
+        await trio.sleep(1)
+        status = replace(rig.the_node("w1").status, state=NodeState.DOWN)
+        await rig.proposer.propose(ChangeNodes(changes=(NodeChange(id="w1", status=status),)))
+
+    nursery.start_soon(record_late)
+    await rig.members.remove_node("w1", force=False)
+    assert rig.replica.view.node("w1") is None
 
 
 async def test_demotion_waits_for_the_promotion_before_it(rig, nursery, autojump_clock):
