@@ -53,7 +53,7 @@ _STOP_MARGIN: Final = 5.0
 _MAX_STOP_WAIT: Final = 60.0
 
 #: Seconds that the news of a container's removal may take.
-_REPORT_MARGIN: Final = 1.0
+_REPORT_MARGIN: Final = 3.0
 
 
 #: The API version that shows how many addresses of a network are in use.

@@ -5,6 +5,7 @@ from urllib.parse import parse_qs, quote, urlsplit
 
 import msgspec
 import pytest
+import trio
 from swarmlet.api.backend import LocalState
 from swarmlet.api.core import messages
 from swarmlet.api.server import Api
@@ -19,7 +20,7 @@ from swarmlet.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
-from swarmlet.state.commands import PutService
+from swarmlet.state.commands import DetachContainers, PutService
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit
@@ -400,6 +401,20 @@ async def test_a_network_shows_its_containers_and_is_not_removed_under_them(
     assert "network front is in use by container box on node n1" in refused.message
     used = quote('{"dangling":["true"]}')
     assert "front" not in [n["Name"] for n in await get(api, f"/networks?filters={used}")]
+
+
+async def test_a_network_is_removed_when_a_busy_node_reports_late(
+    api, backend, front, nursery, autojump_clock
+):
+    await create(api)
+    [box] = attached(backend)
+
+    async def report_late():
+        await trio.sleep(2)
+        backend.apply(DetachContainers(node_id=box.node_id, ids=(box.id,)))
+
+    nursery.start_soon(report_late)
+    assert (await ask(api, "DELETE", "/networks/front")).status == 204
 
 
 def publishes(backend: FakeBackend, port: int) -> None:
