@@ -401,7 +401,7 @@ class RoleManager:
     async def _is_reachable(self, addr: str) -> bool:
         """Whether another manager reaches this one at an address; True if none can say."""
         results = list[bool]()
-        request = CheckRequest(peers=(Peer(self._notes.node_id, addr),))
+        request = CheckRequest(peers=(Peer(self._notes.node_id, addr),), quick=True)
 
         async def ask(other: Peer) -> None:
             with suppress(SwarmletError):

@@ -12,7 +12,7 @@ from swarmlet.errors import NotAllowed
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck, clock_offset
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.kernel.ping import PingResults, ping_peers
+from swarmlet.net.kernel.ping import TRIES, PingResults, ping_peers
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.rpc.calls import (
     CheckRequest,
@@ -27,6 +27,10 @@ from swarmlet.rpc.listener import RemoteNode
 
 #: Control ports that are tried at the same time.
 AT_ONCE: Final = 32
+
+#: Pings to a node that does not answer, if all are pinged at once. Busy nodes begin seconds apart:
+#: the other may still repair itself, and only pings that overlap show which direction is blocked.
+PING_TRIES: Final = 10
 
 
 class CheckableNetworks(Protocol):
@@ -83,7 +87,8 @@ class NetworkChecker:
             raise NotAllowed(f"node {caller.node_id} is not a manager")
         match request:
             case CheckRequest():
-                return CheckResponse(check=await self.check_local(request.peers, fix=request.fix))
+                check = await self.check_local(request.peers, fix=request.fix, quick=request.quick)
+                return CheckResponse(check=check)
             case ConnectionsRequest():
                 return ConnectionsResponse(tasks=await self._networking.connections(request.tasks))
             case _:
@@ -97,7 +102,9 @@ class NetworkChecker:
             node.id, node.addr, ConnectionsRequest(tasks=tuple(tasks))
         )
 
-    async def check_local(self, peers: Sequence[Peer], *, fix: bool) -> NodeCheck:
+    async def check_local(
+        self, peers: Sequence[Peer], *, fix: bool, quick: bool = False
+    ) -> NodeCheck:
         """Look at this node, then at its way to others; an address "" is not tried."""
         started_at = self._now()
         check = await self._networking.check(fix=fix)
@@ -105,12 +112,14 @@ class NetworkChecker:
         overlay = PingResults({}, {})
         encrypted = PingResults({}, {})
         control: dict[str, Connectivity] = {}
+        ping = partial(self._ping, tries=TRIES if quick or len(peers) > AT_ONCE else PING_TRIES)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._ping, _overlay(tables, peers), check.mtu, overlay)
+            nursery.start_soon(ping, _overlay(tables, peers), check.mtu, overlay)
             if check.encrypted_mtu:
-                ping = partial(self._ping, device=ENCRYPTED_DEVICE)
                 addresses = _encrypted_addresses(tables, peers)
-                nursery.start_soon(ping, addresses, check.encrypted_mtu, encrypted)
+                nursery.start_soon(
+                    ping, addresses, check.encrypted_mtu, encrypted, ENCRYPTED_DEVICE
+                )
             limit = trio.CapacityLimiter(AT_ONCE)
             for peer in filter(lambda peer: peer.addr, peers):
                 nursery.start_soon(self._probe, peer, limit, control)
@@ -142,9 +151,17 @@ class NetworkChecker:
         return replace(check, offset=offset)
 
     async def _ping(
-        self, addresses: Mapping[str, str], mtu: int, results: PingResults, device: str = DEVICE
+        self,
+        addresses: Mapping[str, str],
+        mtu: int,
+        results: PingResults,
+        device: str = DEVICE,
+        *,
+        tries: int,
     ) -> None:
-        replies = await ping_peers(list(addresses.values()), mtu=mtu, rng=self._rng, device=device)
+        replies = await ping_peers(
+            list(addresses.values()), mtu=mtu, rng=self._rng, device=device, tries=tries
+        )
         for ident, address in addresses.items():
             results.round_trip[ident] = replies.round_trip[address]
             results.inbound[ident] = replies.inbound[address]

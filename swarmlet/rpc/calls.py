@@ -243,6 +243,8 @@ class CheckRequest(RpcBody, frozen=True, kw_only=True, tag="AskCheck"):
 
     peers: tuple[Peer, ...] = ()
     fix: bool = False
+    #: The caller needs only the control ports, so unanswered pings end soon.
+    quick: bool = False
 
 
 class CheckResponse(RpcBody, frozen=True, kw_only=True, tag="Checked"):

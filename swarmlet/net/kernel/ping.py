@@ -37,7 +37,7 @@ class PingResults(NamedTuple):
 
 
 async def ping_peers(
-    addresses: Sequence[str], *, mtu: int, rng: Rng, device: str = DEVICE
+    addresses: Sequence[str], *, mtu: int, rng: Rng, device: str = DEVICE, tries: int = TRIES
 ) -> PingResults:
     """How packets of ``mtu`` bytes, unfragmented, and small ones pass to each address and back."""
     try:
@@ -52,14 +52,15 @@ async def ping_peers(
             unreachable = dict.fromkeys(addresses, Connectivity.NONE)
             return PingResults(unreachable, unreachable)
         sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
-        pinger = _Pinger(sock, mtu=mtu, ident=rng.getrandbits(16))
+        pinger = _Pinger(sock, mtu=mtu, ident=rng.getrandbits(16), tries=tries)
         return await pinger.ping_all(addresses)
 
 
 class _Pinger:
     """One socket for all; an answer is told by its number, which is that of the address."""
 
-    def __init__(self, sock: trio.socket.SocketType, *, mtu: int, ident: int) -> None:
+    def __init__(self, sock: trio.socket.SocketType, *, mtu: int, ident: int, tries: int) -> None:
+        self._tries = tries
         self._socket = sock
         self._mtu = mtu
         self._ident = ident
@@ -83,7 +84,7 @@ class _Pinger:
 
     async def _ping(self, address: str, number: int) -> None:
         try:
-            for _ in range(TRIES):
+            for _ in range(self._tries):
                 await self._send(address, number, SMALL)
                 await self._send(address, number, self._mtu)
                 with trio.move_on_after(ANSWER_WITHIN):

@@ -19,7 +19,7 @@ from swarmlet.model.forwarding import (
 )
 from swarmlet.model.specs import Role
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.kernel.ping import PingResults
+from swarmlet.net.kernel.ping import ANSWER_WITHIN, PingResults
 from swarmlet.node import network_probe
 from swarmlet.node.network_probe import NetworkChecker, known_peers
 from swarmlet.node.state_dir import StateDir
@@ -112,7 +112,7 @@ def pinged(monkeypatch):
     pinged: list[str] = []
 
     async def passages(
-        addresses: Sequence[str], *, mtu: int, rng: Random, device: str
+        addresses: Sequence[str], *, mtu: int, rng: Random, device: str, tries: int
     ) -> PingResults:
         await trio.lowlevel.checkpoint()
         assert (device, mtu) in {("swl0", 1450), ("swl1", 1370)}
@@ -136,6 +136,19 @@ def clock(*seconds: int) -> Callable[[], Instant]:
 
 def an_examiner(others: Others, *seconds: int) -> NetworkChecker:
     return NetworkChecker(Networks(), others, now=clock(*seconds), rng=Random(1))
+
+
+@pytest.mark.parametrize(("quick", "expected"), [(False, "well"), (True, "none")])
+async def test_a_check_outlasts_a_peer_that_repairs_itself(monkeypatch, quick, expected):
+    async def answers_after_two_seconds(addresses, *, tries, **_):
+        await trio.lowlevel.checkpoint()
+        result = Connectivity.WELL if tries * ANSWER_WITHIN > 2 else Connectivity.NONE
+        return PingResults(*[dict.fromkeys(addresses, result)] * 2)
+
+    monkeypatch.setattr(network_probe, "ping_peers", answers_after_two_seconds)
+    request = CheckRequest(peers=(Peer("w2", ""),), quick=quick)
+    answer = await an_examiner(Others(), 10, 11).handle(request, MANAGER, managers={"m1"})
+    assert answer.check.peers[0].overlay.value == expected
 
 
 async def test_a_node_tries_both_ways_to_each_peer(pinged):
