@@ -97,12 +97,12 @@ class EngineHost:
 
     def kill(self) -> None:
         """SIGKILL everything, as a power cut does."""
+        if self.process is not None:
+            self.kill_engine()  # first, or it may record how its containers end
         while pids := self.pids():
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
-            if self.process is not None:
-                self.process.wait(START_PATIENCE)
             time.sleep(0.02)
 
     def pids(self) -> set[int]:

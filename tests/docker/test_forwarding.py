@@ -147,7 +147,10 @@ def test_tasks_of_a_real_engine(node):
         node.task(task)
 
     both = {"web1", "web2"}
-    assert {node.ask("web1", "10.10.9.200") for _ in range(MANY)} == both
+    eventually(lambda: {node.ask_here(f"10.10.9.{last}") for last in (11, 12)} == both)
+    script = "wget -q -O - http://10.10.9.200/; " * MANY
+    answers = node.engine.docker("exec", "web1", "sh", "-ec", script).stdout.decode().split()
+    assert (len(answers), set(answers)) == (MANY, both)
     assert {node.ask_here("127.0.0.1", 8080) for _ in range(MANY)} == both
     assert {node.ask_here("10.10.9.200") for _ in range(MANY)} == both
     assert node.ask("web1", "10.10.9.12") == "web2"

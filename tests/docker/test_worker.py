@@ -300,14 +300,15 @@ async def test_a_killed_container_is_reported_at_once(rig):
     assert status.err == "task: non-zero exit (137)"
 
 
-async def test_memory_limit_is_named_when_it_kills(rig):
-    one = task(
-        "sh",
-        "-c",
-        "tail /dev/zero",
-        resources=ResourceRequirements(limits=Resources(memory_bytes=8 << 20)),
-    )
+async def test_memory_limit_is_named_when_it_kills(rig, engine_host):
+    """The engine misses a kill that comes together with the container's start or end."""
+    one = task(resources=ResourceRequirements(limits=Resources(memory_bytes=32 << 20)))
     rig.assign(one)
+    await rig.until(one, TaskState.RUNNING)
+    engine_host.docker("exec", one.name, "tail", "/dev/zero", check=False)
+    events = ("events", "--since=10m", "--until=0s", "-f=event=oom", f"-f=container={one.name}")
+    await eventually(lambda: engine_host.docker(*events).stdout)
+    engine_host.docker("kill", one.name, check=False)  # unless the kernel took both processes
     status = await rig.until(one, TaskState.FAILED)
     assert "out of memory" in status.err
     assert status.container is not None
@@ -443,10 +444,11 @@ async def test_a_daemon_without_memory_adopts_by_labels(engine_host, tmp_path):
 
 
 async def test_a_container_that_ended_while_away_is_reported_truthfully(engine_host, tmp_path):
-    one = task("sh", "-c", 'trap "exit 5" TERM; while :; do sleep 0.05; done')
+    one = task("sh", "-c", 'trap "exit 5" TERM; echo up; while :; do sleep 0.05; done')
     async with running(engine_host.socket, tmp_path) as rig:
         rig.assign(one)
         await rig.until(one, TaskState.RUNNING)
+    await eventually(lambda: "up" in output(engine_host, one.name))
     engine_host.docker("kill", "-s", "TERM", one.name)
     engine_host.docker("wait", one.name)
     async with running(engine_host.socket, tmp_path, full=False) as rig:

@@ -219,6 +219,21 @@ class Cluster:
             seen=lambda: self.swarmlet(at, "node", "ls", check=False).stdout,
         )
 
+    def wait_connected(self, *, at: str = "m1") -> None:
+        """Wait until a leader has a session with every host, and all are ready.
+
+        After a restart, stored states say "ready" before there is a leader, or a session.
+        """
+
+        def connected() -> bool:
+            leader = self.leader(at)
+            assert leader, "nobody leads"
+            metrics = b"".join(self.client(leader).stream("/swarmlet/metrics")).decode()
+            return f"swarmlet_dispatcher_sessions {len(self.hosts)}.0" in metrics
+
+        eventually(connected, "all hosts have a session with the leader")
+        self.wait_all_ready(at=at)
+
     # -- services --------------------------------------------------------------------------------
 
     def create(

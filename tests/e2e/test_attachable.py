@@ -1,6 +1,7 @@
 """Plain containers in attachable networks, by the stock client, on managers and on a worker."""
 
 import json
+import re
 from functools import partial
 
 import pytest
@@ -14,8 +15,8 @@ HOSTS = ("m1", "m2", "w1")
 
 @pytest.fixture(scope="module")
 def hosts(make_shared_playground):
-    """A leader, two followers and a worker."""
-    playground = make_shared_playground(managers=3, workers=1)
+    """A leader, two followers and two workers."""
+    playground = make_shared_playground(managers=3, workers=2)
     with diagnosed(playground):
         yield Cluster(playground)
 
@@ -27,16 +28,11 @@ def cluster(hosts):
     yield hosts
     hosts.remove_all()
     for host in hosts.hosts:
-        found = hosts.engine(host, "ps", "-aq", "--filter", "name=box").stdout.split()
-        if found:
-            hosts.docker(host, "rm", "-f", *found)
-    for network in ("ov", "ov2"):
-        eventually(partial(removed, hosts, network), f"network {network} is removed")
-
-
-def removed(cluster: Cluster, network: str) -> bool:
-    done = cluster.docker("m1", "network", "rm", network, check=False)
-    return done.returncode == 0 or "not found" in done.stderr
+        client = hosts.client(host)
+        for container in client.get("/containers/json", {"all": "1"}):
+            if container["Names"][0].startswith("/box"):
+                client.delete(f"/containers/{container['Id']}", {"force": "1"})
+    hosts.remove_networks()
 
 
 def run(cluster: Cluster, host: str, name: str, *options: str, network: str = "ov") -> str:
@@ -58,12 +54,11 @@ def address(cluster: Cluster, host: str, name: str, network: str = "ov") -> str:
     return cluster.docker(host, "inspect", "-f", template, name).stdout.strip()
 
 
-def finds(cluster: Cluster, host: str, asker: str, name: str) -> str:
-    """What a container is told of a name; "" when there is none."""
-    words = ("exec", asker, "nslookup", name)
-    said = cluster.engine(host, *words, check=False).stdout.partition("Name:")[2]
-    found = [line.split()[1] for line in said.splitlines() if line.startswith("Address")]
-    return found[0] if found else ""
+def finds(cluster: Cluster, host: str, asker: str, *names: str) -> str:
+    """The addresses that a container is told for names, separated by spaces."""
+    words = ("exec", asker, "sh", "-c", "; ".join(f"nslookup {name}" for name in names))
+    said = cluster.engine(host, *words, check=False).stdout
+    return " ".join(re.findall(r"Name:.*\nAddress: (\S+)", said))
 
 
 def wait_known(cluster: Cluster, host: str, asker: str, name: str, place: str) -> None:
@@ -75,13 +70,16 @@ def wait_known(cluster: Cluster, host: str, asker: str, name: str, place: str) -
 
 def is_out(cluster: Cluster, host: str, name: str) -> bool:
     """Whether a container is in no network."""
-    words = ("inspect", "-f", "{{json .NetworkSettings.Networks}}", name)
-    return cluster.engine(host, *words).stdout.strip() == "{}"
+    return not cluster.inspect(host, name)["NetworkSettings"]["Networks"]
 
 
-def reaches(cluster: Cluster, host: str, asker: str, target: str) -> bool:
-    words = ("exec", asker, "ping", "-c", "1", "-W", "2", target)
-    return cluster.engine(host, *words, check=False).returncode == 0
+def wait_reaches(cluster: Cluster, host: str, asker: str, *targets: str) -> None:
+    """Wait until pings are answered. A container may run before other nodes have its route."""
+    script = " && ".join(f"ping -c 1 -W 2 {target}" for target in targets)
+    eventually(
+        lambda: cluster.engine(host, "exec", asker, "sh", "-c", script),
+        f"{asker} reaches {targets}",
+    )
 
 
 def test_containers_on_any_node_reach_each_other_by_all_their_names(cluster):
@@ -94,28 +92,32 @@ def test_containers_on_any_node_reach_each_other_by_all_their_names(cluster):
         host: cluster.docker(host, "inspect", "-f", "{{.Id}}", f"box-{host}").stdout[:12]
         for host in HOSTS
     }
-    for asker in HOSTS:
-        for host in HOSTS:
-            for name in (f"box-{host}", f"alias-{host}", f"host-{host}", ids[host]):
-                wait_known(cluster, asker, f"box-{asker}", name, addresses[host])
-            assert reaches(cluster, asker, f"box-{asker}", addresses[host])
+    names = {
+        name: addresses[host]
+        for host in HOSTS
+        for name in (f"box-{host}", f"alias-{host}", f"host-{host}", ids[host])
+    }
+
+    def knows_all(host):
+        assert finds(cluster, host, f"box-{host}", *names).split() == list(names.values())
+        return True
+
+    for host in HOSTS:
+        eventually(partial(knows_all, host), f"on {host} all names are known")
+        wait_reaches(cluster, host, f"box-{host}", *addresses.values())
     words = ("exec", "box-m2", "nslookup", addresses["w1"])
     assert "name = box-w1.ov" in cluster.engine("m2", *words).stdout
 
 
 def test_tasks_and_containers_reach_each_other(cluster):
-    cluster.create("web", "--network", "ov", "--replicas", "4")
+    cluster.create("web", "--network", "ov", "--replicas", "4", "--constraint=node.hostname!=w2")
     run(cluster, "w1", "box")
     eventually(lambda: len(cluster.running("web")) == 4, "web runs")
     eventually(lambda: finds(cluster, "w1", "box", "web"), "the service is known")
     for task in cluster.containers("web"):
-        eventually(
-            partial(reaches, cluster, task["Host"], task["Id"], "box"), "a task reaches the box"
-        )
-        [place] = json.loads(cluster.engine(task["Host"], "inspect", task["Id"]).stdout)[0][
-            "NetworkSettings"
-        ]["Networks"].values()
-        assert reaches(cluster, "w1", "box", place["IPAddress"])
+        wait_reaches(cluster, task["Host"], task["Id"], "box")
+        [place] = task["NetworkSettings"]["Networks"].values()
+        wait_reaches(cluster, "w1", "box", place["IPAddress"])
 
 
 def test_a_container_has_names_while_it_runs_and_its_address_while_it_is_there(cluster):
@@ -175,7 +177,7 @@ def test_containers_are_connected_and_disconnected_while_they_run(cluster):
     cluster.docker("w1", "network", "connect", "--alias", "other", "ov", "box")
     own = address(cluster, "w1", "box")
     eventually(lambda: finds(cluster, "m1", "box-asker", "other") == own, "its alias is known")
-    assert reaches(cluster, "m1", "box-asker", "box")
+    wait_reaches(cluster, "m1", "box-asker", "box")
     again = cluster.docker("w1", "network", "connect", "ov", "box", check=False)
     assert "box is already attached to network ov" in again.stderr
     for force in ((), ("-f",)):
@@ -193,7 +195,7 @@ def test_a_container_in_two_networks_has_its_places_in_both(cluster):
         own = address(cluster, "w1", "box", network)
         assert attached(cluster, network=network)["box"] == own
         wait_known(cluster, "m1", f"box-{network}", "box", own)
-        assert reaches(cluster, "m1", f"box-{network}", "box")
+        wait_reaches(cluster, "m1", f"box-{network}", "box")
 
 
 def test_what_comes_to_nothing_gives_its_address_back(cluster):
@@ -230,13 +232,14 @@ def test_what_happens_while_the_daemon_is_away_is_put_right(cluster):
     cluster.engine("w1", "rm", "-f", "box-gone")
     cluster.engine("w1", "run", "-d", "--name", "box-own", "--network", "ov", IMAGE, *FOREVER)
     cluster.playground.start_daemon("w1")
+    cluster.wait_connected()
     eventually(lambda: attached(cluster) == {"box": own}, "the cluster knows what there is")
     eventually(
         partial(is_out, cluster, "w1", "box-own"),
         "a container without a place of the cluster's is disconnected",
     )
     run(cluster, "m1", "box-asker")
-    assert reaches(cluster, "m1", "box-asker", own)
+    wait_reaches(cluster, "m1", "box-asker", own)
 
 
 def test_a_container_comes_back_with_its_host(cluster):
@@ -245,26 +248,26 @@ def test_a_container_comes_back_with_its_host(cluster):
     own = address(cluster, "w1", "box")
     cluster.playground.kill("w1")
     cluster.playground.start("w1")
+    cluster.wait_connected()
     eventually(lambda: finds(cluster, "m1", "box-asker", "box") == own, "it is known again")
     assert address(cluster, "w1", "box") == own
-    eventually(lambda: reaches(cluster, "m1", "box-asker", "box"), "it is reached again")
-    eventually(lambda: reaches(cluster, "w1", "box", "box-asker"), "it reaches others")
+    wait_reaches(cluster, "m1", "box-asker", "box")
+    wait_reaches(cluster, "w1", "box", "box-asker")
 
 
-def test_a_node_that_goes_takes_its_containers_out(make_playground):
-    """By force, and while they run: their addresses are others' from then on."""
-    playground = make_playground(managers=1, workers=2)
-    with diagnosed(playground):
-        cluster = Cluster(playground)
-        cluster.docker("m1", "network", "create", "-d", "overlay", "--attachable", "ov")
-        for host in ("w1", "w2"):
-            run(cluster, host, f"box-{host}")
-        cluster.swarmlet("m1", "node", "rm", "--force", "w1")
-        cluster.swarmlet("w2", "leave")
-        eventually(lambda: attached(cluster) == {}, "their addresses are given back")
-        for host in ("w1", "w2"):
-            eventually(
-                partial(is_out, cluster, host, f"box-{host}"),
-                f"the container on {host} is disconnected",
-            )
-        cluster.docker("m1", "network", "rm", "ov")
+def test_a_node_that_goes_takes_its_containers_out(cluster):
+    """By force, and while they run: their addresses are others' from then on.
+
+    It is the last test, because the workers do not return.
+    """
+    for host in ("w1", "w2"):
+        run(cluster, host, f"box-{host}")
+    cluster.swarmlet("m1", "node", "rm", "--force", "w1")
+    cluster.swarmlet("w2", "leave")
+    eventually(lambda: attached(cluster) == {}, "their addresses are given back")
+    for host in ("w1", "w2"):
+        eventually(
+            partial(is_out, cluster, host, f"box-{host}"),
+            f"the container on {host} is disconnected",
+        )
+    cluster.docker("m1", "network", "rm", "ov")

@@ -30,6 +30,7 @@ def cluster(make_shared_playground):
         token = cluster.swarmlet("m1", "join-token", "-q", "worker").stdout.strip()
         cluster.swarmlet("w2", "join", "--token", token, *listen, f"{cluster.address('m1')}:2377")
         cluster.wait_all_ready()
+        wait_well(cluster)
         yield cluster
 
 
@@ -57,7 +58,6 @@ def wait_well(cluster: Cluster) -> None:
 @pytest.mark.parametrize("manager", ["m1", "m2"])
 def test_a_cluster_that_is_well_has_every_pair_checked(cluster, manager):
     """Whichever manager is asked: one of them does not lead."""
-    wait_well(cluster)
     status, found = doctor(cluster, manager)
     assert status == 0
     assert {f["Result"] for f in found} == {"ok"}
@@ -75,7 +75,6 @@ def test_a_cluster_that_is_well_has_every_pair_checked(cluster, manager):
 
 
 def test_a_worker_checks_itself_and_its_way_to_others(cluster):
-    wait_well(cluster)
     status, found = doctor(cluster, "w1")
     assert (status, {f["Result"] for f in found}) == (0, {"ok"})
     assert {(f["Where"], f["Check"]) for f in found} == {
@@ -91,7 +90,6 @@ def test_a_worker_checks_itself_and_its_way_to_others(cluster):
 
 def test_every_machine_is_looked_at_and_its_disk_is_cleared(cluster):
     """A manager asks each node's own daemon; the playground's clock may be nobody's."""
-    wait_well(cluster)
     told = cluster.swarmlet("m2", "doctor", "--cluster", "--format", "json")
     found = [json.loads(line) for line in told.stdout.splitlines()]
     troubles = {(f["Where"], f["Check"]) for f in found if f["Result"] != "ok"}
@@ -109,7 +107,6 @@ def test_every_machine_is_looked_at_and_its_disk_is_cleared(cluster):
 
 
 def test_every_node_shows_its_plan(cluster):
-    wait_well(cluster)
     for host in cluster.hosts:
         text = cluster.swarmlet(host, "network", "plan").stdout
         assert "swl0: vxlan" in text
@@ -132,7 +129,6 @@ def close(cluster: Cluster, defer: Defer, packets: str) -> None:
 
 def test_a_way_that_is_blocked_is_named_as_the_pair_that_has_it(cluster, defer):
     """By a stranger's table, which the forwarder leaves alone."""
-    wait_well(cluster)
     close(cluster, defer, "udp dport 4789")
     status, found = doctor(cluster, "m1")
     assert status == 1
@@ -148,7 +144,6 @@ def test_a_way_that_is_blocked_is_named_as_the_pair_that_has_it(cluster, defer):
 
 
 def test_large_packets_that_do_not_pass_are_told_from_none(cluster, defer):
-    wait_well(cluster)
     close(cluster, defer, "udp dport 4789 udp length > 1400")
     _, found = doctor(cluster, "m1")
     [bad] = [f for f in found if f["Result"] != "ok"]
@@ -158,7 +153,6 @@ def test_large_packets_that_do_not_pass_are_told_from_none(cluster, defer):
 
 def test_a_blocked_control_port_is_named(cluster, defer):
     """Between workers: nothing else would notice."""
-    wait_well(cluster)
     close(cluster, defer, "tcp dport 2377")
     _, found = doctor(cluster, "m1")
     [bad] = [f for f in found if f["Result"] != "ok"]
@@ -168,7 +162,6 @@ def test_a_blocked_control_port_is_named(cluster, defer):
 
 def test_a_repair_at_once_leaves_all_well(cluster):
     """Whether the forwarder or the doctor came first: what was destroyed is there again."""
-    wait_well(cluster)
     cluster.playground.run("w1", "nft", "flush", "table", "ip", "swarmlet")
     cluster.playground.run("w1", "ip", "link", "del", "swl0")
     status, found = doctor(cluster, "m1", "--fix")
@@ -178,8 +171,8 @@ def test_a_repair_at_once_leaves_all_well(cluster):
 
 
 def test_a_node_that_is_down_is_named_and_its_pairs_are_not(cluster, defer):
-    wait_well(cluster)
     defer(wait_well, cluster)
+    defer(cluster.wait_connected)
     defer(cluster.playground.start_daemon, "w2")
     cluster.playground.stop_daemon("w2", kill=True)
     cluster.wait_state("w2", "down")
@@ -190,7 +183,7 @@ def test_a_support_bundle_has_the_error_and_not_the_password_in_it(cluster, tmp_
     """Engines quote commands and mount options in what they say."""
     defer(cluster.remove_all)
     mount = (
-        "type=volume,source=share,target=/x,volume-opt=type=cifs,volume-opt=device=//192.0.2.1/x"
+        "type=volume,source=share,target=/x,volume-opt=type=cifs,volume-opt=device=//127.0.0.1/x"
     )
     cluster.create("bad", "--env=PASSWORD=sesame", command=("--password=sesame",))
     cluster.create("worse", "--mount", f"{mount},volume-opt=o=password=sesame")
