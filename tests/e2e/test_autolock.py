@@ -8,7 +8,7 @@ from cryptography import x509
 from swarmlet.api.core import messages
 from swarmlet.client import Json
 
-from tests.e2e.cluster import Cluster, eventually
+from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -78,7 +78,8 @@ def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster):
         fresh = certificate(cluster, host)
         life = fresh.not_valid_after_utc - fresh.not_valid_before_utc
         assert life.total_seconds() == 3 * 3600, "two hours, and one for clocks that differ"
-    cluster.create("web", "--replicas=3")
+    cluster.wait_connected()
+    cluster.create("web", "--replicas=3", HOST_NETWORK)
     cluster.wait_running("web", 3)
     began = started(cluster, "m3")
 
@@ -98,7 +99,7 @@ def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster):
     wrong = cluster.docker("m3", "swarm", "unlock", stdin="SWMKEY-1-" + "A" * 43, check=False)
     assert "invalid key provided" in wrong.stderr
     cluster.docker("m3", "swarm", "unlock", stdin=unlock_key)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     cluster.wait_containers("web", 3)
     assert started(cluster, "m3") == began, "its task goes on, and the one that replaced it stops"
     cluster.remove("web")
@@ -107,6 +108,7 @@ def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster):
 def test_a_manager_that_was_off_while_the_key_was_rotated_still_has_the_old_one(cluster):
     old = lock(cluster, on=True)
     cluster.playground.kill("m3")
+    cluster.wait_leader(other_than="m3")
     new = key(cluster, "--rotate")
     assert new != old
     cluster.playground.start("m3")
@@ -114,10 +116,10 @@ def test_a_manager_that_was_off_while_the_key_was_rotated_still_has_the_old_one(
     before = followed(cluster, "m3")
     cluster.swarmlet("m3", "unlock", stdin=old)
     eventually(lambda: followed(cluster, "m3") > before, "m3 has learned the new one")
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     restart(cluster, "m3")
     cluster.swarmlet("m3", "unlock", stdin=new)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
 
 
 def test_all_managers_come_back_from_a_power_cut(cluster):
@@ -127,10 +129,10 @@ def test_all_managers_come_back_from_a_power_cut(cluster):
     cluster.playground.start(*cluster.managers)
     for host in cluster.managers:
         cluster.docker(host, "swarm", "unlock", stdin=unlock_key)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     lock(cluster, on=False)
     cluster.bounce_daemon("m2", kill=True)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
 
 
 def test_a_locked_manager_can_leave(cluster):
@@ -139,7 +141,8 @@ def test_a_locked_manager_can_leave(cluster):
     Who makes a locked swarm, or joins one, is locked by the time that the command returns.
     """
     lock(cluster, on=True)
-    cluster.create("web", "--replicas=3")
+    cluster.wait_connected()
+    cluster.create("web", "--replicas=3", HOST_NETWORK)
     cluster.wait_running("web", 3)
     restart(cluster, "m3")
     refused = cluster.docker("m3", "swarm", "leave", check=False)
@@ -155,6 +158,7 @@ def test_a_locked_manager_can_leave(cluster):
     cluster.docker("m3", "swarm", "unlock", stdin=re.findall("SWMKEY-1-[^ \n]*", said)[0])
     cluster.docker("m3", "swarm", "leave", "--force")
 
+    cluster.wait_leader(other_than="m3")
     cluster.docker("m1", "node", "demote", "m3")
     cluster.wait_state("m3", "down")
     cluster.swarmlet("m1", "node", "rm", "m3")
@@ -170,6 +174,7 @@ def test_a_manager_that_is_demoted_is_not_locked_any_more(cluster):
     eventually(lambda: not swarm(cluster, "m3")["ControlAvailable"], "m3 is a worker")
     cluster.bounce_daemon("m3", kill=True)
     assert swarm(cluster, "m3")["LocalNodeState"] == "active"
+    cluster.wait_connected()
     cluster.docker("m1", "node", "promote", "m3")
     cluster.wait_voters("m1", "m2", "m3")
     eventually(partial(follows, cluster, "m3", on=True), "m3 is a manager, and locked")
