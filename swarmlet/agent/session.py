@@ -241,6 +241,8 @@ class AgentSession:
         self._hint: str | None = None
         self._period = HEARTBEAT
         self._beat_timer = trio.CancelScope()
+        #: When the latest records arrived that the node has confirmed in this session.
+        self._confirmed_at = -math.inf
         self._cluster_size = 0
         self._role = Role.WORKER
         self._leaving = False
@@ -488,6 +490,7 @@ class AgentSession:
         self, channel: Channel[ManagerMessage], description: NodeDescription
     ) -> None:
         self._reporter.restart()
+        self._confirmed_at = -math.inf
         for task_id, status in self._node.statuses().items():
             self._reporter.put(task_id, status)
         async with trio.open_nursery() as nursery:
@@ -545,15 +548,31 @@ class AgentSession:
         self._node.on_settings(settings)
 
     async def _confirm(self, channel: Channel[ManagerMessage], seq: int) -> None:
+        arrived_at = trio.current_time()
         await self._node.wait_forwarding_applied()
         await channel.send(ForwardingAck(seq=seq))
+        self._confirmed_at = arrived_at
 
     async def _beat(self, channel: Channel[ManagerMessage]) -> None:
         while True:
             self._beat_timer = trio.move_on_at(trio.current_time() + _seconds(self._period))
-            await channel.reply(Heartbeat())
+            if not self._cluster_size or await self._wait_beat_needed():
+                await channel.reply(Heartbeat())
             with self._beat_timer:
                 await trio.sleep_forever()
+
+    async def _wait_beat_needed(self) -> bool:
+        """Wait while confirmed records stand in for a heartbeat; False if the next one is due.
+
+        The next one keeps its time, or all nodes would go on in step with the last broadcast.
+        """
+        with self._beat_timer as timer:
+            confirmed_at = trio.current_time() - _seconds(self._period)
+            while confirmed_at < self._confirmed_at:
+                confirmed_at = self._confirmed_at
+                await trio.sleep_until(confirmed_at + _seconds(self._period))
+        self._beat_timer = trio.move_on_at(timer.deadline)
+        return not timer.cancelled_caught
 
     async def _end_without_engine(self) -> None:
         """A node that can run nothing must fall silent, or tasks would wait on it for ever."""

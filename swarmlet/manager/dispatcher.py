@@ -43,7 +43,6 @@ from swarmlet.rpc.core.messages import (
     ProbeResponse,
     SessionRefused,
     SessionSettings,
-    StatusAck,
     StatusReport,
     TrafficReport,
     UsageResponse,
@@ -72,7 +71,7 @@ ANSWER: Final = 1.0
 OWN_ANSWER: Final = 0.25
 
 #: Heartbeats that arrive together in a large cluster: a wake-up costs more than a heartbeat does.
-BEAT_GROUP: Final = 20
+BEAT_GROUP: Final = 100
 
 #: The part of its period by which a heartbeat is moved at once. More would make the node suspect.
 MAX_BEAT_SHIFT: Final = 0.1
@@ -437,7 +436,8 @@ class Dispatcher:
             self._last_report[node_id] = commits[-1]
             await commits[-1].wait()
         open_reports.discard(report.seq)
-        await session.channel.reply(StatusAck(seq=report.seq))
+        if acks := session.acknowledge(report.seq, may_wait=self._fanout.is_scheduled(node_id)):
+            await session.channel.reply(*acks)
 
     def _period(self) -> float:
         return self._settings[Role.WORKER].heartbeat / SECOND

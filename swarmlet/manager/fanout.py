@@ -7,8 +7,9 @@ records, or an order to stop a task whose withdrawal has not begun.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import islice
-from typing import Final
+from typing import Final, TypeVar
 
 import structlog
 import trio
@@ -18,6 +19,7 @@ from swarmlet.manager.core.drain import DrainTracker
 from swarmlet.manager.core.forwarding_sync import FIRST_SEQ, ForwardingSync, RecordTable
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.manager.session import DispatcherSession
+from swarmlet.model import defaults
 from swarmlet.model.objects import NodeState, Task
 from swarmlet.pacing import Pacer
 from swarmlet.rpc.core.messages import SessionMessage
@@ -25,6 +27,7 @@ from swarmlet.state import formats
 from swarmlet.state.store import StoreView, full_change_set
 
 log = structlog.get_logger()
+T = TypeVar("T")
 
 #: Messages a second, to all nodes together, that carry only records; and how many may go at once
 #: after a quiet time. Beyond that, changes gather: a message costs far more than a record in it.
@@ -44,8 +47,8 @@ _SENDERS: Final = 16
 #: Seconds between two such groups: hundreds of sessions that wake together stall the loop.
 _STAGGER: Final = 0.004
 
-#: Messages in the first write: the usual update is tasks with their records.
-_FIRST_WRITE: Final = 2
+#: Messages in the first write: the usual update is tasks with one or two pages of records.
+_FIRST_WRITE: Final = 3
 
 #: Objects of the backlog in one step, which takes about a millisecond.
 _STEP: Final = 50
@@ -91,7 +94,7 @@ class Fanout:
                     due = self._next_announcement if self._unannounced else float("inf")
                     with trio.move_on_at(due):
                         await self._watch.wait()
-                    await self._catch_up()
+                    await self._read_state(lambda _view: None)
 
     async def serve(self, session: DispatcherSession) -> None:
         """Send all that a node works by, then each change. Raises ConnectionLost."""
@@ -123,6 +126,10 @@ class Fanout:
             self._withdrawals.confirm(session.node_id, seq, trio.current_time())
             self._expiry.deadline = self._withdrawals.wake_at
 
+    def is_scheduled(self, node_id: str) -> bool:
+        """Whether the next broadcast goes to a node."""
+        return node_id in self._behind
+
     def _feed_of(self, session: DispatcherSession) -> ForwardingSync | None:
         current, feed = self._sessions.get(session.node_id, (None, None))
         return feed if current is session else None
@@ -138,27 +145,26 @@ class Fanout:
     async def _send(
         self, session: DispatcherSession, read: Callable[[StoreView], Iterable[SessionMessage]]
     ) -> None:
-        def step() -> Iterable[SessionMessage] | None:
-            return read(self._replica.view) if self._advance() else None
-
-        messages = None
         async with self._readers:
-            while messages is None:
-                messages = await self._pacer.call(step)
-        remaining = iter(messages)
-        batch = list(islice(remaining, _FIRST_WRITE))
+            remaining = iter(await self._read_state(read))
+        batch = [*session.take_acks(), *islice(remaining, _FIRST_WRITE)]
         while batch:
-            await session.channel.send(*batch)
+            await session.channel.reply(*batch)
             if batch := list(islice(remaining, 1)):
                 await self._writers.acquire()
                 self._writers.release()  # before the write: a slow node must not hold up others
 
     # --- the backlog ----------------------------------------------------------------------------
 
-    async def _catch_up(self) -> None:
-        done = False
-        while not done:
-            done = await self._pacer.call(self._advance)
+    async def _read_state(self, read: Callable[[StoreView], T]) -> T:
+        """Work off the backlog, and call ``read`` while it is empty."""
+
+        def step() -> list[T]:
+            return [read(self._replica.view)] if self._advance() else []
+
+        while True:
+            if result := await self._pacer.call(step):
+                return result[0]
 
     def _advance(self) -> bool:
         """Work off a part of the backlog; return whether it is empty."""
@@ -227,6 +233,8 @@ class Fanout:
         if session is not None:
             if current is None:
                 session.mark_task_dirty(task.id)
+            elif session.defer_to_broadcast(view, current):
+                self._schedule(task.node_id)
             elif not session.is_up_to_date(current):
                 session.assign(view, current)
         if not task.attachments and task.id not in self._table.records:
@@ -259,12 +267,34 @@ class Fanout:
             await trio.sleep_until(paid_until + spacing)
             node_ids, self._behind, self._broadcast_needed = self._behind, {}, trio.Event()
             paid_until += spacing * len(node_ids)
+            staged = await self._stage(node_ids)
             for count, node_id in enumerate(node_ids, start=1):
-                self._behind.pop(node_id, None)
-                if session := self._session_of(node_id):
+                if node_id not in staged:
+                    self._behind.pop(node_id, None)
+                if session := staged.get(node_id):
+                    session.send_staged()
+                elif session := self._session_of(node_id):
                     session.flush_records()
                 if not count % _SENDERS:
                     await trio.sleep(_STAGGER)
+
+    async def _stage(self, node_ids: Iterable[str]) -> dict[str, DispatcherSession]:
+        """In a large cluster, take the records of all nodes first: more change while they go out.
+
+        The order is fixed, so that changes between time slices divide the nodes into few groups.
+        """
+        staged: dict[str, DispatcherSession] = {}
+
+        def stage(node_id: str, view: StoreView) -> None:
+            session, feed = self._sessions.get(node_id, (None, None))
+            if session and feed and session.stage_records(view, feed):
+                self._behind.pop(node_id, None)
+                staged[node_id] = session
+
+        if defaults.cluster_size(len(self._replica.view.nodes())):
+            for node_id in sorted(node_ids):
+                await self._read_state(partial(stage, node_id))
+        return staged
 
     # --- withdrawals ----------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from swarmlet.manager.core.forwarding_sync import ForwardingSync
 from swarmlet.model.objects import NodeDescription, Task, TaskState
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.messages import (
+    REPORT_WINDOW,
     AgentMessage,
     Assignment,
     Assignments,
@@ -27,6 +28,7 @@ from swarmlet.rpc.core.messages import (
     ProbeResponse,
     SessionMessage,
     SessionSettings,
+    StatusAck,
     Welcome,
 )
 from swarmlet.state.store import StoreView
@@ -38,6 +40,10 @@ FLUSH_DELAY: Final = 0.005
 #: ones. The scheduler goes round the nodes: without this, each task would take its own messages.
 START_SPACING: Final = 0.003
 MAX_START_SPACING: Final = 2.0
+
+#: In a large cluster, new tasks of a service with so many tasks go out with a broadcast. A node
+#: that gets its records earlier needs a message of its own, then and in the broadcast.
+LARGE_SERVICE: Final = 100
 
 #: The number of probes that only ask whether the agent is there.
 _PING_SEQ: Final = 0
@@ -69,6 +75,13 @@ class DispatcherSession:
         self.welcomed = False
         self._sent: dict[str, TaskState] = {}
         self._dirty: dict[str, None] = {}
+        #: New tasks that wait for the next broadcast.
+        self._waiting: dict[str, None] = {}
+        #: The records of a broadcast until they are sent, and the new tasks that waited for them.
+        self._staged: Iterable[SessionMessage] | None = None
+        self._staged_tasks: dict[str, None] = {}
+        self._released = trio.Event()
+        self._acks: list[StatusAck] = []
         self._settings: SessionSettings | None = None
         self._sent_settings: SessionSettings | None = None
         #: When tasks or settings are due to be sent, and when records are.
@@ -76,6 +89,11 @@ class DispatcherSession:
         self._assigned_at = -math.inf
         self._timer = trio.CancelScope()
         self._reply_received = trio.Event()
+
+    @property
+    def cluster_size(self) -> int:
+        """The number of nodes that timings go by; 0 for a small cluster."""
+        return self._settings.cluster_size if self._settings else 0
 
     async def ping(self, *, within: float) -> bool:
         """Whether the agent is there: a connection may be dead without knowing it.
@@ -106,6 +124,18 @@ class DispatcherSession:
         self._dirty[task_id] = None
         self._wake()
 
+    def defer_to_broadcast(self, view: StoreView, task: Task) -> bool:
+        """Keep a new task for the next broadcast if it can wait; return whether it does."""
+        if not self.cluster_size or not task.attachments or task.id in self._sent:
+            return False
+        is_first = task.is_active and len(view.tasks_in_slot(task.slot_key)) == 1
+        can_wait = is_first or task.desired is TaskState.READY
+        if not can_wait or len(view.tasks_of_service(task.service_id)) < LARGE_SERVICE:
+            return False
+        if assignments.is_dispatchable(task):
+            self._waiting[task.id] = None
+        return task.id in self._waiting
+
     def assign(self, view: StoreView, task: Task) -> None:
         """Note a task that the node needs a message about. Those of new slots may wait."""
         replaces = len(view.tasks_in_slot(task.slot_key)) > 1
@@ -113,8 +143,8 @@ class DispatcherSession:
             self.mark_task_dirty(task.id)
         elif assignments.is_dispatchable(task):
             self._dirty[task.id] = None
-            size = self._settings.cluster_size if self._settings else 0
-            self._wake(self._assigned_at + min(START_SPACING * size, MAX_START_SPACING))
+            spacing = min(START_SPACING * self.cluster_size, MAX_START_SPACING)
+            self._wake(self._assigned_at + spacing)
 
     def set_settings(self, settings: SessionSettings, *, delay: float = 0.0) -> None:
         """Send these after a delay, or earlier with another message, unless the agent has them."""
@@ -126,6 +156,21 @@ class DispatcherSession:
         """The settings, if the agent does not have them. The caller sends them at once."""
         sent, self._sent_settings = self._sent_settings, self._settings
         return [self._settings] if self._settings and self._settings != sent else []
+
+    def acknowledge(self, seq: int, *, may_wait: bool) -> list[StatusAck]:
+        """Note that a report is committed; return the acknowledgements to send at once.
+
+        In a large cluster they wait for another message, while half the agent's window is free.
+        """
+        self._acks.append(StatusAck(seq=seq))
+        if may_wait and self.cluster_size and len(self._acks) <= REPORT_WINDOW // 2:
+            return []
+        return self.take_acks()
+
+    def take_acks(self) -> list[StatusAck]:
+        """The acknowledgements that wait. The caller sends them at once."""
+        acks, self._acks = self._acks, []
+        return acks
 
     async def welcome(self, settings: SessionSettings) -> None:
         """Accept the agent, with its first settings. Raises ConnectionLost."""
@@ -147,15 +192,31 @@ class DispatcherSession:
             self._work_due = due
             self._timer.deadline = min(self._work_due, self._records_due)
 
+    def stage_records(self, view: StoreView, feed: ForwardingSync) -> bool:
+        """Take the records of this moment for :meth:`send_staged`; False if the node is behind."""
+        if self._staged is not None or not feed.synced:
+            return False
+        self._staged = feed.next_messages(view)
+        self._staged_tasks, self._waiting = self._waiting, {}
+        return True
+
+    def send_staged(self) -> None:
+        """Send the staged records, unless they went with another message."""
+        if self._staged is not None:
+            self._released.set()
+
     def flush_records(self) -> None:
-        """Send the records that changed."""
+        """Send the records that changed, and the tasks that wait for them."""
+        self._dirty |= self._waiting
+        self._waiting = {}
         self._records_due = min(self._records_due, trio.current_time() + FLUSH_DELAY)
         self._timer.deadline = min(self._work_due, self._records_due)
 
     async def wait_changed(self) -> None:
         """Return when something is due to be sent."""
         with trio.move_on_at(min(self._work_due, self._records_due)) as self._timer:
-            await trio.sleep_forever()
+            await self._released.wait()
+            self._released = trio.Event()
 
     def snapshot(
         self, view: StoreView, feed: ForwardingSync, holds: Callable[[str], bool]
@@ -186,7 +247,11 @@ class DispatcherSession:
         self, view: StoreView, feed: ForwardingSync, holds: Callable[[str], bool]
     ) -> Iterable[SessionMessage]:
         """What is due since the last call, or since :meth:`snapshot`."""
-        dirty, self._dirty, self._work_due = self._dirty, {}, math.inf
+        staged, self._staged = self._staged or (), None
+        # In a large cluster, a task needs no newer records than those with its own.
+        unknown = {t for t in self._dirty if not (self.cluster_size and t in self._sent)}
+        dirty = self._staged_tasks | self._dirty
+        self._staged_tasks, self._dirty, self._work_due = {}, {}, math.inf
         messages: list[SessionMessage] = [*self._payloads.next_messages(view, dirty)]
         update = self._difference(view, [t for t in dirty if not (holds(t) and view.task(t))])
         if update.gone:
@@ -197,11 +262,11 @@ class DispatcherSession:
                 Assignments(full=False, tasks=p)
                 for p in assignments.chunk_assignments(update.tasks)
             ]
-        needs_records = any(task.attachments for task in update.tasks)
+        needs_records = any(task.attachments and task.task_id in unknown for task in update.tasks)
         if not needs_records and self._records_due > trio.current_time():
-            return messages
+            return chain(staged, messages)
         self._records_due = math.inf
-        return chain(feed.next_messages(view), messages)
+        return chain(staged, feed.next_messages(view), messages)
 
     def _difference(self, view: StoreView, dirty: Iterable[str]) -> Assignments:
         tasks: list[Assignment] = []

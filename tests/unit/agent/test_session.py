@@ -429,3 +429,30 @@ async def test_the_leader_moves_the_next_heartbeat(autojump_clock):
             beats.append(trio.current_time())
             await manager.send(HeartbeatResponse(shift=shift))
         assert beats == pytest.approx([0, 1.04, 2.04, 3.01])
+
+
+@pytest.mark.parametrize(
+    ("size", "applied", "expected"),
+    [(100, True, [0, 2.3, 3, 4]), (100, False, [0, 1, 2, 3]), (0, True, [0, 1, 2, 3])],
+)
+async def test_confirmations_stand_in_for_heartbeats_in_a_large_cluster(
+    size, applied, expected, autojump_clock
+):
+    async def broadcast():
+        for seq, at in enumerate((0.5, 1.3), start=1):
+            await trio.sleep_until(at)
+            await manager.send(ForwardingUpdate(seq=seq))
+
+    async with connected() as (side, _, manager), trio.open_nursery() as nursery:
+        if applied:
+            side.kernel.set()
+        await manager.send(
+            Welcome(heartbeat=HEARTBEAT, managers=(), role=Role.WORKER, cluster_size=size)
+        )
+        nursery.start_soon(broadcast)
+        beats = []
+        while len(beats) < len(expected):
+            if await manager.receive() == Heartbeat():
+                beats.append(trio.current_time())
+                await manager.send(HeartbeatResponse())
+        assert beats == pytest.approx(expected)

@@ -571,7 +571,7 @@ async def test_heartbeats_of_a_large_cluster_are_grouped(rig, autojump_clock):
     for number in range(200):
         await rig.node(f"n{number}")
     async with rig.welcomed() as agent:
-        for arrival, shift in ((1.02, -0.02), (2.17, 0.03)):
+        for arrival, shift in ((1.02, -0.02), (2.47, 0.03)):
             await trio.sleep_until(arrival)
             await agent.say(Heartbeat())
             assert (await agent.hear()).shift == pytest.approx(shift)

@@ -7,15 +7,16 @@ import pytest
 import trio
 from swarmlet.agent.networks.records import ForwardingReceiver
 from swarmlet.control import forwarding
-from swarmlet.manager import fanout
+from swarmlet.manager import fanout, session
 from swarmlet.manager.core import forwarding_sync
 from swarmlet.manager.core.drain import PATIENCE
 from swarmlet.manager.core.forwarding_sync import ForwardingSync, RecordTable
+from swarmlet.model import defaults
 from swarmlet.model.forwarding import ForwardingRecord
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig
 from swarmlet.pacing import TIME_SLICE
-from swarmlet.rpc.core.messages import Assignments, ForwardingAck, ForwardingUpdate
+from swarmlet.rpc.core.messages import Assignments, ForwardingAck, ForwardingUpdate, StatusReport
 from swarmlet.state.commands import (
     FORMAT,
     ChangeTasks,
@@ -43,6 +44,7 @@ class Subscribers:
         self.rig = rig
         self.records = {node_id: ForwardingReceiver() for node_id in NODES}
         self.messages = dict.fromkeys(NODES, 0)
+        self.assigned: dict[str, TaskState] = {}
         self.stopped: set[str] = set()
         self.updates = {node_id: list[ForwardingUpdate]() for node_id in NODES}
         self._scopes: dict[str, trio.CancelScope] = {}
@@ -77,6 +79,7 @@ class Subscribers:
                 if message.confirm:
                     await agent.say(ForwardingAck(seq=message.seq))
             for task in message.tasks if isinstance(message, Assignments) else ():
+                self.assigned[task.task_id] = task.desired
                 if task.state.ended:
                     continue
                 assert task.task_id in self.records[node_id].tables.tasks
@@ -94,6 +97,13 @@ async def rig():
         await rig.node(node_id)
     await rig.proposer.propose(*(PutNetwork(network=a_network(n)) for n in (*NETWORKS, "ingress")))
     return rig
+
+
+def make_large(monkeypatch):
+    monkeypatch.setattr(defaults, "SIZE_STEP", len(NODES))
+    monkeypatch.setattr(session, "LARGE_SERVICE", 3)
+    monkeypatch.setattr(fanout, "_SENDERS", 1)
+    monkeypatch.setattr(fanout, "_STAGGER", 0.1)
 
 
 async def deploy(rig: Rig, number: int, *networks: str, published: bool = False) -> None:
@@ -150,7 +160,10 @@ def expected(view: StoreView, node_id: str) -> dict[str, ForwardingRecord]:
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_nodes_converge_on_their_records(rig, seed, autojump_clock, monkeypatch):
+@pytest.mark.parametrize("large", [False, True])
+async def test_nodes_converge_on_their_records(rig, large, seed, autojump_clock, monkeypatch):
+    if large:
+        make_large(monkeypatch)
     rng, agents, view, make = (
         Random(seed),
         Subscribers(rig),
@@ -182,6 +195,7 @@ async def test_nodes_converge_on_their_records(rig, seed, autojump_clock, monkey
                 continue
             await trio.sleep(PATIENCE / 2)
             assert {t.id for t in view.tasks() if forwarding.is_stopping(t)} <= agents.stopped
+            assert {t.id for t in view.tasks() if forwarding.is_serving(t)} <= {*agents.assigned}
             for node_id, records in agents.records.items():
                 assert records.tables.services | records.tables.tasks == expected(view, node_id)
     updates = [update for node_id in NODES for update in agents.updates[node_id]]
@@ -226,6 +240,65 @@ async def test_changes_gather_and_go_only_to_their_network(rig, autojump_clock, 
         await trio.sleep(PATIENCE)
     assert agents.messages == {"w1": 10, "w2": 1, "w3": 0, "w4": 0}
     assert len(agents.records["w2"].tables.tasks) == 11
+
+
+async def test_nodes_of_a_large_cluster_get_equal_updates_and_new_tasks_with_them(
+    rig, autojump_clock, monkeypatch
+):
+    make_large(monkeypatch)
+    monkeypatch.setattr(fanout, "RECORD_RATE", 2)
+    monkeypatch.setattr(fanout, "RECORD_BURST", 0)
+    agents = Subscribers(rig)
+    await deploy(rig, 0, "a")
+    await deploy(rig, 1, "a")
+    for slot, node_id in enumerate(NODES, start=1):
+        await start(rig, 0, slot, node_id)
+    async with rig.running() as nursery:
+        await agents.connect(nursery)
+        agents.updates = {node_id: [] for node_id in NODES}
+        stop = TaskChange(id="t1", desired=TaskState.SHUTDOWN)
+        await rig.proposer.propose(ChangeTasks(changes=(stop,)))
+        for slot in range(5, 25):
+            await start(rig, 0, slot, NODES[slot % 4])
+            await trio.sleep(0.07)
+        await trio.sleep(2)
+        assert (len(agents.assigned), agents.stopped) == (24, {"t1"})
+        [records] = {tuple(u.tasks for u in updates) for updates in agents.updates.values()}
+        assert len(records) == 2
+
+        await start(rig, 0, 25, "w1")
+        await start(rig, 1, 26, "w1")  # of a small service
+        await trio.sleep(0.1)
+        assert agents.assigned.keys() & {"t25", "t26"} == {"t26"}
+        successor = NewTask(id="successor", slot=1)
+        version = rig.replica.view.service("s0").spec_version
+        assigned = TaskStatus(state=TaskState.ASSIGNED, at=NOW)
+        await rig.proposer.propose(
+            CreateTasks(service_id="s0", spec_version=version, tasks=(successor,)),
+            ChangeTasks(changes=(TaskChange(id="successor", node_id="w2", status=assigned),)),
+        )
+        await trio.sleep(0.1)
+        assert agents.assigned["successor"] is TaskState.RUNNING
+
+
+@pytest.mark.parametrize(("large", "expected"), [(True, [0, 0, 0, 2]), (False, [0, 0, 0, 0])])
+async def test_a_few_acknowledgements_wait_for_a_broadcast(
+    rig, large, expected, autojump_clock, monkeypatch
+):
+    if large:
+        make_large(monkeypatch)
+    monkeypatch.setattr(fanout, "RECORD_RATE", 0.5)
+    monkeypatch.setattr(fanout, "RECORD_BURST", 0)
+    async with rig.welcomed() as agent:
+        await trio.sleep_until(10)
+        await deploy(rig, 0, "a", published=True)
+        await trio.sleep(0.1)
+        for seq in range(4):
+            await agent.say(StatusReport(seq=seq, statuses=()))
+            await trio.sleep(0.01)
+        for seq, delay in enumerate(expected):
+            await agent.acknowledged(seq)
+            assert round(trio.current_time()) == 10 + delay
 
 
 async def test_a_stop_asks_again_a_node_that_was_not_asked_to_confirm(rig, autojump_clock):
