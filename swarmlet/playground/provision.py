@@ -256,6 +256,9 @@ def remove(site: PlaygroundLayout) -> None:
             advice=f"repeat the command: swarmlet playground down --name {site.name}",
         )
     site.state_file.unlink(missing_ok=True)
+    if any(site.roots.state.glob("*.json")):
+        return  # removing an empty folder would detach what other playgrounds' hosts mount on it
+    cgroups.remove_if_empty(CGROUP_ROOT)
     for folder in (site.roots.run, site.roots.data, site.roots.state, _CONTAINERD):
         with suppress(OSError):  # others still live there, or it is gone already
             folder.rmdir()
@@ -294,7 +297,6 @@ def _remove_cgroups(site: PlaygroundLayout) -> None:
         remaining = cgroups.remove(site.cgroup)
     if remaining:
         raise FailedPrecondition(f"these cgroups still exist: {', '.join(map(str, remaining))}")
-    cgroups.remove_if_empty(CGROUP_ROOT)
 
 
 def _folder_remover(folder: Path) -> Callable[[], None]:

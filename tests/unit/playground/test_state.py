@@ -1,9 +1,11 @@
 """The state file survives crashes and says so when it cannot be read."""
 
+from unittest.mock import Mock
+
 import msgspec
 import pytest
 from swarmlet.errors import Damaged, NotFound
-from swarmlet.playground import state
+from swarmlet.playground import provision, state
 from swarmlet.playground.layout import PlaygroundLayout, PlaygroundRoots
 from swarmlet.playground.state import HostRecord, PlaygroundRecord
 
@@ -29,6 +31,20 @@ def test_what_was_saved_is_loaded(site):
     state.save_record(site, RECORD)
     assert state.load_record(site) == RECORD
     assert list(site.state_file.parent.iterdir()) == [site.state_file]
+
+
+def test_shared_folders_go_with_the_last_playground(site, tmp_path, monkeypatch):
+    """They look empty while hosts have mounts on them."""
+    (shared := tmp_path / "containerd").mkdir()
+    monkeypatch.setattr(provision, "_CONTAINERD", shared)
+    for part in ("cgroups", "_remove_network", "_remove_cgroups", "_folder_remover"):
+        monkeypatch.setattr(provision, part, Mock())
+    other = PlaygroundLayout("other", site.roots)
+    state.save_record(other, RECORD)
+    provision.remove(site)
+    assert shared.exists()
+    provision.remove(other)
+    assert not shared.exists()
 
 
 def test_no_state_file_means_there_is_no_such_playground(site):
