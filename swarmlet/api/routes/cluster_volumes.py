@@ -314,6 +314,19 @@ async def remove_volume(call: ApiCall) -> ApiResponse:
 
 async def remove_managed(call: ApiCall, group: VolumeGroup, name: str, *, force: bool) -> None:
     """Remove a volume of a group with its copies. ``force``: despite services and lost nodes."""
+    for _ in range(_TRIES - 1):
+        try:
+            return await _remove_group_data(call, group, name, force=force)
+        except FailedPrecondition:
+            # On the nodes, an operation that the leader has begun meanwhile supersedes the removal.
+            current = (await fresh_view(call)).volumes.get(name)
+            if not current or current.version == group.version or current.primary != group.primary:
+                raise
+            group = current
+    return await _remove_group_data(call, group, name, force=force)
+
+
+async def _remove_group_data(call: ApiCall, group: VolumeGroup, name: str, *, force: bool) -> None:
     backend, view = call.backend, call.backend.view()
     user_requests.require_unused(view, name, force=force)
     others = {copy.node_id for copy in group.copies} | {stale.node_id for stale in group.stale}
