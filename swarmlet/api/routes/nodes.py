@@ -1,10 +1,12 @@
 """``/nodes``."""
 
+from contextlib import suppress
+
 import msgspec
 
 from swarmlet.api import streaming
 from swarmlet.api.core import filters, json_stream, shapes
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_unedited
+from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view, require_unedited
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.objects import Node
@@ -83,6 +85,8 @@ async def transfer_leadership(call: ApiCall) -> ApiResponse:
             f"node {node.id} is not a manager", advice=f"swarmlet node promote {node.id}"
         )
     await call.backend.transfer_leadership(node.id)
+    with suppress(*UNCONFIRMED):
+        await call.backend.barrier()  # this manager may not have heard of the new leader yet
     return ApiResponse()
 
 

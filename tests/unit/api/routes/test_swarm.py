@@ -444,8 +444,10 @@ async def test_another_manager_is_asked_to_lead_and_a_worker_is_not(api, backend
     assert (refused.status, backend.led_by) == (400, "")
     assert "is not a manager" in refused.message
     own = backend.local_state().node_id
+    backend.barriers = 0
     assert (await ask(api, "POST", f"/swarmlet/nodes/{own}/lead")).status == 200
     assert backend.led_by == own
+    assert backend.barriers == 2  # the second one waits until this manager knows the new leader
 
 
 async def test_refusals_of_the_daemon_come_through(api, backend):
