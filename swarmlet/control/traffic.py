@@ -17,6 +17,9 @@ from swarmlet.state.store import StoreView
 OLD_RELEASE: Final = "it runs an older release of swarmlet"
 NO_PACKET_LOG: Final = "see clients-not-noticed in its log"
 
+#: Seconds that TCP pauses at most between two tries to connect.
+MAX_SYN_PAUSE: Final = 64.0
+
 
 class TrafficTable:
     """The latest report of each connected node, for services whose record is ``metered``."""
@@ -27,7 +30,8 @@ class TrafficTable:
         #: Connected nodes that cannot wake a service, each with the reason.
         self.sleep_blockers: dict[str, str] = {}
         self._tasks: dict[str, Mapping[str, TaskTraffic]] = {}
-        self._awaited: dict[str, list[str]] = {}
+        #: By node: since when clients wait for each service.
+        self._awaited: dict[str, dict[str, float]] = {}
         #: By service: a waiting client of each node, and the time of the last traffic.
         self._clients: dict[str, dict[str, str]] = {}
         self._active_at: dict[str, float] = {}
@@ -57,7 +61,7 @@ class TrafficTable:
             return 0.0
         if self.sleep_blockers or not tasks or len(figures) < len(tasks):
             return None
-        return now - self._active_at.get(service_id, now)
+        return max(0.0, now - self._active_at.get(service_id, now))
 
     def record(
         self,
@@ -68,7 +72,12 @@ class TrafficTable:
         now: float,
     ) -> None:
         """Replace the report of a node. Figures of other nodes' tasks are ignored."""
+        awaited = self._awaited.get(node_id, {})
         self.forget(node_id)
+        for service_id in awaited.keys() - waiting.keys():
+            # TCP doubles its pauses, so the next try may take as long as the client has waited.
+            next_try = now + min(now - awaited[service_id], MAX_SYN_PAUSE)
+            self._active_at[service_id] = max(self._active_at.get(service_id, now), next_try)
         own = [task for task in map(view.task, tasks) if task and task.node_id == node_id]
         self._tasks[node_id] = {task.id: tasks[task.id] for task in own}
         for task in own:
@@ -77,9 +86,11 @@ class TrafficTable:
         if len(self._active_at) > self._prune_above:
             self._active_at = {s: at for s, at in self._active_at.items() if view.service(s)}
             self._prune_above = 2 * len(self._active_at)
-        self._awaited[node_id] = [
-            s for s, client in waiting.items() if view.service(s) and is_address(client)
-        ]
+        self._awaited[node_id] = {
+            s: awaited.get(s, now)
+            for s, client in waiting.items()
+            if view.service(s) and is_address(client)
+        }
         for service_id in self._awaited[node_id]:
             self._clients.setdefault(service_id, {})[node_id] = waiting[service_id]
             self.on_waiting(service_id)
