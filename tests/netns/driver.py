@@ -105,6 +105,10 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
             return await next_held(forwarder)
         case {"statistics": _}:
             return forwarder.statistics()
+        case {"pause": _}:
+            await forwarder._lock.acquire()
+        case {"resume": _}:
+            forwarder._lock.release()
         case {"clear": _}:
             await forwarder.clear()
         case _:

@@ -5,6 +5,7 @@ Sockets are made in a namespace by a thread that enters it, and used from anywhe
 
 import contextlib
 import ctypes
+import itertools
 import os
 import shutil
 import socket
@@ -38,6 +39,9 @@ T = TypeVar("T")
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 CLONE_NEWNET = 0x40000000
+
+#: For names of namespaces and ports; a process may have several LANs at a time.
+_NUMBERS = itertools.count()
 
 
 def require() -> None:
@@ -320,7 +324,7 @@ class Lan:
 
     def __init__(self, hosts: int = 3) -> None:
         self.pid = os.getpid()
-        self.numbers = iter(range(10_000))
+        self.numbers = _NUMBERS
         self.spaces: list[Namespace] = []
         self.tables = ForwardingTables()
         self.containers: dict[str, Container] = {}

@@ -205,8 +205,11 @@ def test_what_others_break_is_repaired_and_named(fresh):
     host = fresh.hosts[1]
     asker = fresh.containers["web1"].space
     for command, name in HARM.items():
+        # A comparison that is under way would see only a part of the harm, such as lost routes.
+        host.order("pause")
         seen = len(host.log())
         host.space.run(*command.split())
+        host.order("resume")
         with contextlib.suppress(AssertionError):
             eventually(lambda: name in host.log()[seen:])  # noqa: B023  # called at once
         assert name in host.log()[seen:], command

@@ -30,14 +30,13 @@ pytestmark = [
 ]
 
 CLIENT = "10.88.0.100"
-MANY = 16
+MANY = 24
 
 
-@pytest.fixture(params=MODES)
-def lan(request):
+def encrypted_lan(mode):
     """Three hosts; an encrypted network and a plain one, each on two hosts; both are published."""
     for lan in lan_of(3):
-        bridge_nf(lan, request.param)
+        bridge_nf(lan, mode)
         lan.network("hidden", 12, encrypted=True)
         lan.network("open", 9)
         lan.service(
@@ -55,6 +54,18 @@ def lan(request):
         lan.give()
         lan.settle()
         yield lan
+
+
+@pytest.fixture(params=MODES)
+def lan(request):
+    """A test's own, which it may break."""
+    yield from encrypted_lan(request.param)
+
+
+@pytest.fixture(scope="module", params=MODES)
+def shared(request):
+    """For tests that change nothing."""
+    yield from encrypted_lan(request.param)
 
 
 @pytest.fixture
@@ -89,26 +100,26 @@ def test_nothing_can_be_read_on_the_wire(lan, wire):
     assert wire.to_port(lane_ports(DEFAULT_DATA_PORT)[0]) > MANY
 
 
-def test_an_encrypted_task_reaches_ports_of_plain_networks(lan):
+def test_an_encrypted_task_reaches_ports_of_plain_networks(shared):
     """As its node: replies to its own address would have to come back plainly."""
-    asker = lan.containers["secret1"].space
+    asker = shared.containers["secret1"].space
     answers = {tcp(asker, "10.88.0.1", 8091) for _ in range(MANY)}
     assert answers == {"plain1 10.10.12.11", "plain2 100.64.0.1"}
 
 
-def test_large_packets_pass(lan):
+def test_large_packets_pass(shared):
     """The bridges of encrypted networks leave room for both headers."""
-    with connect(lan.containers["secret1"].space, ("10.10.12.12", 80)) as sock:
+    with connect(shared.containers["secret1"].space, ("10.10.12.12", 80)) as sock:
         sock.sendall(b"x" * 100_000)
         assert sock.recv(1024).startswith(b"secret2")
-    outside = lan.serve(lan.client, "outside", 7009)
-    assert tcp(lan.containers["secret1"].space, CLIENT, 7009) == "outside 10.88.0.1"
+    outside = shared.serve(shared.client, "outside", 7009)
+    assert tcp(shared.containers["secret1"].space, CLIENT, 7009) == "outside 10.88.0.1"
     outside.close()
 
 
-def test_kernels_are_as_planned(lan):
+def test_kernels_are_as_planned(shared):
     """Nothing differs on any host, and nothing was left out."""
-    for host in lan.hosts.values():
+    for host in shared.hosts.values():
         assert host.order("differences") == [], host.log()
         assert host.order("problems") == []
         assert host.order("statistics")["failures"] == 0, host.log()
@@ -270,22 +281,22 @@ def test_packets_of_an_encrypted_network_come_out_of_tunnels_only(lan):
     eventually(lambda: len(server.askers) == 2)
 
 
-def test_no_task_gets_into_a_tunnel(lan):
+def test_no_task_gets_into_a_tunnel(shared):
     """Its host would send what it forges as its own."""
-    server = lan.containers["secret1"].server
+    server = shared.containers["secret1"].server
     server.askers.clear()
     frame = vxlan(source="10.10.12.12", to="10.10.12.11", entry=1, vni=ENCRYPTED_VNI)
     for name in ("plain2", "secret2"):
-        with lan.containers[name].space.socket(socket.SOCK_DGRAM) as sock:
+        with shared.containers[name].space.socket(socket.SOCK_DGRAM) as sock:
             sock.sendto(frame, ("100.64.32.1", DEFAULT_DATA_PORT))
-    assert udp(lan.containers["secret2"].space, "10.10.12.11", 80) == "secret1 10.10.12.12"
+    assert udp(shared.containers["secret2"].space, "10.10.12.11", 80) == "secret1 10.10.12.12"
     assert len(server.askers) == 1
 
 
-def test_a_tunnel_leads_to_no_port_of_its_host(lan):
+def test_a_tunnel_leads_to_no_port_of_its_host(shared):
     """A firewall of the underlay is not to be passed by."""
-    secret = lan.serve(lan.hosts[1].space, "host", 7010)
-    for place in (lan.hosts[2].space, lan.containers["secret2"].space):
+    secret = shared.serve(shared.hosts[1].space, "host", 7010)
+    for place in (shared.hosts[2].space, shared.containers["secret2"].space):
         with pytest.raises(OSError, match=r"timed out|unreachable|No route"):
             connect(place, ("100.64.32.1", 7010), patience=0.5)
     assert not secret.askers
@@ -301,8 +312,6 @@ def test_keys_are_replaced_without_losing_a_packet(lan, wire):
         with one.socket(socket.SOCK_DGRAM) as here, two.socket(socket.SOCK_DGRAM) as there:
             here.connect(("10.10.12.12", 80))
             there.connect(("10.10.12.11", 80))
-            for sock in (here, there):
-                sock.settimeout(1)
             while not stop.is_set():
                 for sock in (here, there):
                     sent[0] += 1
@@ -317,7 +326,9 @@ def test_keys_are_replaced_without_losing_a_packet(lan, wire):
     try:
         old = lan.hosts[1].order("keys")
         for number in (1, 2, 1, 2):
+            enough = sent[0] + 250
             rotate(lan, number)
+            eventually(lambda: lost[0] > 0 or sent[0] > enough)  # noqa: B023  # called at once
         assert set(lan.hosts[1].order("keys")["lanes"]).isdisjoint({*old["lanes"]} - {""})
     finally:
         stop.set()

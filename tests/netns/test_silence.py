@@ -1,5 +1,7 @@
 """A host that loses its power closes no connection: who talks to it must notice without it."""
 
+import os
+
 import pytest
 import trio
 from swarmlet.rpc.channel import ConnectionLost, stream_errors
@@ -19,7 +21,7 @@ pytestmark = pytest.mark.netns
 @pytest.fixture
 def host():
     require()
-    space = Namespace("swl-silence")
+    space = Namespace(f"swl{os.getpid()}-silence")
     try:
         yield space
     finally:

@@ -17,6 +17,7 @@ VIP, TASK = "10.10.9.200", "10.10.9.12"
 
 def prepare(lan, **flags):
     """Only web2 serves. Returns each way to it."""
+    lan.settle()  # a task reaches itself only when its port is set up
     lan.tables.services["web"] = replace(lan.tables.services["web"], **flags)
     lan.change("web1", serving=False)
     return [
