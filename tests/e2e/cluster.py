@@ -6,6 +6,7 @@ a test that hangs says what it waited for and what it saw.
 
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -359,6 +360,30 @@ class Cluster:
             f"{count} containers of {service} run",
             seen=lambda: [(c["Host"], c["Names"], c["State"]) for c in self.containers(service)],
         )
+
+    def wait_serving(self, service: str, *entries: str, port: int = 80) -> None:
+        """Wait until all running tasks listen, and the kernels of some hosts balance over them.
+
+        A task is reported as running before either is true.
+        """
+
+        def listens(container: Json) -> bool:
+            pid = self.inspect(container["Host"], container["Id"])["State"]["Pid"]
+            tables = Path(f"/proc/{pid}/net").glob("tcp*")
+            return any(re.search(rf":{port:04X} \S+ 0A ", table.read_text()) for table in tables)
+
+        def balances(host: str) -> bool:
+            netns = f"--net=/var/run/netns/{self._spot(host).netns}"
+            rules = _run(["nsenter", netns, "nft", "list table ip swarmlet"], check=True).stdout
+            backends = re.findall(r"[\d.]+", " ".join(re.findall("dnat .*", rules)))
+            return all(
+                task["NetworksAttachments"][0]["Addresses"][0].partition("/")[0] in backends
+                for task in self.running(service)
+            )
+
+        eventually(lambda: all(map(listens, self.containers(service))), f"{service} listens")
+        for host in entries:
+            eventually(partial(balances, host), f"{host} balances over all tasks of {service}")
 
     def wait_no_containers(self, service: str) -> None:
         """Wait until no container of a service is left, not even a stopped one."""

@@ -13,7 +13,7 @@ from swarmlet.errors import JOIN_ANEW, SwarmletError
 from swarmlet.playground.images import BUSYBOX
 from swarmlet.playground.playground import PlaygroundOptions
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import HOST_NETWORK, Cluster, diagnosed, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -54,20 +54,39 @@ def restore(cluster: Cluster) -> None:
         for host in cluster.hosts:
             leave(cluster, host)
         cluster.swarmlet("m1", "init", "--advertise-addr", cluster.address("m1"))
-    for host in cluster.hosts:
-        if swarm(cluster, host)["LocalNodeState"] == "error":
+    listed = {node["ID"] for node in cluster.client("m1").get("/nodes")}
+    present = {host: cluster.client(host).node_id() for host in cluster.hosts}
+    for node_id in listed.difference(present.values()):
+        cluster.docker("m1", "node", "rm", "--force", node_id)
+    for host, node_id in present.items():
+        if node_id not in listed:
             leave(cluster, host)
-        if swarm(cluster, host)["LocalNodeState"] == "inactive":
-            join(cluster, host, "manager" if host.startswith("m") else "worker")
+            join(cluster, host, "manager" if host in cluster.managers else "worker")
     cluster.wait_all_ready()
-    for node in cluster.client("m1").get("/nodes"):
-        if node["Status"]["State"] == "down":
-            cluster.docker("m1", "node", "rm", "--force", node["ID"])
     for host, node in cluster.nodes().items():
         if bool(node.get("ManagerStatus")) != host.startswith("m"):
             cluster.docker("m1", "node", "promote" if host.startswith("m") else "demote", host)
+            wait_role(cluster, host, is_manager=host.startswith("m"))
+            cluster.wait_all_ready()
     cluster.wait_voters("m1", "m2", "m3")
-    cluster.wait_all_ready()
+    for host in cluster.managers:
+        cluster.wait_leader(host)
+        cluster.wait_all_ready(at=host)
+
+
+def wait_role(cluster: Cluster, host: str, *, is_manager: bool) -> None:
+    """Wait until a node acts in its new role. Its certificate changes a moment earlier."""
+
+    def answers_as_manager() -> bool:
+        try:
+            return bool(cluster.nodes(host))
+        except SwarmletError as exc:
+            if "Worker nodes" not in exc.message:
+                raise
+            return False
+
+    eventually(lambda: answers_as_manager() == is_manager, f"{host} has its new role")
+    assert swarm(cluster, host)["ControlAvailable"] == is_manager
 
 
 def leave(cluster: Cluster, host: str) -> None:
@@ -125,7 +144,7 @@ def test_nodes_join_as_what_their_token_says(cluster):
 
 def test_joining_twice_is_refused_and_changes_nothing(cluster):
     before = cluster.nodes()
-    argv = ["--token", token(cluster, "worker"), cluster.address("m1")]
+    argv = ["--token", cluster.token(), cluster.address("m1")]
     for said in (
         cluster.swarmlet("w1", "join", *argv, check=False),
         cluster.docker("w1", "swarm", "join", *argv, check=False),
@@ -170,7 +189,7 @@ def test_each_wrong_token_has_its_own_clear_error(cluster):
 
 def test_a_worker_that_leaves_takes_no_container_with_it_and_its_tasks_move(cluster):
     """Its containers are gone, the node is down, its tasks run elsewhere; then rm forgets it."""
-    cluster.create("web", "--replicas=5")
+    cluster.create("web", "--replicas=5", HOST_NETWORK)
     cluster.wait_running("web", 5)
     cluster.swarmlet("w1", "leave")
     assert swarm(cluster, "w1")["LocalNodeState"] == "inactive"
@@ -197,17 +216,17 @@ def test_a_manager_leaves_by_force_only_and_the_others_keep_their_quorum(cluster
     # Had one of them stayed a voter, one manager of three could not write.
     cluster.wait_voters("m1")
     cluster.docker("m1", "node", "rm", "m2", "m3")
-    cluster.create("still")
+    cluster.create("still", HOST_NETWORK)
     cluster.wait_running("still", 1)
     cluster.remove("still")
 
 
 def test_the_leader_itself_leaves_by_force(cluster):
-    leader = cluster.leader()
+    leader = cluster.wait_leader()
     other = cluster.other_managers(leader)[0]
     cluster.docker(leader, "swarm", "leave", "--force")
     cluster.wait_leader(other, other_than=leader)
-    cluster.create("after", host=other)
+    cluster.create("after", HOST_NETWORK, host=other)
     cluster.wait_running("after", 1, other)
     cluster.remove("after", host=other)
     if leader == "m1":
@@ -221,20 +240,21 @@ def test_a_promoted_worker_votes_and_a_demoted_one_does_not(cluster):
     cluster.docker("m1", "node", "promote", "w1", "w2")
     cluster.wait_voters(*cluster.hosts)
     cluster.wait_all_ready()
-    eventually(lambda: swarm(cluster, "w2")["ControlAvailable"], "w2 knows that it is a manager")
+    wait_role(cluster, "w2", is_manager=True)
     eventually(lambda: len(cluster.nodes("w2")) == 5, "w2 answers")
-    cluster.create("any", host="w2")
+    cluster.create("any", HOST_NETWORK, host="w2")
     cluster.wait_running("any", 1, "w1")
     cluster.remove("any", host="w1")
     cluster.docker("m2", "node", "demote", "w1", "w2")
     cluster.wait_voters("m1", "m2", "m3")
-    eventually(lambda: not swarm(cluster, "w1")["ControlAvailable"], "w1 knows that it is a worker")
+    for host in ("w1", "w2"):
+        wait_role(cluster, host, is_manager=False)
     assert "Worker nodes" in cluster.docker("w1", "node", "ls", check=False).stderr
     cluster.wait_all_ready()
 
 
 def test_a_demoted_leader_hands_over(cluster):
-    leader = cluster.leader()
+    leader = cluster.wait_leader()
     other = cluster.other_managers(leader)[0]
     cluster.docker(leader, "node", "demote", leader)
     cluster.wait_leader(other, other_than=leader)
@@ -244,6 +264,7 @@ def test_a_demoted_leader_hands_over(cluster):
     cluster.wait_all_ready(at=other)
     cluster.docker(other, "node", "promote", leader)
     eventually(lambda: cluster.voters(other) == {"m1", "m2", "m3"}, "it is a manager again")
+    cluster.wait_all_ready(at=other)
     eventually(lambda: len(cluster.nodes(leader)) == 5, "it answers")
 
 
@@ -257,7 +278,7 @@ def test_all_managers_may_get_other_addresses_at_once(cluster):
 
 
 def test_the_lead_is_given_away_from_any_manager(cluster):
-    leader = cluster.leader()
+    leader = cluster.wait_leader()
     to, asked = cluster.other_managers(leader)
     assert cluster.swarmlet(asked, "node", "lead", to).stdout == f"Node {to} is the leader.\n"
     assert cluster.leader(asked) == to
@@ -265,7 +286,7 @@ def test_the_lead_is_given_away_from_any_manager(cluster):
 
 def test_the_leader_is_removed_as_the_readme_says(cluster):
     """Demote, leave, rm: each as soon as the one before has returned."""
-    leader = cluster.leader()
+    leader = cluster.wait_leader()
     other = cluster.other_managers(leader)[0]
     cluster.swarmlet(leader, "node", "demote", leader)
     cluster.swarmlet(leader, "leave")
@@ -306,7 +327,7 @@ def test_the_last_manager_cannot_be_demoted(cluster):
 
 def test_a_ready_node_is_removed_by_force_only_and_learns_it(cluster):
     """The removed node's daemon says so, its containers stop, and it can leave and join again."""
-    cluster.create("web", "--replicas=5")
+    cluster.create("web", "--replicas=5", HOST_NETWORK)
     cluster.wait_running("web", 5)
     said = cluster.docker("m1", "node", "rm", "w2", check=False)
     assert said.returncode != 0
@@ -335,14 +356,15 @@ def test_a_ready_node_is_removed_by_force_only_and_learns_it(cluster):
 
 def test_a_dead_manager_is_demoted_removed_and_told_so_when_it_boots(cluster):
     """It was off when it happened: on its return it is a member of nothing, and runs nothing."""
-    cluster.create("web", "--replicas=5")
+    cluster.create("web", "--replicas=5", HOST_NETWORK)
     cluster.wait_running("web", 5)
     cluster.playground.kill("m3")
     cluster.wait_state("m3", "down")
+    cluster.wait_all_ready("m1", "m2")
     cluster.docker("m1", "node", "demote", "m3")
     cluster.wait_voters("m1", "m2")
     cluster.docker("m1", "node", "rm", "m3")
-    cluster.wait_running("web", 5)
+    cluster.wait_moved("web", 5, "m3")
     cluster.playground.start("m3")
     eventually(lambda: swarm(cluster, "m3")["LocalNodeState"] == "error", "m3 knows its removal")
     eventually(lambda: not cluster.containers_on("m3", running=False), "m3 stopped its tasks")
@@ -358,6 +380,7 @@ def test_a_manager_on_an_old_copy_of_its_directory_stops_until_it_joins_anew(clu
     cluster.playground.stop_daemon(old)
     shutil.copytree(directory, tmp_path / "backup")
     cluster.playground.start_daemon(old)
+    cluster.wait_leader(old)
     cluster.wait_all_ready(at=leader)
     cluster.create("later", "--replicas=0", host=leader)
     assert "later" in cluster.docker(old, "service", "ls").stdout
@@ -369,7 +392,8 @@ def test_a_manager_on_an_old_copy_of_its_directory_stops_until_it_joins_anew(clu
         cluster.playground.start_daemon(old)
     eventually(lambda: cluster.playground.host(old).daemon_pid is None, f"{old} stops")
     assert JOIN_ANEW in cluster.log(old)
-    eventually(lambda: "manager-lost-its-log" in cluster.log(leader), "the leader knows")
+    others = cluster.other_managers(old)
+    eventually(lambda: "manager-lost-its-log" in "".join(map(cluster.log, others)), "it is known")
     cluster.wait_state(old, "down", at=leader)
     assert cluster.create("meanwhile", "--replicas=0", host=leader)
 
@@ -390,6 +414,7 @@ def test_roles_that_changed_while_a_node_was_off_are_taken_at_its_boot(cluster):
     cluster.playground.kill("m3", "w1")
     for host in ("m3", "w1"):
         cluster.wait_state(host, "down")
+    cluster.wait_all_ready("m1", "m2")
     cluster.docker("m1", "node", "demote", "m3")
     cluster.docker("m1", "node", "promote", "w1")
     read = cluster.nodes()["w1"]
@@ -397,14 +422,14 @@ def test_roles_that_changed_while_a_node_was_off_are_taken_at_its_boot(cluster):
     cluster.playground.start("m3", "w1")
     cluster.wait_voters("m1", "m2", "w1")
     cluster.wait_all_ready()
-    eventually(lambda: not swarm(cluster, "m3")["ControlAvailable"], "m3 is a worker")
-    eventually(lambda: swarm(cluster, "w1")["ControlAvailable"], "w1 is a manager")
+    wait_role(cluster, "m3", is_manager=False)
+    wait_role(cluster, "w1", is_manager=True)
     # What managers noted of w1 since it was read fails nobody's change.
     path = f"/nodes/{read['ID']}/update"
     changed = read["Spec"] | {"Labels": {"zone": "a"}}
     cluster.client("m1").post(path, changed, {"version": str(read["Version"]["Index"])})
     assert cluster.nodes()["w1"]["Spec"] == changed
-    cluster.create("any", host="w1")
+    cluster.create("any", HOST_NETWORK, host="w1")
     cluster.wait_running("any", 1, "w1")
     cluster.remove("any", host="w1")
 
@@ -412,7 +437,7 @@ def test_roles_that_changed_while_a_node_was_off_are_taken_at_its_boot(cluster):
 def test_a_join_that_cannot_listen_leaves_no_trace(cluster):
     """The port is taken: the reason is told, and nothing of the cluster stays on the machine."""
     leave(cluster, "w2")
-    argv = ["--token", token(cluster, "worker"), "--advertise-addr", cluster.address("w2")]
+    argv = ["--token", cluster.token(), "--advertise-addr", cluster.address("w2")]
     before = len(cluster.client("m1").get("/nodes"))
     taken = cluster.playground.command_on("w2", [str(BUSYBOX), "nc", "-l", "-p", "7946"])
     with subprocess.Popen(taken[0], env=taken[1]) as holder:
@@ -446,7 +471,7 @@ def test_two_clusters_do_not_mix(cluster):
     cluster.swarmlet("w1", "leave")
     cluster.swarmlet("w1", "init", "--advertise-addr", cluster.address("w1"))
     cluster.swarmlet("w2", "leave")
-    foreign = token(cluster, "worker", "w1")
+    foreign = cluster.token("worker", "w1")
     said = cluster.swarmlet("w2", "join", "--token", foreign, cluster.address("m1"), check=False)
     assert said.returncode != 0
     assert "this join token belongs to another cluster" in said.stderr
@@ -479,15 +504,13 @@ def test_a_manager_whose_quorum_is_lost_for_good_goes_on_alone(cluster):
     file.write_text(json.dumps(json.loads(file.read_text()) | {"alone": True}))
     cluster.playground.start_daemon("m1")  # as if it had been killed before it was done
     cluster.playground.start("m2", "m3")
-    back = ("m2", "m3")
-    eventually(
-        lambda: not any(swarm(cluster, host)["ControlAvailable"] for host in back),
-        "who comes back is a worker",
-    )
+    for host in ("m2", "m3"):
+        wait_role(cluster, host, is_manager=False)
     cluster.wait_all_ready()
     cluster.wait_voters("m1")
     cluster.docker("m1", "node", "promote", "m2", "m3")
     cluster.wait_voters("m1", "m2", "m3", at="m3")
+    cluster.wait_all_ready()
     cluster.remove("web")
     cluster.docker("m1", "secret", "rm", "word")
 
@@ -503,7 +526,8 @@ def test_two_clusters_of_one_are_told_everywhere_until_one_is_given_up(cluster):
     cluster.create("made-by-m3", "--replicas=0", host="m3")
     cluster.playground.kill("m3")
     cluster.playground.start("m1", "m2")
-    eventually(lambda: cluster.create("made-by-m1", "--replicas=0", host="m1"), "they go on")
+    cluster.wait_state("m3", "down")  # so they have a leader that writes
+    cluster.create("made-by-m1", "--replicas=0", host="m1")
     cluster.playground.start("m3")
     for bounced in (False, True):
         if bounced:
@@ -513,9 +537,11 @@ def test_two_clusters_of_one_are_told_everywhere_until_one_is_given_up(cluster):
     assert "two clusters" in cluster.swarmlet("m1", "node", "ls").stderr
     eventually(lambda: "two-clusters" in cluster.log("m3"), "it is in the log")
     for host in ("m1", "m2"):
+        cluster.wait_leader(host)
         assert "made-by-m1" in cluster.docker(host, "service", "ls").stdout
     cluster.swarmlet("m3", "leave", "--force", "--yes")
     eventually(lambda: not swarm(cluster, "m1")["Error"], "one cluster is left")
+    cluster.wait_all_ready("m1", "m2")
     cluster.docker("m1", "node", "demote", "m3")
     cluster.docker("m1", "node", "rm", "--force", "m3")
     join(cluster, "m3", "manager", via="m1")

@@ -6,33 +6,33 @@ import threading
 from collections import Counter
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
-from tests.e2e.cluster import Cluster, Json, diagnosed, eventually
+from tests.e2e.cluster import Cluster, diagnosed, eventually
 from tests.e2e.conftest import ENGINES, engines_of
 from tests.e2e.crowd import Crowd
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 #: A web server that says who asked and who answers. Told to end it answers what is under way first,
-#: as servers do that care for their clients.
+#: as servers do that care for their clients. /name has only the second part, and costs no shell.
 SERVER: Final = (
     "sh",
     "-c",
     """mkdir -p /www/cgi-bin
 printf '#!/bin/sh\\necho; echo $REMOTE_ADDR $HOSTNAME\\n' >/www/cgi-bin/who
 chmod +x /www/cgi-bin/who
+echo - $HOSTNAME >/www/name
 httpd -f -p 80 -h /www &
 trap 'sleep 1; kill $!; exit 0' TERM
 wait""",
 )
 #: It is healthy when it answers.
 HEALTHY: Final = (
-    "--health-cmd=wget -q -O /dev/null http://127.0.0.1/cgi-bin/who",
+    "--health-cmd=wget -q -O /dev/null http://127.0.0.1/name",
     "--health-interval=1s",
     "--health-retries=20",
 )
@@ -47,10 +47,10 @@ def hosts(make_shared_playground, request):
         yield Cluster(playground)
 
 
-def who(address: str, port: int) -> tuple[str, str]:
+def who(address: str, port: int, path: str = "/cgi-bin/who") -> tuple[str, str]:
     """Ask a server: the client's address as it saw it, and its own name. Raises OSError."""
     with closing(http.client.HTTPConnection(address, port, timeout=5)) as connection:
-        connection.request("GET", "/cgi-bin/who")
+        connection.request("GET", path)
         answer = connection.getresponse()
         seen, name = answer.read().decode().split()
         return seen.strip("[]").removeprefix("::ffff:"), name  # busybox listens on IPv6
@@ -80,16 +80,6 @@ def servers(cluster: Cluster, service: str, url: str, *, times: int, at: int) ->
     script = f"for _ in $(seq {times}); do timeout 5 wget -q -O - '{url}'; done"
     answers = run_in(cluster, service, "sh", "-c", script, at=at).splitlines()
     return [answer.split()[1] for answer in answers]
-
-
-def wait_listening(cluster: Cluster, service: str) -> None:
-    """Wait until all servers listen at port 80. Without a health check, tasks run before that."""
-
-    def listens(container: Json) -> bool:
-        pid = cluster.inspect(container["Host"], container["Id"])["State"]["Pid"]
-        return any(":0050 " in table.read_text() for table in Path(f"/proc/{pid}/net").glob("tcp*"))
-
-    eventually(lambda: all(map(listens, cluster.containers(service))), f"{service} listens")
 
 
 def vip(cluster: Cluster, service: str) -> str:
@@ -128,7 +118,7 @@ class Visitor(Crowd):
     def _visit(self, place: tuple[str, int]) -> None:
         while not self._stop.wait(0.01):
             try:
-                self.answered[who(*place)[1]] += 1
+                self.answered[who(*place, "/name")[1]] += 1
             except (OSError, http.client.HTTPException, ValueError) as exc:
                 self.failures.append(f"{place}: {exc!r}")
 
@@ -145,7 +135,7 @@ def test_tasks_reach_each_other_and_services_by_name(cluster):
     cluster.create("client", "--mode=global", "--network=front")
     cluster.wait_running("web", 3)
     cluster.wait_running("client", 3)
-    wait_listening(cluster, "web")
+    cluster.wait_serving("web", *cluster.hosts)
     assert set(cluster.places("web")) == set(cluster.hosts)
     for at in range(3):
         assert vip(cluster, "web") in run_in(cluster, "client", "nslookup", "web", at=at)
@@ -156,8 +146,10 @@ def test_tasks_reach_each_other_and_services_by_name(cluster):
         for task in cluster.running("web")
         for place in task["NetworksAttachments"]
     }
-    looked_up = run_in(cluster, "client", "nslookup", "tasks.web")
-    assert all(address in looked_up for address in addresses)
+    eventually(
+        lambda: addresses <= set(run_in(cluster, "client", "nslookup", "tasks.web").split()),
+        "the tasks of web are known",
+    )
     for address in addresses:
         assert gets(cluster, "client", f"http://{address}/cgi-bin/who")
 
@@ -166,7 +158,7 @@ def test_a_published_port_answers_on_every_node_and_shows_the_client(cluster):
     """Also on the nodes without a task; the server sees who really asks."""
     cluster.create(
         "web", "--replicas=1", "--publish=8080:80", "--constraint=node.role==worker",
-        *HEALTHY, command=SERVER,
+        command=SERVER,
     )  # fmt: skip
     (task,) = cluster.wait_running("web", 1)
     for host in cluster.hosts:
@@ -179,7 +171,7 @@ def test_a_published_port_answers_on_every_node_and_shows_the_client(cluster):
 
 
 def test_a_published_port_without_a_task_refuses_at_once(cluster):
-    cluster.create("web", "--replicas=1", "--publish=8081:80", *HEALTHY, command=SERVER)
+    cluster.create("web", "--replicas=1", "--publish=8081:80", command=SERVER)
     cluster.wait_running("web", 1)
     eventually(lambda: answer_of(cluster.address("w1"), 8081), "it answers")
     cluster.docker("m1", "service", "scale", "-d", "web=0")
@@ -198,7 +190,7 @@ def test_networks_do_not_reach_each_other(cluster):
     cluster.wait_running("web", 2)
     cluster.wait_running("near", 1)
     cluster.wait_running("far", 3)
-    wait_listening(cluster, "web")
+    cluster.wait_serving("web", *cluster.places("near"))
     assert gets(cluster, "near", "http://web/cgi-bin/who")
     addresses = [
         task["NetworksAttachments"][0]["Addresses"][0].partition("/")[0]
@@ -216,7 +208,7 @@ def test_a_task_in_two_networks_reaches_both(cluster):
     cluster.wait_running("both", 3)
     for name in ("front", "back"):
         cluster.wait_running(f"web-{name}", 1)
-        wait_listening(cluster, f"web-{name}")
+        cluster.wait_serving(f"web-{name}", *cluster.hosts)
         for at in range(3):
             url = f"http://web-{name}/cgi-bin/who"
             assert run_in(cluster, "both", "timeout", "5", "wget", "-q", "-O", "-", url, at=at)
@@ -247,7 +239,7 @@ def test_an_outage_of_the_daemon_is_not_noticed(cluster):
     cluster.create("client", "--network=front", "--constraint=node.hostname==w1")
     cluster.wait_running("web", 3)
     cluster.wait_running("client", 1)
-    eventually(lambda: answer_of(cluster.address("w1"), 8082), "it answers")
+    cluster.wait_serving("web", "w1")
     with Visitor((cluster.address("w1"), 8082)) as visitor:
         visitor.wait_for(20)
         cluster.playground.stop_daemon("w1", kill=True)
@@ -281,7 +273,7 @@ def test_an_engine_may_be_replaced_by_another_release(cluster):
 
 def test_what_somebody_destroyed_comes_back(cluster):
     """A flushed ruleset, a deleted route."""
-    cluster.create("web", "--replicas=3", "--publish=8083:80", *HEALTHY, command=SERVER)
+    cluster.create("web", "--replicas=3", "--publish=8083:80", command=SERVER)
     cluster.wait_running("web", 3)
     place = (cluster.address("w1"), 8083)
     eventually(lambda: answer_of(*place), "it answers")
