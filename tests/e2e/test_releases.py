@@ -25,7 +25,7 @@ LAUNCH = 'PYTHONPATH="$(cat "$0/$(hostname)")" exec "$@"'
 #: Serves the secret that it was given.
 SERVER = ("sh", "-c", "exec httpd -f -p 80 -h /run/secrets")
 
-#: Loses labels of services while there is a file beside it.
+#: Loses a label of a service once, and removes the file beside it. A manager is repaired only once.
 DEFECT = """
 from pathlib import Path
 from msgspec.structs import replace
@@ -34,7 +34,9 @@ from swarmlet.state.store import Store
 put_service = Store.put_service
 
 def forgetful(store, service):
-    if Path(__file__).with_name("defect").exists():
+    defect = Path(__file__).with_name("defect")
+    if "a" in service.spec.labels and defect.exists():
+        defect.unlink()
         service = replace(service, spec=replace(service.spec, labels={}))
     put_service(store, service)
 
@@ -66,6 +68,8 @@ class Mixed(NamedTuple):
         """Replace the code of a host and restart its daemon, as an upgrade does."""
         self.choose(host, *code)
         self.cluster.bounce_daemon(host)
+        if host in self.cluster.managers:
+            self.cluster.wait_leader(host)
         self.cluster.wait_all_ready(at="m3" if host == "m1" else "m1")
 
     def swarmlet(self, host: str, *words: str) -> str:
@@ -123,6 +127,7 @@ def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed):
     cluster = mixed.cluster
     before = cluster.started("web")
     places = [f"{cluster.address(host)}:8080" for host in HOSTS]
+    cluster.wait_serving("web", *HOSTS)
     writer = Writer(cluster, 1, replicas=2)
     with writer, Visitors([], *places) as visitors:
         for host in ("w1", "m2"):
@@ -155,15 +160,16 @@ def test_a_manager_whose_state_differs_begins_anew(mixed, tmp_path):
     """Its code had a defect for a moment. The others find out, and give it their state."""
     cluster = mixed.cluster
     for host in ("m1", "m2"):
-        mixed.install(host, TODAY)
+        if (mixed.chosen / host).read_text() != str(TODAY):
+            mixed.install(host, TODAY)
     (tmp_path / "sitecustomize.py").write_text(DEFECT)
     (tmp_path / "defect").touch()
     mixed.install("m3", tmp_path, TODAY)
     cluster.docker("m1", "service", "update", "-d", "--label-add=a=b", "steady")
-    eventually(lambda: not audit.agree(cluster, "/services"), "m3 differs")
-    (tmp_path / "defect").unlink()
+    eventually(lambda: not (tmp_path / "defect").exists(), "m3 has lost the label")
+    eventually(lambda: "manager-begins-anew" in cluster.log("m3"), "m3 is told that it differs")
     eventually(lambda: audit.agree(cluster, "/services"), "m3 has the state of the others")
-    assert any("manager-differs" in cluster.log(host) for host in ("m1", "m2"))
+    assert any("manager-differs" in cluster.log(host) for host in cluster.managers)
     cluster.wait_voters("m1", "m2", "m3")
 
 

@@ -181,6 +181,7 @@ def test_the_jobs_of_the_pipeline_ran_one_after_another(examples):
 
 
 def test_the_agents_of_all_nodes_are_found(examples):
+    examples.wait_serving("observability_agent")
     shown = page(examples, "w1", 8084)
     assert sorted(line.split()[0] for line in shown) == sorted(examples.hosts)
 
@@ -230,9 +231,10 @@ def test_a_canary_that_fails_is_taken_back_and_a_good_one_gets_few_clients(
 
     deploy_example(examples, "canary", "--detach")
     eventually(
-        lambda: "gets 10% of" in examples.swarmlet("m1", "service", "why", "canary_web").stdout,
+        lambda: "gets 10% of" in str(examples.client("m1").get("/services/canary_web?health=why")),
         "the new version has its first share",
     )
+    assert "gets 10% of" in examples.swarmlet("m1", "service", "why", "canary_web").stdout
 
 
 def test_removed_examples_leave_nothing(examples):
@@ -242,6 +244,7 @@ def test_removed_examples_leave_nothing(examples):
     assert [api.get(f"/{kind}") for kind in ("services", "secrets", "configs")] == [[], [], []]
     networks = [one["Name"] for one in api.get("/networks") if one["Driver"] == "overlay"]
     assert networks == ["ingress"]
+    examples.wait_no_containers("")  # the command waits only until they have stopped
     for host in examples.hosts:
         engine = Client(examples.playground.layout.host(host).engine_socket)
         assert engine.get("/containers/json", {"all": "1"}) == []

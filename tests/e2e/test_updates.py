@@ -1,6 +1,8 @@
 """Updates through the stock client on real hosts: pace, order, failures, the way back."""
 
+from datetime import datetime
 from functools import partial
+from itertools import accumulate
 
 import pytest
 from swarmlet.client import Json
@@ -48,24 +50,35 @@ def environment(cluster: Cluster) -> list[bool]:
     ]
 
 
+def fewest_running(cluster: Cluster) -> int:
+    """The fewest containers that ran after any of them had stopped, by the engines' records.
+
+    A count while it happens would see each host at another moment.
+    """
+    changes = []
+    for found in cluster.containers("web", running=False):
+        state = cluster.inspect(found["Host"], found["Id"])["State"]
+        if state["Status"] != "created":
+            changes.append((datetime.fromisoformat(state["StartedAt"]), 1))
+        if state["Status"] == "exited":
+            changes.append((datetime.fromisoformat(state["FinishedAt"]), -1))
+    steps = [step for _, step in sorted(changes)]
+    return min(list(accumulate(steps))[steps.index(-1) :])
+
+
 def test_start_first_never_has_fewer_than_asked_for(cluster):
     deployed(cluster, 3, "--update-order=start-first", "--update-monitor=1s")
     cluster.docker("m2", "service", "update", "-d", "--env-add=COLOUR=blue", "web")
-    seen = []
-
-    def done() -> bool:
-        seen.append(len(cluster.containers("web")))
-        return bool(status(cluster)["State"] == "completed")
-
-    eventually(done, "the update is completed")
-    assert min(seen) >= 3
+    wait_status(cluster, "completed")
     cluster.wait_containers("web", 3)
+    assert fewest_running(cluster) >= 3
     assert all(environment(cluster))
     assert status(cluster)["Message"] == "update completed"
 
 
 def test_start_first_works_on_every_node_of_a_global_service(cluster):
-    cluster.create("web", "--mode=global", "--update-order=start-first", "--update-monitor=1s")
+    # The stock client says "converged" only if it looks while the update is monitored.
+    cluster.create("web", "--mode=global", "--update-order=start-first", "--update-monitor=5s")
     cluster.wait_running("web", 5)
     said = cluster.docker("m1", "service", "update", "--env-add=COLOUR=blue", "web")
     assert "converged" in said.stdout
@@ -116,7 +129,8 @@ def test_a_failing_update_rolls_back_by_itself(cluster):
 
 
 def test_our_command_line_tells_of_a_rollback(cluster):
-    deployed(cluster, 1, "--update-failure-action=rollback", "--rollback-monitor=1s")
+    # The reason is in the status only until the rollback has ended.
+    deployed(cluster, 1, "--update-failure-action=rollback", "--rollback-monitor=5s")
     said = cluster.swarmlet("m2", "service", "update", BROKEN, "web", check=False)
     assert said.returncode == 9
     assert "the update was rolled back: update rolled back due to failure" in said.stderr
@@ -132,8 +146,9 @@ def test_our_command_line_tells_of_a_rollback(cluster):
 
 @pytest.mark.parametrize("words", [("rollback",), ("update", "--rollback")])
 def test_the_way_back_by_hand(cluster, words):
-    deployed(cluster, 2, "--update-monitor=1s", "--rollback-monitor=1s")
-    cluster.docker("m1", "service", "update", "--env-add=COLOUR=blue", "web")
+    # The stock client may fail unless it sees all tasks run before the rollback has ended.
+    deployed(cluster, 2, "--update-monitor=1s", "--rollback-monitor=4s")
+    cluster.docker("m1", "service", "update", "-d", "--env-add=COLOUR=blue", "web")
     wait_status(cluster, "completed")
     said = cluster.docker("m3", "service", *words, "web")
     assert "manually requested rollback" in said.stdout
@@ -171,13 +186,12 @@ def test_an_update_that_finds_no_place_says_what_it_waits_for(cluster):
 
 def test_an_update_survives_its_leader(cluster):
     """Killed in the middle, twice; what runs meanwhile never falls below what the terms allow."""
-    deployed(cluster, 6, "--update-monitor=1s", "--constraint=node.role==worker")
+    before = deployed(cluster, 6, "--update-monitor=1s", "--constraint=node.role==worker")
     cluster.docker("m1", "service", "update", "-d", "--env-add=COLOUR=blue", "web")
-    seen = []
 
     def replaced(number: int) -> bool:
-        seen.append(len(cluster.containers("web")))
-        return sum(environment(cluster)) >= number
+        running = (found for host in ("w1", "w2") for found in cluster.containers_on(host, "web"))
+        return sum(found["Id"] not in before for found in running) >= number
 
     for number in (1, 3):
         eventually(partial(replaced, number), f"{number} tasks are new")
@@ -186,7 +200,8 @@ def test_an_update_survives_its_leader(cluster):
         other = cluster.other_managers(leader)[0]
         cluster.wait_leader(other, other_than=leader)
         cluster.playground.start_daemon(leader)
+        cluster.wait_leader(leader)
     wait_status(cluster, "completed")
     cluster.wait_containers("web", 6)
     assert all(environment(cluster))
-    assert min(seen) >= 5
+    assert fewest_running(cluster) >= 5
