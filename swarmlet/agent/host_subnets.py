@@ -4,7 +4,9 @@ Overlay networks keep clear of them. Read from /proc, so it costs no process.
 """
 
 import fcntl
+import functools
 import ipaddress
+import os
 import socket
 import struct
 import sys
@@ -51,14 +53,21 @@ def own_subnets() -> tuple[str, ...]:
     except (OSError, UnicodeDecodeError):
         return ()
     # A bridge that comes or goes has an address for a moment, and no route.
-    return parse_subnets(routes, trie, bridge_addresses=before | _own_bridges())
+    return _parse_if_changed(routes, trie, frozenset(before | _own_bridges()))
+
+
+@functools.lru_cache(maxsize=1)
+def _parse_if_changed(
+    routes: str, trie: str, bridge_addresses: frozenset[ipaddress.IPv4Address]
+) -> tuple[str, ...]:
+    return parse_subnets(routes, trie, bridge_addresses=bridge_addresses)
 
 
 def _own_bridges() -> set[ipaddress.IPv4Address]:
     """The addresses of the bridges of overlay networks."""
     bridge_addresses = set[ipaddress.IPv4Address]()
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        for _, name in socket.if_nameindex():
+    with suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for name in os.listdir(_NODE_DEVICE.parent):  # noqa: PTH208 - paths cost more than the call
             if name.startswith(BRIDGE_PREFIX):
                 with suppress(OSError):
                     answer = fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("16s24x", name.encode()))

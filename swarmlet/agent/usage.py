@@ -178,8 +178,10 @@ def _text(path: str) -> str:
     """A file of the kernel's; Path.read_text takes four times as long. Raises OSError."""
     file = os.open(path, os.O_RDONLY)
     try:
-        parts = iter(lambda: os.read(file, _PIECE), b"")
-        return b"".join(parts).decode("ascii", "replace")
+        data = b""
+        while piece := os.read(file, _PIECE):
+            data += piece
+        return data.decode("ascii", "replace")
     finally:
         os.close(file)
 
@@ -314,11 +316,14 @@ class UsageCollector:
     def _record(self, reading: CounterSnapshot, owners: Mapping[str, str]) -> None:
         timestamp = self._clock()
         self._now = self._sample(timestamp, self._last, reading, owners)
-        self._last = reading
+        previous, self._last = self._last, reading
         self._baseline = self._baseline or reading
         step = Instant(timestamp - timestamp % PAST_STEP)
         if self._baseline is not reading and step != self._step:
-            past = self._sample(step, self._baseline, reading, owners)
+            if self._baseline is previous:  # nobody watches
+                past = msgspec.structs.replace(self._now, at=step)
+            else:
+                past = self._sample(step, self._baseline, reading, owners)
             self._history.append(msgspec.structs.replace(past, tasks={}))
             self._record_step(past, self._baseline, owners)
             self._samples += 1

@@ -1,5 +1,8 @@
 """Which programs of this host listen on which ports, as far as services could take those."""
 
+# For each process and descriptor of a host, a Path would cost more than the system call.
+# ruff: noqa: PTH115, PTH208
+
 import ipaddress
 import os
 import sys
@@ -98,14 +101,15 @@ def _programs(inodes: Collection[str]) -> dict[str, str]:
     """The names of those that have these sockets."""
     inode_by_link = {f"socket:[{inode}]": inode for inode in inodes}
     programs: dict[str, str] = {}
-    own_namespace = os.stat("/proc/self/ns/net").st_ino  # noqa: PTH116  # a link to what is no file
-    for process in Path("/proc").glob("[0-9]*"):
+    own_namespace = os.readlink("/proc/self/ns/net")
+    for pid in filter(str.isdigit, os.listdir("/proc")):
         if len(programs) == len(inode_by_link):
             break
         with suppress(OSError):  # it has ended
-            if (process / "ns/net").stat().st_ino != own_namespace:
+            if os.readlink(f"/proc/{pid}/ns/net") != own_namespace:
                 continue  # a container's
-            if links := _open_files(process) & inode_by_link.keys():
+            if links := _open_files(pid) & inode_by_link.keys():
+                process = Path("/proc", pid)
                 name = (
                     _OWN_PROGRAM
                     if _is_own_process(process)
@@ -116,12 +120,12 @@ def _programs(inodes: Collection[str]) -> dict[str, str]:
     return programs
 
 
-def _open_files(process: Path) -> set[str]:
+def _open_files(pid: str) -> set[str]:
     """What its descriptors lead to; it may close some while we look."""
     targets = set[str]()
-    for descriptor in (process / "fd").iterdir():
+    for descriptor in os.listdir(f"/proc/{pid}/fd"):
         with suppress(OSError):
-            targets.add(str(descriptor.readlink()))
+            targets.add(os.readlink(f"/proc/{pid}/fd/{descriptor}"))
     return targets
 
 

@@ -144,7 +144,7 @@ def _parse_field(text: str, name: str) -> int:
 
 def parse_block_io(text: str, *, unified: bool) -> tuple[int, int]:
     """Bytes read and written on all disks, of io.stat or blkio.throttle.io_service_bytes."""
-    sums: Counter[str] = Counter()
+    sums = {"read": 0, "written": 0}
     for line in text.splitlines():
         _, *words = line.split()
         if unified:
@@ -191,8 +191,9 @@ def parse_host_cpu_time(text: str, tick: int) -> int:
 
 def parse_host_memory(text: str) -> int:
     """Bytes of memory that nobody could get (/proc/meminfo)."""
-    sizes = {line.partition(":")[0]: line.split()[1] for line in text.splitlines() if ":" in line}
-    return (int(sizes["MemTotal"]) - int(sizes["MemAvailable"])) * 1024
+    words = text.split()
+    total, available = (int(words[words.index(key) + 1]) for key in ("MemTotal:", "MemAvailable:"))
+    return (total - available) * 1024
 
 
 def parse_disk_io(text: str) -> dict[str, tuple[int, int]]:
