@@ -17,6 +17,7 @@ from swarmlet.errors import EngineUnavailable, IdentityInUse, SwarmletError
 from swarmlet.model.defaults import HEARTBEAT
 from swarmlet.model.objects import NodeDescription, TaskState, TaskStatus
 from swarmlet.model.specs import Role
+from swarmlet.polling import coarse_deadline
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import (
@@ -599,7 +600,7 @@ class AgentSession:
         self, channel: Channel[ManagerMessage], last_sent: NodeDescription
     ) -> None:
         while True:
-            with trio.move_on_after(DESCRIBE_AGAIN):
+            with trio.move_on_at(coarse_deadline(DESCRIBE_AGAIN)):
                 await self._changed.wait()
             self._changed = trio.Event()
             description = await self._node.describe()

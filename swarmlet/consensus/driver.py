@@ -183,6 +183,10 @@ class SyncObjConsensus:
         """Whether this member leads, and may answer a read without asking the others."""
         return self.leadership.is_leader and self._core.has_lease(trio.current_time())
 
+    def is_dialable(self) -> bool:
+        """False if this member votes, and the others cannot dial it."""
+        return self._core.is_dialable(self._core.me) or not self._core.is_voter
+
     def has_quorum_contact(self) -> bool:
         """Whether a majority answers this leader now, and can dial it."""
         return self._core.has_quorum_contact(trio.current_time())

@@ -183,6 +183,10 @@ class Consensus(Protocol):
         """Whether this member leads, and may answer a read without asking the others."""
         ...
 
+    def is_dialable(self) -> bool:
+        """False if this member votes, and the others cannot dial it."""
+        ...
+
     def has_quorum_contact(self) -> bool:
         """Whether a majority answers this leader now, and can dial it."""
         ...

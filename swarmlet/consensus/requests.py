@@ -23,6 +23,7 @@ from swarmlet.consensus.interface import (
     RaftSettings,
 )
 from swarmlet.errors import FailedPrecondition, SwarmletError, Unavailable
+from swarmlet.polling import Wakeup
 
 # --- proposals ----------------------------------------------------------------------------------
 
@@ -157,7 +158,7 @@ class RoundNotifier:
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
-        self._work = trio.Event()
+        self._work = Wakeup()
         self._round_done = trio.lowlevel.ParkingLot()
         self._stopped: SwarmletError | None = None
 
@@ -172,12 +173,12 @@ class RoundNotifier:
         if core.applied_index < core.commit or core.next_deadline < trio.current_time():
             await trio.lowlevel.checkpoint()
         else:
-            with trio.move_on_at(core.next_deadline + 1e-6):
-                await self._work.wait()
+            await self._work.wait_until(core.next_deadline + 1e-6)
+            if self._work.is_set():
                 await trio.lowlevel.checkpoint()  # what arrived at the same time shares the round
         if not self._work.is_set():
             return False
-        self._work = trio.Event()
+        self._work.clear()
         return True
 
     def notify_round(self) -> None:

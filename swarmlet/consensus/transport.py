@@ -27,6 +27,7 @@ from swarmlet.consensus.core.messages import (
     RaftMessage,
     encode_frame,
 )
+from swarmlet.polling import poll_until
 from swarmlet.rpc.channel import SkippedMessages
 from swarmlet.rpc.tls_stream import TlsStream
 
@@ -44,6 +45,9 @@ DIAL_TIMEOUT: Final = 3.0
 ANSWER: Final = 1.0
 #: Between attempts, plus up to as much again.
 REDIAL_AFTER: Final = 0.1
+
+#: Seconds by which a ping may be early, to share the write of a message.
+_PING_EARLY: Final = PING_EVERY / 2
 
 #: Records of one stream in one poll, so that a peer cannot hold up the loop.
 _POLLED_RECORDS: Final = 64
@@ -68,6 +72,24 @@ class _PeerConnection:
         self._size = 0
         self._has_frames = trio.Event()
         self.last_seen = trio.Event()
+        self._ping_due = math.inf
+
+    async def keep_alive(self) -> None:
+        """Ping whenever no message has taken a ping along in time, until cancelled."""
+        while True:
+            self.put(self._next_ping())
+            await poll_until(lambda: trio.current_time() >= self._ping_due, period=PING_EVERY)
+
+    def _next_ping(self) -> bytes:
+        self._ping_due = next_tick(trio.current_time() + _PING_EARLY, PING_EVERY)
+        return _PING
+
+    def send(self, message: RaftMessage) -> None:
+        """Send a message, and in the same write a ping that is due soon."""
+        frame = encode_frame(message)
+        if trio.current_time() + _PING_EARLY >= self._ping_due:
+            frame += self._next_ping()
+        self.put(frame)
 
     async def is_responsive(self) -> bool:
         """Whether the peer is there still: the stream may be dead without knowing it."""
@@ -135,7 +157,7 @@ class RaftTransport:
         """Queue a message if there is any stream to that peer."""
         conversation = self._outbound.get(peer) or self._inbound.get(peer)
         if conversation is not None:
-            conversation.put(encode_frame(message))
+            conversation.send(message)
 
     def set_polling(self, *, enabled: bool) -> None:
         """Whether messages may wait for :meth:`poll`, which must then be called again and again."""
@@ -222,7 +244,7 @@ class RaftTransport:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(conversation.write)
                     if pings:
-                        nursery.start_soon(_ping, conversation)
+                        nursery.start_soon(conversation.keep_alive)
                     await self._read(peer, stream, conversation)
                     nursery.cancel_scope.cancel()
         except* _BROKEN:
@@ -255,9 +277,3 @@ class RaftTransport:
     def _stop_polling(self, descriptor: int) -> None:
         if self._polled.pop(descriptor, None):
             self._poller.unregister(descriptor)
-
-
-async def _ping(conversation: _PeerConnection) -> None:
-    while True:
-        conversation.put(_PING)
-        await trio.sleep_until(next_tick(trio.current_time(), PING_EVERY))

@@ -17,6 +17,7 @@ from swarmlet.manager.membership import MembershipServer
 from swarmlet.manager.proposer import ManagerConnectionPool, Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.model.objects import STATE_DIFFERS, NodeState
+from swarmlet.polling import coarse_deadline
 from swarmlet.rpc.calls import DigestRequest, DigestResponse, ResetStateRequest
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
@@ -74,14 +75,15 @@ class ConsistencyChecker:
 
     async def run(self) -> None:
         """Compare now and then, until cancelled."""
+        rest = 0.0
         while True:
-            await trio.sleep(EVERY)
+            await trio.sleep_until(coarse_deadline(EVERY + rest))
             started_at = trio.current_time()
             try:
                 await self._compare()
             except SwarmletError as exc:
                 log.info("managers-not-compared", reason=exc.message)
-            await trio.sleep(REST * (trio.current_time() - started_at))
+            rest = REST * (trio.current_time() - started_at)
 
     async def _compare(self) -> None:
         voters, reads = self._members.voters(), self._reads()

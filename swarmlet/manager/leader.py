@@ -46,6 +46,7 @@ from swarmlet.model import defaults, ids
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.pacing import Pacer, RateLimiter
+from swarmlet.polling import Wakeup
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.security import ca_rotation
 from swarmlet.state import formats
@@ -97,7 +98,7 @@ class Leader:
         self._rng = rng
         self._committer = Committer(proposer, linger=lambda: debounce_time(replica.view) / 2)
         self._detector = FailureDetector(self._settings(), trio.current_time(), own_id=reach.me)
-        self._liveness_due = trio.Event()
+        self._liveness_due = Wakeup()
         self._warned_members: set[str] = set()
         self._transition_recorded: dict[str, trio.Event] = {}
         self._probes: dict[int, str] = {}
@@ -251,13 +252,17 @@ class Leader:
             self._detector.on_probe_result(node_id, trio.current_time(), reachable=reachable)
 
     async def _detect_failures(self) -> None:
+        index, states = -1, dict[str, NodeState]()
         async with trio.open_nursery() as nursery:
             while True:
-                self._liveness_due = trio.Event()
-                self._detector.configure(self._settings(), trio.current_time())
-                states = {node.id: node.status.state for node in self._replica.view.nodes()}
+                self._liveness_due.clear()
+                view, now = self._replica.view, trio.current_time()
+                if view.index != index:
+                    index = view.index
+                    self._detector.configure(self._settings(), now)
+                    states = {node.id: node.status.state for node in view.nodes()}
                 has_link = not self._detector.is_isolated() or self._reach.linked()
-                judgement = self._detector.tick(trio.current_time(), states, has_link=has_link)
+                judgement = self._detector.tick(now, states, has_link=has_link)
                 if self._reach.can_detect_failures():
                     self._record(judgement)
                 if self._reach.record(unreached=judgement.unreached):
@@ -268,8 +273,7 @@ class Leader:
                     nursery.start_soon(self._probe, judgement.probes)
                 if size := defaults.cluster_size(len(states)):
                     await trio.sleep(TICK_PAUSE_PER_NODE * size)
-                with trio.move_on_at(judgement.wake_at):
-                    await self._liveness_due.wait()
+                await self._liveness_due.wait_until(judgement.wake_at)
 
     def _record(self, judgement: LivenessResult) -> None:
         changes = []

@@ -11,10 +11,10 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.clock import next_tick
 from swarmlet.consensus.interface import Consensus
 from swarmlet.errors import LET_THROUGH, SwarmletError
 from swarmlet.manager.replica import Replica
+from swarmlet.polling import poll_until
 
 log = structlog.get_logger()
 
@@ -85,10 +85,7 @@ class ReachabilityMonitor:
 
     def unreachable_address(self) -> str:
         """The address at which others do not get through to this manager; "" where they do."""
-        own_member = next(
-            (member for member in self._member.members() if member.id == self.me), None
-        )
-        if self._unreached_since is None and (own_member is None or own_member.dialable):
+        if self._unreached_since is None and self._member.is_dialable():
             return ""
         node = self._replica.view.node(self.me)
         return node.manager_addr if node else ""
@@ -123,12 +120,9 @@ class ReachabilityMonitor:
 
     async def watch(self) -> None:
         """Log when it begins and when it ends, until cancelled."""
-        last_reported = ""
         while True:
-            missed = self.unreachable_address()
-            if missed and not last_reported:
-                log.warning("manager-unreached", addr=missed, advice=LET_THROUGH)
-            elif last_reported and not missed:
-                log.info("manager-reached-again", addr=last_reported)
-            last_reported = missed
-            await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))
+            await poll_until(self.unreachable_address, period=LOOK_EVERY)
+            addr = self.unreachable_address()
+            log.warning("manager-unreached", addr=addr, advice=LET_THROUGH)
+            await poll_until(lambda: not self.unreachable_address(), period=LOOK_EVERY)
+            log.info("manager-reached-again", addr=addr)

@@ -11,11 +11,10 @@ from contextlib import contextmanager
 from typing import Final, Protocol
 
 import structlog
-import trio
 
-from swarmlet.clock import next_tick
 from swarmlet.errors import NotAllowed
 from swarmlet.manager.replica import Replica
+from swarmlet.polling import poll_until
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
 
 log = structlog.get_logger()
@@ -106,4 +105,4 @@ class SplitClusterDetector:
                 warned = True
             if warned:
                 self._agents.retain(self._is_same_cluster)
-            await trio.sleep_until(next_tick(trio.current_time(), LOOK_EVERY))
+            await poll_until(self._member.split_peers, period=LOOK_EVERY)

@@ -17,7 +17,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import next_tick
 from swarmlet.errors import FailedPrecondition, ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
@@ -55,6 +54,7 @@ from swarmlet.net.plan.ruleset import (
 from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
 from swarmlet.net.plan.traffic import LOG_PROBE, PacketCounts
+from swarmlet.polling import poll_until
 
 log = structlog.get_logger()
 
@@ -418,13 +418,19 @@ class Forwarder:
 
     async def _watch_sysctls(self) -> None:
         while True:
-            await trio.sleep_until(next_tick(trio.current_time(), SYSCTL_INTERVAL))
+            await poll_until(
+                lambda: self._lock.locked() or self._sysctls_differ(), period=SYSCTL_INTERVAL
+            )
             async with self._lock:
-                desired = self._plan.links.sysctls if self._in_sync else {}
-                actual = self._kernel.read_sysctls(desired)
-                other = self._in_sync and self._kernel.bridge_nf() != self._facts.bridge_nf
-            if other or any(desired[key] != value for key, value in actual.items()):
-                self._on_foreign_change(KernelChange.LINKS)
+                if self._sysctls_differ():
+                    self._on_foreign_change(KernelChange.LINKS)
+
+    def _sysctls_differ(self) -> bool:
+        desired = self._plan.links.sysctls
+        return self._in_sync and (
+            not self._kernel.read_sysctls(desired).items() <= desired.items()
+            or self._kernel.bridge_nf() != self._facts.bridge_nf
+        )
 
     async def _loop(self) -> None:
         pause = FIRST_RETRY

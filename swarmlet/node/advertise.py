@@ -12,12 +12,12 @@ import structlog
 import trio
 
 from swarmlet import systemd
-from swarmlet.clock import next_tick
 from swarmlet.errors import DiskFailed, ForwardingFailed, InvalidInput
 from swarmlet.host.core.checks import advertise_advice
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.node import addresses
 from swarmlet.node.state_dir import NodeFileStore
+from swarmlet.polling import poll_until
 from swarmlet.rpc.core.messages import Peer
 
 log = structlog.get_logger()
@@ -98,7 +98,16 @@ class AddressAdvertiser:
             except (DiskFailed, ForwardingFailed) as exc:
                 self._report_problem(exc.message)
             pause = LOOK_EVERY if self._candidates else IDLE_LOOK_EVERY
-            await trio.sleep_until(next_tick(trio.current_time(), pause))
+            await poll_until(self._needs_check, period=pause)
+
+    def _needs_check(self) -> bool:
+        file = self._notes.file
+        host = addresses.split_host_port(file.advertise_addr)[0]
+        return (
+            bool(self.problem or self._candidates or self._configured_address())
+            or self._setting not in ("", file.setting_addr)
+            or addresses.has_address(host) != file.had_addr
+        )
 
     async def _check_address(self) -> None:
         file = self._notes.file

@@ -20,6 +20,7 @@ from swarmlet.model.objects import Cluster, Credentials
 from swarmlet.model.specs import Role
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
+from swarmlet.polling import coarse_deadline
 from swarmlet.rpc.calls import CallRefused, RenewRequest, RenewResponse
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
@@ -67,7 +68,7 @@ async def renew_when_due(
             pause = min(2 * pause, CEILING)
         else:
             pause = FLOOR
-            await trio.sleep(CHECK)
+            await trio.sleep_until(coarse_deadline(CHECK))
 
 
 class CertificateRenewer:

@@ -27,6 +27,7 @@ from swarmlet.node.certificate import CHECK, CertificateRenewer
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
 from swarmlet.pacing import RateLimiter
+from swarmlet.polling import coarse_deadline, poll_until
 from swarmlet.rpc.calls import CheckRequest, JoinRaftRequest, LeaveRaftRequest, RemoveMemberRequest
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.state.commands import FORMAT, AnyCommand, PutNode
@@ -363,8 +364,13 @@ class RoleManager:
 
     async def _announce(self, manager: Manager) -> None:
         """Tell the others when this manager has another address than they know."""
+
+        def has_work() -> bool:
+            has_moved = self._recorded_addr(manager) not in ("", self._own_addr)
+            return has_moved or bool(self.address_problem) or self.manager is not manager
+
         while self.manager is manager:
-            await trio.sleep_until(next_tick(trio.current_time(), ANNOUNCE_CHECK))
+            await poll_until(has_work, period=ANNOUNCE_CHECK)
             addr = self._own_addr
             if self._recorded_addr(manager) in ("", addr) or not manager.is_voter():
                 self.address_problem = ""
@@ -430,9 +436,17 @@ class RoleManager:
                     reply_addr = await self._port.announce_address(node, self._own_addr)
                     self._discovered_addrs.update((peer.id, peer.addr) for peer in reply_addr)
 
+        def has_work() -> bool:
+            is_leaderless = manager.member.leadership.leader is None
+            return is_leaderless or bool(manager.lost_nodes()) or self.manager is not manager
+
         pause, before, leading_since = FIRST_FIND, ("", list[Peer]()), trio.current_time()
         while self.manager is manager:
-            await trio.sleep_until(next_tick(trio.current_time(), pause))
+            if before[1] or has_work():
+                await trio.sleep_until(next_tick(trio.current_time(), pause))
+            else:
+                await poll_until(has_work, period=pause)
+                leading_since = trio.current_time() - pause
             if manager.member.leadership.leader is not None:
                 leading_since = trio.current_time()
             elif trio.current_time() < leading_since + ELECTED_WITHIN:
@@ -455,7 +469,7 @@ class RoleManager:
             cluster = manager.replica.view.cluster
             if cluster is not None:
                 self._identities.certify_manager(cluster)
-            await trio.sleep(CHECK)
+            await trio.sleep_until(coarse_deadline(CHECK))
 
     async def _demote_others(self, manager: Manager) -> None:
         """Make workers of the managers that this one goes on without."""

@@ -27,6 +27,7 @@ from swarmlet.node.network_probe import NetworkChecker
 from swarmlet.node.peer_calls import NodeCalls
 from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
+from swarmlet.polling import coarse_deadline
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer, SessionSettings
 from swarmlet.security.identity import Identity
@@ -197,7 +198,7 @@ class Membership:
     async def _check_removed(self) -> None:
         """Find out what no session says once this node's certificate is refused."""
         while True:
-            await trio.sleep(REMOVAL_CHECK)
+            await trio.sleep_until(coarse_deadline(REMOVAL_CHECK))
             disconnected_for = self.agent.session.disconnected_for()
             if not disconnected_for:
                 self.problem = ""

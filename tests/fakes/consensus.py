@@ -116,6 +116,10 @@ class MemoryConsensus:
         """Never: each read asks for an index."""
         return False
 
+    def is_dialable(self) -> bool:
+        """Nothing is between it and the others."""
+        return True
+
     def has_quorum_contact(self) -> bool:
         """Whether it leads: nothing is between it and the others."""
         return self.leadership.is_leader

@@ -27,6 +27,7 @@ from swarmlet.engine.core.convert import Container
 from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.polling import coarse_deadline
 
 log = structlog.get_logger(__name__)
 
@@ -391,7 +392,7 @@ class EngineMonitor:
         while True:
             if await self._answers():
                 self._silent_since = None
-                with trio.move_on_after(PROBE_EVERY):
+                with trio.move_on_at(coarse_deadline(PROBE_EVERY)):
                     await self._check_requested.wait()
                 self._check_requested = trio.Event()
             else:

@@ -21,7 +21,7 @@ tests/sim/test_holes.py that fails against the stock library.
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -122,6 +122,9 @@ PRECEDENCE: Final = 3
 #: Proposals applied in one round; then the loop gets its turn: a follower may have
 #: 100,000 to catch up.
 APPLY_AT_ONCE: Final = 500
+
+#: For what runs with each heartbeat.
+_cached_peer: Final = lru_cache(maxsize=64)(RaftPeer)
 
 
 class AppendedEntry(msgspec.Struct, frozen=True):
@@ -301,7 +304,7 @@ class RaftCore(SyncObjAdapter):
         ):
             self._notify_if_removed(RaftPeer(source))
             return
-        _HANDLERS[type(message)](self, RaftPeer(source), message)
+        _HANDLERS[type(message)](self, _cached_peer(source), message)
         self._reconfigure()
 
     def is_urgent(self, message: RaftMessage) -> bool:
@@ -1077,10 +1080,15 @@ class RaftCore(SyncObjAdapter):
 
     def contact_ids(self) -> set[str]:
         """Everybody this member may have to send to."""
-        ids = {*self.configuration.members, *self.learner_ids()}
-        if not self.wal.forks:
+        ids = set(self.configuration.members)
+        if self.learners:
+            ids.update(self.learner_ids())
+        if self._split_peers and not self.wal.forks:
             ids |= self._split_peers.keys()  # removed here, it is still another cluster
-        return (ids | ({self.leader_id} if self.leader_id else set())) - {self.me}
+        if leader := self.leader_id:
+            ids.add(leader)
+        ids.discard(self.me)
+        return ids
 
     def set_streams(self, member: str, *, dials: bool, dialled: bool) -> None:
         """A stream came up or went down: what was on the old one is lost.
@@ -1120,7 +1128,8 @@ class RaftCore(SyncObjAdapter):
 
         One that only dials itself takes part in Raft, which uses both directions of each stream.
         """
-        return self.now - self._undialable_since.get(RaftPeer(member), ALWAYS) < UNDIALLED_SECONDS
+        since = self._undialable_since.get(_cached_peer(member))
+        return since is None or self.now - since < UNDIALLED_SECONDS
 
     def _is_majority(self, others: set[RaftPeer]) -> bool:
         return 2 * (len(others) + 1) > len(self.voters) + 1

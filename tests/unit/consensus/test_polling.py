@@ -4,6 +4,7 @@ from unittest import mock
 
 import pytest
 import trio
+from swarmlet.consensus.core.messages import FrameReader, Ping
 from swarmlet.consensus.interface import LAN
 from swarmlet.consensus.transport import SILENCE
 
@@ -35,6 +36,21 @@ async def test_an_idle_leader_keeps_its_streams_and_its_lease(cluster, autojump_
         assert leader.has_lease()
     assert streams(leader) == before
     assert not streams(cluster.members[follower(cluster)])
+
+
+async def test_pings_share_the_writes_of_messages_or_go_alone(cluster, autojump_clock):
+    leader = (await cluster.leader()).leadership.leader
+    puts = {}
+    for name, member in cluster.members.items():
+        for peer, connection in member._peers._outbound.items():
+            connection.put = puts[name, peer] = mock.Mock(wraps=connection.put)
+    await trio.sleep(10.1)
+    assert len(puts) == 6
+    for ends, put in puts.items():
+        writes = [list(FrameReader().feed(call.args[0])) for call in put.call_args_list]
+        sizes = [len(messages) for messages in writes if Ping() in messages]
+        assert len(sizes) in {10, 11}
+        assert set(sizes) == {2 if leader in ends else 1}
 
 
 @pytest.mark.parametrize(

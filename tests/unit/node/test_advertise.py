@@ -66,6 +66,36 @@ def host(tmp_path, monkeypatch, inline_threads):
     return Host(tmp_path, monkeypatch)
 
 
+async def test_an_address_that_goes_after_a_quiet_time_is_replaced(host, autojump_clock, nursery):
+    host._state.save_node(FILE)
+    notes = NodeFileStore(host._state, "m1")
+    nursery.start_soon(AddressAdvertiser(notes, setting="", changed=mock.Mock()).run)
+    await trio.sleep(60.1)
+    host.addresses = ["10.0.0.13"]
+    await trio.sleep(2)
+    assert notes.file.advertise_addr == "10.0.0.13:2377"
+
+
+@pytest.mark.parametrize(
+    ("leader", "expected"), [("m1", [61, 62, 64, 68]), (None, [63, 64, 66, 68])]
+)
+async def test_a_manager_seeks_nodes_that_are_lost_after_a_quiet_time(
+    autojump_clock, nursery, leader, expected
+):
+    times, lost = [], []
+    port = mock.AsyncMock()
+    port.announce_address.side_effect = lambda *_: times.append(trio.current_time()) or ()
+    other = mock.Mock()
+    roles = RoleManager(other, other, other, port, read_log=other, now=wall_clock, rng=Random(1))
+    manager = roles.manager = mock.Mock(lost_nodes=lost.copy)
+    nursery.start_soon(roles._find_nodes, manager)
+    await trio.sleep(60.5)
+    lost.append(OTHER)
+    manager.member.leadership.leader = leader
+    await trio.sleep(10)
+    assert times == expected
+
+
 async def test_an_address_that_is_gone_is_replaced_by_the_only_other(host, autojump_clock):
     host.addresses = ["10.0.0.13"]
     file, trouble = await host.looks()

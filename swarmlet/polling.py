@@ -1,0 +1,121 @@
+"""Periodic checks that share timers and wake-ups, which cost an idle daemon more than they do."""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from swarmlet.clock import next_tick
+
+#: Shorter delays (seconds) are kept exactly.
+_COARSE_FROM: Final = 5.0
+
+
+def coarse_deadline(delay: float) -> float:
+    """The time after a delay. A long one ends on the whole second before, as other timers do."""
+    deadline = trio.current_time() + delay
+    return deadline // 1 if delay >= _COARSE_FROM else deadline
+
+
+async def poll_until(condition: Callable[[], object], *, period: float) -> None:
+    """Check a condition at each multiple of ``period`` after now, until it is true.
+
+    One task checks all conditions, so each must be quick and change nothing. Its errors are raised
+    here.
+    """
+    poller = _poller.get(None)
+    if poller is None:
+        _poller.set(poller := _Poller())
+        trio.lowlevel.spawn_system_task(poller.run)
+    while True:
+        await poller.wait(_Poll(condition, period, next_tick(trio.current_time(), period)))
+        if condition():
+            return
+
+
+class Wakeup:
+    """A flag for one task that waits with a deadline, again and again.
+
+    It is cheaper than an event in a cancel scope, because the deadline raises no exception.
+    """
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._waiter: trio.lowlevel.Task | None = None
+
+    def set(self) -> None:
+        """End the present wait, and all further ones until :meth:`clear`."""
+        self._is_set = True
+        self._resume()
+
+    def is_set(self) -> bool:
+        """Whether it was set since it was last cleared."""
+        return self._is_set
+
+    def clear(self) -> None:
+        """Let the next wait block again."""
+        self._is_set = False
+
+    async def wait_until(self, deadline: float) -> None:
+        """Return when the flag is set, or at the deadline."""
+        if self._is_set:
+            await trio.lowlevel.checkpoint()
+            return
+        with trio.CancelScope(deadline=deadline):
+            self._waiter = trio.lowlevel.current_task()
+            await trio.lowlevel.wait_task_rescheduled(self._abort)
+        await trio.lowlevel.checkpoint_if_cancelled()  # by a scope of the caller
+
+    def _abort(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+        self._resume()
+        return trio.lowlevel.Abort.FAILED
+
+    def _resume(self) -> None:
+        if self._waiter is not None:
+            trio.lowlevel.reschedule(self._waiter)
+            self._waiter = None
+
+
+@dataclass(eq=False, slots=True)
+class _Poll:
+    condition: Callable[[], object]
+    period: float
+    due: float
+    done: trio.Event = field(default_factory=trio.Event)
+
+    def check(self, now: float) -> float:
+        """Check the condition if that is due, and return when it is due next."""
+        if self.due <= now:
+            self.due = next_tick(now, self.period)
+            try:
+                if self.condition():
+                    self.done.set()
+            except Exception:  # noqa: BLE001 - the waiter checks again, and gets the error
+                self.done.set()
+        return self.due
+
+
+class _Poller:
+    def __init__(self) -> None:
+        self._polls: list[_Poll] = []
+        self._added = Wakeup()
+
+    async def wait(self, poll: _Poll) -> None:
+        self._polls.append(poll)
+        self._added.set()
+        try:
+            await poll.done.wait()
+        finally:
+            self._polls.remove(poll)
+
+    async def run(self) -> None:
+        while True:
+            now = trio.current_time()
+            due = min([poll.check(now) for poll in self._polls], default=math.inf)
+            self._added.clear()
+            await self._added.wait_until(due)
+
+
+_poller: Final = trio.lowlevel.RunVar[_Poller | None]("poller")
