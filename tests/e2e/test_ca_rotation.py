@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from swarmlet.clock import Nanos, wall_clock
+from swarmlet.durable import TEMPORARY
 from swarmlet.node.bootstrap import read_backup
 from swarmlet.security import ca
 from swarmlet.security.backups import open_state
 from swarmlet.security.identity import IdentityFiles
 
-from tests.e2e.cluster import Cluster, Json, eventually
+from tests.e2e.cluster import HOST_NETWORK, Cluster, Json, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -57,7 +58,7 @@ def state_dir(cluster: Cluster, host: str) -> Path:
 
 def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(cluster, tmp_path):
     """With its containers, and nobody does anything for it."""
-    cluster.create("kept", "--mode", "global")
+    cluster.create("kept", "--mode", "global", HOST_NETWORK)
     cluster.wait_running("kept", 5)
     before = cluster.started("kept")
     secret, backup = tmp_path / "secret", tmp_path / "backup"
@@ -77,19 +78,20 @@ def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(cluste
         over = ca.issue(known.issuer, request, subject, now=wall_clock(), lifetime=Nanos(0))
         files.save(replace(identity, cert=over))
     cluster.playground.start_daemon(*cluster.hosts)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     cluster.wait_running("kept", 5)
     assert cluster.started("kept") == before
 
 
 def test_a_copy_of_a_node_runs_nothing_and_says_the_way_out(cluster):
     """The node itself notices nothing."""
-    cluster.create("single", "--mode", "global")
+    cluster.create("single", "--mode", "global", HOST_NETWORK)
     cluster.wait_running("single", 5)
     before = {c["Id"] for c in cluster.containers_on("w1", "single")}
     cluster.playground.stop_daemon("w2", kill=True)  # soon down
     shutil.rmtree(state_dir(cluster, "w2"))
-    shutil.copytree(state_dir(cluster, "w1"), state_dir(cluster, "w2"))
+    unfinished = shutil.ignore_patterns(f"*{TEMPORARY}", "*.new")  # w1 renames them meanwhile
+    shutil.copytree(state_dir(cluster, "w1"), state_dir(cluster, "w2"), ignore=unfinished)
     cluster.playground.start_daemon("w2")
     eventually(lambda: "leave --force" in info(cluster, "w2")["Error"], "w2 says what it is")
     eventually(lambda: not cluster.containers_on("w2"), "it runs nothing")
@@ -122,8 +124,8 @@ def test_the_stock_client_replaces_the_ca(cluster):
 
 def test_a_rotation_outlives_its_leader_and_waits_for_who_is_down(cluster):
     """Meanwhile the cluster works, takes nodes in, and no container is touched."""
-    cluster.create("web", "--replicas", "4", "--constraint", "node.role==manager")
-    cluster.create("everywhere", "--mode", "global")
+    cluster.create("web", "--replicas", "4", "--constraint", "node.role==manager", HOST_NETWORK)
+    cluster.create("everywhere", "--mode", "global", HOST_NETWORK)
     cluster.wait_running("web", 4)
     cluster.wait_running("everywhere", 5)
     before = root(cluster)
@@ -143,6 +145,8 @@ def test_a_rotation_outlives_its_leader_and_waits_for_who_is_down(cluster):
     join(cluster, "w2", token(cluster, other), via=leader)
     late = cluster.swarmlet(other, "ca", "--rotate", "--timeout", "2s", check=False)
     assert late.returncode == 9
+    eventually(lambda: behind(cluster, other) == {"w1"}, "all others follow this rotation too")
+    late = cluster.swarmlet(other, "ca", "--wait", "--timeout", "1ms", check=False)
     assert "waiting for w1 (down)" in late.stderr
     cluster.docker(other, "node", "rm", "w1")
     eventually(lambda: not state(cluster)["RootRotationInProgress"], "the rotation ends")
@@ -161,7 +165,7 @@ def test_a_rotation_outlives_its_leader_and_waits_for_who_is_down(cluster):
 
 def test_who_was_removed_and_missed_two_rotations_says_so_and_goes_on(cluster):
     """Nobody can prove to it that it was removed; its way back is the usual one."""
-    cluster.create("steady", "--mode", "global")
+    cluster.create("steady", "--mode", "global", HOST_NETWORK)
     cluster.wait_running("steady", 5)
     itself = info(cluster, "w2")["NodeID"]  # its name is also that of who left before
     cluster.playground.stop_daemon("w2", kill=True)

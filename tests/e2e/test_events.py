@@ -40,7 +40,7 @@ def test_every_manager_tells_what_happens_in_the_cluster(cluster):
     """As it happens, and later; an overlay is the cluster's network, and no engine's."""
     with following(cluster, "m2", "events", "--since=10m", f"--format={SHORT}") as client:
         cluster.docker("m1", "network", "create", "-d", "overlay", "told")
-        cluster.create("told", "--network=told", "--replicas=3")
+        cluster.create("told", "--network=told", "--replicas=3", "--replicas-max-per-node=1")
         cluster.wait_running("told", 3)
         cluster.docker("m1", "service", "scale", "-d", "told=4")
         cluster.remove("told")
@@ -102,6 +102,7 @@ def test_a_manager_that_is_demoted_loses_what_it_follows(cluster):
         assert client.stdout.readline() == "y\n"
         cluster.docker("m1", "node", "demote", "m2")
         client.communicate(timeout=60)
+    cluster.wait_leader(other_than="m2")
     cluster.docker("m1", "node", "promote", "m2")
     cluster.wait_voters("m1", "m2")
     assert "handler-failed" not in cluster.log("m2")

@@ -19,9 +19,16 @@ TALK = ("sh", "-c", "trap 'exit 0' TERM; while :; do echo alive; sleep 0.3; done
 
 
 @pytest.fixture
+def cluster(hosts):
+    """Tests share the service, until one removes it."""
+    return hosts
+
+
+@pytest.fixture
 def names(cluster):
     """What a task on the worker may be called: by its identifier, name, and container's."""
-    cluster.create("web", "--constraint=node.hostname==w1", command=TALK)
+    if not cluster.get("m1", "/services"):
+        cluster.create("web", "--constraint=node.hostname==w1", command=TALK)
     [task] = cluster.wait_running("web", 1)
     container = task["Status"]["ContainerStatus"]["ContainerID"]
     return {
@@ -70,7 +77,7 @@ def test_every_manager_knows_what_tasks_use(cluster, names):
         assert memory.endswith(("KiB", "MiB")), memory
     shown = b"".join(cluster.client("w1").stream("/swarmlet/metrics")).decode()
     assert 'swarmlet_task_memory_bytes{service="web",task="web.1"}' in shown
-    leader = b"".join(cluster.client(cluster.leader()).stream("/swarmlet/metrics")).decode()
+    leader = b"".join(cluster.client(cluster.wait_leader()).stream("/swarmlet/metrics")).decode()
     assert 'swarmlet_nodes{state="ready"} 3.0' in leader
     assert 'swarmlet_loop_decisions_total{loop="scheduler"}' in leader
 
@@ -97,6 +104,7 @@ def test_inspect_top_logs_stats_and_cp(cluster, names, tmp_path):
     (shown,) = json.loads(cluster.docker("m1", "inspect", "--type=container", task).stdout)
     assert shown["Id"] == names["container"]
     assert "echo alive" in cluster.docker("m1", "top", task).stdout
+    eventually(lambda: cluster.engine("w1", "logs", names["container"]).stdout, "it has logged")
     assert "alive" in cluster.docker("m1", "logs", "--tail=3", task).stdout
     assert names["short"] in cluster.docker("m1", "stats", "--no-stream", task).stdout
     source, back = tmp_path / "note", tmp_path / "back"

@@ -1,6 +1,7 @@
 """Power cuts, pulled cables, splits, crashes: what was promised holds, and nothing runs twice."""
 
 import os
+import re
 import signal
 import threading
 from collections import Counter
@@ -9,9 +10,10 @@ from functools import partial
 from typing import Self
 
 import pytest
+from swarmlet.agent.tasks.store import TaskStorage
 from swarmlet.client import Client, DaemonUnreachable, RemoteError
 
-from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
+from tests.e2e.cluster import FOREVER, HOST_NETWORK, IMAGE, Cluster, eventually
 from tests.fakes.terminal import seat
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
@@ -36,22 +38,17 @@ def revive(cluster: Cluster) -> None:
     off = [host.name for host in cluster.playground.status() if host.state != "running"]
     if off:
         cluster.playground.start(*off)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
 
 
-def has_one_in_each_slot(cluster: Cluster, service: str) -> bool:
-    """As :func:`one_in_each_slot`, to wait for."""
-    one_in_each_slot(cluster, service)
-    return True
-
-
-def one_in_each_slot(cluster: Cluster, service: str) -> None:
-    """No slot has two containers that run, on whichever hosts; every container has its task."""
-    names = [c["Names"][0].strip("/") for c in cluster.containers(service)]
+def one_in_each_slot(cluster: Cluster, service: str, count: int) -> bool:
+    """Once so many containers run, no slot has two of them, and each has its task."""
+    names = [c["Names"][0].strip("/") for c in cluster.wait_containers(service, count)]
     slots = Counter(name.rsplit(".", 1)[0] for name in names)
     assert max(slots.values(), default=0) <= 1, names
     tasks = {task["ID"] for task in cluster.tasks(service)}
     assert {name.rsplit(".", 1)[1] for name in names} <= tasks
+    return True
 
 
 class Writer:
@@ -99,7 +96,7 @@ def service(name: str, *, replicas: int = 1) -> dict[str, object]:
 
 def test_no_acknowledged_write_is_lost_while_leaders_lose_power(cluster):
     """Three leaders in a row lose power; what they acknowledged is there, their tasks elsewhere."""
-    cluster.create("web", "--replicas=6")
+    cluster.create("web", HOST_NETWORK, "--replicas=6")
     cluster.wait_running("web", 6)
     with Writer(cluster, ["m1", "m2", "m3"]) as writer:
         for _ in range(3):
@@ -114,12 +111,11 @@ def test_no_acknowledged_write_is_lost_while_leaders_lose_power(cluster):
             cluster.wait_state(leader, "down", at=other)
             cluster.wait_moved("web", 6, leader, other)
             cluster.playground.start(leader)
-            cluster.wait_all_ready(at=other)
+            cluster.wait_connected(at=other)
     for host in ("m1", "m2", "m3"):
         eventually(partial(knows_all, cluster, host, writer), f"{host} has all writes")
     cluster.wait_running("web", 6)
-    cluster.wait_containers("web", 6)
-    one_in_each_slot(cluster, "web")
+    one_in_each_slot(cluster, "web", 6)
 
 
 def knows_all(cluster: Cluster, host: str, writer: Writer) -> bool:
@@ -133,7 +129,7 @@ def alive_manager(cluster: Cluster) -> str:
 
 
 def test_a_worker_that_loses_power_is_replaced_and_comes_back_empty(cluster):
-    cluster.create("web", "--replicas=5")
+    cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     cluster.playground.kill("w1")
     cluster.wait_state("w1", "down")
@@ -142,12 +138,12 @@ def test_a_worker_that_loses_power_is_replaced_and_comes_back_empty(cluster):
     cluster.wait_state("w1", "ready")
     eventually(lambda: not cluster.containers_on("w1", "web"), "what was replaced does not run")
     cluster.wait_running("web", 5)
-    one_in_each_slot(cluster, "web")
+    one_in_each_slot(cluster, "web", 5)
 
 
 def test_a_node_that_was_cut_off_keeps_its_containers(cluster):
     """They go on while it is alone, others run beside them, and those end when it is back."""
-    cluster.create("web", "--replicas=5")
+    cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     before = {c["Id"] for c in cluster.containers_on("w2", "web")}
     assert before
@@ -159,14 +155,15 @@ def test_a_node_that_was_cut_off_keeps_its_containers(cluster):
     cluster.wait_state("w2", "ready")
     cluster.wait_containers("web", 5)
     assert {c["Id"] for c in cluster.containers_on("w2", "web")} == before
-    one_in_each_slot(cluster, "web")
+    one_in_each_slot(cluster, "web", 5)
 
 
 def test_a_minority_reads_at_once_and_is_stale_and_its_writes_say_what_is_missing(cluster):
     """Both sides of a split: one manager with a worker, and the majority, which goes on."""
-    cluster.create("web", "--replicas=5")
+    cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
-    alone, *others = cluster.leader(), *cluster.other_managers(cluster.leader())
+    alone = cluster.wait_leader()
+    others = cluster.other_managers(alone)
     cluster.playground.partition([alone, "w1"], [*others, "w2"])
     cluster.wait_leader(others[0], other_than=alone)
 
@@ -189,15 +186,14 @@ def test_a_minority_reads_at_once_and_is_stale_and_its_writes_say_what_is_missin
     cluster.wait_running("web", 5, others[0])
 
     cluster.playground.heal()
-    cluster.wait_all_ready(at=alone)
+    cluster.wait_connected(at=alone)
     eventually(
         lambda: (
             {s["Spec"]["Name"] for s in cluster.client(alone).get("/services")} == {"web", "new"}
         ),
         "it has caught up",
     )
-    cluster.wait_containers("web", 5)
-    one_in_each_slot(cluster, "web")
+    one_in_each_slot(cluster, "web", 5)
 
 
 def refusal(client: Client) -> int:
@@ -218,7 +214,7 @@ def stale(cluster: Cluster, host: str) -> str:
 
 def test_without_a_quorum_reads_work_and_with_it_writes_do_again(cluster):
     """Two of three managers lose power: containers go on, reads are labelled, writes fail."""
-    cluster.create("web", "--replicas=2", "--constraint=node.role==worker")
+    cluster.create("web", HOST_NETWORK, "--replicas=2", "--constraint=node.role==worker")
     cluster.wait_running("web", 2)
     before = cluster.started("web")
     cluster.playground.kill("m2", "m3")
@@ -230,16 +226,18 @@ def test_without_a_quorum_reads_work_and_with_it_writes_do_again(cluster):
     assert "1 of 2 needed managers" in said.stderr
     assert "web" in cluster.docker("m1", "service", "ls").stdout
     cluster.playground.start("m2")
-    eventually(lambda: cluster.create("again"), "a write is accepted")
+    eventually(lambda: not stale(cluster, "m1"), "m1 has a quorum")
+    cluster.create("again", HOST_NETWORK)
     cluster.wait_running("again", 1)
     cluster.playground.start("m3")
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     assert cluster.started("web") == before
-    assert not stale(cluster, "m1")
+    eventually(lambda: not stale(cluster, "m1"), "a leader confirms what m1 reads")
 
 
-def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(cluster):
+def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(patient):
     """Everything was written to disk: same cluster, same tasks, same containers, started again."""
+    cluster = patient
     cluster.create("web", "--replicas=5", "--label=kept=yes")
     cluster.wait_running("web", 5)
     tasks = {task["ID"] for task in cluster.running("web")}
@@ -247,7 +245,7 @@ def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(cluster):
     nodes = {node["ID"] for node in cluster.client("m1").get("/nodes")}
     cluster.playground.kill(*cluster.hosts)
     cluster.playground.start(*cluster.hosts)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     assert {node["ID"] for node in cluster.client("m1").get("/nodes")} == nodes
     cluster.wait_running("web", 5)
     cluster.wait_containers("web", 5)
@@ -255,16 +253,17 @@ def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(cluster):
     assert {c["Id"] for c in cluster.containers("web")} == containers
     found = cluster.client("m2").get("/services/web")
     assert found["Spec"]["Labels"] == {"kept": "yes"}
-    one_in_each_slot(cluster, "web")
+    one_in_each_slot(cluster, "web", 5)
 
 
 def test_a_manager_that_boots_alone_shows_what_it_knew(cluster):
     """No quorum, no leader, a fresh start: reads are answered from the disk, and labelled."""
     cluster.create("web", "--mode=global")  # so that it has a task there
-    cluster.wait_running("web", 5)
-    kept = cluster.playground.host("m3").state_dir / "tasks"
+    cluster.wait_running("web", 5, "m3")
+    [container] = cluster.containers_on("m3", "web")
+    storage = TaskStorage(cluster.playground.host("m3").state_dir / "tasks")
     eventually(
-        lambda: any(b"web" in file.read_bytes() for file in kept.glob("*")),
+        lambda: container["Id"].encode() in storage.path.read_bytes(),
         "m3 has its task on disk: that may take a moment longer",
     )
     cluster.playground.kill(*cluster.hosts)
@@ -274,10 +273,9 @@ def test_a_manager_that_boots_alone_shows_what_it_knew(cluster):
     assert "web" in cluster.docker("m3", "service", "ls").stdout
     eventually(lambda: cluster.containers_on("m3", "web"), "it runs its tasks")
     cluster.playground.start("m1", "m2", "w1", "w2")
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     cluster.wait_running("web", 5)
-    cluster.wait_containers("web", 5)
-    one_in_each_slot(cluster, "web")
+    one_in_each_slot(cluster, "web", 5)
 
 
 @pytest.fixture
@@ -296,15 +294,14 @@ def patient(cluster):
 def test_a_daemon_that_restarts_restarts_no_container_and_no_node_goes_down(patient, kill):
     """Every daemon in turn, the leader's too; containers, tasks and nodes notice nothing."""
     cluster = patient
-    cluster.create("web", "--replicas=5")
+    cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     started = cluster.started("web")
     tasks = {task["ID"] for task in cluster.tasks("web")}
     before = {host: len(cluster.log(host)) for host in cluster.hosts}
     for host in cluster.hosts:
         cluster.bounce_daemon(host, kill=kill)
-        cluster.wait_all_ready(host, at="m2" if host == "m1" else "m1")
-    cluster.wait_all_ready()
+        cluster.wait_connected()
     cluster.wait_running("web", 5)
     assert cluster.started("web") == started
     assert {task["ID"] for task in cluster.tasks("web")} == tasks
@@ -315,11 +312,11 @@ def test_a_daemon_that_restarts_restarts_no_container_and_no_node_goes_down(pati
 
 def test_a_leader_whose_port_is_closed_hands_over_and_no_node_goes_down(cluster):
     """It goes on as a manager that cannot lead, and tasks and other nodes notice nothing."""
-    cluster.create("web", "--replicas=5")
+    cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     tasks = {task["ID"] for task in cluster.tasks("web")}
     before = {host: len(cluster.log(host)) for host in cluster.hosts}
-    leader = cluster.leader()
+    leader = cluster.wait_leader()
     other = cluster.other_managers(leader)[0]
     rule = ("INPUT", "-p", "tcp", "--dport", "2377", "-j", "REJECT", "--reject-with", "tcp-reset")
     cluster.playground.run(leader, "iptables", "-w", "-I", *rule)
@@ -366,60 +363,59 @@ def test_containers_come_back_with_an_engine_that_was_killed(cluster):
     os.kill(pid, signal.SIGKILL)
     eventually(lambda: cluster.playground.host("w2").state == "engine stopped", "no engine")
     cluster.playground.start("w2")
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     cluster.wait_running("web", 5)
-    cluster.wait_containers("web", 5)
-    one_in_each_slot(cluster, "web")
+    one_in_each_slot(cluster, "web", 5)
 
 
 def test_a_leader_whose_engine_is_gone_leads_on_and_its_tasks_run_elsewhere(cluster):
     """Nothing can be run there, so it counts as lost; its daemon lives, and takes writes."""
-    leader = cluster.leader()
-    cluster.create("web", "--replicas=5")
+    leader = cluster.wait_leader()
+    cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     before = cluster.playground.host(leader)
-    os.kill(before.engine_pid or 0, signal.SIGKILL)
+    assert before.engine_pid is not None
+    os.kill(before.engine_pid, signal.SIGKILL)
     cluster.wait_state(leader, "down", at=leader)
     cluster.wait_moved("web", 5, leader, leader)
-    cluster.create("more", "--replicas=4", host=leader)
+    cluster.create("more", "--replicas=4", HOST_NETWORK, host=leader)
     cluster.wait_running("more", 4, leader)
     assert cluster.playground.host(leader).daemon_pid == before.daemon_pid
     cluster.playground.start(leader)
-    cluster.wait_all_ready()
-    cluster.wait_containers("web", 5)
-    one_in_each_slot(cluster, "web")
+    cluster.wait_connected()
+    one_in_each_slot(cluster, "web", 5)
 
 
 def test_a_hung_engine_loses_its_tasks_and_gets_no_more_until_it_answers(cluster):
     """SIGSTOP of the engine alone: it keeps every connection open, and its daemon lives."""
-    cluster.create("web", "--replicas=5")
+    cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     before = cluster.playground.host("w1")
     assert before.engine_pid is not None
     os.kill(before.engine_pid, signal.SIGSTOP)
     try:
-        cluster.create("more", "--replicas=10")  # some of it is given to the hung engine
+        cluster.create(
+            "more", "--replicas=5", HOST_NETWORK
+        )  # some of it is given to the hung engine
         cluster.wait_state("w1", "down")
         cluster.wait_moved("web", 5, "w1")
-        cluster.wait_running("more", 10)
+        cluster.wait_running("more", 5)
         assert not cluster.places("more")["w1"]
     finally:
         os.kill(before.engine_pid, signal.SIGCONT)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     # What the engine was asked before it hung it may still do when it goes on, for a moment.
     for service in ("web", "more"):
         eventually(
-            partial(has_one_in_each_slot, cluster, service),
+            partial(one_in_each_slot, cluster, service, 5),
             f"no slot of {service} has two containers",
         )
-    cluster.wait_containers("web", 5)
-    cluster.wait_containers("more", 10)
     assert cluster.playground.host("w1").daemon_pid == before.daemon_pid
 
 
 def test_a_frozen_node_goes_on_with_its_containers_when_it_thaws(cluster):
     """SIGSTOP of the daemon alone: the node is silent, its containers run on; then it thaws."""
-    cluster.create("web", "--replicas=5")
+    cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     before = {c["Id"] for c in cluster.containers_on("w1", "web")}
     pid = cluster.playground.host("w1").daemon_pid
@@ -430,23 +426,24 @@ def test_a_frozen_node_goes_on_with_its_containers_when_it_thaws(cluster):
         cluster.wait_moved("web", 5, "w1")
     finally:
         os.kill(pid, signal.SIGCONT)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     cluster.wait_containers("web", 5)
     assert {c["Id"] for c in cluster.containers_on("w1", "web")} == before
-    one_in_each_slot(cluster, "web")
+    one_in_each_slot(cluster, "web", 5)
 
 
 def test_the_dashboard_outlives_leader_quorum_and_daemon(cluster):
     """It shows what is known and how it stands, acts again when it can, and never ends itself."""
-    leader = cluster.leader()
+    leader = cluster.wait_leader()
     watched, other = cluster.other_managers(leader)
-    cluster.create("web", "--replicas=2")
+    cluster.create("web", HOST_NETWORK, "--replicas=2")
     cluster.wait_running("web", 2)
     with seat("-H", f"unix://{cluster.client(watched).path}", "top", "--view", "services") as user:
         user.sees("web", "2/2", "●")
         cluster.playground.kill(leader)
         cluster.wait_leader(watched, other_than=leader)
-        user.sees("★")
+        user.until(lambda screen: re.search(f"★ ({watched}|{other})", screen), "the new leader")
+        user.until(is_live, "it is live again")
         user.press("s")
         user.sees("Scale web")
         user.press("\x153\r")

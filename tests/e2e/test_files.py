@@ -1,13 +1,14 @@
 """Secrets and configs through the stock client, on real hosts: who gets them, and what is left."""
 
 import json
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.e2e.cluster import Cluster, eventually, has_on_disk, holds
+from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually, has_on_disk, holds
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 
@@ -29,10 +30,10 @@ def given(cluster, defer):
 
     def remove() -> None:
         cluster.remove_all()
-        for kind in ("secret", "config"):
-            names = cluster.docker("m1", kind, "ls", "-q").stdout.split()
-            if names:
-                cluster.docker("m1", kind, "rm", *names)
+        for kind in ("secrets", "configs"):
+            for item in cluster.get("m1", f"/{kind}"):
+                cluster.client("m1").delete(f"/{kind}/{item['ID']}")
+        eventually(lambda: not any(files_on(cluster, h) for h in cluster.hosts), "no file is left")
 
     defer(remove)
     return cluster
@@ -53,7 +54,8 @@ def inside(cluster: Cluster, service: str, script: str) -> str:
 def files_on(cluster: Cluster, host: str) -> list[str]:
     """Names of the files of secrets and configs on a host."""
     place = cluster.playground.layout.host(host).run_dir / "swarmlet.files"
-    return sorted(path.name for path in place.rglob("*") if path.is_file())
+    # Path.rglob fails if a folder is removed meanwhile.
+    return sorted(name for _, _, names in os.walk(place) for name in names)
 
 
 def in_memory_of_daemon(cluster: Cluster, host: str, text: str) -> bool:
@@ -165,7 +167,9 @@ def test_updates_take_and_give(given):
 
 
 def test_replicas_on_one_node_share_what_is_the_same(given):
-    given.create("app", "--replicas=5", "--constraint", "node.hostname==w2", "--secret", "key")
+    given.create(
+        "app", "--replicas=5", "--constraint=node.hostname==w2", "--secret=key", HOST_NETWORK
+    )
     given.wait_running("app", 5)
     place = given.playground.layout.host("w2").run_dir / "swarmlet.files"
     inodes = {path.stat().st_ino for path in place.rglob("*") if path.is_file()}
@@ -257,7 +261,7 @@ def test_files_outlive_the_daemon(given, *, kill):
     given.wait_running("app", 1)
     before, started = files_on(given, "w1"), given.started("app")
     given.bounce_daemon("w1", kill=kill)
-    given.wait_state("w1", "ready")
+    given.wait_connected()
     assert inside(given, "app", "cat /run/secrets/key") == SECRET
     assert (files_on(given, "w1"), given.started("app")) == (before, started)
     given.remove("app")
@@ -282,15 +286,16 @@ def test_a_host_that_lost_its_power_gets_its_files_anew(given):
     given.playground.kill(*given.hosts)
     assert not holds(given.playground.layout.host("w1").data_dir, SECRET)
     given.playground.start(*given.hosts)
-    given.wait_all_ready()
+    given.wait_connected()
     given.wait_running("app", 1)
     assert container(given, "app")[1] == ident
     assert [t["ID"] for t in given.running("app")] == [task["ID"]]
     assert inside(given, "app", "cat /run/secrets/key") == SECRET
 
 
-def test_a_node_that_leaves_takes_nothing_along(make_playground):
-    cluster = Cluster(make_playground(managers=1, workers=1))
+def test_a_node_that_leaves_takes_nothing_along(hosts):
+    """It is the last test, because the worker does not return."""
+    cluster = hosts
     cluster.docker("m1", "secret", "create", "key", "-", stdin=SECRET)
     cluster.create("app", "--constraint", "node.hostname==w1", "--secret", "key")
     cluster.wait_running("app", 1)

@@ -76,35 +76,13 @@ class Neighbours:
     def is_robbed(self, thief: str) -> bool:
         """Whether the thief has done it."""
         shown = self.cluster.engine("m1", "exec", thief, "ip", "addr", "show", "eth0").stdout
-        return self.address in shown or self.mac in shown
-
-
-@pytest.fixture
-def neighbours(cluster):
-    cluster.docker("m1", "network", "create", "-d", "overlay", "--attachable", "ov")
-    try:
-        yield Neighbours(cluster)
-    finally:
-        cluster.docker("m1", "rm", "-f", "asker", "victim", "thief", check=False)
-
-
-@pytest.mark.parametrize("theft", THEFTS)
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_thief_gets_nothing_of_its_neighbours(neighbours, kind, theft):
-    """All who ask the neighbour reach it, and the thief hears nothing, not even from the node."""
-    cluster = neighbours.cluster
-    thief = neighbours.rob(kind, theft)
-    eventually(partial(neighbours.is_robbed, thief), "the thief has done it")
-    assert neighbours.ask(ASKED) == ["victim"] * ASKED
-    eventually(lambda: is_well(cluster), "the kernel is as planned")
-    assert neighbours.ask(ASKED) == ["victim"] * ASKED
-    assert "answered" not in cluster.engine("m1", "logs", thief).stdout
+        return f"inet {self.address}/" in shown or self.mac in shown
 
 
 def given(cluster: Cluster) -> set[str]:
     """The hardware addresses that the engine gave in overlays."""
     overlays = {n["Name"] for n in cluster.client("m1").get("/networks") if n["Scope"] == "swarm"}
-    listed = cluster.engine("m1", "ps", "-q", "--no-trunc").stdout.split()
+    listed = [container["Id"] for container in cluster.get("m1", "/containers/json")]
     return {
         place["MacAddress"]
         for container in listed
@@ -132,22 +110,44 @@ def test_pins_follow_their_containers(cluster):
             (lambda: cluster.bounce_engine("m1"), 5),
         ):
             happens()
+            cluster.wait_connected()
             cluster.wait_containers("web", 2)
             cluster.wait_running("web", 2)
             eventually(lambda: len(given(cluster)) == ports, f"{ports} are plugged in")  # noqa: B023  # called at once
             eventually(partial(is_pinned, cluster), "all are known, and nobody else")
-            assert is_well(cluster)
     finally:
         cluster.docker("m1", "rm", "-f", "box", check=False)
 
 
+@pytest.fixture(scope="module")
+def neighbours(hosts):
+    """They stay until the module ends, so their tests come last."""
+    hosts.docker("m1", "network", "create", "-d", "overlay", "--attachable", "ov")
+    return Neighbours(hosts)
+
+
+@pytest.mark.parametrize("theft", THEFTS)
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_thief_gets_nothing_of_its_neighbours(neighbours, kind, theft, defer):
+    """All who ask the neighbour reach it, and the thief hears nothing, not even from the node."""
+    cluster = neighbours.cluster
+    defer(cluster.docker, "m1", "rm", "-f", "thief", check=False)
+    defer(cluster.remove_all)
+    thief = neighbours.rob(kind, theft)
+    eventually(partial(neighbours.is_robbed, thief), "the thief has done it")
+    assert neighbours.ask(ASKED) == ["victim"] * ASKED
+    eventually(lambda: is_well(cluster), "the kernel is as planned")
+    assert neighbours.ask(ASKED) == ["victim"] * ASKED
+    assert "answered" not in cluster.engine("m1", "logs", thief).stdout
+
+
 def is_pinned(cluster: Cluster) -> bool:
-    return is_well(cluster) and set(taken(cluster)) == given(cluster)
+    return set(taken(cluster)) == given(cluster) and is_well(cluster)
 
 
 def taken(cluster: Cluster) -> list[str]:
     """The hardware addresses that are somebody's, by the plan."""
-    plan = cluster.swarmlet("m1", "network", "plan").stdout
+    plan = cluster.get("m1", "/swarmlet/network/plan")["Text"]
     return plan.partition("  taken = {")[2].partition("}")[0].replace(",", " ").split()
 
 

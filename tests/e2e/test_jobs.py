@@ -3,12 +3,14 @@
 import pytest
 from swarmlet.client import Json
 
-from tests.e2e.cluster import IMAGE, Cluster, eventually
+from tests.e2e.cluster import HOST_NETWORK, IMAGE, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 #: Managers and workers of its playground.
 HOSTS = (3, 1)
+
+ENDED = {"complete", "shutdown", "failed", "rejected", "orphaned"}
 
 STACK = """\
 services:
@@ -52,22 +54,27 @@ def test_the_stock_client_runs_a_job_to_its_end_and_again(cluster):
 
 def test_a_job_survives_the_loss_of_leader_and_node_and_what_is_done_is_not_done_again(cluster):
     """Six tasks of two seconds; whoever leads goes away with its tasks while they run."""
-    how = ("--mode=replicated-job", "--replicas=6", "--max-concurrent=3")
+    how = ("--mode=replicated-job", "--replicas=6", "--max-concurrent=3", HOST_NETWORK)
     cluster.create("long", *how, command=("sleep", "2"))
     eventually(lambda: completed(cluster, "long"), "the first task has completed")
-    leader = cluster.leader()
+    leader = cluster.wait_leader()
     cluster.playground.kill(leader)
     [host, *_] = cluster.other_managers(leader)
     expected = "replicated job 0/3 (6/6 completed)"
+    eventually(lambda: len(completed(cluster, "long", host)) >= 6, "six tasks have completed")
     eventually(lambda: listed(cluster, "long", host) == expected, "the job is complete")
 
     cluster.playground.start(leader)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
+    eventually(
+        lambda: all(task["Status"]["State"] in ENDED for task in cluster.tasks("long")),
+        "the node that was lost has ended its tasks",
+    )
     before = cluster.started("long", running=False)
     cluster.playground.kill(*cluster.hosts)
     cluster.playground.start(*cluster.hosts)
-    cluster.wait_all_ready()
-    cluster.create("after", "--mode=global-job", command=("true",))
+    cluster.wait_connected()
+    cluster.create("after", "--mode=global-job", HOST_NETWORK, command=("true",))
     # By then every node has done what it was told.
     eventually(lambda: len(completed(cluster, "after")) == len(cluster.hosts), "a job after it")
     assert listed(cluster, "long") == expected
@@ -77,10 +84,11 @@ def test_a_job_survives_the_loss_of_leader_and_node_and_what_is_done_is_not_done
 def test_a_stack_of_jobs_is_deployed_when_they_are_complete(cluster, tmp_path):
     file = tmp_path / "jobs.yml"
     file.write_text(STACK)
-    done = cluster.swarmlet("m1", "stack", "deploy", "-c", str(file), "once")
+    deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(file), "once")
+    done = cluster.swarmlet("m1", *deploy)
     assert "service once_migrate: 2/2 job complete" in done.stderr
     assert "service once_prepare: 4/4 job complete" in done.stderr
-    again = cluster.swarmlet("m1", "stack", "deploy", "-c", str(file), "once")
+    again = cluster.swarmlet("m1", *deploy)
     assert "service once_migrate: 2/2 job complete" in again.stderr
     assert "service once_prepare  unchanged" in again.stderr
     assert len(completed(cluster, "once_migrate")) == 4

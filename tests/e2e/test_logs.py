@@ -19,10 +19,16 @@ HOSTS = (2, 1)
 TALK = ("sh", "-c", f"hostname; echo oops >&2; {FOREVER[2]}")
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
+def cluster(hosts):
+    """Tests only read ``web``, so it stays."""
+    return hosts
+
+
+@pytest.fixture(scope="module")
 def web(cluster):
     """A service ``web`` with a task on each node: its hosts by its containers' names."""
-    cluster.create("web", "--replicas=3", command=TALK)
+    cluster.create("web", "--replicas=3", "--replicas-max-per-node=1", command=TALK)
     cluster.wait_running("web", 3)
     wait_logged(cluster, "web", 2)
     return {one["Id"][:12]: one["Host"] for one in cluster.containers("web")}
@@ -89,12 +95,13 @@ def test_a_task_of_another_node(cluster, web):
     assert sorted(said) == sorted(web)
 
 
-def test_what_is_said_later_is_followed_and_by_whom_comes_later(cluster, web):
-    with Follower(cluster, "web") as follower:
-        eventually(lambda: set(web) <= set(follower.shown()), "all of now are shown")
-        cluster.docker("m1", "service", "scale", "-d", "web=4")
-        cluster.wait_running("web", 4)
-        later = {one["Id"][:12] for one in cluster.containers("web")}
+def test_what_is_said_later_is_followed_and_by_whom_comes_later(cluster):
+    cluster.create("more", "--replicas=3", command=TALK)
+    first = set(map(_container, cluster.wait_running("more", 3)))
+    with Follower(cluster, "more") as follower:
+        eventually(lambda: first <= set(follower.shown()), "all of now are shown")
+        cluster.docker("m1", "service", "scale", "-d", "more=4")
+        later = set(map(_container, cluster.wait_running("more", 4)))
         eventually(lambda: later <= set(follower.shown()), "the one of later is shown")
         assert sorted(later) == sorted(follower.shown())  # each once
 
@@ -114,11 +121,13 @@ def test_workers_say_whom_to_ask(cluster, web):
 
 
 def test_a_node_that_is_lost_is_named(cluster, web):
-    """What can be read is shown, and the client's exit status tells that it is not all."""
+    """What can be read is shown, and the client's exit status tells that it is not all.
+
+    It is the last test, because the worker does not return.
+    """
     cluster.playground.kill("w1")
     cluster.wait_state("w1", "down")
     said = cluster.docker("m1", "service", "logs", "--raw", "--no-trunc", "web", check=False)
-    cluster.playground.start("w1")
     there = {name for name, host in web.items() if host != "w1"}
     assert there <= set(said.stdout.split())
     assert "some logs could not be retrieved" in said.stderr
