@@ -526,7 +526,8 @@ def test_two_clusters_of_one_are_told_everywhere_until_one_is_given_up(cluster):
     cluster.create("made-by-m3", "--replicas=0", host="m3")
     cluster.playground.kill("m3")
     cluster.playground.start("m1", "m2")
-    cluster.wait_state("m3", "down")  # so they have a leader that writes
+    cluster.wait_leader()
+    cluster.wait_state("m3", "down")  # so their leader writes
     cluster.create("made-by-m1", "--replicas=0", host="m1")
     cluster.playground.start("m3")
     for bounced in (False, True):

@@ -168,6 +168,8 @@ def test_ports_lead_to_tasks_however_they_are_published(cluster):
     create(cluster, "one", "--publish=8005:80", f"--label=swarmlet.publish.address={where}", *here)
     for name in ("web", "own", "one"):
         cluster.wait_running(name, 1)
+    cluster.wait_serving("own")
+    cluster.wait_serving("one", "w1")
     for host in cluster.hosts:
         for port in (8000, 8001, 8002, 30000):
             seen = eventually(
@@ -178,8 +180,8 @@ def test_ports_lead_to_tasks_however_they_are_published(cluster):
         own, one = answer(cluster.address(host), 8004), answer(cluster.address(host), 8005)
         assert (bool(own), bool(one)) == (host == "w1", host == "w1")
     assert answer(where, 8004)[0] == outside(cluster, "w1")
-    words = ("service", "create", "-d", "--name=late", "--publish=8004:80", image.NAME)
-    said = cluster.docker("m1", *words, check=False)
+    words = ("service", "create", "-d", "--no-resolve-image", "--name=late", "--publish=8004:80")
+    said = cluster.docker("m1", *words, image.NAME, check=False)
     assert "already in use by service 'own'" in said.stderr
     assert f"{where}:8005->80/tcp" in cluster.swarmlet("m1", "service", "endpoints", "one").stdout
 
@@ -189,7 +191,8 @@ def test_endpoints_tell_how_many_connections_a_task_has(cluster):
     create(cluster, "web", "--replicas=2", "--publish=8080:80", "--network=front")
     cluster.wait_running("web", 2)
     place = (cluster.address("m2"), 8080)
-    eventually(lambda: answer(*place), "it answers")
+    cluster.wait_serving("web", "m2")
+    assert answer(*place)
 
     def shown() -> list[int]:
         said = cluster.swarmlet("m3", "--format=json", "service", "endpoints", "web").stdout
@@ -215,11 +218,12 @@ def test_weights_and_stickiness(cluster):
     cluster.wait_running("web", 3)
     cluster.wait_running("other", 2)
     places = [cluster.address(host) for host in cluster.hosts]
-    eventually(lambda: all(answer(place, 8080) for place in places), "all nodes answer")
-    assert len({tuple(answer(place, 8080)) for place in places for _ in range(4)}) == 1
+    cluster.wait_serving("web", *cluster.hosts)
+    (only,) = {tuple(answer(place, 8080)) for place in places for _ in range(4)}
+    assert only
     assert answer(places[0], 8081) == []  # no weight, no connections
     cluster.docker(
-        "m1", "service", "update", "--quiet", "--container-label-add=swarmlet.lb.weight=2", "other"
+        "m1", "service", "update", "-d", "--container-label-add=swarmlet.lb.weight=2", "other"
     )
     eventually(lambda: answer(places[0], 8081), "it answers with a weight")
 
@@ -234,6 +238,7 @@ def test_names_of_all_kinds(cluster):
     create(cluster, "dots", "--dns-option=ndots:2", "--dns-search=example.org", *near, command=IDLE)
     for name, count in (("web", 2), ("rr", 2), ("plain", 1), ("dots", 1)):
         cluster.wait_running(name, count)
+    cluster.wait_serving("web", "m1")
     address = vip(cluster, "web")
 
     def looked_up(name: str) -> set[str]:

@@ -57,22 +57,23 @@ def shown(cluster: Cluster, kind: str, name: str, template: str) -> str:
 
 def test_a_network_is_made_shown_and_removed(cluster):
     """Beside those of the engine, and known by the same name to our command line."""
+    # No random identifier begins like a name with a hyphen.
     made = cluster.docker(
         *("m1", "network", "create", "-d", "overlay", "--subnet", "10.80.0.0/24"),
-        *("--gateway", "10.80.0.9", "--label", "a=b", "ov"),
+        *("--gateway", "10.80.0.9", "--label", "a=b", "ov-1"),
     ).stdout.strip()
-    assert names(cluster) == sorted(["bridge", "host", "ingress", "none", "ov"])
-    assert names(cluster, "m1", "-f", "driver=overlay", "-f", "label=a=b") == ["ov"]
+    assert names(cluster) == sorted(["bridge", "host", "ingress", "none", "ov-1"])
+    assert names(cluster, "m1", "-f", "driver=overlay", "-f", "label=a=b") == ["ov-1"]
     [full] = json.loads(cluster.docker("m1", "network", "inspect", made[:8]).stdout)
-    assert (full["Name"], full["Scope"], full["Driver"]) == ("ov", "swarm", "overlay")
+    assert (full["Name"], full["Scope"], full["Driver"]) == ("ov-1", "swarm", "overlay")
     assert full["IPAM"]["Config"] == [{"Subnet": "10.80.0.0/24", "Gateway": "10.80.0.9"}]
     listed = cluster.swarmlet("m1", "network", "ls", "--format", "{{.Name}} {{.Scope}}").stdout
-    assert "ov swarm" in listed.splitlines()
-    assert cluster.docker("m1", "network", "rm", "ov").stdout.strip() == "ov"
+    assert "ov-1 swarm" in listed.splitlines()
+    assert cluster.docker("m1", "network", "rm", "ov-1").stdout.strip() == "ov-1"
     assert names(cluster, "m1", "-f", "driver=overlay") == ["ingress"]
     assert (
-        "network ov not found"
-        in cluster.docker("m1", "network", "inspect", "ov", check=False).stderr
+        "network ov-1 not found"
+        in cluster.docker("m1", "network", "inspect", "ov-1", check=False).stderr
     )
 
 
@@ -162,7 +163,8 @@ def test_services_show_their_addresses_and_ports_and_a_taken_port_its_owner(clus
     line = cluster.docker("m1", "service", "ls", "--format", "{{.Ports}}").stdout
     assert "*:18080->80/tcp" in line
     taken = cluster.docker(
-        *("m1", "service", "create", "-d", "--name", "two", "-p", "18080:80", IMAGE, *FOREVER),
+        *("m1", "service", "create", "-d", "--no-resolve-image", "--name", "two"),
+        *("-p", "18080:80", IMAGE, *FOREVER),
         check=False,
     )
     assert f"port '18080' is already in use by service 'web' ({web})" in taken.stderr
@@ -197,12 +199,12 @@ def test_a_service_changes_networks_by_name(cluster):
 
 
 def test_stock_stack_deploy_makes_networks_and_changes_nothing_the_second_time(cluster, compose):
-    cluster.docker("m1", "stack", "deploy", "-c", compose, "shop")
+    cluster.docker("m1", "stack", "deploy", "--resolve-image=never", "-c", compose, "shop")
     assert names(cluster, "m1", "-f", "driver=overlay") == ["ingress", "shop_default", "shop_front"]
     for name in ("shop_web", "shop_db"):
         cluster.wait_running(name, 1)
     before = {s["Spec"]["Name"]: s for s in cluster.client("m1").get("/services")}
-    cluster.docker("m1", "stack", "deploy", "-c", compose, "shop")
+    cluster.docker("m1", "stack", "deploy", "--resolve-image=never", "-c", compose, "shop")
     tasks = [t for name in before for t in cluster.tasks(name)]  # others may still be going
     for service in cluster.client("m1").get("/services"):
         assert service["Endpoint"] == before[service["Spec"]["Name"]]["Endpoint"]
@@ -213,9 +215,9 @@ def test_stock_stack_deploy_makes_networks_and_changes_nothing_the_second_time(c
 
 def test_our_stack_deploy_agrees_with_the_stock_one(cluster, compose):
     """What one deployed the other finds unchanged, networks included; rm takes them along."""
-    cluster.docker("m1", "stack", "deploy", "-c", compose, "shop")
+    cluster.docker("m1", "stack", "deploy", "--resolve-image=never", "-c", compose, "shop")
     before = {n["Name"]: n["Id"] for n in overlays(cluster)}
-    done = cluster.swarmlet("m1", "stack", "deploy", "-c", compose, "shop")
+    done = cluster.swarmlet("m1", "stack", "deploy", "--resolve-image=never", "-c", compose, "shop")
     assert "created" not in done.stderr
     assert {n["Name"]: n["Id"] for n in overlays(cluster)} == before
     removed = cluster.swarmlet("m1", "stack", "rm", "--yes", "shop").stderr

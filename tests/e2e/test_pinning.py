@@ -39,7 +39,14 @@ def image_of(cluster: Cluster, service: str) -> str:
 
 
 def words(cluster: Cluster, service: str, count: int) -> set[str]:
-    """What the containers of a service have in /word."""
+    """What the containers of a service have in /word, once all tasks have its present image."""
+    eventually(
+        lambda: (
+            {task["Spec"]["ContainerSpec"]["Image"] for task in cluster.wanted(service)}
+            == {image_of(cluster, service)}
+        ),
+        f"the tasks of {service} have its image",
+    )
     cluster.wait_running(service, count)
     return {
         cluster.engine(c["Host"], "exec", c["Id"], "cat", "/word", check=False).stdout.strip()

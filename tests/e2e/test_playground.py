@@ -39,6 +39,12 @@ def lab(make_shared_playground):
     return make_shared_playground(managers=1, workers=1, wish=ENGINES_ONLY)
 
 
+@pytest.fixture(scope="module")
+def lone(make_shared_playground):
+    """One host with a fake daemon; each test leaves it running, without containers."""
+    return make_shared_playground(managers=1, workers=0, wish=FAKE_DAEMON)
+
+
 def traces(site: PlaygroundLayout) -> dict[str, list[str]]:
     """Everything on this machine that carries a playground's name, by kind."""
     mounts = Path("/proc/self/mountinfo").read_text().splitlines()
@@ -161,31 +167,31 @@ def test_a_frozen_host_stands_still_and_is_silent_until_it_continues(lab, monkey
     assert lab.run("w1", "docker", "rm", "-f", "job").stdout == "job\n"
 
 
-def test_a_host_gets_another_address_while_it_runs_and_while_it_is_off(make_playground):
-    playground = make_playground(managers=1, workers=1, wish=ENGINES_ONLY)
-    before = playground.host("w1").address
-    now = playground.renumber("w1")
-    assert (playground.host("w1").address, before == now) == (now, False)
+def test_a_host_gets_another_address_while_it_runs_and_while_it_is_off(lab):
+    before = lab.host("w1").address
+    now = lab.renumber("w1")
+    assert (lab.host("w1").address, before == now) == (now, False)
     assert eventually(lambda: refuses(now))
     assert not refuses(before)
-    assert ping(playground, "w1", "m1")
+    assert eventually(lambda: ping(lab, "w1", "m1"))
     with pytest.raises(InvalidInput, match="no host can have"):
-        playground.renumber("w1", playground.host("m1").address)
-    playground.kill("w1")
-    assert playground.renumber("w1", before) == before
-    playground.start("w1")
-    assert refuses(before)
+        lab.renumber("w1", lab.host("m1").address)
+    lab.kill("w1")
+    assert lab.renumber("w1", before) == before
+    lab.start("w1")
+    assert eventually(lambda: refuses(before))  # the machine may still be failing to resolve it
 
 
 def test_a_partition_parts_hosts_from_each_other_but_not_from_the_machine(lab):
     assert eventually(lambda: ping(lab, "m1", "w1"))
+    assert eventually(lambda: all(refuses(host.address) for host in lab.status()))
     lab.partition(["m1"], ["w1"])
     assert not ping(lab, "m1", "w1")
     assert not ping(lab, "w1", "m1")
     assert refuses(lab.host("m1").address)
     assert refuses(lab.host("w1").address)
     lab.heal()
-    assert ping(lab, "m1", "w1")
+    assert eventually(lambda: ping(lab, "m1", "w1"))
 
 
 @pytest.mark.parametrize("groups", [[["m1"]], [["m1"], ["m1"]], [["m1"], []]])
@@ -268,30 +274,31 @@ def test_a_name_in_use_is_refused_and_what_has_it_is_left_alone(lab):
     assert [host.state for host in lab.status()] == ["running", "running"]
 
 
-def test_nothing_of_a_killed_host_runs_or_answers_until_it_is_started(make_playground):
-    playground = make_playground(managers=1, workers=1, wish=ENGINES_ONLY)
+def test_nothing_of_a_killed_host_runs_or_answers_until_it_is_started(lab):
     sleeper = f"sleep {os.getpid()}1234"
-    playground.run("m1", "docker", "run", "-d", "--name=job", "busybox:lab", *sleeper.split())
-    playground.run("w1", "docker", "run", "-d", "--name=job", "busybox:lab", "sleep", "1000")
-    assert processes(sleeper)
+    lab.run("m1", "docker", "run", "-d", "--name=job", "busybox:lab", *sleeper.split())
+    lab.run("w1", "docker", "run", "-d", "--name=job", "busybox:lab", "sleep", "1000")
+    assert eventually(lambda: bool(processes(sleeper)))
 
-    playground.kill("m1")
+    lab.kill("m1")
 
     assert not processes(sleeper)
-    assert not processes(str(playground.layout.host("m1").run_dir))
-    assert not refuses(playground.host("m1").address)
-    assert playground.host("m1").state == "off"
-    assert "Up" in playground.run("w1", "docker", "ps", "--format={{.Status}}").stdout
+    assert not processes(str(lab.layout.host("m1").run_dir))
+    assert not refuses(lab.host("m1").address)
+    assert lab.host("m1").state == "off"
+    assert "Up" in lab.run("w1", "docker", "ps", "--format={{.Status}}").stdout
     with pytest.raises(FailedPrecondition, match="m1 is off"):
-        playground.run("m1", "true")
+        lab.run("m1", "true")
 
-    playground.start("m1")
+    lab.start("m1")
 
-    assert playground.host("m1").state == "running"
-    assert refuses(playground.host("m1").address)
-    assert "Exited" in playground.run("m1", "docker", "ps", "-a", "--format={{.Status}}").stdout
+    assert lab.host("m1").state == "running"
+    assert eventually(lambda: refuses(lab.host("m1").address))
+    assert "Exited" in lab.run("m1", "docker", "ps", "-a", "--format={{.Status}}").stdout
     with pytest.raises(FailedPrecondition, match="m1 is running"):
-        playground.start("m1")
+        lab.start("m1")
+    for host in ("m1", "w1"):
+        lab.run(host, "docker", "rm", "-f", "job")
 
 
 def test_a_host_with_a_paused_container_can_be_killed(make_playground):
@@ -312,32 +319,31 @@ def test_all_hosts_lose_power_at_once_and_boot_at_once(make_playground):
     assert [host.state for host in playground.status()] == ["running", "running"]
 
 
-def test_a_host_whose_daemon_or_engine_died_gets_what_is_missing(make_playground):
-    playground = make_playground(managers=1, workers=0, wish=FAKE_DAEMON)
-    before = playground.host("m1")
-    playground.stop_daemon("m1")
-    playground.start("m1")
-    between = playground.host("m1")
+def test_a_host_whose_daemon_or_engine_died_gets_what_is_missing(lone):
+    before = lone.host("m1")
+    lone.stop_daemon("m1")
+    lone.start("m1")
+    between = lone.host("m1")
     assert between.engine_pid == before.engine_pid
     os.kill(before.engine_pid or 0, signal.SIGKILL)
-    assert eventually(lambda: playground.host("m1").state == "engine stopped")
-    playground.start("m1")
-    assert playground.host("m1").state == "running"
-    assert playground.host("m1").daemon_pid == between.daemon_pid
+    assert eventually(lambda: lone.host("m1").state == "engine stopped")
+    lone.start("m1")
+    assert lone.host("m1").state == "running"
+    assert lone.host("m1").daemon_pid == between.daemon_pid
 
 
-def test_an_engine_takes_over_what_a_killed_one_left(make_playground):
+def test_an_engine_takes_over_what_a_killed_one_left(lone):
     """Network stacks of containers above all: two of them would answer for one address."""
-    playground = make_playground(managers=1, workers=0, wish=FAKE_DAEMON)
-    docker = ["docker", "-H", f"unix://{playground.host('m1').engine_socket}"]
+    docker = ["docker", "-H", f"unix://{lone.host('m1').engine_socket}"]
     command = ["run", "-d", "--init", "--name=one", "busybox:lab", "sleep", "1000"]
-    playground.run("m1", *docker, *command)
-    os.kill(playground.host("m1").engine_pid or 0, signal.SIGKILL)
-    assert eventually(lambda: playground.host("m1").state == "engine stopped")
-    playground.start("m1")
-    playground.run("m1", *docker, "start", "one")
+    lone.run("m1", *docker, *command)
+    os.kill(lone.host("m1").engine_pid or 0, signal.SIGKILL)
+    assert eventually(lambda: lone.host("m1").state == "engine stopped")
+    lone.start("m1")
+    lone.run("m1", *docker, "start", "one")
     ports = ["ip", "-j", "link", "show", "master", "docker0"]
-    assert eventually(lambda: len(json.loads(playground.run("m1", *ports).stdout)) == 1)
+    assert eventually(lambda: len(json.loads(lone.run("m1", *ports).stdout)) == 1)
+    lone.run("m1", *docker, "rm", "-f", "one")
 
 
 #: A process of that name whose first thread is dead, as while it dies: it has no namespaces then.
@@ -350,20 +356,19 @@ ctypes.CDLL(None).pthread_exit(None)
 """
 
 
-def test_an_engine_starts_beside_what_dies_still(make_playground):
+def test_an_engine_starts_beside_what_dies_still(lone):
     """Its containerd dies a moment after an engine that was killed."""
-    playground = make_playground(managers=1, workers=0, wish=FAKE_DAEMON)
-    argv, environ = playground.command_on("m1", [sys.executable, "-c", DYING])
+    argv, environ = lone.command_on("m1", [sys.executable, "-c", DYING])
     with subprocess.Popen(argv, env=environ, stdout=subprocess.PIPE) as dying:
         try:
             assert dying.stdout
             assert dying.stdout.readline() == b"dying\n"
-            os.kill(playground.host("m1").engine_pid or 0, signal.SIGKILL)
-            assert eventually(lambda: playground.host("m1").state == "engine stopped")
-            playground.start("m1")
+            os.kill(lone.host("m1").engine_pid or 0, signal.SIGKILL)
+            assert eventually(lambda: lone.host("m1").state == "engine stopped")
+            lone.start("m1")
         finally:
             dying.kill()
-    assert playground.host("m1").state == "running"
+    assert lone.host("m1").state == "running"
 
 
 def test_daemons_form_a_cluster_and_are_stopped_without_touching_the_engine(make_playground):

@@ -36,7 +36,7 @@ def runs(cluster, name, host="m1"):
 def test_a_job_runs_only_when_asked_and_its_log_outlives_the_container(cluster, defer):
     cluster.docker("m1", "swarm", "update", "--task-history-limit=1")
     defer(cluster.docker, "m1", "swarm", "update", "--task-history-limit=5")
-    node = cluster.other_managers(cluster.leader())[0]
+    node = cluster.other_managers(cluster.wait_leader())[0]
     create = ("service", "create", "--no-resolve-image", "--name=dump", "--mode=global-job")
     how = (f"--label=swarmlet.schedule={RARELY}", f"--constraint=node.hostname=={node}")
     cluster.docker("m2", *create, *how, IMAGE, "sh", "-c", "seq 100; exit $CODE")
@@ -72,7 +72,7 @@ def test_a_run_that_hangs_blocks_the_next_until_it_is_stopped(cluster):
 def test_a_stack_for_swarm_cronjob_runs_each_due_time_once_over_a_lost_leader(cluster):
     deploy = ("stack", "deploy", "--resolve-image=never", "-c", "-", "old")
     cluster.docker("m1", *deploy, stdin=CRONJOB_STACK)
-    leader = cluster.leader()
+    leader = cluster.wait_leader()
     host = cluster.other_managers(leader)[0]
 
     def last_complete():
@@ -84,6 +84,7 @@ def test_a_stack_for_swarm_cronjob_runs_each_due_time_once_over_a_lost_leader(cl
     cluster.wait_leader(host, other_than=leader)
     before = runs(cluster, "old_tick", host)[0]["Number"]
     cluster.playground.start_daemon(leader)
+    cluster.wait_leader(leader)
     eventually(lambda: last_complete() > before, "the next leader has completed a run")
     due = [run["DueAt"] for run in runs(cluster, "old_tick", host)]
     assert len(due) == len(set(due))

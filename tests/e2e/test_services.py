@@ -9,6 +9,7 @@ from swarmlet.client import Json
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import FOREVER, HOST_NETWORK, IMAGE, Cluster, eventually
+from tests.e2e.conftest import NO_SECCOMP
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -17,7 +18,9 @@ HOSTS = (3, 2)
 
 #: What each of its nodes has.
 GENERIC = ("gpu=left", "gpu=right", "ssd=3")
-WISH = PlaygroundOptions(engine_args=tuple(f"--node-generic-resource={one}" for one in GENERIC))
+WISH = PlaygroundOptions(
+    engine_args=(*NO_SECCOMP, *(f"--node-generic-resource={one}" for one in GENERIC))
+)
 
 
 def slots(tasks: list[Json]) -> dict[int, str]:
@@ -45,9 +48,9 @@ def refuses(address: str, port: int) -> bool:
 
 def test_the_stock_client_makes_shows_scales_and_removes_a_service(cluster):
     """Create on a follower, see it on another, scale on the leader: one cluster."""
-    leader = cluster.leader()
+    leader = cluster.wait_leader()
     first, second = cluster.other_managers(leader)
-    service_id = cluster.create("web", "--replicas=3", host=first)
+    service_id = cluster.create("web", "--replicas=3", HOST_NETWORK, host=first)
     cluster.wait_running("web", 3, second)
     line = cluster.docker(second, "service", "ls", "--format", "{{.ID}} {{.Name}} {{.Replicas}}")
     assert line.stdout == f"{service_id[:12]} web 3/3\n"
@@ -103,7 +106,7 @@ def test_a_global_service_has_a_task_on_each_node_that_fits(cluster):
 
 def test_an_update_replaces_one_task_at_a_time(cluster):
     """While it lasts, no more than one slot is without a running container."""
-    cluster.create("web", "--replicas=4")
+    cluster.create("web", "--replicas=4", HOST_NETWORK)
     cluster.wait_running("web", 4)
     old = {task["ID"] for task in cluster.running("web")}
     cluster.docker("m1", "service", "update", "-d", "--env-add=COLOUR=blue", "web")
@@ -136,7 +139,7 @@ def test_an_update_replaces_one_task_at_a_time(cluster):
 
 
 def test_labels_of_a_service_change_without_a_restart(cluster):
-    cluster.create("web", "--replicas=3")
+    cluster.create("web", "--replicas=3", HOST_NETWORK)
     cluster.wait_running("web", 3)
     tasks, started = slots(cluster.running("web")), cluster.started("web")
     cluster.docker("m1", "service", "update", "-d", "--label-add=team=blue", "web")
@@ -290,7 +293,7 @@ def test_drain_moves_tasks_and_pause_keeps_them(cluster):
 
 
 def test_a_restarted_task_is_replaced_and_the_others_are_not(cluster):
-    cluster.create("web", "--replicas=3", "--restart-delay=1000s")
+    cluster.create("web", "--replicas=3", HOST_NETWORK, "--restart-delay=1000s")
     cluster.wait_running("web", 3)
     before = {c["Id"] for c in cluster.containers("web")}
     cluster.swarmlet("m2", "task", "restart", "web.2")
@@ -336,8 +339,8 @@ def test_no_more_history_is_kept_than_asked_for(cluster):
         "older tasks are forgotten",
     )
     eventually(lambda: len(fails(cluster, "loop")) <= 5, "at most five tasks that failed")
-    names = [c["Names"] for c in cluster.containers("loop", running=False)]
-    assert len(names) <= 8, names  # five, the present one, and up to two that are being removed
+    # Five, the present one, and up to two that are being removed. Leaked ones would only add up.
+    eventually(lambda: len(cluster.containers("loop", running=False)) <= 8, "containers go too")
 
 
 def test_a_host_port_is_reachable_and_a_second_wish_for_it_explained(cluster):
@@ -394,7 +397,7 @@ def test_a_task_runs_only_when_it_is_healthy(cluster):
 
 def test_tasks_are_stopped_with_their_signal_and_within_their_grace(cluster):
     """The signal that was asked for arrives; what is deaf to it is killed after its grace."""
-    trap = "trap 'echo gotcha > /seen/it; exit 0' USR1; while :; do sleep 1000 & wait $!; done"
+    trap = "trap 'echo gotcha > /seen/it; exit 0' USR1; echo trapped; sleep 100000 & wait"
     cluster.create(
         "polite",
         "--stop-signal=SIGUSR1",
@@ -405,6 +408,7 @@ def test_tasks_are_stopped_with_their_signal_and_within_their_grace(cluster):
     cluster.create("deaf", "--stop-grace-period=500ms", command=("sleep", "100000"))
     cluster.wait_running("polite", 1)
     cluster.wait_running("deaf", 1)
+    eventually(lambda: cluster.docker("m1", "service", "logs", "polite").stdout, "the trap is set")
     cluster.remove("polite", "deaf")
     look = ["run", "--rm", "-v", "seen:/seen", IMAGE, "cat", "/seen/it"]
     assert cluster.engine("w1", *look).stdout == "gotcha\n"

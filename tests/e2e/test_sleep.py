@@ -73,10 +73,13 @@ def test_the_next_leader_hears_of_a_client_that_waits(cluster):
     server = ("nc", "-ll", "-p", "7", "-e", "cat")
     leader = cluster.wait_leader()
     entry = cluster.other_managers(leader)[0]
-    wait_held(cluster, entry, cluster.create("echo", *ASLEEP, command=server))
+    # The next leader does not know for how long the client has waited, and its TCP may pause long.
+    patient = "--label=swarmlet.scale.idle=5m"
+    wait_held(cluster, entry, cluster.create("echo", *ASLEEP, patient, command=server))
     cluster.playground.cut(leader)
     try:
         with connect(cluster, entry, 7007) as sock:
             assert echoes(sock)
     finally:
         cluster.playground.heal()
+    cluster.wait_leader(leader, other_than=leader)
