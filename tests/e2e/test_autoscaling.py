@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.e2e.cluster import IMAGE, eventually
+from tests.e2e.cluster import HOST_NETWORK, IMAGE, eventually
 
 HOSTS = (3, 0)
 
@@ -92,7 +92,7 @@ def test_a_service_follows_its_connections_over_deploys_and_a_lost_leader(hosts)
         hosts.playground.stop_daemon(leader, kill=True)
         hosts.wait_leader(hosts.other_managers(leader)[0], other_than=leader)
         hosts.playground.start_daemon(leader)
-        hosts.wait_all_ready()
+        hosts.wait_connected()
         assert {task["ID"] for task in hosts.wanted("auto_web")} == tasks
         assert "(auto 1-3)" in hosts.swarmlet("m1", "service", "ls").stdout
         hosts.swarmlet("m1", "service", "autoscale", "--scale-rate=100", "auto_web")
@@ -100,6 +100,7 @@ def test_a_service_follows_its_connections_over_deploys_and_a_lost_leader(hosts)
     hosts.docker("m1", "service", "scale", "-d", "auto_web=2")
     wait_for_note(hosts, "auto_web", "held, because it was scaled by hand")
     assert replicas(hosts, "auto_web") == 2
+    hosts.docker("m1", "service", "rm", "auto_web")
 
 
 @pytest.mark.skipif(not shutil.which("prometheus"), reason="needs prometheus")
@@ -115,7 +116,8 @@ def test_a_service_follows_a_query_and_stays_when_that_fails(hosts, tmp_path, de
     defer(server.wait)
     defer(server.kill)
     eventually(lambda: answers(f"http://{address}/-/ready"), "Prometheus is ready")
-    hosts.create("worker")
+    hosts.create("worker", HOST_NETWORK)
+    hosts.wait_running("worker", 1)
     follower = hosts.other_managers(hosts.wait_leader())[0]
     autoscale = (follower, "service", "autoscale", "worker", f"--prometheus=http://{address}")
     options = ("--scale-max=3", "--scale-query=vector(60)", "--scale-query-target=30")

@@ -35,14 +35,18 @@ def cluster(hosts):
     hosts.remove_all()
     hosts.create("web", "--mode=global", f"--publish={PORT}:80", *HEALTHY, command=SERVER)
     hosts.wait_running("web", 3)
-    eventually(lambda: answering(hosts, "w1") == 3, "three tasks answer")
+    eventually(lambda: all(answering(hosts, at) == 3 for at in hosts.hosts), "three tasks answer")
     return hosts
 
 
 def answering(cluster: Cluster, entry: str) -> int:
     """How many tasks answer by the port of a node."""
     place = (cluster.address(entry), PORT)
-    return len({answer[1] for _ in range(ROW) if (answer := answer_of(*place))})
+    names = set()
+    for _ in range(ROW):
+        if len(names) < len(cluster.hosts) and (answer := answer_of(*place)):
+            names.add(answer[1])
+    return len(names)
 
 
 def all_answered(cluster: Cluster, entry: str) -> bool:

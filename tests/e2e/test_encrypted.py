@@ -101,7 +101,7 @@ def test_an_encrypted_network_works_and_shows_nothing(cluster):
             eventually(ask, "all tasks answer")
         eventually(lambda: b"needle-open" in wire.seen, "the plain network is seen")
         for host in cluster.hosts:
-            names = {(answer_of(cluster.address(host), 18090) or ("", ""))[1] for _ in range(16)}
+            names = {(answer_of(cluster.address(host), 18090) or ("", ""))[1] for _ in range(24)}
             assert names == {c["Id"][:12] for c in cluster.containers("safe")}
         assert wire.seen == {b"needle-open"}
     assert "swlw0" in links(cluster, "m1")
@@ -111,7 +111,7 @@ def test_an_encrypted_network_works_and_shows_nothing(cluster):
     assert doctor.returncode == 0, doctor.stdout
 
     cluster.bounce_daemon("w1", kill=True)
-    cluster.wait_state("w1", "ready")
+    cluster.wait_connected()
     # On a busy machine it was away for so long that its task is replaced.
     eventually(partial(ask_all, cluster, "safe", "again"), "all tasks answer again")
 

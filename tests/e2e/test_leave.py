@@ -259,6 +259,7 @@ def test_a_cluster_that_lost_all_comes_back_from_its_backup(hosts, defer, tmp_pa
     """With its services, secrets and tokens; its old worker is left alone until it joins anew."""
     found(hosts, defer)
     join(hosts, "w1")
+    hosts.wait_all_ready("m1", "w1")
     hosts.docker("m1", "secret", "create", "key", "-", stdin="sesame")
     hosts.create("web", "--replicas=2", "--secret=key", "--publish=8080:80")
     hosts.wait_running("web", 2)
@@ -289,4 +290,5 @@ def test_a_cluster_that_lost_all_comes_back_from_its_backup(hosts, defer, tmp_pa
     assert set(hosts.states()) == {"m1"}
     hosts.swarmlet("w1", "leave", "--force")
     hosts.swarmlet("w1", "join", "--token", before, f"{hosts.address('m1')}:2377")
+    hosts.wait_state("w1", "ready")
     assert set(hosts.states()) == {"m1", "w1"}

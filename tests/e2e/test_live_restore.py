@@ -10,7 +10,7 @@ from tests.e2e.cluster import Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
-CHECK = ("--health-interval=300ms", "--health-retries=2", "--health-cmd")
+CHECK = ("--health-interval=1s", "--health-retries=2", "--health-cmd")
 
 
 def test_health_is_checked_after_a_crash_of_the_engine(make_playground):
