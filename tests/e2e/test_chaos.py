@@ -3,6 +3,7 @@
 ``SWARMLET_CHAOS_SECONDS`` makes it longer, ``SWARMLET_CHAOS_SEED`` repeats the choices of a run but
 not their timing, ``SWARMLET_CHAOS_FAULTS`` narrows what happens to networks to some kinds of it
 (``update,drain``). A failure shows the seed and what was done when; ``-s`` shows it as it happens.
+The usual run has a fixed seed; with a length and no seed, each run has another.
 Runs of more than a minute add releases, autoscaling, rebalancing and schedules.
 """
 
@@ -113,7 +114,7 @@ def furnish(cluster: Cluster, folder: Path) -> None:
     serve = load.command("serve")
     # Only who says when it is ready can be replaced without a failure.
     health = (
-        *("--health-cmd=wget -q -O /dev/null http://127.0.0.1/", "--health-interval=3s"),
+        *("--health-cmd=wget -q -O /dev/null http://127.0.0.1/", "--health-interval=5s"),
         "--health-retries=5",
     )
     cluster.create(

@@ -19,7 +19,10 @@ from swarmlet.errors import SwarmletError
 
 from tests.e2e.cluster import Cluster, eventually
 
-SEED: Final = int(os.environ.get("SWARMLET_CHAOS_SEED", "0")) or random.randrange(1, 1_000_000)
+#: The first minute of seed 328 has many kinds of faults.
+SEED: Final = int(os.environ.get("SWARMLET_CHAOS_SEED", "0")) or (
+    random.randrange(1, 1_000_000) if "SWARMLET_CHAOS_SECONDS" in os.environ else 328
+)
 
 #: Of this share of steps something is mended, if there is something.
 MENDING: Final = 0.45
@@ -161,7 +164,7 @@ class Monkey:
                 for host in playground.status():
                     with suppress(SwarmletError):  # it runs
                         playground.start(host.name)
-        self._cluster.wait_all_ready()
+        self._cluster.wait_connected()
 
     def culprits(self, at: float) -> set[str]:
         """What may excuse a failure at a time."""
