@@ -394,9 +394,7 @@ def test_a_hung_engine_loses_its_tasks_and_gets_no_more_until_it_answers(cluster
     assert before.engine_pid is not None
     os.kill(before.engine_pid, signal.SIGSTOP)
     try:
-        cluster.create(
-            "more", "--replicas=5", HOST_NETWORK
-        )  # some of it is given to the hung engine
+        cluster.create("more", "--replicas=5", HOST_NETWORK)  # the hung engine gets one
         cluster.wait_state("w1", "down")
         cluster.wait_moved("web", 5, "w1")
         cluster.wait_running("more", 5)
