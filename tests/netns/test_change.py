@@ -54,6 +54,23 @@ def test_connections_to_what_died_are_reset(fresh, way):
         tcp(asker, "10.10.9.12", 80)
 
 
+def test_closed_connections_to_what_died_are_not_deleted(fresh):
+    """The deletion could hit the next connection from that port, which needs none to go on."""
+    fresh.change("web1", serving=False)
+    host, to, source = fresh.hosts[1], ("10.88.0.1", 8080), (CLIENT, 21_000)
+    with connect(fresh.client, to, source) as sock:
+        assert exchange(sock) == f"web2 {CLIENT}"
+        fresh.containers["web2"].server.close()
+        assert sock.recv(1) == b""
+    eventually(lambda: "TIME_WAIT" in host.space.run("cat", "/proc/net/nf_conntrack"))
+    del fresh.tables.tasks["web2"]
+    fresh.change("web1", serving=True)
+    host.order("repair")
+    assert "TIME_WAIT" in host.space.run("cat", "/proc/net/nf_conntrack")
+    with connect(fresh.client, to, source) as sock:
+        assert exchange(sock) == f"web1 {CLIENT}"
+
+
 def test_who_waits_for_an_answer_of_a_lost_node_is_reset(fresh):
     """Though it sends nothing more, and so meets no rule."""
     fresh.settle()

@@ -170,7 +170,10 @@ def original_tuple(entry: dict[int, bytes]) -> tuple[bytes, int, bytes, int]:
 
 def _forget(stale: Callable[[Flow], bool]) -> int:
     with conntrack_socket() as sock:
-        stale_flows = [flow for flow in filter(None, map(_flow, dump_flows(sock))) if stale(flow)]
+        # A new connection from the same port replaces a closed one, often under the same
+        # identifier. If that happened after the dump, the deletion would hit the new one.
+        entries = (entry for entry in dump_flows(sock) if _tcp_state(entry) != _TIME_WAIT)
+        stale_flows = [flow for flow in filter(None, map(_flow, entries)) if stale(flow)]
         for flow in stale_flows:
             request(sock, _DELETE, flow.key)
         return len(stale_flows)
@@ -239,6 +242,7 @@ _TIMEOUT: Final = 7
 _TCP: Final = 1
 _STATE: Final = 1
 _ESTABLISHED: Final = 3
+_TIME_WAIT: Final = 7
 
 #: Seconds without a packet after which a connection is idle. A client that is slow now and then
 #: must not be taken for one that left.
@@ -284,5 +288,9 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
 
 def is_established(entry: dict[int, bytes]) -> bool:
     """Whether a flow is an open TCP connection."""
+    return _tcp_state(entry) == _ESTABLISHED
+
+
+def _tcp_state(entry: dict[int, bytes]) -> int:
     info = dict(parse_attributes(entry.get(_PROTOCOL_INFO, b"")))
-    return dict(parse_attributes(info.get(_TCP, b""))).get(_STATE) == bytes([_ESTABLISHED])
+    return int.from_bytes(dict(parse_attributes(info.get(_TCP, b""))).get(_STATE, b""), "big")
