@@ -4,9 +4,10 @@ trio runs all runnable tasks before it looks at sockets and timers again. A chec
 thousand tasks therefore does not keep the loop responsive: the tasks need one budget between them.
 """
 
+import math
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
 import trio
@@ -15,6 +16,9 @@ T = TypeVar("T")
 
 #: Seconds of work before other tasks run. A write needs some twenty rounds of the loop.
 TIME_SLICE: Final = 0.003
+
+#: Seconds after which a round of the loop is long. Each pacer that is busy takes a slice of it.
+LONG_ROUND: Final = 3 * TIME_SLICE
 
 
 class Pacer:
@@ -59,6 +63,66 @@ class Pacer:
             if now() >= deadline:
                 return True
         return False
+
+
+class RoundGate:
+    """Spreads a burst over several rounds of the loop: many tasks woke, each for a short step.
+
+    Tasks pass without a checkpoint until the round is long. Then they queue, and ``width`` of them
+    go on in each further round.
+    """
+
+    def __init__(self, width: int) -> None:
+        self._queue = trio.Semaphore(width)
+
+    async def wait(self) -> None:
+        """Return when the caller may take its step."""
+        timer = _round_timer.get(None)
+        if timer is None:
+            _round_timer.set(timer := _RoundTimer())
+            trio.lowlevel.add_instrument(timer)
+        if timer.now() - timer.started_at > LONG_ROUND:
+            await self._queue.acquire()
+            self._queue.release()
+
+
+class _RoundTimer(trio.abc.Instrument):
+    def __init__(self) -> None:
+        self.now = trio.lowlevel.current_clock().current_time
+        self.started_at = self.now()
+
+    def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002 - trio's signature
+        self.started_at = self.now()
+
+
+_round_timer: Final = trio.lowlevel.RunVar[_RoundTimer | None]("round_timer")
+
+
+class StepAlarm(trio.abc.Instrument):
+    """A timer that does not wait for the end of a round: it fires after the step of any task.
+
+    It does not wake an idle loop. ``fire`` gets the time and returns the next deadline.
+    """
+
+    def __init__(self, fire: Callable[[float], float]) -> None:
+        self.deadline = math.inf
+        self._fire = fire
+        self._now = trio.lowlevel.current_clock().current_time
+
+    @contextmanager
+    def installed(self) -> Iterator[None]:
+        """Let it fire inside the block."""
+        trio.lowlevel.add_instrument(self)
+        try:
+            yield
+        finally:
+            with suppress(KeyError):  # trio logs and removes an instrument that has raised
+                trio.lowlevel.remove_instrument(self)
+
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:  # noqa: ARG002 - trio's signature
+        """See trio.abc.Instrument."""
+        if (now := self._now()) >= self.deadline:
+            self.deadline = self._fire(now)
 
 
 class ThreadPacer:

@@ -2,8 +2,12 @@
 
 The core decides; this module moves bytes and wakes tasks. Disk work runs in a worker thread, one
 batch a round, so that everything proposed during one sync shares the next.
+
+A leader's heartbeats wait neither for its disk nor for other tasks: if a round is overdue, they go
+out between two steps of whatever keeps the event loop busy.
 """
 
+import math
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
@@ -57,6 +61,7 @@ from swarmlet.errors import (
     SwarmletError,
     first_error,
 )
+from swarmlet.pacing import StepAlarm
 
 T = TypeVar("T")
 
@@ -68,6 +73,9 @@ INBOX: Final = 1024
 
 #: A disk that takes longer than this for one sync is no reason to go on leading.
 SLOW_DISK_SECONDS: Final = 5.0
+
+#: Seconds of delay from which a round does not rely on the tasks that read the streams.
+LATE: Final = 0.02
 
 _DISK_HANGS: Final = (
     "dmesg shows the cause; this manager takes no part in the cluster until its disk answers"
@@ -143,6 +151,8 @@ class SyncObjConsensus:
         self._sync_seconds = 0.0
         self._sync_started: float | None = None
         self._sync_begun = trio.Event()  # of the present sync, or the next
+        self._round_started = trio.current_time()
+        self._overdue = StepAlarm(self._beat_without_round)
 
     # -- what is known
 
@@ -303,7 +313,8 @@ class SyncObjConsensus:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._beat)
                 task_status.started()
-                await self._loop(nursery)
+                with self._overdue.installed():
+                    await self._loop(nursery)
         except BaseExceptionGroup as group:
             fatal = _fatal(group)
             if fatal is None:
@@ -359,8 +370,9 @@ class SyncObjConsensus:
             self._peers.set_peers(core.contact_ids(), nursery)
             self._read_inbox()
             self._submit_batches()
-            now = trio.current_time()
+            now = self._round_started = trio.current_time()
             done = core.round(now)
+            self._overdue.deadline = core.next_deadline + self.settings.heartbeat / 2
             is_busy = was_woken or done.jobs or self._turns.has_waiters
             self._peers.set_polling(enabled=not is_busy and core.is_idle_leader(now))
             self._rounds += 1
@@ -378,7 +390,10 @@ class SyncObjConsensus:
         messages, self._inbox = self._inbox, []
         if len(messages) >= INBOX:
             self._inbox_emptied.unpark_all()
-        for source, message in messages + self._peers.poll(now):
+        # After a stall this task may run before the readers, and would find its peers silent.
+        is_late = now > self._core.next_deadline + LATE
+        messages += self._peers.poll_all(now) if is_late else self._peers.poll(now)
+        for source, message in messages:
             self._core.deliver(source, message, now)
 
     def _submit_batches(self) -> None:
@@ -430,6 +445,13 @@ class SyncObjConsensus:
                     )
             elif now - started > self.settings.heartbeat / 2:
                 self._send(self._core.heartbeats(now))
+
+    def _beat_without_round(self, now: float) -> float:
+        """Keep the leadership while the event loop is busy, as long as for a slow disk."""
+        if now - self._round_started >= SLOW_DISK_SECONDS:
+            return math.inf
+        self._send(self._core.heartbeats(now))
+        return now + self.settings.heartbeat
 
     # -- results
 

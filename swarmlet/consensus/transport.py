@@ -13,6 +13,7 @@ import math
 import select
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -24,6 +25,7 @@ from swarmlet.consensus.core.messages import (
     Ping,
     Pong,
     ProtocolError,
+    RaftHeartbeat,
     RaftMessage,
     encode_frame,
 )
@@ -101,9 +103,14 @@ class _PeerConnection:
             await reply_received.wait()
         return reply_received.is_set()
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether a further frame would wait for the task that writes."""
+        return bool(self._frames) or self._is_writing
+
     def put(self, frame: bytes) -> None:
         """Send or queue a frame, or drop it if the peer is far behind."""
-        if not self._frames and not self._is_writing and isinstance(self._stream, TlsStream):
+        if not self.has_backlog and isinstance(self._stream, TlsStream):
             frame = frame[self._stream.send_nowait(frame) :]  # saves two turns of the event loop
         if frame and self._size + len(frame) <= OUTBOX_BYTES:
             self._frames.append(frame)
@@ -118,6 +125,21 @@ class _PeerConnection:
                 self.put(_PONG)
             elif not isinstance(message, Pong):
                 yield message
+
+    def receive_nowait(self, now: float) -> list[tuple[str, RaftMessage]] | None:
+        """The messages of one record; None if there is none. A broken stream is ended."""
+        if not isinstance(self._stream, TlsStream) or self.scope.cancel_called:
+            return None
+        with suppress(*_BROKEN):
+            data = self._stream.receive_nowait()
+            if data is None:
+                return None
+            if data:
+                self.expires_at = now + SILENCE
+                self.scope.deadline = max(self.scope.deadline, self.expires_at)
+                return [(self.peer, message) for message in self.feed(data)]
+        self.scope.cancel()
+        return None
 
     async def write(self) -> None:
         """Send the frames that are queued, until cancelled."""
@@ -151,12 +173,14 @@ class RaftTransport:
         self._is_polling = False
         self._parked_readers = trio.lowlevel.ParkingLot()
         self._poller = select.poll()
-        self._polled: dict[int, tuple[TlsStream, _PeerConnection]] = {}
+        self._polled: dict[int, _PeerConnection] = {}
 
     def send(self, peer: str, message: RaftMessage) -> None:
         """Queue a message if there is any stream to that peer."""
         conversation = self._outbound.get(peer) or self._inbound.get(peer)
         if conversation is not None:
+            if conversation.has_backlog and isinstance(message, RaftHeartbeat):
+                conversation = self._inbound.get(peer, conversation)  # it may overtake entries
             conversation.send(message)
 
     def set_polling(self, *, enabled: bool) -> None:
@@ -172,20 +196,24 @@ class RaftTransport:
             if not self._polled or not (readable := self._poller.poll(0)):
                 break
             for descriptor, _events in readable:
-                stream, connection = self._polled[descriptor]
-                try:
-                    if data := stream.receive_nowait():
-                        messages += [(connection.peer, m) for m in connection.feed(data)]
-                        connection.expires_at = now + SILENCE
-                except _BROKEN:
-                    data = b""
-                if data == b"":
+                connection = self._polled[descriptor]
+                messages += connection.receive_nowait(now) or ()
+                if connection.scope.cancel_called:
                     self._stop_polling(descriptor)
-                    connection.scope.cancel()
-        for _, connection in self._polled.values():
+        for connection in self._polled.values():
             if connection.expires_at < now:
                 connection.scope.cancel()
         return messages
+
+    def poll_all(self, now: float) -> list[tuple[str, RaftMessage]]:
+        """As :meth:`poll`, but also read the streams whose tasks have not had their turn."""
+        messages: list[tuple[str, RaftMessage]] = []
+        for connection in (*self._outbound.values(), *self._inbound.values()):
+            for _ in range(_POLLED_RECORDS):
+                if (received := connection.receive_nowait(now)) is None:
+                    break
+                messages += received
+        return messages + self.poll(now)
 
     def has_outbound(self, peer: str) -> bool:
         """Whether the stream stands that this member dialled."""
@@ -262,12 +290,12 @@ class RaftTransport:
             if not data:
                 return
             conversation.scope.deadline = math.inf
-            for message in conversation.feed(bytes(data)):
+            for message in list(conversation.feed(bytes(data))):  # a poll may feed it meanwhile
                 await self._received(peer, message)
             conversation.expires_at = trio.current_time() + SILENCE
             if self._is_polling and isinstance(stream, TlsStream):
                 descriptor = stream.fileno()
-                self._polled[descriptor] = stream, conversation
+                self._polled[descriptor] = conversation
                 self._poller.register(descriptor, select.POLLIN)
                 try:
                     await self._parked_readers.park()

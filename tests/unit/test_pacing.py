@@ -3,7 +3,7 @@
 from itertools import pairwise
 
 import trio
-from swarmlet.pacing import TIME_SLICE, Pacer, RateLimiter, ThreadPacer
+from swarmlet.pacing import LONG_ROUND, TIME_SLICE, Pacer, RateLimiter, RoundGate, ThreadPacer
 from trio.testing import assert_no_checkpoints
 
 
@@ -31,6 +31,30 @@ async def test_many_tasks_share_one_slice_a_round(mock_clock):
     assert results == [list(range(10))] * 50
     # This task may run first in one round and last in the next.
     assert max(after - before for before, after in pairwise(rounds)) < 3 * TIME_SLICE
+
+
+async def test_a_gate_is_open_in_a_short_round(mock_clock):
+    gate = RoundGate(2)
+    with assert_no_checkpoints():
+        for _ in range(10):
+            await gate.wait()
+
+
+async def test_a_gate_spreads_a_burst_over_rounds(mock_clock):
+    gate, done, rounds = RoundGate(2), [], [0.0]
+
+    async def work():
+        await gate.wait()
+        mock_clock.jump(TIME_SLICE)
+        done.append(None)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(100):
+            nursery.start_soon(work)
+        while len(done) < 100:
+            await trio.lowlevel.checkpoint()
+            rounds.append(trio.current_time())
+    assert max(after - before for before, after in pairwise(rounds)) < LONG_ROUND + 4 * TIME_SLICE
 
 
 async def test_a_burst_passes_at_once_and_the_rest_at_the_rate(autojump_clock):

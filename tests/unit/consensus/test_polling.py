@@ -1,10 +1,11 @@
-"""An idle leader polls its streams: real TLS sockets, in virtual time."""
+"""A leader that is idle or late polls its streams: real TLS sockets, in virtual time."""
 
 from unittest import mock
 
 import pytest
 import trio
-from swarmlet.consensus.core.messages import FrameReader, Ping
+from swarmlet.consensus.core.messages import FrameReader, Ping, RaftHeartbeat
+from swarmlet.consensus.driver import SLOW_DISK_SECONDS
 from swarmlet.consensus.interface import LAN
 from swarmlet.consensus.transport import SILENCE
 
@@ -20,7 +21,7 @@ async def cluster(tmp_path):
 
 
 def streams(member):
-    return {stream for stream, _ in member._peers._polled.values()}
+    return set(member._peers._polled.values())
 
 
 def follower(cluster):
@@ -89,3 +90,51 @@ async def test_a_leader_that_hears_nobody_steps_down(cluster, autojump_clock):
     await trio.sleep(LAN.leader_timeout + 2 * LAN.heartbeat)
     assert not leader.leadership.is_leader
     assert not streams(leader)
+
+
+async def long_round(clock, seconds, followers):
+    """Keep the loop from its sockets and timers. Followers go on, as if in their own processes."""
+
+    async def step():
+        clock.jump(0.05)
+        now = trio.current_time()
+        for member in followers:
+            for source, message in member._peers.poll_all(now):
+                member._core.deliver(source, message, now)
+            member._send(member._core.round(now).now)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(round(seconds / 0.05)):
+            nursery.start_soon(step)
+
+
+@pytest.mark.parametrize("writes", [0, 5], ids=["idle", "writing"])
+async def test_a_leader_with_a_busy_loop_keeps_the_lead(cluster, autojump_clock, writes):
+    leader = await cluster.leader()
+    before = leader.leadership
+    for _ in range(8):  # trio runs the tasks of a round in a random order
+        for _ in range(writes):
+            await leader.propose(b"x")
+        await trio.testing.wait_all_tasks_blocked()
+        await long_round(autojump_clock, 2.5, set(cluster.members.values()) - {leader})
+        await trio.sleep(LAN.heartbeat)
+        assert leader.leadership == before
+
+
+async def test_a_loop_that_stays_busy_ends_the_heartbeats(cluster, autojump_clock):
+    leader = await cluster.leader()
+    leader._peers.send = mock.Mock()
+    started = trio.current_time()
+    await long_round(autojump_clock, 3 * SLOW_DISK_SECONDS, ())
+    messages = [call.args[1] for call in leader._peers.send.call_args_list]
+    last = max(message.sent for message in messages if isinstance(message, RaftHeartbeat))
+    assert SLOW_DISK_SECONDS - 1 < last - started <= SLOW_DISK_SECONDS
+
+
+async def test_a_heartbeat_overtakes_entries_that_wait(cluster, autojump_clock):
+    leader, name = await cluster.leader(), follower(cluster)
+    beat = RaftHeartbeat(leader.leadership.term, trio.current_time())
+    leader._peers._outbound[name].put(bytes(16 << 20))
+    leader._peers.send(name, beat)
+    far_end = cluster.members[name]._peers._outbound[leader.leadership.leader]
+    assert (leader.leadership.leader, beat) in far_end.receive_nowait(trio.current_time())
