@@ -5,6 +5,8 @@ nothing can leak: the account follows from the objects (docs/design/net.md).
 """
 
 import ipaddress
+from collections.abc import Iterator, Mapping
+from functools import cache, partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -231,21 +233,25 @@ def _networks(
 
 def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortConfig, ...] | Refusal:
     """The spec's ports, numbers chosen where it leaves them open."""
+    if not new.spec.ports:
+        return ()
     old_ports = _dynamic_ports(old) if old is not None else {}
     allocated: list[PortConfig] = []
     own_ports: set[PortKey] = {
         (p.protocol or "tcp", p.published_port) for p in new.spec.ports if p.published_port
     }
+    reserved, on_hosts = _reserved_ports(store), _host_port_owners(store, new.id)
+    free_ports = cache(partial(_free_ports, store, own_ports))
     for port in new.spec.ports:
         protocol = port.protocol or "tcp"
         if port.published_port:
-            if port.publish_mode != "host" and (owner := _reserved_ports(store).get(_key(port))):
+            if port.publish_mode != "host" and (owner := reserved.get(_key(port))):
                 return Refusal(
                     InvalidInput.code,
                     "rpc error: code = InvalidArgument desc = "
                     f"port '{port.published_port}' is {owner}: publish another",
                 )
-            other = _conflicting_service(store, new.id, port)
+            other = _conflicting_service(store, new.id, port, on_hosts)
             if other is not None:
                 return _port_conflict(port, other)
             allocated.append(port)
@@ -255,7 +261,7 @@ def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortCon
             continue
         old_port = old_ports.get((protocol, port.target_port), 0)
         number = old_port if old_port and (protocol, old_port) not in own_ports else 0
-        number = number or _free_port(store, protocol, own_ports)
+        number = number or next(free_ports(protocol), 0)
         if not number:
             return Refusal(
                 FailedPrecondition.code,
@@ -294,26 +300,26 @@ def _dynamic_ports(old: Service) -> dict[PortKey, int]:
     }
 
 
-def _conflicting_service(store: StoreView, service_id: str, port: PortConfig) -> Service | None:
+def _host_port_owners(store: StoreView, service_id: str) -> dict[PortKey, Service]:
+    """For each port that other services publish in host mode, the first of them."""
+    owners: dict[PortKey, Service] = {}
+    for other in store.services():
+        for port in other.spec.ports if other.id != service_id else ():
+            if port.publish_mode == "host":
+                owners.setdefault(_key(port), other)
+    return owners
+
+
+def _conflicting_service(
+    store: StoreView, service_id: str, port: PortConfig, on_hosts: Mapping[PortKey, Service]
+) -> Service | None:
     """Another service that has this number: on all nodes, or on those of its tasks."""
-    key = (port.protocol or "tcp", port.published_port)
-    owner = store.publisher(key)
+    owner = store.publisher(_key(port))
     if owner is not None and owner.id != service_id:
         return owner
     if port.publish_mode == "host":
         return None  # two services may have a host port, on nodes of their own
-    return next(
-        (
-            other
-            for other in store.services()
-            if other.id != service_id
-            and any(
-                p.publish_mode == "host" and (p.protocol or "tcp", p.published_port) == key
-                for p in other.spec.ports
-            )
-        ),
-        None,
-    )
+    return on_hosts.get(_key(port))
 
 
 def _port_conflict(port: PortConfig, other: Service) -> Refusal:
@@ -326,14 +332,11 @@ def _port_conflict(port: PortConfig, other: Service) -> Refusal:
     )
 
 
-def _free_port(store: StoreView, protocol: str, own_ports: set[PortKey]) -> int:
-    return next(
-        (
-            number
-            for number in range(FIRST_PORT, LAST_PORT + 1)
-            if (protocol, number) not in own_ports and store.publisher((protocol, number)) is None
-        ),
-        0,
+def _free_ports(store: StoreView, own_ports: set[PortKey], protocol: str) -> Iterator[int]:
+    return (
+        number
+        for number in range(FIRST_PORT, LAST_PORT + 1)
+        if (protocol, number) not in own_ports and store.publisher((protocol, number)) is None
     )
 
 

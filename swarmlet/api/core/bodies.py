@@ -95,7 +95,8 @@ def _normalize(raw: Json, kind: inspect.Type, depth: int) -> Json:
         empty = "" if isinstance(items, inspect.StrType) else None
         return [_normalize(empty if item is None else item, items, depth + 1) for item in raw]
     if isinstance(raw, str):
-        return _normalize_literal(_text(raw), kind)
+        is_text = isinstance(kind, inspect.StrType)
+        return _text(raw) if is_text else _normalize_literal(_text(raw), kind)
     if isinstance(raw, int) and not _SMALLEST <= raw <= _LARGEST:
         raise InvalidInput(f"invalid JSON: {raw} does not fit 64 bits with a sign")
     return raw
