@@ -27,7 +27,7 @@ from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.specs import Resources
-from swarmlet.state.store import SlotKey, StoreView
+from swarmlet.state.store import SlotKey, StoreView, task_batches
 
 _T = TypeVar("_T")
 
@@ -35,9 +35,6 @@ _T = TypeVar("_T")
 # --- health -------------------------------------------------------------------------------------
 
 _FAILURES: Final = frozenset({TaskState.FAILED, TaskState.REJECTED})
-
-#: Tasks that simply run are looked at in batches of this size.
-_BATCH: Final = 2_000
 
 #: A computation that yields between short steps. The state may change there, so each slot is read
 #: in one step, and only once.
@@ -188,7 +185,7 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         automatic=automatic,
         since=since,
         remarks=warnings,
-        unheard=_unreachable_tasks(view, service),
+        unheard=(yield from _unreachable_tasks(view, service)),
     )
 
 
@@ -207,8 +204,7 @@ def _survey(
 ) -> Steps[tuple[int, Instant, list[Task]]]:
     """Of what runs: the slots that are up to date, the latest start, the tasks with a remark."""
     updated, since, warnings = 0, Instant(0), list[Task]()
-    for start in range(0, len(steady), _BATCH):
-        batch = steady[start : start + _BATCH]
+    for batch in task_batches(steady):
         updated += template.count(batch)
         since = max(since, *map(attrgetter("running_at"), batch))
         yield
@@ -240,21 +236,24 @@ def _state(
 # --- slots --------------------------------------------------------------------------------------
 
 
-def _unreachable_tasks(view: StoreView, service: Service) -> list[Task]:
-    down = view.down_nodes()
-    tasks = view.tasks_of_service(service.id) if down else ()
-    return [
-        task for task in tasks if task.node_id in down and task.status.state is TaskState.RUNNING
-    ]
+def _unreachable_tasks(view: StoreView, service: Service) -> Steps[list[Task]]:
+    down, found = view.down_nodes(), list[Task]()
+    for batch in task_batches(view.tasks_of_service(service.id) if down else ()):
+        found += [t for t in batch if t.node_id in down and t.status.state is TaskState.RUNNING]
+        yield
+    return found
 
 
 def _slots(view: StoreView, service: Service) -> Steps[tuple[list[Task], _Slots]]:
     """The tasks of slots that simply run; and the other slots, without what is to be forgotten."""
     steady = list(view.steady_slots(service.id).values())
     keys = list(view.unsteady_slots(service.id))
-    if down := view.down_nodes():
-        keys += [task.slot_key for task in steady if task.node_id in down]
-        steady = [task for task in steady if task.node_id not in down]
+    if down := set(view.down_nodes()):
+        batches, steady = task_batches(steady), []
+        for batch in batches:
+            keys += [task.slot_key for task in batch if task.node_id in down]
+            steady += [task for task in batch if task.node_id not in down]
+            yield
     yield
     slots: _Slots = []
     for key in _sort_slots(service, keys):
@@ -461,7 +460,7 @@ def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         counts=counts,
         others={word: number for word, number in others.items() if number},
         reasons=reasons,
-        unheard=_unreachable_tasks(view, service),
+        unheard=(yield from _unreachable_tasks(view, service)),
     )
 
 

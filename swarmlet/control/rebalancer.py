@@ -28,6 +28,8 @@ from swarmlet.state.store import StoreView
 #: A plan fits into one proposal.
 MAX_MOVES: Final = 1_000
 
+_NODES_PER_STEP: Final = 100
+
 #: The values that a node has for the spread preferences of a service.
 _Zone = tuple[str, ...]
 
@@ -211,6 +213,7 @@ class _ServiceSearch:
         for task in tasks:
             self._tasks[task.node_id].append(task)
         self._moved: dict[str, PlannedMove] = {}
+        self._first_to_leave: dict[str, Task] = {}
         self._zone_counts = Counter[_Zone]()
 
     def improve(self) -> Generator[None, None, PlannedMove | None]:
@@ -218,7 +221,11 @@ class _ServiceSearch:
         yield
         targets = self._best_targets()
         yield
-        sources = [self._source(node_id) for node_id, tasks in self._tasks.items() if tasks]
+        sources = []
+        for node_id, tasks in self._tasks.items():
+            sources.append(self._source(node_id) if tasks else None)
+            if not len(sources) % _NODES_PER_STEP:
+                yield
         for source, task in sorted(filter(None, sources), reverse=True):
             origin = self._zone(source.node_id)
             options = (
@@ -256,7 +263,10 @@ class _ServiceSearch:
     def _source(self, node_id: str) -> tuple[_Position, Task] | None:
         """The task that would leave a node, unless others there depend on it."""
         load, zone = self._cluster.loads[node_id], self._zone(node_id)
-        task = max(self._tasks[node_id], key=lambda t: (_size(t), t.id in self._moved, t.slot))
+        task = self._first_to_leave.get(node_id)
+        if task is None:
+            task = max(self._tasks[node_id], key=lambda t: (_size(t), t.id in self._moved, t.slot))
+            self._first_to_leave[node_id] = task
         load.add_task(task, -1)
         violates = self.needs.failed_affinity_filter(load) is not None
         rank = rank_node(load, task, self._policy, self.needs.affinities)
@@ -289,6 +299,8 @@ class _ServiceSearch:
         self._cluster.move(task, source, target)
         self._tasks[source].remove(task)
         self._tasks[target].append(task)
+        for node_id in (source, target):
+            self._first_to_leave.pop(node_id, None)
         self._moved[task.id] = PlannedMove(task, target)
 
     def net_moves(self) -> Iterator[PlannedMove]:

@@ -24,7 +24,7 @@ from swarmlet.model.objects import NodeState, Task
 from swarmlet.pacing import Pacer
 from swarmlet.rpc.core.messages import SessionMessage
 from swarmlet.state import formats
-from swarmlet.state.store import StoreView, full_change_set
+from swarmlet.state.store import StoreView, full_change_set, task_batches
 
 log = structlog.get_logger()
 T = TypeVar("T")
@@ -67,6 +67,8 @@ class Fanout:
         self._sessions: dict[str, tuple[DispatcherSession, ForwardingSync]] = {}
         self._task_backlog: dict[str, Task] = {}
         self._other_backlog: set[str] = set()
+        #: Tasks that a change concerns, too many to enter the backlog in one step.
+        self._dependants: list[list[Task]] = []
         self._withdrawals = DrainTracker()
         #: Tasks that still run although they are to stop; by topics, those that are not held yet.
         self._stopping: set[str] = set()
@@ -173,6 +175,10 @@ class Fanout:
         for _ in range(_STEP):
             if self._other_backlog:
                 self._refresh(view, self._other_backlog.pop())
+            elif self._dependants:
+                current = filter(None, (view.task(task.id) for task in self._dependants.pop()))
+                self._task_backlog.update((task.id, task) for task in current)
+                return False
             elif self._task_backlog:
                 self._refresh_task(view, self._task_backlog.popitem()[1])
             else:
@@ -199,6 +205,7 @@ class Fanout:
         if reset:
             change = full_change_set(view)
             self._other_backlog.update(self._table.records)
+            self._dependants = list(task_batches(view.tasks()))
         self._task_backlog.update(change.tasks)
         self._other_backlog.update(
             change.networks, change.services, change.nodes, change.containers
@@ -221,7 +228,7 @@ class Fanout:
             return
         self._unannounced |= joins
         if view.service(ident) or was_published:  # its ports and its release concern its tasks
-            self._task_backlog.update({task.id: task for task in view.tasks_of_service(ident)})
+            self._dependants += task_batches(view.tasks_of_service(ident))
         self._task_backlog.update({t.id: t for t in view.tasks_on_node(ident) if t.attachments})
         self._other_backlog.update(container.id for container in view.containers_on_node(ident))
         container = view.container(ident)
@@ -232,7 +239,7 @@ class Fanout:
         session, current = self._session_of(task.node_id), view.task(task.id)
         if session is not None:
             if current is None:
-                session.mark_task_dirty(task.id)
+                session.mark_task_removed(task.id)
             elif session.defer_to_broadcast(view, current):
                 self._schedule(task.node_id)
             elif not session.is_up_to_date(current):

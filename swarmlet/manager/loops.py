@@ -143,7 +143,7 @@ class ReconcileLoop:
             change, reset = watch.take()
             backlog.merge(change)
             if reset:
-                backlog.merge(full_change_set(view, tasks=False))
+                backlog.merge(full_change_set(view))
                 unseen[:] = view.tasks()
             backlog.tasks.update((task.id, task) for task in unseen[-PART_ITEMS:])
             del unseen[-PART_ITEMS:]

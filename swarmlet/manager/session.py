@@ -38,6 +38,7 @@ FLUSH_DELAY: Final = 0.005
 
 #: Seconds, for each node of a large cluster and at most, that new tasks wait after the node's last
 #: ones. The scheduler goes round the nodes: without this, each task would take its own messages.
+#: The same holds for tasks that are removed.
 START_SPACING: Final = 0.003
 MAX_START_SPACING: Final = 2.0
 
@@ -86,7 +87,7 @@ class DispatcherSession:
         self._sent_settings: SessionSettings | None = None
         #: When tasks or settings are due to be sent, and when records are.
         self._work_due = self._records_due = math.inf
-        self._assigned_at = -math.inf
+        self._assigned_at = self._removed_at = -math.inf
         self._timer = trio.CancelScope()
         self._reply_received = trio.Event()
 
@@ -124,6 +125,14 @@ class DispatcherSession:
         self._dirty[task_id] = None
         self._wake()
 
+    def mark_task_removed(self, task_id: str) -> None:
+        """Note a task that is gone, or whose service is. Such news may gather."""
+        self._gather(task_id, since=self._removed_at)
+
+    def _gather(self, task_id: str, *, since: float) -> None:
+        self._dirty[task_id] = None
+        self._wake(since + min(START_SPACING * self.cluster_size, MAX_START_SPACING))
+
     def defer_to_broadcast(self, view: StoreView, task: Task) -> bool:
         """Keep a new task for the next broadcast if it can wait; return whether it does."""
         if not self.cluster_size or not task.attachments or task.id in self._sent:
@@ -139,12 +148,12 @@ class DispatcherSession:
     def assign(self, view: StoreView, task: Task) -> None:
         """Note a task that the node needs a message about. Those of new slots may wait."""
         replaces = len(view.tasks_in_slot(task.slot_key)) > 1
-        if replaces or task.id in self._sent or task.desired is not TaskState.RUNNING:
+        if task.desired is TaskState.REMOVE and view.service(task.service_id) is None:
+            self.mark_task_removed(task.id)
+        elif replaces or task.id in self._sent or task.desired is not TaskState.RUNNING:
             self.mark_task_dirty(task.id)
         elif assignments.is_dispatchable(task):
-            self._dirty[task.id] = None
-            spacing = min(START_SPACING * self.cluster_size, MAX_START_SPACING)
-            self._wake(self._assigned_at + spacing)
+            self._gather(task.id, since=self._assigned_at)
 
     def set_settings(self, settings: SessionSettings, *, delay: float = 0.0) -> None:
         """Send these after a delay, or earlier with another message, unless the agent has them."""
@@ -254,6 +263,8 @@ class DispatcherSession:
         self._staged_tasks, self._dirty, self._work_due = {}, {}, math.inf
         messages: list[SessionMessage] = [*self._payloads.next_messages(view, dirty)]
         update = self._difference(view, [t for t in dirty if not (holds(t) and view.task(t))])
+        if update.gone or any(task.desired is TaskState.REMOVE for task in update.tasks):
+            self._removed_at = trio.current_time()
         if update.gone:
             messages.append(Assignments(full=False, gone=update.gone))
         if update.tasks:

@@ -48,7 +48,7 @@ from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT
-from swarmlet.model.objects import AttachedContainer
+from swarmlet.model.objects import AttachedContainer, TaskState
 from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import NodeSpec, Role, ServiceSpec
 from swarmlet.net.plan import report
@@ -65,7 +65,7 @@ from swarmlet.pacing import Pacer
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.security import ca
 from swarmlet.state.commands import AnyCommand
-from swarmlet.state.store import ChangeSet, StoreView
+from swarmlet.state.store import ChangeSet, StoreView, task_batches
 
 if TYPE_CHECKING:
     from swarmlet.images.service import ImageService
@@ -507,7 +507,10 @@ def _job_metrics(name: str, status: ScheduleStatus) -> Iterator[MetricSample]:
 def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
     """Only the leader tells, so that sums over all managers are right. None is a step of work."""
     nodes = Counter(node.status.state.value for node in view.nodes())
-    tasks = Counter(task.status.state for task in view.tasks())
+    tasks = Counter[TaskState]()
+    for batch in task_batches(view.tasks()):
+        tasks.update(task.status.state for task in batch)
+        yield None
     yield from (MetricSample(metrics.NODES, count, (state,)) for state, count in nodes.items())
     yield from (
         MetricSample(metrics.TASKS, count, (state.api_name,)) for state, count in tasks.items()

@@ -6,7 +6,7 @@ until its reader's next ``await``. Cost grows with the change: every look-up tha
 an index here, kept up to date by the two methods that write each table.
 """
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
@@ -52,6 +52,9 @@ EventSubject: TypeAlias = Node | Service | Network | Secret | Config
 ObjectChange: TypeAlias = tuple[EventSubject | None, EventSubject | None]
 
 _NONE: Final[dict[str, Task]] = {}
+
+#: Tasks that a scan looks at in one step, which takes about a millisecond.
+SCAN_BATCH: Final = 2_000
 
 
 class ServiceNotice(NamedTuple):
@@ -294,8 +297,14 @@ class ChangeSet:
         return any(getattr(self, table) for table in self.__slots__)
 
 
-def full_change_set(view: StoreView, *, tasks: bool = True) -> ChangeSet:
-    """A change that touches all there is, with or without the tasks: where a loop begins."""
+def task_batches(tasks: Iterable[Task]) -> Iterator[list[Task]]:
+    """Copy tasks now, for a scan in short steps between which the state may change."""
+    copy = list(tasks)
+    return (copy[start : start + SCAN_BATCH] for start in range(0, len(copy), SCAN_BATCH))
+
+
+def full_change_set(view: StoreView) -> ChangeSet:
+    """Where a loop begins: a change that touches all but the tasks, too many for one step."""
     change = ChangeSet()
     change.cluster = True
     change.networks.update(network.id for network in view.networks())
@@ -304,8 +313,6 @@ def full_change_set(view: StoreView, *, tasks: bool = True) -> ChangeSet:
         change.containers.update(container.id for container in view.containers_on_node(node.id))
     change.services.update(service.id for service in view.services())
     change.volumes.update(group.id for group in view.volumes.ordered())
-    if tasks:
-        change.tasks.update((task.id, task) for task in view.tasks())
     return change
 
 

@@ -40,7 +40,9 @@ class PlacementWorld(World):
     def elect(self):
         """A new leader knows only the store."""
         self.placer, self.timers = Placer(self.new_id, 200), WakeupTimers()
-        self.dirty = self.placer.update(self.store, full_change_set(self.store))
+        change = full_change_set(self.store)
+        change.tasks.update((task.id, task) for task in self.store.tasks())
+        self.dirty = self.placer.update(self.store, change)
 
     def deciders(self):
         return (self.enforce, self.orchestrate, self.schedule, self.reap)

@@ -6,6 +6,7 @@ Rows are produced in steps (see :mod:`swarmlet.api.streaming`), and only a hash 
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache, partial
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -33,7 +34,7 @@ from swarmlet.model.objects import Network, Node, Service, Task, TaskState, Upda
 from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import PortConfig, Resources, Role, ServiceSpec
 from swarmlet.state.events import ClusterEvent
-from swarmlet.state.store import ChangeSet, StoreView
+from swarmlet.state.store import ChangeSet, StoreView, task_batches
 
 # --- changes ------------------------------------------------------------------------------------
 
@@ -99,7 +100,7 @@ class BoardTables:
         self, view: StoreView, change: ChangeSet, problem_tasks: list[Task]
     ) -> Iterator[BoardRow | str | None]:
         dirty, template = set(change.tasks), cache(partial(template_of, view))
-        for tasks in self._affected_tasks(view, change):
+        for tasks in chain.from_iterable(map(task_batches, self._affected_tasks(view, change))):
             dirty.update(task.id for task in tasks)
             yield None
         for ident in dirty:

@@ -18,12 +18,13 @@ import trio
 from swarmlet.api.core import log_lines
 from swarmlet.api.core.log_lines import LogLine
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routes.tasks import named_task
 from swarmlet.clock import Seconds
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError
 from swarmlet.model.job_runs import LOG_BYTES, LOG_LINES
 from swarmlet.model.objects import Task
-from swarmlet.state.lookup import find_service, find_task
+from swarmlet.state.lookup import find_service
 from swarmlet.state.store import StoreView
 
 log = structlog.get_logger(__name__)
@@ -95,7 +96,7 @@ async def service_logs(call: ApiCall) -> ApiResponse:
 async def task_logs(call: ApiCall) -> ApiResponse:
     """``GET /tasks/{id}/logs``."""
     options = parse_log_query(call)
-    task = find_task(await fresh_view(call), call.params["id"])
+    task = await named_task(call)
 
     def tasks(view: StoreView) -> Iterable[Task]:
         current = view.task(task.id)

@@ -1,5 +1,7 @@
 """``/swarmlet/rebalance``: plan, start, follow and cancel the moves of a rebalance."""
 
+from itertools import chain
+
 import msgspec
 
 from swarmlet.api.backend import Json
@@ -11,7 +13,7 @@ from swarmlet.model import placement
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import EvictionState, Task
 from swarmlet.state.lookup import find_service, node_name
-from swarmlet.state.store import StoreView
+from swarmlet.state.store import StoreView, task_batches
 
 
 class RebalanceBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -67,13 +69,17 @@ def _move_to_json(view: StoreView, task: Task, target: str) -> Json:
 async def inspect_rebalance(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/rebalance``: by task, the moves that are open and why others failed."""
     view = await fresh_view(call)
-    cancelled = {
-        task.id: task.eviction.message
-        for task in view.tasks()
-        if task.eviction and task.eviction.state is EvictionState.CANCELLED
-    }
     open_ = [task.id for task in evictions.rebalancing_tasks(view)]
-    return ApiResponse({"Open": open_, "Cancelled": cancelled})
+    cancelled = await call.pacer.collect(map(_cancelled_moves, task_batches(view.tasks())))
+    return ApiResponse({"Open": open_, "Cancelled": dict(chain.from_iterable(cancelled))})
+
+
+def _cancelled_moves(tasks: list[Task]) -> list[tuple[str, str]]:
+    return [
+        (task.id, task.eviction.message)
+        for task in tasks
+        if task.eviction and task.eviction.state is EvictionState.CANCELLED
+    ]
 
 
 async def cancel_rebalance(call: ApiCall) -> ApiResponse:

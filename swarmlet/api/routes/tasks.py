@@ -5,6 +5,7 @@ from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.decision import shut_down
 from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.model.objects import Task
 from swarmlet.state.commands import ChangeTasks
 from swarmlet.state.lookup import find_node, find_service, find_task
 from swarmlet.state.store import StoreView
@@ -35,7 +36,7 @@ def _service_id(view: StoreView, name: str) -> str:
 
 async def restart_task(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/tasks/{id}/restart``: stop it; its service gets another one in its place."""
-    task = find_task(await fresh_view(call), call.params["id"])
+    task = await named_task(call)
     if not task.is_active:
         raise FailedPrecondition(
             f"task {task.id} has already stopped or been replaced",
@@ -47,6 +48,10 @@ async def restart_task(call: ApiCall) -> ApiResponse:
 
 async def inspect_task(call: ApiCall) -> ApiResponse:
     """``GET /tasks/{id}``."""
+    return ApiResponse(shapes.task_to_json(await named_task(call), call.backend.view()))
+
+
+async def named_task(call: ApiCall) -> Task:
+    """The task of the path. A prefix of an identifier costs a look at all tasks."""
     view = await fresh_view(call)
-    task = await call.pacer.call(lambda: find_task(view, call.params["id"]))
-    return ApiResponse(shapes.task_to_json(task, view))
+    return await call.pacer.call(lambda: find_task(view, call.params["id"]))

@@ -21,6 +21,7 @@ from swarmlet.state.commands import (
     FORMAT,
     ChangeTasks,
     CreateTasks,
+    DeleteTasks,
     NewTask,
     PutNetwork,
     PutService,
@@ -279,6 +280,32 @@ async def test_nodes_of_a_large_cluster_get_equal_updates_and_new_tasks_with_the
         )
         await trio.sleep(0.1)
         assert agents.assigned["successor"] is TaskState.RUNNING
+
+
+@pytest.mark.parametrize(("large", "sizes"), [(True, [1, 4]), (False, [1] * 5)])
+async def test_removals_gather_in_a_large_cluster(rig, large, sizes, autojump_clock, monkeypatch):
+    if large:
+        make_large(monkeypatch)
+    monkeypatch.setattr(session, "START_SPACING", 1.0)
+    await deploy(rig, 0)
+    for slot in range(1, 6):
+        await start(rig, 0, slot, "w1")
+    removed = []
+
+    async def listen(agent):
+        while True:
+            message = await agent.channel.receive()
+            if isinstance(message, Assignments) and message.gone:
+                removed.append(message.gone)
+
+    async with rig.running() as nursery:
+        nursery.start_soon(listen, await rig.agent(nursery, "w1"))
+        await trio.sleep(1)
+        for slot in range(1, 6):
+            await rig.proposer.propose(DeleteTasks(ids=(f"t{slot}",)))
+            await trio.sleep(0.1)
+        await trio.sleep(session.MAX_START_SPACING)
+    assert list(map(len, removed)) == sizes
 
 
 @pytest.mark.parametrize(("large", "expected"), [(True, [0, 0, 0, 2]), (False, [0, 0, 0, 0])])
