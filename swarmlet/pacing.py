@@ -91,7 +91,7 @@ class _RoundTimer(trio.abc.Instrument):
         self.now = trio.lowlevel.current_clock().current_time
         self.started_at = self.now()
 
-    def after_io_wait(self, timeout: float) -> None:  # noqa: ARG002 - trio's signature
+    def after_io_wait(self, timeout: float) -> None:
         self.started_at = self.now()
 
 
@@ -119,7 +119,7 @@ class StepAlarm(trio.abc.Instrument):
             with suppress(KeyError):  # trio logs and removes an instrument that has raised
                 trio.lowlevel.remove_instrument(self)
 
-    def after_task_step(self, task: trio.lowlevel.Task) -> None:  # noqa: ARG002 - trio's signature
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:
         """See trio.abc.Instrument."""
         if (now := self._now()) >= self.deadline:
             self.deadline = self._fire(now)

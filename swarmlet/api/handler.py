@@ -23,7 +23,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.objects import Cluster, Node
-from swarmlet.pacing import Pacer
+from swarmlet.pacing import Pacer, RoundGate
 from swarmlet.state.store import StoreView
 
 T = TypeVar("T")
@@ -74,13 +74,14 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
     """One call of a route: who can answer it, and what was asked.
 
     ``metrics`` has the text of all metrics made. ``doubts`` collects why the answer may be behind,
-    for its reader. All calls share ``pacer``, for work that grows with the cluster.
+    for its reader. All calls share ``pacer``, for work that grows with the cluster, and ``gate``.
     """
 
     backend: Backend
     engine: EngineHttpClient
     exchange: Exchange
     pacer: Pacer
+    gate: RoundGate
     metrics: Callable[[], Awaitable[bytes]]
     version: tuple[int, int]
     params: Mapping[str, str]
@@ -187,6 +188,7 @@ async def fresh_view(call: ApiCall) -> StoreView:
         await backend.barrier()
     elif not backend.has_lease() and not backend.stale_reason():
         call.doubts.extend(await _stale_reasons(backend))
+    await call.gate.wait()  # all that waited for one barrier wake together
     return backend.view()
 
 

@@ -130,6 +130,7 @@ class Api:
             engine=self._engine,
             exchange=exchange,
             pacer=self._pacer,
+            gate=self.http.gate,
             metrics=self.metrics.render,
             version=version,
             params=params,
@@ -221,6 +222,7 @@ class Api:
         return replace(answer, headers=[*answer.headers, *stale])
 
     async def _respond(self, exchange: Exchange, answer: ApiResponse) -> None:
+        await self.http.gate.wait()
         body = answer.encode_body()
         header_names = {name.lower() for name, _ in answer.headers}
         default_headers = [

@@ -27,6 +27,7 @@ from swarmlet.manager.session import DispatcherSession
 from swarmlet.manager.usage import UsagePoller
 from swarmlet.model.objects import Credentials, NodeDescription, NodeState, NodeStatus
 from swarmlet.model.specs import Role
+from swarmlet.pacing import RoundGate
 from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import (
@@ -79,6 +80,9 @@ MAX_BEAT_SHIFT: Final = 0.1
 #: The part of a heartbeat over which a large cluster is told new settings.
 SETTINGS_SPREAD: Final = 0.1
 
+#: Messages of agents that are handled in one round of a busy event loop.
+MESSAGES_PER_ROUND: Final = 64
+
 #: Where a daemon listens unless it says otherwise.
 DEFAULT_PORT: Final = 2377
 
@@ -119,6 +123,7 @@ class Dispatcher:
         self._is_reachable = is_reachable
         self._liveness = liveness
         self._fanout = Fanout(replica)
+        self._gate = RoundGate(MESSAGES_PER_ROUND)
         self.traffic = TrafficTable()
         #: Where the daemons of nodes that said hello listen.
         self.ports: dict[str, int] = {}
@@ -385,6 +390,7 @@ class Dispatcher:
         while True:
             message = await session.channel.receive()
             self._liveness.on_heartbeat(session.node_id)
+            await self._gate.wait()
             match message:
                 case Heartbeat():
                     response = HeartbeatResponse(shift=self._beat_shift())
@@ -435,6 +441,7 @@ class Dispatcher:
         if commits:
             self._last_report[node_id] = commits[-1]
             await commits[-1].wait()
+        await self._gate.wait()  # hundreds of reports share a commit
         open_reports.discard(report.seq)
         if acks := session.acknowledge(report.seq, may_wait=self._fanout.is_scheduled(node_id)):
             await session.channel.reply(*acks)

@@ -23,6 +23,7 @@ def test_tasks_are_replaced_by_an_update_and_survive_the_leader():
         cluster.api.post("/swarm/update", patient, {"version": str(swarm["Version"]["Index"])})
         figures = [*scenarios.join(cluster, SIZE), *scenarios.start(cluster, SIZE, overlay=True)]
         started = running_tasks(cluster)
+        figures += scenarios.clients(cluster, SIZE)
         figures += scenarios.garbage(cluster, SIZE)
         figures += scenarios.update(cluster, SIZE)
         updated = running_tasks(cluster)
@@ -32,4 +33,4 @@ def test_tasks_are_replaced_by_an_update_and_survive_the_leader():
         assert started.isdisjoint(updated)
         assert running_tasks(cluster) == updated
     values = {figure.name: figure.median for figure in figures}
-    assert values["surplus entries"] == values["wrongly declared down"] == 0
+    assert values["surplus entries"] == values["wrongly declared down"] == values["failed"] == 0

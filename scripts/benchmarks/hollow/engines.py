@@ -14,6 +14,8 @@ class EmptyEngine(FakeEngine):
     """A fake engine that also describes its machine."""
 
     def _handle(self, method: str, path: str, query: Json, body: Json) -> Any:
+        if path == "/volumes":
+            return {"Volumes": []}
         if path != "/info":
             return super()._handle(method, path, query, body)
         return {

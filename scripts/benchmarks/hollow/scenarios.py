@@ -1,20 +1,24 @@
 """What is done to a hollow cluster, and the figures that come of it."""
 
 import itertools
+import socket
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from functools import partial
+from http import HTTPStatus
 from typing import Final
 
 import msgspec
 from scripts.benchmarks.figures import Figure, Target, at_least, at_most
-from scripts.benchmarks.hollow.cluster import HollowCluster, LeaderUsage
+from scripts.benchmarks.hollow.cluster import TIMEOUT, HollowCluster, LeaderUsage
 from scripts.benchmarks.lab import MANAGERS, Json, spec
 from swarmlet.clock import SECOND
 from swarmlet.model import defaults
 from swarmlet.model.specs import ClusterSpec
 
 IDLE_SECONDS: Final = 15.0
+CLIENTS: Final = 200
 SERVICE: Final = "web"
 
 
@@ -83,6 +87,29 @@ def lists(cluster: HollowCluster, _size: ClusterSize) -> Iterator[Figure]:
     yield _figure("leader's processor", usage.cpu, "s")
     yield _stall(usage)
     yield _lost_sessions(usage)
+
+
+def clients(cluster: HollowCluster, _size: ClusterSize) -> Iterator[Figure]:
+    """Many clients send the same request at the same moment, for several kinds of requests."""
+    paths = ("/info", "/nodes", "/services?status=true", "/swarmlet/rebalance", "/swarmlet/board")
+    with cluster.measure("clients") as usage:
+        statuses = [status for path in paths for status in _burst(cluster, path)]
+        cluster.settle()
+    yield _figure("failed", len(statuses) - statuses.count(HTTPStatus.OK), "requests", at_most(0))
+    yield _stall(usage)
+    yield _lost_sessions(usage)
+
+
+def _burst(cluster: HollowCluster, path: str) -> list[int]:
+    """Connect all clients, send their requests, and hang up when each has its status."""
+    with ExitStack() as stack:
+        sockets = [stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(CLIENTS)]
+        for client in sockets:
+            client.connect(str(cluster.api.path))
+            client.settimeout(TIMEOUT)
+        for client in sockets:
+            client.sendall(f"GET {path} HTTP/1.1\r\nHost: bench\r\n\r\n".encode())
+        return [int(client.recv(len("HTTP/1.1 200"))[-3:] or 0) for client in sockets]
 
 
 def update(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
@@ -253,6 +280,7 @@ SCENARIOS: Final = (
     START,
     HollowScenario("idle", idle, (MEDIUM,)),
     HollowScenario("list", lists, (LARGE,)),
+    HollowScenario("clients", clients, (LARGE,)),
     HollowScenario("backup", backup, (LARGE,)),
     HollowScenario("garbage", garbage, (LARGE,)),
     HollowScenario("heartbeat", heartbeat, (MEDIUM,)),

@@ -23,6 +23,7 @@ from swarmlet.api.http.exchange import (
     ResponseTruncated,
     response_head,
 )
+from swarmlet.pacing import RoundGate
 
 _log: Final = structlog.get_logger("swarmlet.api")
 
@@ -34,6 +35,9 @@ _REFUSAL_LOG_INTERVAL: Final = 30.0
 #: What accept(2) says when descriptors or memory run out, and seconds until the next try.
 _RESOURCE_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 _ACCEPT_RETRY_DELAY: Final = 0.1
+
+#: Requests that go on in one round of a busy event loop.
+_REQUESTS_PER_ROUND: Final = 8
 
 _JSON: Final = (b"content-type", b"application/json")
 
@@ -108,6 +112,8 @@ class HttpServer:
         self._idle: set[trio.CancelScope] = set()
         self._draining = trio.Event()
         self._refusals_logged_at = float("-inf")
+        #: Requests pass it when they arrive. Handlers use it where many of them wake together.
+        self.gate = RoundGate(_REQUESTS_PER_ROUND)
 
     def statistics(self) -> HttpStatistics:
         """A snapshot of the counters."""
@@ -214,6 +220,7 @@ class HttpServer:
         """Wait for a request's head; None when the connection is over."""
         if not wire.buffered and not await self._wait_first_byte(wire):
             return None
+        await self.gate.wait()
         try:
             event = wire.ready_event()  # most heads come in one piece
             if event is h11.NEED_DATA:

@@ -108,14 +108,14 @@ async def long_round(clock, seconds, followers):
             nursery.start_soon(step)
 
 
-@pytest.mark.parametrize("writes", [0, 5], ids=["idle", "writing"])
-async def test_a_leader_with_a_busy_loop_keeps_the_lead(cluster, autojump_clock, writes):
+@pytest.mark.parametrize("idle", [True, False])
+async def test_a_leader_with_a_busy_loop_keeps_the_lead(cluster, autojump_clock, idle):
     leader = await cluster.leader()
     before = leader.leadership
-    for _ in range(8):  # trio runs the tasks of a round in a random order
-        for _ in range(writes):
-            await leader.propose(b"x")
-        await trio.testing.wait_all_tasks_blocked()
+    leader._core.is_idle_leader = lambda _now: idle
+    leader._core.is_urgent = lambda _message: not idle  # no earlier answer waits in its inbox
+    for _ in range(12):  # trio runs the tasks of a round in a random order
+        await trio.sleep(2 * LAN.heartbeat)
         await long_round(autojump_clock, 2.5, set(cluster.members.values()) - {leader})
         await trio.sleep(LAN.heartbeat)
         assert leader.leadership == before

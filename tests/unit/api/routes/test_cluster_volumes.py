@@ -7,6 +7,7 @@ import pytest
 from swarmlet.api.routes.cluster_volumes import remove_managed
 from swarmlet.clock import SECOND
 from swarmlet.errors import FailedPrecondition
+from swarmlet.pacing import RoundGate
 
 from tests.fakes.volumes import with_volumes
 from tests.unit.control.test_volumes import deployed
@@ -31,7 +32,9 @@ async def remove(world, call_node):
         propose=AsyncMock(side_effect=world.ok),
         new_id=world.new_id,
     )
-    await remove_managed(Mock(backend=backend), world.group(), "data", force=True)
+    await remove_managed(
+        Mock(backend=backend, gate=RoundGate(1)), world.group(), "data", force=True
+    )
 
 
 async def test_a_removal_outlasts_an_operation_that_begins_meanwhile(world):
