@@ -4,25 +4,24 @@ An operator asks any node through this one; managers ask this one.
 """
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import msgspec
 import trio
 
-from swarmlet.clock import Seconds
 from swarmlet.engine.client import Engine
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.remote_proxy import RemoteEngineProxy
-from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
+from swarmlet.errors import NotAllowed, Unavailable
 from swarmlet.host import listeners
 from swarmlet.model.board import USAGE_BYTES, USAGE_PATH, NodeUsage
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.listeners import LISTENERS_PATH, Listener
 from swarmlet.node.agent import Agent
+from swarmlet.node.listener_survey import LISTENERS_WITHIN, ListenerSurvey
 from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.network_probe import NetworkChecker, known_peers
 from swarmlet.node.state_dir import NodeFileStore
@@ -37,9 +36,6 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
-
-#: Seconds for nodes to say who listens there. A service waits for it, and it takes milliseconds.
-LISTENERS_WITHIN: Final = Seconds(1.5)
 
 #: Connections that are opened to other nodes for API clients: a second, and at once. Each costs a
 #: TLS handshake on the loop that also carries Raft's heartbeats.
@@ -80,6 +76,7 @@ class NodeCalls:
             api=unix_connector(engine.api) if engine.api else None,
         )
         self._dials = RateLimiter(rate=DIAL_RATE, burst=DIAL_BURST)
+        self._survey = ListenerSurvey(self._nodes, self._listeners_of, self._dials)
         self._pacer = Pacer()
         self._callers = ConnectionRegistry()
         port.network_checker = self._answer_check
@@ -104,24 +101,14 @@ class NodeCalls:
 
     async def listeners(self) -> dict[str, Collection[Listener]]:
         """Which programs listen on the hosts of nodes, by identifier; those that say so in time."""
-        by_node: dict[str, Collection[Listener]] = {}
+        return await self._survey.listeners()
 
-        async def ask(node: Peer) -> None:
-            with suppress(SwarmletError, msgspec.MsgspecError):  # an older one refuses
-                if node.id == self._notes.node_id:
-                    by_node[node.id] = await trio.to_thread.run_sync(listeners.list_listeners)
-                    return
-                gate = EngineHttpClient(partial(self._port.dial_engine, node.id, node.addr))
-                answer = await gate.request("GET", LISTENERS_PATH, seconds=LISTENERS_WITHIN)
-                by_node[node.id] = msgspec.json.decode(answer.body, type=tuple[Listener, ...])
-
-        with trio.move_on_after(LISTENERS_WITHIN):
-            nodes = await self._nodes()
-            async with trio.open_nursery() as nursery:
-                for node in nodes:
-                    await self._dials.wait()
-                    nursery.start_soon(ask, node)
-        return by_node
+    async def _listeners_of(self, node: Peer) -> Collection[Listener]:
+        if node.id == self._notes.node_id:
+            return await trio.to_thread.run_sync(listeners.list_listeners)
+        gate = EngineHttpClient(partial(self._port.dial_engine, node.id, node.addr))
+        answer = await gate.request("GET", LISTENERS_PATH, seconds=LISTENERS_WITHIN)
+        return msgspec.json.decode(answer.body, type=tuple[Listener, ...])
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:
         """The way to a node's engine. Raises Unavailable when the node is down."""
