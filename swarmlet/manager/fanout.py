@@ -53,6 +53,9 @@ _FIRST_WRITE: Final = 3
 #: Objects of the backlog in one step, which takes about a millisecond.
 _STEP: Final = 50
 
+#: Subscriptions that one step goes through, when records are published or withdrawn.
+_FEEDS_PER_STEP: Final = 2_000
+
 #: Identifiers in one line of the log.
 _LOGGED: Final = 10
 
@@ -183,8 +186,10 @@ class Fanout:
                 self._refresh_task(view, self._task_backlog.popitem()[1])
             else:
                 self._publish()
+                if self._table.urgent:
+                    return False
                 self._begin_withdrawals(view)
-                return True
+                return not self._to_withdraw
         return False
 
     def _publish(self) -> None:
@@ -195,7 +200,7 @@ class Fanout:
             earliest = now - (JOIN_BURST - 1) * interval
             self._next_announcement = max(self._next_announcement, earliest) + interval
         self._unannounced = False
-        for feed in self._table.publish():
+        for feed in self._table.publish(_FEEDS_PER_STEP):
             self._schedule(feed.node_id)
 
     def _apply_changes(self, view: StoreView) -> None:
@@ -315,9 +320,11 @@ class Fanout:
             for node in view.nodes()
             if node.id not in self._sessions and node.status.state is NodeState.READY
         } | {feed.node_id: FIRST_SEQ for _, feed in self._sessions.values() if not feed.synced}
-        while self._to_withdraw:
+        budget = _FEEDS_PER_STEP
+        while self._to_withdraw and budget > 0:
             topics, task_ids = self._to_withdraw.popitem()
             lagging = self._table.unconfirmed(topics)
+            budget -= len(lagging) + len(unsynced)
             for node_id, seq in lagging.items():
                 if self._sessions[node_id][1].request_confirmation(seq):
                     self._schedule(node_id)

@@ -255,11 +255,13 @@ class RecordTable:
         """Whether a record goes to all nodes because of a published port."""
         return ident in self.members.get(forwarding.PUBLISHED, ())
 
-    def publish(self) -> "set[ForwardingSync]":
-        """Log the changes since the last call; return the feeds that fall behind in a log."""
+    def publish(self, limit: float = math.inf) -> "set[ForwardingSync]":
+        """Log the changes since the last call; return the feeds that fall behind in a log.
+
+        It stops when feeds have fallen behind ``limit`` times. What is left then is urgent.
+        """
         notified: set[ForwardingSync] = set()
-        self.urgent = False
-        while self._changed:
+        while self._changed and limit > 0:
             self.shared.clear()
             (topic, field), rows = self._changed.popitem()
             if topic not in self.subscribers:
@@ -269,8 +271,10 @@ class RecordTable:
                 log.cursors[feed] = log.end
                 feed.mark_behind(topic, field)
                 notified.add(feed)
+                limit -= 1
             for ident, row in rows.items():
                 log.put(ident, row)
+        self.urgent = bool(self._changed)
         return notified
 
     def unconfirmed(self, topics: Collection[str]) -> dict[str, int]:
