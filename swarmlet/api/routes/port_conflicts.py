@@ -25,17 +25,40 @@ async def resolve_port_conflicts(
     Raises FailedPrecondition for a port by which operators reach the nodes. What the ``old``
     service has already is taken: its changes must go on working.
     """
-    new = set(ingress_ports(spec.ports)) - set(ingress_ports(old.ports) if old else ())
+    new = _newly_taken(spec, old)
     old_ports = _allocated_ports(old) if old else {}
     open_ = any(_is_open(port) and _target(port) not in old_ports for port in spec.ports)
     hosts = await _hosts(backend) if new or open_ else []
     occupied = {(listener.protocol, listener.port) for host in hosts for listener in host.listeners}
     spec = with_free_ports(backend.view(), spec, old_ports, occupied)
-    port_conflicts = [] if OVERRIDE_LABEL in spec.labels else _conflicts(spec, new, hosts)
+    return spec, _warn_or_refuse(spec, new, hosts)
+
+
+async def check_rollback(backend: Backend, spec: ServiceSpec, old: Service) -> list[str]:
+    """Warnings for a return to an earlier spec: programs may have got its ports since then.
+
+    Raises FailedPrecondition for a port by which operators reach the nodes.
+    """
+    new = _newly_taken(spec, old)
+    return _warn_or_refuse(spec, new, await _hosts(backend) if new else [])
+
+
+def _newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
+    """The ports that a spec takes at an address where the ``old`` service does not have them."""
+    ports = set(ingress_ports(spec.ports))
+    if old is None or _address(old.spec) not in {"", _address(spec)}:
+        return ports
+    return ports - set(ingress_ports(old.ports))
+
+
+def _warn_or_refuse(
+    spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
+) -> list[str]:
+    port_conflicts = [] if OVERRIDE_LABEL in spec.labels else _conflicts(spec, ports, hosts)
     for conflict in port_conflicts:
         if conflict.is_ssh:
             raise _refusal(conflict)
-    return spec, list(map(str, port_conflicts))
+    return list(map(str, port_conflicts))
 
 
 def _refusal(conflict: PortConflict) -> FailedPrecondition:
@@ -71,7 +94,11 @@ def _list_entries(
 def _conflicts(
     spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
 ) -> list[PortConflict]:
-    return find_conflicts(ports, hosts, address=spec.labels.get(PUBLISH_ADDRESS_LABEL, ""))
+    return find_conflicts(ports, hosts, address=_address(spec))
+
+
+def _address(spec: ServiceSpec) -> str:
+    return spec.labels.get(PUBLISH_ADDRESS_LABEL, "")
 
 
 async def _hosts(backend: Backend) -> list[HostListeners]:

@@ -201,6 +201,7 @@ async def _write(
             with_previous_spec(service, call.backend.now(), revision_spec, reason),
         )
         await _require_privileges_allowed(call, changed.spec)
+        notices = await port_conflicts.check_rollback(call.backend, changed.spec, service)
     else:
         body = msgspec.json.decode(await call.raw_body())
         requested = with_newer_fields(requested, service.spec, body, call.version)

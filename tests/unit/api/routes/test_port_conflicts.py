@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 from swarmlet.api.server import Api
+from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
 from swarmlet.model.listeners import OVERRIDE_LABEL, Listener
 
 from tests.unit.api.http_client import ask
@@ -84,6 +85,35 @@ async def test_a_service_that_has_the_port_of_ssh_can_be_changed(api, listening)
     listening.listening = there
     assert await update(api, spec(port(22), team="a")) == []
     assert "sshd" in (await get(api, "/swarmlet/port-conflicts"))[0]["Conflict"]
+
+
+async def send_update(api: Api, wanted: Json, query: str = "") -> Json:
+    version = (await get(api, "/services/git"))["Version"]["Index"]
+    return await ask(api, "POST", f"/services/git/update?version={version}{query}", wanted)
+
+
+async def test_a_port_that_leaves_its_one_address_is_checked_again(api, listening):
+    local = {PUBLISH_ADDRESS_LABEL: "127.0.0.1"}
+    await create(api, spec(port(22), port(80, 80), **local))
+    reply = await send_update(api, spec(port(22), port(80, 80)))
+    assert (reply.status, "ssh port of node h2" in reply.message) == (400, True)
+    (said,) = await update(api, spec(port(80, 80)))
+    assert "in use by nginx" in said
+    assert await update(api, spec(port(80, 80), **local)) == []
+
+
+async def test_a_rollback_is_checked_like_an_update(api, listening):
+    """The programs came after the service had given up their ports."""
+    listening.listening, there = {}, listening.listening
+    await create(api, spec(port(22)))
+    await update(api, spec(port(2222)))
+    listening.listening = there
+    reply = await send_update(api, spec(), "&rollback=previous")
+    assert (reply.status, await published(api)) == (400, [2222])
+    await update(api, spec(port(80)))
+    await update(api, spec(port(8080)))
+    reply = await send_update(api, spec(), "&rollback=previous")
+    assert "in use by nginx" in reply.json["Warnings"][0]
 
 
 async def test_the_cluster_chooses_no_port_that_a_program_has(api, listening):
