@@ -5,7 +5,7 @@ program listens there.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from typing import Final, NamedTuple
 
 import msgspec
@@ -55,6 +55,8 @@ class PortConflict(NamedTuple):
     program: str
     nodes: tuple[str, ...]
     is_ssh: bool
+    #: The one address at which it is published; "" for all.
+    address: str = ""
 
     @property
     def node_list(self) -> str:
@@ -66,30 +68,37 @@ class PortConflict(NamedTuple):
         return f"node {node_names}" if len(self.nodes) == 1 else f"nodes {node_names}"
 
     def __str__(self) -> str:
+        where = f"at {self.address}" if self.address else "there"
         return (
             f"port {self.port}/{self.protocol} is in use by {self.program} on {self.node_list}: "
-            "clients that connect to it there reach the service instead"
+            f"clients that connect to it {where} reach the service instead"
         )
 
 
 def find_conflicts(
-    ports: Collection[tuple[str, int]], hosts: Iterable[HostListeners], *, address: str = ""
+    ports: Collection[tuple[str, int]], hosts: Collection[HostListeners], *, address: str = ""
 ) -> list[PortConflict]:
     """Who loses these ports (each a protocol and a number), published at one address or ("") all.
 
     At one address a program that listens at all of them loses only that one: nobody is locked out.
+    Any node may have an address by which none is known: 127.0.0.1, or that of a second interface.
     """
+    is_known = any(host.addr == address for host in hosts)
     nodes: defaultdict[tuple[str, int, str], set[str]] = defaultdict(set)
     ssh = set[tuple[str, int]]()
     for host in hosts:
+        # What listens at all addresses of a host has this one only if the host has it.
+        taken = {address, ""} if host.addr == address or not is_known else {address}
         for listener in host.listeners:
             key = (listener.protocol, listener.port)
-            if key not in ports or (address and address != (listener.address or host.addr)):
+            if key not in ports or (address and listener.address not in taken):
                 continue
             nodes[*key, listener.program].add(host.name)
             if listener.is_ssh and not address:
                 ssh.add(key)
     return [
-        PortConflict(protocol, port, program, tuple(sorted(names)), (protocol, port) in ssh)
+        PortConflict(
+            protocol, port, program, tuple(sorted(names)), (protocol, port) in ssh, address
+        )
         for (protocol, port, program), names in sorted(nodes.items())
     ]

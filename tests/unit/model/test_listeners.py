@@ -37,3 +37,10 @@ def test_a_port_at_one_address_takes_only_that():
     assert (found.nodes, found.is_ssh) == (("m2",), False)
     elsewhere = Listener("tcp", 22, "sshd", "192.0.2.9")
     assert find_conflicts({("tcp", 22)}, hosts(elsewhere), address="192.0.2.1") == []
+
+
+def test_any_node_may_have_an_address_by_which_none_is_known():
+    for address in ("127.0.0.1", "203.0.113.5"):
+        (found,) = find_conflicts({("tcp", 22)}, hosts(SSH, count=2), address=address)
+        assert (found.nodes, found.is_ssh) == (("m1", "m2"), False)
+        assert f"connect to it at {address} reach the service" in str(found)
