@@ -88,6 +88,7 @@ def _history(
         needed_by_update |= moving | {task.id for task in ended_tasks[:_FAILED_SUCCESSORS]}
     wake_at: Instant | None = None
     schedule = view.schedule(service.id)
+    last = restart.newest_attempt(ended_tasks)
     for index, task in enumerate(ended_tasks):
         if schedule is not None and run_needs(schedule, task):
             continue
@@ -95,7 +96,7 @@ def _history(
         if orphan and not task.slot:
             deletable.append(task.id)  # its slot went with its node
             continue
-        if index == 0 and is_vacant and restart.ended_by_itself(task):
+        if task is last and is_vacant and restart.ended_by_itself(task):
             continue  # it tells the restart policy whether the slot may be filled again
         if task.id in needed_by_update or (schedule is None and is_done(service, task)):
             continue  # it tells what became of the slot: in an update, in a job

@@ -28,8 +28,19 @@ def ended_by_itself(task: Task) -> bool:
 
 
 def newest_attempt(attempts: Iterable[Task]) -> Task | None:
-    """The latest attempt at a slot."""
-    return max(attempts, key=_age, default=None)
+    """The latest attempt at a slot.
+
+    A successor that was stopped because a lost node came back is newer than the task that stayed.
+    Once that one has ended by itself, it is the latest.
+    """
+    tasks = list(attempts)
+    newest = max(tasks, key=_age, default=None)
+    if newest is None or not newest.ended_at or ended_by_itself(newest):
+        return newest
+    survivors = (
+        task for task in tasks if ended_by_itself(task) and task.ended_at > newest.ended_at
+    )
+    return max(survivors, key=_age, default=newest)
 
 
 def next_start(
@@ -46,10 +57,10 @@ def next_start(
     the delay counts from the end of the last attempt, since the next one is made only when due.
     """
     history = sorted((t for t in attempts if t.spec_version == spec_version), key=_age)
-    if not history or not ended_by_itself(history[-1]):
+    last = newest_attempt(history)
+    if last is None or not ended_by_itself(last):
         return now
-    last = history[-1]
-    if not should_restart(policy, last) or _is_exhausted(policy, history):
+    if not should_restart(policy, last) or _is_exhausted(policy, history, last):
         return None
     # A rejected task ended while it was prepared, where its successor would end as well and at
     # once: that one is not made before its time, so the delay counts from the end, not from now.
@@ -73,7 +84,7 @@ def should_restart(policy: EffectiveRestartPolicy, last: Task) -> bool:
     return policy.condition == "any"
 
 
-def _is_exhausted(policy: EffectiveRestartPolicy, history: list[Task]) -> bool:
+def _is_exhausted(policy: EffectiveRestartPolicy, history: list[Task], last: Task) -> bool:
     """Whether the attempts are used up. Each end but the first is that of a restarted task.
 
     The window reaches back from the last end, not from now: waiting does not bring attempts back.
@@ -83,7 +94,6 @@ def _is_exhausted(policy: EffectiveRestartPolicy, history: list[Task]) -> bool:
         return False
     restarts = [task for task in history if ended_by_itself(task)][1:]
     if policy.window:
-        last = history[-1]
         since = max(last.status.at, last.created_at) - policy.window
         restarts = [task for task in restarts if task.created_at >= since]
     return len(restarts) >= policy.attempts

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.api.core import filters, service_status
 from swarmlet.clock import SECOND
-from swarmlet.control import lost_nodes
+from swarmlet.control import health, lost_nodes
 from swarmlet.model.objects import Credentials, NodeState, Task, TaskState, TaskStatus
 from swarmlet.model.specs import (
     Placement,
@@ -147,6 +147,28 @@ def test_a_standstill_uses_up_no_attempt(world):
         world.run()
         world.node_state(first.node_id, NodeState.READY)
         assert stay(world) == [first.id]
+
+
+@pytest.mark.parametrize(
+    ("condition", "end"), [("none", TaskState.FAILED), ("on-failure", TaskState.COMPLETE)]
+)
+def test_the_restart_policy_judges_the_original_that_stayed(world, condition, end):
+    """Its stopped successor is the newer task, but says nothing of how the slot ended."""
+    world.service(a_service(replicas=1, restart=RestartPolicy(condition=condition)))
+    world.run()
+    first = original(world)
+    lose(world, first.node_id)
+    world.run()
+    world.node_state(first.node_id, NodeState.READY)
+    assert stay(world) == [first.id]
+    world.pass_time(60)
+    world.report(first.id, end)
+    for limit in (5, 1):
+        world.history_limit(limit)
+        world.pass_time(60)
+        assert stay(world) == []
+        (reason,) = result_of(health.evaluate_health(world.store, world.found())).reasons
+        assert reason.task.id == first.id
 
 
 def test_a_successor_that_failed_is_remembered_while_the_node_is_down(world):
