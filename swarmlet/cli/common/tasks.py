@@ -77,9 +77,12 @@ def fetch_tasks(app: App, query: Mapping[str, str]) -> list[Json]:
 
 
 def sort_tasks(tasks: Sequence[Json], names: NameCache) -> list[Json]:
-    """By name, and the newest of a slot first (a global service names its tasks by node)."""
+    """By name (a global service names its tasks by node); in a slot the wanted, then the newest.
+
+    A task whose node stood still is older than its stopped successor.
+    """
     newest = sorted(tasks, key=lambda t: str(t.get("CreatedAt", "")), reverse=True)
-    return sorted(newest, key=lambda t: _natural(names.task(t)))
+    return sorted(newest, key=lambda t: (_natural(names.task(t)), t.get("DesiredState") in ENDED))
 
 
 def _natural(name: str) -> tuple[str, int]:

@@ -92,6 +92,16 @@ def test_service_ps_shows_history_states_and_errors(api, cli):
     assert api.sent("GET /tasks")[0].filters == {"service": [web["ID"]]}
 
 
+def test_a_task_that_outlived_its_successor_heads_its_slot(api, cli):
+    web = swarm.service("web")
+    api.on("GET /services/web", web)
+    api.on("GET /services", [web])
+    stopped = swarm.task(web, 1, "shutdown", age=3, number=1, desired="shutdown")
+    api.on("GET /tasks", [stopped, swarm.task(web, 1, age=90)])
+    lines = cli("service", "ps", "web", "--format", "{{.Name}} {{.DesiredState}}").out.splitlines()
+    assert lines == ["web.1 Running", " \\_ web.1 Shutdown"]
+
+
 def test_names_are_left_out_if_nobody_wants_them(api, cli):
     web = swarm.service("web")
     api.on("GET /tasks", [swarm.task(web, 1)])
