@@ -373,7 +373,12 @@ class Manager:
     async def _answer(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         self.split_detector.refuse(caller)
         if caller.expired is not None:
+            if isinstance(request, AddressesRequest):
+                return self._leader_address(caller.node_id)
             await self._require_renewal(request, caller.node_id, caller.expired)
+        return await self._route(request, caller)
+
+    async def _route(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         if isinstance(request, AddressesRequest):
             self.members.require_manager(caller)
             return AddressesResponse(peers=tuple(self._node_addresses()))
@@ -402,6 +407,14 @@ class Manager:
         if marked is None or marked[0] != index:
             return b""
         return await trio.to_thread.run_sync(marked[1])
+
+    def _leader_address(self, node_id: str) -> AddressesResponse:
+        """Where a node renews its expired certificate: it may never have heard of that manager."""
+        view = self.replica.view
+        if view.node(node_id) is None:
+            raise NotAllowed("this node was removed from the cluster")
+        leader = view.node(self.member.leadership.leader or "")
+        return AddressesResponse(peers=(Peer(leader.id, leader.manager_addr),) if leader else ())
 
     async def _require_renewal(self, request: RpcRequest, node_id: str, expired: Instant) -> None:
         """An expired certificate is good for one thing: to get a new one."""

@@ -5,7 +5,8 @@ renewed too: managers sign for themselves, and then for the others (docs/design/
 """
 
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import structlog
@@ -21,7 +22,15 @@ from swarmlet.model.specs import Role
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
 from swarmlet.polling import coarse_deadline
-from swarmlet.rpc.calls import CallRefused, RenewRequest, RenewResponse
+from swarmlet.rpc.calls import (
+    AddressesRequest,
+    AddressesResponse,
+    CallRefused,
+    RenewRequest,
+    RenewResponse,
+    RpcResponse,
+)
+from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
 
@@ -196,9 +205,7 @@ class CertificateRenewer:
                 return answer
 
     async def _request_certificate(self, request: RenewRequest) -> RenewResponse:
-        answer = await self._port.call_any(
-            self._notes.manager_addrs(), request, final={IdentityInUse.code}
-        )
+        answer = await self._call_managers(request)
         assert isinstance(answer, RenewResponse)
         if ca.validity(answer.cert)[1] <= self._now():
             raise Unavailable(
@@ -206,3 +213,25 @@ class CertificateRenewer:
                 "manager is wrong"
             )
         return answer
+
+    async def _call_managers(self, request: RenewRequest) -> RpcResponse:
+        """Only the leader renews an expired certificate, so its answer counts if it gives one."""
+        addrs = self._notes.manager_addrs()
+        is_expired = ca.validity(self.identity.cert)[1] <= self._now()
+        if is_expired and (leader_addrs := await self._find_leader(addrs)):
+            self.awaits_leader = True
+            with suppress(ConnectionLost):
+                return await self._port.call_any(leader_addrs, request)
+        return await self._port.call_any(addrs, request, final={IdentityInUse.code})
+
+    async def _find_leader(self, addrs: Sequence[str]) -> list[str]:
+        """Its address, if a manager says it: with an expired certificate no session does.
+
+        While this node was off, the leader may have got another address, or become a manager.
+        """
+        try:
+            answer = await self._port.call_any(addrs, AddressesRequest())
+        except SwarmletError:  # nobody answers, or older managers refuse
+            return []
+        assert isinstance(answer, AddressesResponse)
+        return [peer.addr for peer in answer.peers]

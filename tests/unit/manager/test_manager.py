@@ -17,6 +17,8 @@ from swarmlet.model.defaults import DOWN_AFTER
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
+    AddressesRequest,
+    AddressesResponse,
     CallRefused,
     ContainersRequest,
     RenewRequest,
@@ -282,6 +284,29 @@ async def test_an_expired_certificate_gets_its_node_a_new_one_and_nothing_else(
                 await caller.call(renewal)
             renewal = replace(renewal, instance="b")  # the daemon that holds the session
         assert isinstance(await caller.call(renewal), RenewResponse)
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_node_with_an_expired_certificate_learns_only_where_the_leader_is(autojump_clock):
+    rig = ManagerRig()
+    await rig.found()
+    await rig.node("w1")
+
+    async def ask(node_id: str) -> object:
+        ours, theirs = trio.testing.memory_stream_pair()
+        who = RemoteNode(node_id, Role.WORKER, "c1", "10.0.0.9", Instant(now() - SECOND))
+        nursery.start_soon(rig.manager.serve_manager, ours, who)
+        caller = RpcClient(theirs, peer="m1")
+        nursery.start_soon(caller.run)
+        return await caller.call(AddressesRequest())
+
+    async with trio.open_nursery() as nursery:
+        await nursery.start(rig.manager.run)
+        answer = await ask("w1")
+        assert isinstance(answer, AddressesResponse)
+        assert [peer.id for peer in answer.peers] == ["m1"]
+        with pytest.raises(CallRefused, match="removed"):
+            await ask("w9")
         nursery.cancel_scope.cancel()
 
 

@@ -13,7 +13,15 @@ from swarmlet.model.objects import Cluster, JoinTokens
 from swarmlet.model.specs import ClusterSpec, Role
 from swarmlet.node import certificate
 from swarmlet.node.certificate import CertificateRenewer, renew_when_due, renewal_time
-from swarmlet.rpc.calls import CallRefused, ErrorResponse, RenewResponse
+from swarmlet.rpc.calls import (
+    AddressesRequest,
+    AddressesResponse,
+    CallRefused,
+    ErrorResponse,
+    RenewResponse,
+)
+from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.rpc.core.messages import Peer
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
 
@@ -140,3 +148,25 @@ async def test_an_old_copy_of_a_disk_learns_that_its_node_lives(tmp_path):
     )
     with pytest.raises(NodeRemoved, match=r"leave --force"):
         await keeper.renew()
+
+
+@pytest.mark.parametrize("leader_answers", [True, False])
+async def test_an_expired_certificate_is_renewed_by_a_leader_that_the_node_does_not_know(
+    leader_answers, tmp_path, autojump_clock
+):
+    """If its address does not answer, the known ones are asked: one may lead to it."""
+    now = Instant(START + 100 * DAY)
+    keeper, port = _keeper(tmp_path, Role.WORKER, now)
+    renewed = RenewResponse(cert=_issue(now), role=Role.WORKER, ca=ROOT.cert)
+
+    def answer(addrs: object, request: object, **_: object) -> object:
+        if isinstance(request, AddressesRequest):
+            return AddressesResponse(peers=(Peer("m4", "10.0.0.4:2377"),))
+        if (addrs == ["10.0.0.4:2377"]) is not leader_answers:
+            raise ConnectionLost("nobody leads there")
+        return renewed
+
+    port.call_any.side_effect = answer
+    with trio.move_on_after(60):
+        await keeper.renew()
+    assert keeper.identity.cert == renewed.cert
