@@ -38,6 +38,9 @@ log = structlog.get_logger()
 #: Seconds without a session after which a node asks whether it was removed, and between two tries.
 REMOVAL_CHECK: Final = 10.0
 
+#: Seconds without a session after which doctor calls that a problem.
+NO_LEADER_AFTER: Final = 3.0
+
 #: Seconds for a leader that stops to hand over.
 HANDOVER_TIMEOUT: Final = 1.5
 
@@ -156,6 +159,11 @@ class Membership:
             nursery.start_soon(self.advertiser.run)
             nursery.start_soon(self.node_calls.usage_monitor.run)
             task_status.started()
+
+    def seeks_leader_at(self) -> tuple[str, ...]:
+        """The managers that this node tries, if it has no session and that is no mere election."""
+        is_lost = self.agent.session.disconnected_for() >= NO_LEADER_AFTER
+        return tuple(self._notes.manager_addrs()) if is_lost else ()
 
     async def _read_log(self, task: Task) -> str:
         return await read_log_tail(await self.node_calls.engine_of(task.node_id), task)

@@ -406,6 +406,7 @@ def _membership(membership_state: MembershipState, local: LocalState) -> Members
     if membership is not None:
         problem = membership.advertiser.problem or membership.role_manager.address_problem
         facts = replace(facts, address=membership.file.advertise_addr, address_trouble=problem)
+        facts = replace(facts, seeks_leader_at=membership.seeks_leader_at())
     manager = membership.role_manager.manager if membership else None
     return facts if manager is None else _with_manager_facts(facts, manager)
 

@@ -61,6 +61,12 @@ _FIX_COMMAND: Final = "sudo swarmlet doctor --fix {}"
 #: Never to leave: a manager would throw the cluster's state away.
 _EXPIRED: Final = "the node gets a new certificate as soon as a manager answers; if it does not, {}"
 
+_NO_LEADER: Final = (
+    "start more than half of the managers, and let this machine connect to these ports; if the "
+    'managers have other addresses now, set managers = "ADDRESS" in /etc/swarmlet/swarmletd.toml '
+    "and restart swarmletd; {}"
+)
+
 #: Nodes do without the dates of their CA, other programs do not.
 _AUTHORITY_ENDS: Final = 90 * _DAY
 
@@ -462,6 +468,9 @@ def _membership(case: CheckContext) -> CheckOutcome:
         return None
     if member.error:
         return PROBLEM, member.error, _log(case)
+    if member.seeks_leader_at and not member.managers:  # of a manager, the quorum says more
+        detail = f"this worker reaches no leader; it tries {', '.join(member.seeks_leader_at)}"
+        return PROBLEM, detail, _NO_LEADER.format(_log(case))
     return OK, "a manager" if member.managers else "a worker", ""
 
 

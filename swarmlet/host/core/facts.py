@@ -60,6 +60,7 @@ class MembershipFacts(_Facts, frozen=True, kw_only=True):
     """This node's part in its cluster. ``state``: ``inactive``, ``active``, ``error``, ``locked``.
 
     ``address`` is where other nodes reach it, ``address_trouble`` why they may not.
+    ``seeks_leader_at`` are the addresses that it tries while it has no session.
     ``issued`` and ``expires`` are its certificate's, ``authority_expires`` is its CA's. Only
     managers know the rest: how many managers
     there are, how many of them answer, how many nodes, whether one leads, whether autolock is on;
@@ -71,6 +72,7 @@ class MembershipFacts(_Facts, frozen=True, kw_only=True):
     error: str = ""
     address: str = ""
     address_trouble: str = ""
+    seeks_leader_at: tuple[str, ...] = ()
     issued: Instant = Instant(0)
     expires: Instant = Instant(0)
     authority_expires: Instant = Instant(0)

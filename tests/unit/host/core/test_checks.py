@@ -164,6 +164,14 @@ def test_nobody_is_told_to_leave_for_an_expired_certificate():
         assert "leave" not in found.fix
 
 
+def test_a_worker_that_reaches_no_leader_is_told_where_it_looks():
+    lost = MembershipFacts(state="active", seeks_leader_at=("10.0.0.1:2377", "10.0.0.2:2377"))
+    found = judged(replace(WELL, member=lost))["membership"]
+    assert found.result == PROBLEM
+    assert "10.0.0.1:2377, 10.0.0.2:2377" in found.detail
+    assert "managers = " in found.fix
+
+
 def test_a_lone_node_needs_no_second_manager():
     assert not troubles(replace(WELL, member=replace(MANAGER, managers=1, reachable=1, nodes=1)))
 
