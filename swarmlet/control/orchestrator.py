@@ -98,7 +98,8 @@ class Orchestrator:
             if service_id not in self._indexes:
                 self._indexes[service_id] = SlotIndex(view, service)
             index = self._indexes[service_id]
-            budget -= index.refresh(view, service, now, self._limit)
+            # Slots from all over a large index cost twice as much as those at its end.
+            budget -= index.refresh(view, service, now, max(1, self._limit // 2))
             if index.stale:
                 deferred.add(service_id)
                 continue
