@@ -11,7 +11,13 @@ from swarmlet.clock import Instant
 from swarmlet.control import restart, updater
 from swarmlet.control.decision import Decision, DirtyKey, build_decision, earlier
 from swarmlet.control.lost_nodes import may_resume
-from swarmlet.model.defaults import HISTORY_LIMIT, history_limit, restart_policy
+from swarmlet.model.defaults import (
+    GUARD_PERIOD,
+    GUARD_STARTS,
+    HISTORY_LIMIT,
+    history_limit,
+    restart_policy,
+)
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.state.commands import AnyCommand, ChangeTasks, DeleteTasks, TaskChange
 from swarmlet.state.placement import is_done
@@ -102,8 +108,8 @@ def _history(
             continue  # it tells what became of the slot: in an update, in a job
         if (keep is None or index < keep) and not orphan:
             continue
-        guarded_until = Instant(task.created_at + restart.GUARD_PERIOD)
-        if index < restart.GUARD_STARTS and now < guarded_until and not orphan:
+        guarded_until = Instant(task.created_at + GUARD_PERIOD)
+        if index < GUARD_STARTS and now < guarded_until and not orphan:
             wake_at = earlier(wake_at, guarded_until)
             continue
         deletable.append(task.id)

@@ -8,18 +8,13 @@ swarmkit. Sources: swarmkit's orchestrator/restart, and the Engine API's ``Resta
 from collections.abc import Iterable
 from typing import Final
 
-from swarmlet.clock import SECOND, Instant
-from swarmlet.model.defaults import EffectiveRestartPolicy
+from swarmlet.clock import Instant
+from swarmlet.model.defaults import GUARD_PERIOD, GUARD_STARTS, EffectiveRestartPolicy
 from swarmlet.model.objects import Task, TaskState
 
 #: How an attempt ends by itself. SHUTDOWN (we asked) and ORPHANED (its node is gone) are no
 #: failures of the task: nothing is counted for them and nothing waits.
 _BY_ITSELF: Final = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
-
-#: Guard against a hot loop where the policy has no delay: of any six starts of a slot, the last is
-#: at least so long after the first. The first five are never slowed, and no start waits longer.
-GUARD_STARTS: Final = 5
-GUARD_PERIOD: Final = 3 * SECOND
 
 
 def ended_by_itself(task: Task) -> bool:

@@ -18,7 +18,13 @@ from swarmlet.control.filters import is_eligible
 from swarmlet.control.forwarding import is_serving
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
-from swarmlet.model.defaults import PROGRESS_GRACE, progress_timeout, restart_policy, update_policy
+from swarmlet.model.defaults import (
+    GUARD_PERIOD,
+    PROGRESS_GRACE,
+    progress_timeout,
+    restart_policy,
+    update_policy,
+)
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import TaskChange
@@ -289,9 +295,7 @@ class SlotEvaluator:
         for candidate in filter(None, (task, slot.beside if terms.start_first else None)):
             if (
                 candidate.desired is TaskState.READY
-                and self._is_over(
-                    slot, candidate.not_before, max(self._policy.delay, restart.GUARD_PERIOD)
-                )
+                and self._is_over(slot, candidate.not_before, max(self._policy.delay, GUARD_PERIOD))
                 and not self.is_occupied(slot.key, task, slot.beside)
             ):
                 yield TaskChange(id=candidate.id, desired=TaskState.RUNNING)

@@ -65,6 +65,11 @@ RERUN_LABEL: Final = "swarmlet.job.rerun"
 ALWAYS: Final = "always"
 ON_CHANGE: Final = "on-change"
 
+#: Guard against a hot loop where the policy has no delay: of any six starts of a slot, the last is
+#: at least so long after the first. The first five are never slowed, and no start waits longer.
+GUARD_STARTS: Final = 5
+GUARD_PERIOD: Final = 3 * SECOND
+
 
 class EffectiveRestartPolicy(msgspec.Struct, frozen=True):
     """A restart policy with nothing left open. ``attempts`` and ``window`` of 0 mean no limit."""

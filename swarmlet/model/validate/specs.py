@@ -204,18 +204,25 @@ def _restart_warnings(spec: ServiceSpec) -> Iterator[str]:
 def restart_limit_warning(spec: ServiceSpec) -> str:
     """Why the limit of restarts can never be reached; "" if it can, or if there is none.
 
-    The delay comes before each restart that counts; of a job, only between them.
+    The delay comes before each restart that counts; of a job, only between them. Without a delay,
+    the guard against hot loops slows them down.
     """
     policy = defaults.restart_policy(spec.task_template)
-    min_window = (policy.attempts - spec.is_job) * policy.delay
+    guarded = policy.attempts // (defaults.GUARD_STARTS + 1) * defaults.GUARD_PERIOD
+    min_window = max((policy.attempts - spec.is_job) * policy.delay, guarded)
     if policy.condition == "none" or not policy.attempts or not 0 < policy.window <= min_window:
         return ""
     delay, window, required = (
         f"{time / SECOND:g}s" for time in (policy.delay, policy.window, min_window)
     )
+    cause = (
+        "quick restarts are slowed down, so"
+        if min_window == guarded
+        else f"with a delay of {delay}"
+    )
     return (
         f"the limit of {policy.attempts} restarts is never reached: only restarts within the "
-        f"window of {window} count, but with a delay of {delay} they take more than {required}; "
+        f"window of {window} count, but {cause} they take more than {required}; "
         f"leave out the window, or make it clearly longer than {required}"
     )
 

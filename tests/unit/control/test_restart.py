@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.clock import SECOND, Instant, Nanos
-from swarmlet.control.restart import GUARD_PERIOD, GUARD_STARTS, next_start
-from swarmlet.model.defaults import EffectiveRestartPolicy
+from swarmlet.control.restart import next_start
+from swarmlet.model.defaults import GUARD_PERIOD, GUARD_STARTS, EffectiveRestartPolicy
 from swarmlet.model.objects import Task, TaskState, TaskStatus
 from swarmlet.model.specs import TaskSpec
 

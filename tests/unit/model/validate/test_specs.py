@@ -304,6 +304,9 @@ def test_start_first_with_host_ports_is_warned_of(mode, words):
         ({"MaxAttempts": 3, "Window": 15, "Condition": "on-failure"}, True),
         ({"MaxAttempts": 3, "Window": 16}, False),
         ({"MaxAttempts": 3, "Window": 20, "Delay": 1}, False),
+        ({"MaxAttempts": 8, "Window": 2, "Delay": 0}, True),
+        ({"MaxAttempts": 8, "Window": 4, "Delay": 0}, False),
+        ({"MaxAttempts": 5, "Window": 2, "Delay": 0}, False),
         ({"MaxAttempts": 3}, False),
         ({"Window": 1}, False),
         ({"MaxAttempts": 3, "Window": 10, "Condition": "none"}, False),
@@ -315,8 +318,8 @@ def test_a_restart_limit_that_is_never_reached_is_warned_of(policy, *, warned):
     assert len(found) == warned
     if warned:
         assert found[0].startswith(
-            "TaskTemplate.RestartPolicy.Window: the limit of 3 restarts is never reached: "
-            "only restarts within the window of "
+            f"TaskTemplate.RestartPolicy.Window: the limit of {policy['MaxAttempts']} restarts is "
+            "never reached: only restarts within the window of "
         )
 
 
