@@ -35,7 +35,8 @@ def test_a_member_on_an_old_copy_of_its_disk_stops_and_says_what_to_do():
         behind = lab.cores["b"].applied_index
         with pytest.raises(Damaged, match="acknowledged") as caught:
             lab.beat(10)
-        assert caught.value.advice == JOIN_ANEW
+        assert caught.value.advice.startswith("if this machine is a clone")
+        assert caught.value.advice.endswith(JOIN_ANEW)
         assert lab.cores["b"].applied_index <= behind + 1
         assert lab.cores["a"].regressed_ids() == ["b"]
     del lab.cores["b"]

@@ -753,7 +753,8 @@ class RaftCore(SyncObjAdapter):
                 f"this manager's log ends at entry {self.wal.last}, but this manager had "
                 f"acknowledged entries up to {m.acked}: its state directory was replaced by an "
                 "older copy, or its disk lost data that it had confirmed",
-                advice=JOIN_ANEW,
+                advice="if this machine is a clone of a manager that still runs, only stop "
+                f"swarmletd here and remove its state directory; otherwise {JOIN_ANEW}",
             )
         self._lost_at = self._lost_at or self.now
         self._follow_leader(peer, m.term)

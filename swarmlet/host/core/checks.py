@@ -477,7 +477,11 @@ def _membership(case: CheckContext) -> CheckOutcome:
 def _advertised_address(case: CheckContext) -> CheckOutcome:
     member = case.facts.member
     if member.address_trouble:
-        return PROBLEM, member.address_trouble, advertise_advice(installed=case.facts.unit)
+        fix = (
+            "if the address is right, open its port (2377/tcp by default) to all other nodes; "
+            f"if not, {advertise_advice(installed=case.facts.unit)}"
+        )
+        return PROBLEM, member.address_trouble, fix
     return (OK, f"other nodes reach this node at {member.address}", "") if member.address else None
 
 

@@ -142,7 +142,7 @@ class Topology:
                 self.problems.append(
                     f"network {network.name}: its MTU is {network.mtu}, but this node's link to "
                     f"other nodes carries only {self.underlay_mtu}: containers on this node "
-                    "send smaller packets"
+                    "send smaller packets; raise the MTU of the link, or lower that of the network"
                 )
             accepted.append((subnet, network))
             yield network.id, network

@@ -183,7 +183,7 @@ async def test_a_member_on_an_older_copy_of_its_files_stops(three, autojump_cloc
     older = three.make(name, None)
     with pytest.raises(Damaged, match="acknowledged") as caught, trio.fail_after(60):
         await older.run()
-    assert caught.value.advice == JOIN_ANEW
+    assert caught.value.advice.endswith(JOIN_ANEW)
     assert leader.regressed_members() == [name]
     assert b"second" not in three.journals[name].items
     assert (await leader.propose(b"next")).value == b"3"
