@@ -4,6 +4,7 @@ import socket
 from typing import Any, Final
 
 import msgspec
+import trio
 
 from swarmlet.agent.host_subnets import own_subnets
 from swarmlet.engine.client import Engine
@@ -19,7 +20,9 @@ _PLUGIN_KINDS: Final = ("Authorization", "Log", "Network", "Volume")
 
 async def describe_node(engine: Engine) -> NodeDescription:
     """Ask the engine. The hostname is the machine's, not the engine's stale idea of it."""
-    return parse_node_description(await engine.info(), socket.gethostname(), own_subnets())
+    info = await engine.info()
+    subnets = await trio.to_thread.run_sync(own_subnets)  # the kernel prints a route for each task
+    return parse_node_description(info, socket.gethostname(), subnets)
 
 
 def parse_node_description(

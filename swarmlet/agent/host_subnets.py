@@ -1,12 +1,14 @@
 """The IPv4 subnets that a machine uses itself: those of its routes and of its own addresses.
 
-Overlay networks keep clear of them. Read from /proc, so it costs no process.
+Overlay networks keep clear of them. Read from /proc, so it costs no process. Those files have a
+line for each node and for each task that this node forwards to, and none of them is parsed.
 """
 
 import fcntl
 import functools
 import ipaddress
 import os
+import re
 import socket
 import struct
 import sys
@@ -28,6 +30,11 @@ _NODE_DEVICE: Final = Path(f"/proc/sys/net/ipv4/conf/{DEVICE}")
 
 #: Interfaces of swarmlet's own overlays begin with these; what they route is no foreign subnet.
 _OWN_PREFIXES: Final = (BRIDGE_PREFIX, *sorted(OUR_DEVICES))
+
+#: A line of the routes, unless it is swarmlet's way to one address: that of a node or a task.
+_SUBNET_ROUTE: Final = re.compile(
+    rf"\n(?!(?:{'|'.join(sorted(OUR_DEVICES))})\t(?:\w+\t){{6}}FFFFFFFF\t)(.+)"
+)
 
 #: Asks for the address of an interface (netdevice(7)).
 _SIOCGIFADDR: Final = 0x8915
@@ -53,14 +60,7 @@ def own_subnets() -> tuple[str, ...]:
     except (OSError, UnicodeDecodeError):
         return ()
     # A bridge that comes or goes has an address for a moment, and no route.
-    return _parse_if_changed(routes, trie, frozenset(before | _own_bridges()))
-
-
-@functools.lru_cache(maxsize=1)
-def _parse_if_changed(
-    routes: str, trie: str, bridge_addresses: frozenset[ipaddress.IPv4Address]
-) -> tuple[str, ...]:
-    return parse_subnets(routes, trie, bridge_addresses=bridge_addresses)
+    return parse_subnets(routes, trie, bridge_addresses=before | _own_bridges())
 
 
 def _own_bridges() -> set[ipaddress.IPv4Address]:
@@ -95,7 +95,7 @@ def addresses_in_vtep_range() -> tuple[str, ...]:
 
 def parse_local_addresses(trie: str) -> set[ipaddress.IPv4Address]:
     """Read the addresses of ``/proc/net/fib_trie``."""
-    return {address.network_address for address in _local_addresses(trie.splitlines())}
+    return set(map(ipaddress.IPv4Address, _local_addresses(trie)))
 
 
 def parse_vtep_addresses(trie: str) -> tuple[str, ...]:
@@ -113,9 +113,19 @@ def parse_subnets(
 
     ``bridge_addresses`` are addresses of overlays.
     """
+    lines = tuple(match[1] for match in islice(_SUBNET_ROUTE.finditer(routes), _LINES))
+    return _subnets(lines, frozenset(_local_addresses(trie)), frozenset(bridge_addresses))
+
+
+@functools.lru_cache(maxsize=1)
+def _subnets(
+    routes: tuple[str, ...],
+    addresses: frozenset[str],
+    bridge_addresses: frozenset[ipaddress.IPv4Address],
+) -> tuple[str, ...]:
     overlays = [ipaddress.IPv4Network(address) for address in bridge_addresses]
     networks: list[ipaddress.IPv4Network] = []
-    for interface, network, gateway in _routes(routes.splitlines()[1:_LINES]):
+    for interface, network, gateway in _routes(routes):
         if interface.startswith(_OWN_PREFIXES):
             overlays.append(network)
             continue
@@ -123,7 +133,7 @@ def parse_subnets(
         networks += [ipaddress.IPv4Network(gateway)] if int(gateway) else []
     networks += [
         local_address
-        for local_address in _local_addresses(trie.splitlines())
+        for local_address in map(ipaddress.IPv4Network, addresses)
         if not any(local_address.subnet_of(network) for network in overlays)
     ]
     foreign = [n for n in networks if not any(n.overlaps(excluded) for excluded in _EXCLUDED)]
@@ -143,8 +153,6 @@ def _routes(
         fields = line.split()
         if len(fields) < 8 or fields[0] in {"lo", "*"}:
             continue
-        if fields[0] in OUR_DEVICES and _address(fields[1]) in _NODES:
-            continue  # one for each node of the cluster, and never a subnet of this machine
         mask = _address(fields[7])
         network = ipaddress.IPv4Network((int(_address(fields[1])), int(mask).bit_count()))
         yield fields[0], network, _address(fields[2])
@@ -155,12 +163,9 @@ def _address(text: str) -> ipaddress.IPv4Address:
     return ipaddress.IPv4Address(int(text, 16).to_bytes(4, sys.byteorder))
 
 
-def _local_addresses(lines: Iterable[str]) -> Iterator[ipaddress.IPv4Network]:
+def _local_addresses(trie: str) -> Iterator[str]:
     """Lines ``|-- 10.0.0.2`` that are followed by ``/32 host LOCAL``."""
-    last = ""
-    for line in lines:
-        words = line.split()
-        if words[:1] == ["|--"]:
-            last = words[-1]
-        elif words == ["/32", "host", "LOCAL"]:
-            yield ipaddress.IPv4Network(last)
+    for before in trie.split("/32 host LOCAL\n")[:-1]:
+        _, leaf, rest = before.rpartition("|-- ")
+        if leaf:  # otherwise a second interface has the same address
+            yield rest.partition("\n")[0]

@@ -316,8 +316,8 @@ class LocalNode:
         membership = self._membership_state.membership
         if membership is None:
             return ()
-        local_addrs = own_addresses()
         services = sorted(membership.agent.networking.tables.services.items())
+        local_addrs = own_addresses() if any(s.publish_address for _, s in services) else ()
         return [s for _, s in services if not s.publish_address or s.publish_address in local_addrs]
 
     def attaching(

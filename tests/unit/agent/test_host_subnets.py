@@ -58,6 +58,21 @@ def test_a_bridge_that_comes_or_goes_is_no_foreign_subnet():
     assert found == ("10.66.0.0/24", "172.17.0.0/16")
 
 
+@pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
+def test_routes_to_many_tasks_do_not_hide_the_subnets_that_follow_them():
+    head, rest = ROUTES.split("\n", 1)
+    tasks = "".join(
+        f"swl0\t{task:04X}140A\t6C014064\t0007\t0\t0\t0\tFFFFFFFF\t0\t0\t0\n"
+        for task in range(5000)
+    )
+    assert parse_subnets(f"{head}\n{tasks}{rest}", TRIE) == parse_subnets(ROUTES, TRIE)
+
+
+def test_an_address_of_two_interfaces_is_read_once():
+    line = "        /32 host LOCAL\n"
+    assert parse_subnets(ROUTES, TRIE.replace(line, 2 * line)) == parse_subnets(ROUTES, TRIE)
+
+
 def test_an_address_that_a_node_may_have_is_noticed():
     """A provider's, or a VPN's; not one beyond the last node's."""
     trie = TRIE.replace("100.64.0.1", "100.64.64.1").replace("10.9.9.9", "100.64.63.255")
