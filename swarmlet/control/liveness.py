@@ -16,7 +16,8 @@ only; the judged states are in the store. Rules (docs/design/manager.md):
 * Where most of the others are silent and live all the same, it is the leader that is not reached:
   no node that answers its peers is down then. Nor is any while the leader has no link itself, or
   hears no node at all, not even its own, which works.
-* When most nodes of a large cluster are silent at once, they have a minute more.
+* When most nodes of a large cluster are silent at once, they have a minute more. The last ones keep
+  that time while others still return.
 """
 
 import enum
@@ -129,7 +130,9 @@ class FailureDetector:
         #: Nodes of the first tick that have not been heard since, and when the last one arrived.
         self._awaited_nodes: set[str] | None = None
         self._last_arrival = float("-inf")
+        #: When there was last no mass silence, and until when one lasts unless more nodes return.
         self._majority_heard_at = started_at
+        self._recovers_until = float("-inf")
 
     def configure(self, settings: LivenessTimeouts, now: float) -> None:
         """Judge by other times. Agents have kept to the old ones until now."""
@@ -145,6 +148,8 @@ class FailureDetector:
         if self._awaited_nodes and node_id in self._awaited_nodes:
             self._awaited_nodes.remove(node_id)
             self._last_arrival = max(self._last_arrival, now)
+        if record.silent and now < self._recovers_until:
+            self._recovers_until = now + self.settings.suspect_after
         record.heard_at = max(record.heard_at, now)
         record.session = SessionState.CONNECTED
         record.silent = False
@@ -272,15 +277,19 @@ class FailureDetector:
     ) -> None:
         """Wait if most nodes of a large cluster are suspect: overload is the likely cause.
 
-        Probes fail then too, and to replace all those tasks would add to the load.
+        Probes fail then too, and to replace all those tasks would add to the load. The nodes
+        return one after the other, so the wait goes on while they do.
         """
         not_down = [node_id for node_id in doubtful if nodes[node_id] is not NodeState.DOWN]
         living = len(nodes) - len(doubtful) + len(not_down)
         silent = [self._records[node_id] for node_id in not_down if self.is_unresponsive(node_id)]
-        if not cluster_size(living) or 2 * len(silent) <= living:
-            self._majority_heard_at = now
-        elif now < self._majority_heard_at + MASS_SILENCE_GRACE:
+        is_majority = cluster_size(living) > 0 and 2 * len(silent) > living
+        if is_majority:
+            self._recovers_until = now + self.settings.suspect_after
+        if now < min(self._recovers_until, self._majority_heard_at + MASS_SILENCE_GRACE) and silent:
             self._defer_down(silent, now)
+        elif not is_majority:
+            self._majority_heard_at, self._recovers_until = now, float("-inf")
 
     def _defer_down(self, records: Iterable[_NodeLiveness], now: float) -> None:
         """Keep silent nodes from being down now. They are asked about all the while."""

@@ -442,3 +442,19 @@ def test_most_nodes_of_a_large_cluster_are_down_a_minute_later(size, silent, dow
             states[transition.node_id] = transition.state
             times.setdefault(transition.state, []).append(now)
     assert times == {NodeState.DISCONNECTED: [2] * silent, NodeState.DOWN: [down_at] * silent}
+
+
+@pytest.mark.parametrize(("per_tick", "down", "down_at"), [(10, 5, 18), (1, 87, 63.5)])
+def test_after_mass_silence_the_rest_has_time_while_nodes_return(per_tick, down, down_at):
+    """From 5 s on the nodes return one after the other, but five are dead."""
+    detector = FailureDetector(LivenessTimeouts(suspect_after=2, down_after=4), 0)
+    states = {f"n{number}": NodeState.READY for number in range(205)}
+    times = []
+    for tick in range(140):
+        now, back = tick / 2, min(200, max(1, per_tick * (tick - 9)))
+        for node_id in list(states)[: back if now else None]:
+            detector.on_heartbeat(node_id, now)
+        for transition in detector.tick(now, states).transitions:
+            states[transition.node_id] = transition.state
+            times += [now] * (transition.state is DOWN)
+    assert times == [down_at] * down
