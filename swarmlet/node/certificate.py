@@ -14,7 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.session import NodeRemoved
-from swarmlet.clock import Instant, WallClock
+from swarmlet.clock import Instant, Rng, WallClock
 from swarmlet.errors import IdentityInUse, SwarmletError, Unavailable
 from swarmlet.model import defaults
 from swarmlet.model.objects import Cluster, Credentials
@@ -49,6 +49,10 @@ CEILING: Final = 3600.0
 
 #: Seconds between two tries to renew the certificate.
 RETRY: Final = 0.5
+
+#: Seconds, for each node of a large cluster, over which workers spread their calls when the CA
+#: changes. All hear of it at once and call the same manager, and each call costs it a handshake.
+SPREAD_PER_NODE: Final = 0.04
 
 
 def renewal_time(cert_pem: str) -> Instant:
@@ -86,7 +90,7 @@ class CertificateRenewer:
     ``renewed`` is called after each renewal.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the membership wires it once
         self,
         identity: Identity,
         files: IdentityFiles,
@@ -95,6 +99,7 @@ class CertificateRenewer:
         port: NodeTransport,
         renewed: Callable[[], None],
         now: WallClock,
+        rng: Rng,
     ) -> None:
         self.identity = identity
         #: Tells this process from that of another machine with the same identity.
@@ -104,9 +109,12 @@ class CertificateRenewer:
         self._port = port
         self._on_renewed = renewed
         self._now = now
+        self._rng = rng
         #: What the leader said last.
         self.desired_role = identity.role
         self._desired_credentials: Credentials | None = None
+        self._cluster_size = 0
+        self._turn_timer = trio.CancelScope()
         self._renewal_lock = trio.Lock()
         #: Whether there is a leader, which has not said yet whether it renews the certificate.
         self.awaits_leader = False
@@ -119,9 +127,12 @@ class CertificateRenewer:
         """What the leader compares with those that it gives out."""
         return ca.credentials(self.identity.ca, self.identity.cert)
 
-    def set_desired(self, role: Role, credentials: Credentials | None) -> None:
+    def set_desired(self, role: Role, credentials: Credentials | None, cluster_size: int) -> None:
         """The leader said which role and certificate shall be here."""
         self.desired_role, self._desired_credentials = role, credentials
+        self._cluster_size = cluster_size
+        if role is not self.identity.role:
+            self._turn_timer.cancel()
 
     def is_outdated(self) -> bool:
         """Whether the cluster gives this node another certificate than the one that it has."""
@@ -131,6 +142,10 @@ class CertificateRenewer:
 
     async def update(self) -> None:
         """Return once this node has what the cluster gives it."""
+        if self.is_outdated() and self.desired_role is self.identity.role is Role.WORKER:
+            delay = SPREAD_PER_NODE * self._cluster_size * self._rng.random()
+            with trio.move_on_after(delay) as self._turn_timer:
+                await trio.sleep_forever()
         while self.is_outdated():
             await self.renew()
             if self.is_outdated():  # who gave it knows more than the leader has said so far

@@ -87,6 +87,7 @@ class Membership:
             port=port,
             renewed=self._refresh_description,
             now=now,
+            rng=rng,
         )
         self.agent = Agent(
             state,
@@ -265,7 +266,7 @@ class Membership:
     def _apply_settings(self, settings: SessionSettings) -> None:
         """The leader said where managers are, and which role and certificate shall be here."""
         self._remember(settings.managers)
-        self._identities.set_desired(settings.role, settings.credentials)
+        self._identities.set_desired(settings.role, settings.credentials, settings.cluster_size)
         self.role_manager.wake()
 
     def _remember(self, managers: tuple[Peer, ...]) -> None:

@@ -1,5 +1,6 @@
 """Certificates are renewed before they end."""
 
+import random
 from pathlib import Path
 from unittest import mock
 
@@ -9,7 +10,7 @@ from structlog.testing import capture_logs
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.errors import IdentityInUse, Unavailable
-from swarmlet.model.objects import Cluster, JoinTokens
+from swarmlet.model.objects import Cluster, Credentials, JoinTokens
 from swarmlet.model.specs import ClusterSpec, Role
 from swarmlet.node import certificate
 from swarmlet.node.certificate import CertificateRenewer, renew_when_due, renewal_time
@@ -73,6 +74,7 @@ async def test_why_a_certificate_is_not_renewed_is_logged_once(tmp_path, autojum
         port=mock.Mock(call_any=mock.AsyncMock(side_effect=Unavailable("it has expired"))),
         renewed=lambda: None,
         now=lambda: START,
+        rng=random.Random(0),
     )
     with capture_logs() as logs, trio.move_on_after(3600):
         await keeper.renew()
@@ -93,8 +95,38 @@ def _keeper(
         port=port,
         renewed=lambda: None,
         now=lambda: now,
+        rng=mock.Mock(random=lambda: 0.5),
     )
     return keeper, port
+
+
+@pytest.mark.parametrize(
+    ("role", "size", "promoted", "calls_at"),
+    [
+        (Role.WORKER, 1000, False, 500 * certificate.SPREAD_PER_NODE),
+        (Role.WORKER, 1000, True, 1),
+        (Role.WORKER, 0, False, 0),
+        (Role.MANAGER, 1000, False, 0),
+    ],
+)
+async def test_workers_of_a_large_cluster_spread_their_calls_for_a_new_ca(
+    role, size, promoted, calls_at, tmp_path, autojump_clock
+):
+    keeper, port = _keeper(tmp_path, role, START)
+    new_ca, calls = Credentials(root="another"), []
+
+    async def call_any(*_args, **_kwargs):
+        calls.append(trio.current_time())
+        await trio.sleep_forever()
+
+    port.call_any = call_any
+    keeper.set_desired(role, new_ca, size)
+    with trio.move_on_after(3600):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keeper.update)
+            await trio.sleep(1)
+            keeper.set_desired(Role.MANAGER if promoted else role, new_ca, size)
+    assert calls == [calls_at]
 
 
 @pytest.mark.parametrize(
