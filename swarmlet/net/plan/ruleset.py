@@ -4,7 +4,6 @@ Each rule bears a digest of its own text as its comment. So the kernel's listing
 with what was asked for, although nft prints rules in other words than it was given.
 """
 
-import functools
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -56,7 +55,6 @@ class NftTable(msgspec.Struct, frozen=True):
         return f"{self.family} {self.name}"
 
 
-@functools.lru_cache(maxsize=16_384)
 def rule_digest(rule: str) -> str:
     """The comment that a rule bears."""
     return hashlib.blake2b(rule.encode(), digest_size=6).hexdigest()

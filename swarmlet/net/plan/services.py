@@ -45,6 +45,9 @@ SEED: Final = 0x5A5A
 #: The most weight that stands for one percent: the kernel draws numbers of 32 bits.
 _PERCENT: Final = 10_000_000
 
+#: Backends in the cached statements of services of similar size, about 150 bytes each.
+CACHED_BACKENDS: Final = 1 << 15
+
 
 class WeightedBackend(NamedTuple):
     """A task's address and its share of new connections."""
@@ -54,12 +57,22 @@ class WeightedBackend(NamedTuple):
     canary: bool = False
 
 
-@functools.lru_cache(maxsize=4096)
 def dnat_statement(backends: tuple[WeightedBackend, ...], *, sticky: bool, port: int = 0) -> str:
     """The nft statement that sends a connection to one of ``backends``; ``port`` 0 keeps its port.
 
     Cached: of many services only few change at a time.
     """
+    return _statement_cache(len(backends).bit_length())(backends, sticky=sticky, port=port)
+
+
+@functools.cache
+def _statement_cache(size_class: int) -> Callable[..., str]:
+    """The larger the services, the fewer entries: each step of an update adds one."""
+    entries = min(max(CACHED_BACKENDS >> size_class, 4), 4096)
+    return functools.lru_cache(maxsize=entries)(_dnat_statement)
+
+
+def _dnat_statement(backends: tuple[WeightedBackend, ...], *, sticky: bool, port: int) -> str:
     if len(backends) == 1:
         return f"dnat to {backends[0].address}" + (f":{port}" if port else "")
     if sticky:
@@ -290,13 +303,11 @@ def _published_backends(
     )
 
 
-@functools.lru_cache(maxsize=4096)
 def _vip_chain(backends: Backends, *, sticky: bool) -> NftChain:
     """Without backends a virtual address stays what it was sent to, and is refused as not live."""
     return NftChain((dnat_statement(backends, sticky=sticky),) if backends else ())
 
 
-@functools.lru_cache(maxsize=4096)
 def _port_chain(port: PublishedPort, backends: Backends, *, sticky: bool) -> NftChain:
     if not backends:
         return NftChain((f"ct mark set ct mark or {EMPTY:#x}",))

@@ -1,5 +1,7 @@
 """What holds of every plan."""
 
+import tracemalloc
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -104,6 +106,50 @@ def test_a_series_of_small_changes_leads_to_the_whole_plan(tables, host, data):
         state = with_a_change(state, tables, data)
         made = build_plan(state, host, made)
         assert made == build_plan(state, host)
+
+
+def spread_over_nodes(services: int, replicas: int) -> ForwardingTables:
+    """Published services in one network, each on a node of its own."""
+    return ForwardingTables(
+        me=1,
+        peers={
+            f"p{n}": PeerRecord(id=f"p{n}", number=n, addr=f"192.0.2.{n}")
+            for n in range(1, services + 2)
+        },
+        networks={"net1": network(1)},
+        services={
+            f"s{s}": ServiceRecord(
+                id=f"s{s}", name=f"s{s}", ports=(PublishedPort("tcp", s + 1, 80),)
+            )
+            for s in range(services)
+        },
+        tasks={
+            f"s{s}t{t}": TaskRecord(
+                id=f"s{s}t{t}",
+                service_id=f"s{s}",
+                name=f"s{s}.{t}",
+                node=s + 2,
+                serving=True,
+                attachments=(Attachment("net1", f"10.1.{10 * s + t // 250}.{1 + t % 250}"),),
+            )
+            for s in range(services)
+            for t in range(replicas)
+        },
+    )
+
+
+def test_an_update_of_a_large_service_does_not_fill_the_memory():
+    tables, made, used = spread_over_nodes(1, 600), ForwardingPlan(), []
+    tracemalloc.start()
+    try:
+        for task in list(tables.tasks.values())[:80]:
+            tasks = tables.tasks | {task.id: replace(task, serving=False)}
+            made = build_plan(replace(tables, tasks=tasks), HostNetworkFacts(), made)
+            expected_listing(made.rules["ip"])
+            used.append(tracemalloc.get_traced_memory()[0])
+    finally:
+        tracemalloc.stop()
+    assert used[-1] - used[40] < 100_000
 
 
 def with_a_change(
