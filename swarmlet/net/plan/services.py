@@ -365,7 +365,9 @@ def plan_services(
     topology: Topology, tables: ForwardingTables, before: ServicePlans
 ) -> ServicePlans:
     """The parts of a plan. Only those whose records changed are not taken from ``before``."""
-    reusable = before.topology is topology and before.whole.is_conflict_free and not before.disputes
+    old = before.topology
+    same_host = old and (old.me, old.underlay_mtu) == (topology.me, topology.underlay_mtu)
+    reusable = same_host and before.whole.is_conflict_free and not before.disputes
     new_parts = _build_parts(topology, tables, before if reusable else ServicePlans())
     if new_parts.whole.is_conflict_free:
         return new_parts
@@ -389,6 +391,10 @@ def _build_parts(
     Of those that claim the same, the last one has it.
     """
     by_service, touched = dict(cached.each), _affected_services(cached.tables, tables)
+    if cached.topology is not None and cached.topology is not topology:
+        touched = {
+            key: set[str]() for key in _dependants(cached.topology, topology, tables)
+        } | touched
     removed: list[ServicePlan] = []
     added: list[ServicePlan] = []
     # The first one by its identifier comes last.
@@ -418,6 +424,21 @@ def _affected_services(old: ForwardingTables, new: ForwardingTables) -> dict[str
             if task is not None:
                 affected.setdefault(_key(task), set()).add(ident)
     return affected
+
+
+def _dependants(old: Topology, new: Topology, tables: ForwardingTables) -> Iterator[str]:
+    """Whose part depends on a node or a network that has changed."""
+    nodes = {
+        n
+        for n in old.peers.keys() | new.peers.keys()
+        if (old.reachability(n), n in old.keyed) != (new.reachability(n), n in new.keyed)
+    }
+    yield from (_key(task) for task in tables.tasks.values() if task.node in nodes)
+    if networks := _changed_ids(old.networks, new.networks):
+        for task in tables.tasks.values():
+            yield from (_key(task) for a in task.attachments if a.network_id in networks)
+        for key, service in tables.services.items():
+            yield from (key for a in service.attachments if a.network_id in networks)
 
 
 def _changed_ids(old: Mapping[str, R], new: Mapping[str, R]) -> set[str]:

@@ -1,5 +1,6 @@
 """Nodes and networks of the cluster, checked and sorted for planning."""
 
+import bisect
 import functools
 import ipaddress
 from collections.abc import Iterable, Iterator
@@ -127,15 +128,16 @@ class Topology:
 
     def _usable(self, networks: Iterable[NetworkRecord]) -> Iterator[tuple[str, NetworkRecord]]:
         accepted: list[tuple[ipaddress.IPv4Network, NetworkRecord]] = []
+        ranges: list[tuple[int, int]] = []  # their first and last addresses, sorted
         for network in sorted(networks, key=_identifier):
             subnet = _subnet(network.subnet)
             if subnet is None or not is_address(network.gateway) or not network.id.isalnum():
                 self.problems.append(f"network {network.name}: no usable subnet")
                 continue
-            clash = next(
-                (other for other_network, other in accepted if other_network.overlaps(subnet)), None
-            )
-            if clash is not None:
+            first, last = int(subnet.network_address), int(subnet.broadcast_address)
+            position = bisect.bisect_left(ranges, (last + 1, 0))
+            if position and ranges[position - 1][1] >= first:
+                clash = next(other for its_subnet, other in accepted if its_subnet.overlaps(subnet))
                 self.problems.append(f"network {network.name}: overlaps network {clash.name}")
                 continue
             if network.mtu > self.underlay_mtu:
@@ -145,6 +147,7 @@ class Topology:
                     "send smaller packets; raise the MTU of the link, or lower that of the network"
                 )
             accepted.append((subnet, network))
+            ranges.insert(position, (first, last))
             yield network.id, network
 
     def _peers_with_keys(self, own_tunnel: LocalTunnel) -> Iterator[tuple[int, PeerRecord]]:

@@ -1,6 +1,8 @@
 """What holds of every plan."""
 
+import ipaddress
 import tracemalloc
+from unittest import mock
 
 import msgspec
 import pytest
@@ -150,6 +152,62 @@ def test_an_update_of_a_large_service_does_not_fill_the_memory():
     finally:
         tracemalloc.stop()
     assert used[-1] - used[40] < 100_000
+
+
+@given(clusters(), hosts(), st.data())
+def test_a_series_of_changed_nodes_and_networks_leads_to_the_whole_plan(tables, host, data):
+    state, made = tables, build_plan(tables, host)
+    for _ in range(data.draw(st.integers(2, 6))):
+        of = data.draw(st.sampled_from(["peers", "networks"]))
+        known, records = getattr(tables, of), dict(getattr(state, of))
+        if not known:
+            continue
+        key = data.draw(st.sampled_from(sorted(known)))
+        changes = (
+            [{}, {"tunnel": None}, *({"reach": reach} for reach in Reachability)]
+            if of == "peers"
+            else [{}, {"mtu": 1300}, {"internal": True}, {"encrypted": not known[key].encrypted}]
+        )
+        change = data.draw(st.sampled_from([None, *changes]))
+        records[key] = replace(known[key], **change or {})
+        if change is None:
+            del records[key]
+        state = replace(state, **{of: records})
+        made = build_plan(state, host, made)
+        assert made == build_plan(state, host)
+
+
+def test_a_node_or_network_that_changes_concerns_only_its_services():
+    tables = spread_over_nodes(3, 2)
+    old = build_plan(tables, HostNetworkFacts())
+    peers = tables.peers | {
+        "p2": replace(tables.peers["p2"], reach=Reachability.LOST),
+        "p9": PeerRecord(id="p9", number=9, addr="192.0.2.9"),
+    }
+    changed = replace(tables, peers=peers, networks=tables.networks | {"net2": network(2)})
+    new = build_plan(changed, HostNetworkFacts(), old)
+    assert [key for key, part in new.parts.each.items() if part is not old.parts.each[key]] == [
+        "s0"
+    ]
+
+
+@given(st.lists(st.tuples(st.integers(0, 7), st.integers(21, 24)), max_size=8))
+def test_of_networks_that_overlap_the_first_is_used(subnets):
+    networks, used = {}, {}
+    for number, (third, length) in enumerate(subnets):
+        subnet = ipaddress.IPv4Network((f"10.1.{third}.0", length), strict=False)
+        networks[f"net{number}"] = replace(network(number), subnet=str(subnet))
+        if not any(map(subnet.overlaps, used.values())):
+            used[f"net{number}"] = subnet
+    made = build_plan(ForwardingTables(me=1, networks=networks), HostNetworkFacts())
+    assert list(made.parts.topology.networks) == list(used)
+
+
+def test_networks_are_not_compared_in_pairs():
+    networks = {f"net{n}": network(n) for n in range(1, 200)}
+    with mock.patch.object(ipaddress.IPv4Network, "overlaps", return_value=False) as overlaps:
+        build_plan(ForwardingTables(me=1, networks=networks), HostNetworkFacts())
+    assert overlaps.call_count < len(networks)
 
 
 def with_a_change(
