@@ -21,6 +21,7 @@ from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.chaos import audit, load
 from tests.e2e.chaos.faults import OF_HOSTS, OF_NETWORKS, STEADY
+from tests.e2e.chaos.history import task_history
 from tests.e2e.chaos.monkey import SEED, Monkey
 from tests.e2e.chaos.wishes import SLOW_WISHES, WISHES
 from tests.e2e.chaos.writer import Writer
@@ -57,12 +58,12 @@ def test_what_was_acknowledged_survives_random_faults(cluster):
     """In the end: nothing acknowledged is lost, every slot runs once, all managers say the same."""
     monkey = Monkey(cluster, OF_HOSTS)
     cluster.create(STEADY, "--replicas=3", "--restart-delay=100ms")
-    with Writer(cluster, SEED) as writer:
+    with Writer(cluster, SEED) as writer, task_history(cluster) as history:
         rampage(monkey, SECONDS)
         monkey.mend_all()
     assert writer.acknowledged, monkey.story
     check_writes(cluster, writer, monkey)
-    audit.audit(cluster, monkey)
+    audit.audit(cluster, monkey, history)
     assert not audit.fatal(cluster), monkey.story
 
 
@@ -77,7 +78,7 @@ def test_networks_survive_random_faults(cluster, tmp_path):
     traffic = load.Load(cluster, tmp_path)
     furnish(cluster, tmp_path)
     writer = Writer(cluster, SEED, most=3, replicas=3, network="front", pause=1.0)
-    with traffic, kept(cluster, traffic):
+    with traffic, kept(cluster, traffic), task_history(cluster) as history:
         eventually(partial(audit.settled, cluster), "all that was asked for runs")
         assert not traffic.wait_calm(), monkey.story
         tell_footprints(cluster, monkey)
@@ -91,7 +92,7 @@ def test_networks_survive_random_faults(cluster, tmp_path):
             notes = [note for note in traffic.notes() if note.at >= began]
             monkey.say(load.told(notes, monkey.culprits, is_wish))
             check_writes(cluster, writer, monkey)
-            audit.audit(cluster, monkey)
+            audit.audit(cluster, monkey, history)
             failed = traffic.wait_calm()
             assert not failed, "\n".join([*map(str, failed), monkey.story])
             tell_footprints(cluster, monkey)

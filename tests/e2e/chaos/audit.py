@@ -4,7 +4,7 @@ import datetime as dt
 import json
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -125,8 +125,8 @@ def well(cluster: Cluster, host: str) -> bool:
     return True
 
 
-def audit(cluster: Cluster, monkey: Monkey) -> None:
-    """Wait until all of it holds."""
+def audit(cluster: Cluster, monkey: Monkey, history: Mapping[str, Json]) -> None:
+    """Wait until all of it holds. ``history`` has the earlier tasks of the steady service."""
     eventually(partial(updated, cluster), "updates end", within=UPDATES, seen=lambda: monkey.story)
     claims = {
         "every slot runs once": partial(settled, cluster),
@@ -142,7 +142,7 @@ def audit(cluster: Cluster, monkey: Monkey) -> None:
     differ = [host for host in cluster.hosts if "manager-differs" in cluster.log(host)]
     assert not differ, f"managers with another state, say {differ}\n{monkey.story}"
     assert not (wrong := wronged(cluster, monkey)), f"{wrong}\n{monkey.story}"
-    assert not (wrong := abandoned(cluster, monkey)), f"{wrong}\n{monkey.story}"
+    assert not (wrong := abandoned(cluster, monkey, history)), "\n".join([*wrong, monkey.story])
 
 
 def wronged(cluster: Cluster, monkey: Monkey) -> list[str]:
@@ -164,23 +164,34 @@ def wronged(cluster: Cluster, monkey: Monkey) -> list[str]:
     return found
 
 
-def abandoned(cluster: Cluster, monkey: Monkey) -> list[str]:
+def abandoned(cluster: Cluster, monkey: Monkey, history: Mapping[str, Json]) -> list[str]:
     """Tasks that outlived a standstill of their host, and stopped without another reason.
 
     A successor may, whose predecessor is back.
     """
-    tasks = {task["ID"]: task for task in cluster.get("m2", "/tasks", service=STEADY)}
+    tasks = dict(history) | {t["ID"]: t for t in cluster.get("m2", "/tasks", service=STEADY)}
     ended = [
         task
         for ident in {ident for event in monkey.events for ident in event.broken.spared}
         if (task := tasks.get(ident)) and task["DesiredState"] != "running"
     ]
     return [
-        f"{task['ID']} of slot {task['Slot']}"
+        f"{task['ID']} was stopped; its slot:\n{_slot_story(cluster, task['Slot'], tasks.values())}"
         for task in ended
         if not monkey.ended_tasks(_host_of(cluster, task), _monotonic(task["Status"]["Timestamp"]))
         and not any(_outlasts(other, task) for other in tasks.values())
     ]
+
+
+def _slot_story(cluster: Cluster, slot: int, tasks: Iterable[Json]) -> str:
+    return "\n".join(
+        sorted(
+            f"  {t['CreatedAt']} {t['ID']} {_host_of(cluster, t)} {t['DesiredState']}: "
+            f"{t['Status']['State']} at {t['Status']['Timestamp']} {t['Status'].get('Err', '')}"
+            for t in tasks
+            if t["Slot"] == slot
+        )
+    )
 
 
 def _outlasts(elder: Json, task: Json) -> bool:
@@ -191,8 +202,8 @@ def _outlasts(elder: Json, task: Json) -> bool:
 
 
 def _host_of(cluster: Cluster, task: Json) -> str:
-    nodes = cluster.client("m2").get("/nodes")
-    return next((n["Description"]["Hostname"] for n in nodes if n["ID"] == task["NodeID"]), "")
+    nodes, node_id = cluster.client("m2").get("/nodes"), task.get("NodeID")
+    return next((n["Description"]["Hostname"] for n in nodes if n["ID"] == node_id), "")
 
 
 def _monotonic(stamp: str) -> float:
