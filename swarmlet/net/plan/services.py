@@ -6,6 +6,7 @@ When one service changes, its part is exchanged in what all of them add up to.
 import functools
 import hashlib
 import math
+from array import array
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
@@ -157,14 +158,12 @@ def rendezvous(backends: Sequence[WeightedBackend], count: int = 0) -> list[str]
     return slots
 
 
-@functools.lru_cache(maxsize=8192)
-def _slot_scores(address: str, count: int) -> tuple[float, ...]:
+@functools.lru_cache(maxsize=4096)
+def _slot_scores(address: str, count: int) -> Sequence[float]:
     """An exponentially distributed number for each slot: the smallest, divided by weight, wins."""
-    return tuple(
-        -math.log((int.from_bytes(digest[offset : offset + 4], "big") + 0.5) / 2**32)
-        for digest in (hashlib.shake_128(f"{address}/{count}".encode()).digest(4 * count),)
-        for offset in range(0, 4 * count, 4)
-    )
+    digest = hashlib.shake_128(f"{address}/{count}".encode()).digest(4 * count)
+    draws = (int.from_bytes(digest[start : start + 4], "big") for start in range(0, 4 * count, 4))
+    return array("d", (-math.log((draw + 0.5) / 2**32) for draw in draws))  # a quarter of a tuple
 
 
 def slot_ranges(slots: Sequence[str]) -> Iterator[tuple[int, int, str]]:
