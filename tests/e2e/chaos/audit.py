@@ -170,24 +170,34 @@ def abandoned(cluster: Cluster, monkey: Monkey, history: Mapping[str, Json]) -> 
     A successor may, whose predecessor is back.
     """
     tasks = dict(history) | {t["ID"]: t for t in cluster.get("m2", "/tasks", service=STEADY)}
-    ended = [
-        task
-        for ident in {ident for event in monkey.events for ident in event.broken.spared}
-        if (task := tasks.get(ident)) and task["DesiredState"] != "running"
-    ]
-    return [
-        f"{task['ID']} was stopped; its slot:\n{_slot_story(cluster, task['Slot'], tasks.values())}"
-        for task in ended
-        if not monkey.ended_tasks(_host_of(cluster, task), _monotonic(task["Status"]["Timestamp"]))
-        and not any(_outlasts(other, task) for other in tasks.values())
-    ]
+    found = []
+    for ident in {ident for event in monkey.events for ident in event.broken.spared}:
+        task = tasks.get(ident)
+        if task is None or (task["DesiredState"] == "running" and "SeenAt" not in task):
+            continue
+        host, end = _host_of(cluster, task), _ended_at(task)
+        standstills = [e.began for e in monkey.events if ident in e.broken.spared and e.began < end]
+        # A node that has rebooted loses the task only when it is heard again, maybe much later.
+        if monkey.ended_tasks(host, since=max(standstills, default=end), until=end):
+            continue
+        if not any(_outlasts(other, task) for other in tasks.values()):
+            story = _slot_story(cluster, task["Slot"], tasks.values())
+            found.append(f"{ident} was stopped; its slot:\n{story}")
+    return found
+
+
+def _ended_at(task: Json) -> float:
+    """The oldest task of a slot may be forgotten as soon as it ends, before anybody sees that."""
+    status = task["Status"]
+    is_unseen = status["State"] == "running" and "SeenAt" in task
+    return _monotonic(task["SeenAt"] if is_unseen else status["Timestamp"])
 
 
 def _slot_story(cluster: Cluster, slot: int, tasks: Iterable[Json]) -> str:
     return "\n".join(
         sorted(
             f"  {t['CreatedAt']} {t['ID']} {_host_of(cluster, t)} {t['DesiredState']}: "
-            f"{t['Status']['State']} at {t['Status']['Timestamp']} {t['Status'].get('Err', '')}"
+            f"{t['Status']['State']} at {t['Status']['Timestamp']}, seen {t.get('SeenAt', 'now')}"
             for t in tasks
             if t["Slot"] == slot
         )
@@ -196,9 +206,9 @@ def _slot_story(cluster: Cluster, slot: int, tasks: Iterable[Json]) -> str:
 
 def _outlasts(elder: Json, task: Json) -> bool:
     """Whether an older task of the same slot went on when this one had ended."""
-    ended = [one["Status"]["Timestamp"] for one in (elder, task)]
     is_elder = elder["Slot"] == task["Slot"] and elder["CreatedAt"] < task["CreatedAt"]
-    return bool(is_elder and (elder["DesiredState"] == "running" or ended[0] > ended[1]))
+    is_wanted = elder["DesiredState"] == "running" and "SeenAt" not in elder
+    return bool(is_elder and (is_wanted or _ended_at(elder) > _ended_at(task)))
 
 
 def _host_of(cluster: Cluster, task: Json) -> str:

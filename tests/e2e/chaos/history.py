@@ -1,5 +1,6 @@
 """Remembers the tasks of the steady service: managers keep only the last five of each slot."""
 
+import datetime as dt
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -17,7 +18,7 @@ INTERVAL: Final = 2.0
 
 @contextmanager
 def task_history(cluster: Cluster) -> Iterator[dict[str, Json]]:
-    """The newest version of each task that any manager showed, by identifier."""
+    """The newest version of each task that any manager showed; ``SeenAt`` says when it last did."""
     tasks: dict[str, Json] = {}
     stop = threading.Event()
 
@@ -27,6 +28,7 @@ def task_history(cluster: Cluster) -> Iterator[dict[str, Json]]:
                 client = cluster.client(host, timeout=INTERVAL)
                 with suppress(SwarmletError):
                     for task in client.get("/tasks", encode_filters(service=[STEADY])):
+                        task["SeenAt"] = f"{dt.datetime.now(dt.UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
                         versions = (task, tasks.get(task["ID"], task))
                         tasks[task["ID"]] = max(versions, key=lambda t: t["Version"]["Index"])
                 client.close()

@@ -177,9 +177,13 @@ class Monkey:
             for event in self._at(at)
         )
 
-    def ended_tasks(self, host: str, at: float) -> bool:
-        """Whether something may have ended tasks of a host."""
-        return any(event.host == host and event.kind not in SPARING for event in self._at(at))
+    def ended_tasks(self, host: str, *, since: float, until: float) -> bool:
+        """Whether something may have ended tasks of a host between two times."""
+        return any(
+            event.host == host and event.kind not in SPARING
+            for event in (*self.events, *self._broken.values())
+            if event.began <= until and since <= event.ended + ECHO
+        )
 
     def _at(self, at: float) -> list[Event]:
         return [one for one in (*self.events, *self._broken.values()) if one.may_explain(at)]
