@@ -34,6 +34,10 @@ LOCATION_LIFE: Final = 10.0
 _PLATFORM_CHARS: Final = 32
 
 
+#: Made here: msgspec can crash if two threads are the first to use a type.
+_PLATFORM_DECODER: Final = msgspec.json.Decoder(ImagePlatform)
+
+
 class BlobMissing(InvalidInput):
     """A manifest names a blob that the store does not have."""
 
@@ -202,7 +206,7 @@ def describe_image(
     if top.config is not None and top.config.size <= MAX_MANIFEST_BYTES:
         config = (read_config or read)(top.config.digest)
         with suppress(ValueError, RecursionError):  # that of an artifact may be anything
-            platforms.append(msgspec.json.decode(config, type=ImagePlatform))
+            platforms.append(_PLATFORM_DECODER.decode(config))
     runnable = (
         Platform(architecture=p.architecture[:_PLATFORM_CHARS], os=p.os[:_PLATFORM_CHARS])
         for p in platforms

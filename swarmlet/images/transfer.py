@@ -264,6 +264,10 @@ class BlobTransfers:
         return file
 
 
+#: Made here: msgspec can crash if two threads are the first to use a type.
+_REPLY_DECODER: Final = msgspec.msgpack.Decoder(BlobReply)
+
+
 def _send(sock: socket.socket, message: msgspec.Struct) -> None:
     sock.sendall(encode_frame(msgspec.msgpack.encode(message)))
 
@@ -275,7 +279,7 @@ def _ask(sock: socket.socket, peer: Peer, request: GetBlob | VerifyBlob) -> Blob
         sock.settimeout(REPLY_WITHIN)
         _send(sock, request)
         size = int.from_bytes(buffer[: _fill(sock, buffer[:4])])
-        return msgspec.msgpack.decode(buffer[: _fill(sock, buffer[:size])], type=BlobReply)
+        return _REPLY_DECODER.decode(buffer[: _fill(sock, buffer[:size])])
     except (OSError, msgspec.DecodeError) as exc:
         raise Unavailable(f"{peer.addr} did not answer") from exc
 

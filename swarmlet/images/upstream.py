@@ -37,6 +37,10 @@ class _Token(msgspec.Struct):
     access_token: str = ""
 
 
+#: Made here: msgspec can crash if two threads are the first to use a type.
+_TOKEN_DECODER: Final = msgspec.json.Decoder(_Token)
+
+
 class UpstreamImage:
     """An image with a digest, at the registry that has this URL."""
 
@@ -130,7 +134,7 @@ class UpstreamImage:
             raise ValueError(f"the registry names no usable token service: {realm[:80]!r}")
         query = urlencode({"service": challenge.get("service", ""), "scope": self._scope})
         with _request("GET", f"{realm}{'&' if '?' in realm else '?'}{query}", {}, "") as response:
-            answer = msgspec.json.decode(response.read(MAX_MANIFEST_BYTES), type=_Token)
+            answer = _TOKEN_DECODER.decode(response.read(MAX_MANIFEST_BYTES))
         return answer.token or answer.access_token
 
 

@@ -64,6 +64,10 @@ class Manifest(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
         return [self.config, *layers] if self.config else []
 
 
+#: Made here: msgspec can crash if two threads are the first to use a type.
+_DECODER: Final = msgspec.json.Decoder(Manifest)
+
+
 def digest_of(data: bytes) -> str:
     """The digest of a blob."""
     return f"sha256:{hashlib.sha256(data).hexdigest()}"
@@ -72,7 +76,7 @@ def digest_of(data: bytes) -> str:
 def parse_manifest(data: bytes) -> Manifest:
     """Read a manifest and check its descriptors. Raises ManifestInvalid."""
     try:
-        manifest = msgspec.json.decode(data, type=Manifest)
+        manifest = _DECODER.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as exc:
         raise ManifestInvalid(f"the manifest cannot be read: {exc}") from exc
     types = MANIFEST_TYPES if manifest.config else INDEX_TYPES

@@ -196,7 +196,9 @@ def _cluster(app: App, selected: Sequence[str]) -> list[CheckResult]:
     nodes = list_check_targets(app)
     up = [node for node in nodes if node.up]
     replies, silent = query_nodes(app, up, lambda node: _query_node(app, node))
-    facts = {ident: host for ident, (host, _) in replies.items() if host is not None}
+    # Not in the threads: msgspec can crash if two of them are the first to use a type.
+    hosts = {ident: host for ident, (host, _) in replies.items() if host is not None}
+    facts = msgspec.convert(hosts, dict[str, HostFacts])
     networks = {
         i: report for i, (_, report) in replies.items() if not isinstance(report, QueryFailure)
     }
@@ -270,15 +272,14 @@ def _volume_findings(app: App) -> Iterator[CheckResult]:
         yield CheckResult(node, "volumes", checks.WARNING, message, fix)
 
 
-def _query_node(app: App, node: CheckTarget) -> tuple[HostFacts | None, Json | QueryFailure]:
+def _query_node(app: App, node: CheckTarget) -> tuple[Json | None, Json | QueryFailure]:
     """What a node finds on itself, and of its networks.
 
     An older one knows only the latter; without a leader, nobody does.
     """
     client, facts = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT), None
     try:
-        response = client.get(f"/swarmlet/nodes/{quote_segment(node.id)}/swarmlet/host")
-        facts = msgspec.convert(response, HostFacts)
+        facts = client.get(f"/swarmlet/nodes/{quote_segment(node.id)}/swarmlet/host")
     except RemoteError as error:
         if error.status not in {403, 404}:
             raise
