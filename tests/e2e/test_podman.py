@@ -64,6 +64,12 @@ def test_tasks_on_both_engines_are_one_service(web):
         ask = ("wget", "-q", "-O", "-", "http://web/hostname")
         said = web.docker(host, "run", "--rm", "--network=front", IMAGE, *ask).stdout
         assert said.strip() in names
+    # Podman lists no address of a container that does not run. It keeps its place all the same.
+    idle = web.docker("w1", "create", "--network=front", IMAGE, *ask).stdout.strip()
+    for _ in range(3):
+        assert web.docker("w1", "start", "--attach", idle).stdout.strip() in names
+    web.docker("w1", "rm", idle)
+    assert "container-disconnected" not in web.log("w1")
     web.remove("web")
     web.remove_networks()
     eventually(

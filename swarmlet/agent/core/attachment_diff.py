@@ -44,11 +44,13 @@ def diff_attachments(
     networks: Mapping[str, str],
     *,
     busy: Container[str],
+    lists_idle_addresses: bool = True,
 ) -> AttachmentDiff:
     """Compare this node's ``attached`` containers with the ``containers`` on its engine.
 
     ``networks`` are the engine's copies: the cluster's identifier by name. Whoever is ``busy`` is
-    being attached at this moment, and left alone.
+    being attached at this moment, and left alone. Unless the engine ``lists_idle_addresses``, a
+    container without an address does not run, and is judged when it does.
     """
     removed = {ident for ident in attached if ident not in busy}
     detached: list[tuple[str, str]] = []
@@ -62,7 +64,9 @@ def diff_attachments(
         record = attached.get(ident)
         desired = {a.network_id: a.address for a in record.attachments} if record else {}
         for name, address in container.places.items():
-            if name in networks and (not address or desired.get(networks[name]) != address):
+            assigned = desired.get(networks.get(name, ""))
+            is_right = address == assigned if address else assigned and not lists_idle_addresses
+            if name in networks and not is_right:
                 unauthorized.append(
                     UnknownAttachment(container.container_id, container.name, name, address)
                 )

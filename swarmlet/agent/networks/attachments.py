@@ -324,6 +324,7 @@ class AttachmentManager:
     async def _compare(self) -> None:
         """Look at the engine, and act on what differs."""
         self._recently_busy = set(self._busy)
+        dialect = await self._engine.dialect()
         networks = await self._engine.list_local_networks()
         copies = {str(n["Name"]): str(n["Labels"][NETWORK_LABEL]) for n in networks}
         containers = await self._list_containers()
@@ -336,16 +337,20 @@ class AttachmentManager:
                 for container in containers
             }
         )
-        local_diff = diff_attachments(
-            local_records, containers, copies, busy=self._recently_busy | self._busy.keys()
-        )
+
+        def diff(records: Mapping[str, TaskRecord]) -> AttachmentDiff:
+            return diff_attachments(
+                records,
+                containers,
+                copies,
+                busy=self._recently_busy | self._busy.keys(),
+                lists_idle_addresses=dialect.lists_idle_addresses,
+            )
+
+        local_diff = diff(local_records)
         await self._report(local_diff)
         if local_diff.intruders:
-            quorum_records = await self._fetch_records()
-            quorum_diff = diff_attachments(
-                quorum_records, containers, copies, busy=self._recently_busy | self._busy.keys()
-            )
-            await self._disconnect(quorum_diff.intruders)
+            await self._disconnect(diff(await self._fetch_records()).intruders)
 
     async def _list_containers(self) -> list[PlainContainer]:
         """The engine's plain containers.

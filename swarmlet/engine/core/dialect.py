@@ -68,6 +68,9 @@ class EngineDialect:
     #: Whether it forwards ports of the host to containers in the cluster's networks.
     forwards_ports: ClassVar[bool] = True
 
+    #: Whether it lists the address of a container that does not run.
+    lists_idle_addresses: ClassVar[bool] = True
+
     #: Whether its containers end when its process ends (unless it was told to leave them).
     holds_containers: ClassVar[bool] = True
 
@@ -128,6 +131,7 @@ class PodmanDialect(EngineDialect):
     oldest_api: ClassVar[ApiVersion | None] = (1, 24)
     makes_bridges = False
     forwards_ports = False  # it only reserves them: an unmanaged bridge gets no firewall rules
+    lists_idle_addresses = False
     holds_containers = False
     times_checks = False
     details_logs = False
