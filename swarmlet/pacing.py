@@ -18,7 +18,7 @@ T = TypeVar("T")
 TIME_SLICE: Final = 0.003
 
 #: Seconds after which a round of the loop is long. Each pacer that is busy takes a slice of it.
-LONG_ROUND: Final = 3 * TIME_SLICE
+LONG_ROUND: Final = 2 * TIME_SLICE
 
 
 class Pacer:

@@ -81,7 +81,7 @@ MAX_BEAT_SHIFT: Final = 0.1
 SETTINGS_SPREAD: Final = 0.1
 
 #: Messages of agents that are handled in one round of a busy event loop.
-MESSAGES_PER_ROUND: Final = 64
+MESSAGES_PER_ROUND: Final = 32
 
 #: Where a daemon listens unless it says otherwise.
 DEFAULT_PORT: Final = 2377

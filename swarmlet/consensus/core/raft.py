@@ -123,6 +123,9 @@ PRECEDENCE: Final = 3
 #: 100,000 to catch up.
 APPLY_AT_ONCE: Final = 500
 
+#: So many bytes of an entry count as one more proposal: it may change a thousand tasks.
+BYTES_PER_PROPOSAL: Final = 64
+
 #: For what runs with each heartbeat.
 _cached_peer: Final = lru_cache(maxsize=64)(RaftPeer)
 
@@ -789,7 +792,7 @@ class RaftCore(SyncObjAdapter):
             answers = [self._sessions.apply_once(p, apply) for p in decode_proposals(command)]
         if term == self._last_led_term:
             self._results.append(AppliedEntry(index, answers))
-        return len(answers) + 1
+        return len(answers) + 1 + len(command) // BYTES_PER_PROPOSAL
 
     # -- snapshots
 

@@ -615,3 +615,16 @@ async def test_no_snapshot_is_written_while_files_get_another_key(
                 nursery.start_soon(member.rekey, bytes([number]) * 32)
             await member.propose(b"y")
         assert {take_snapshot, reseal} <= seen
+
+
+async def test_large_entries_are_applied_in_separate_rounds(tmp_path, autojump_clock):
+    async with running(tmp_path, "a") as cluster:
+        leader = await cluster.leader()
+        for _ in range(5):
+            await leader.propose(bytes(64 << 10))
+        await cluster.stop("a")
+        core, journal = cluster.make("a", None)._core, cluster.journals["a"]
+        core.commit, before = core.wal.last, len(journal.items)
+        core.apply_committed()
+        assert len(journal.items) == before + 1 < 5
+        cluster.members["a"]._stop()
