@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from swarmlet.playground.layout import HostLayout, PlaygroundLayout
+from swarmlet.playground.layout import HostLayout, PlaygroundLayout, mac_address
 from swarmlet.playground.state import PlaygroundRecord
 
 #: Runs first, in the machine's namespaces: it joins the host's cgroup, so that whatever it starts
@@ -116,9 +116,10 @@ def connect_commands(
     """Return the commands that make a host's namespace and its cable."""
     inner = ["ip", "-n", paths.netns]
     cable = ["ip", "link", "add", paths.cable, "type", "veth"]
+    card = ["name", "eth0", "address", mac_address(paths.cable), "netns", paths.netns]
     return [
         ["ip", "netns", "add", paths.netns],
-        [*cable, "peer", "name", "eth0", "netns", paths.netns],
+        [*cable, "peer", *card],
         ["ip", "link", "set", paths.cable, "master", site.bridge, "up"],
         [*inner, "addr", "add", f"{address}/24", "dev", "eth0"],
         [*inner, "link", "set", "eth0", "up"],
@@ -142,7 +143,7 @@ def renumber_commands(
 def bridge_commands(site: PlaygroundLayout, gateway: str) -> list[list[str]]:
     """Return the commands that make the bridge between the hosts."""
     return [
-        ["ip", "link", "add", site.bridge, "type", "bridge"],
+        ["ip", "link", "add", site.bridge, "address", mac_address(site.bridge), "type", "bridge"],
         ["ip", "addr", "add", f"{gateway}/24", "dev", site.bridge],
         ["ip", "link", "set", site.bridge, "up"],
         ["iptables", "-w", "-I", *forward_rule(site)],

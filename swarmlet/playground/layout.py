@@ -163,6 +163,15 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
         )
 
 
+def mac_address(link: str) -> str:
+    """Return the MAC address that belongs to a link's name: local, and the same at every boot.
+
+    Left to the kernel, a host would get a random one at each boot, and the bridge the lowest of
+    its ports. Neighbours would send to the old one until their ARP entries expire.
+    """
+    return "02:" + hashlib.sha256(link.encode()).digest()[:5].hex(":")
+
+
 def check_name(name: str) -> str:
     """Return the playground's name, or refuse it."""
     if NAME_PATTERN.fullmatch(name):

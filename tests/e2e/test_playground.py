@@ -182,6 +182,21 @@ def test_a_host_gets_another_address_while_it_runs_and_while_it_is_off(lab):
     assert eventually(lambda: refuses(before))  # the machine may still be failing to resolve it
 
 
+def test_a_boot_changes_no_mac_address(lab):
+    """Neighbours would send to the old one until their ARP entries expire, for up to 50 s."""
+
+    def addresses() -> list[str]:
+        links = [machine.run(["ip", "-j", "link", "show", lab.layout.bridge])]
+        links += [lab.run(host, "ip", "-j", "link", "show", "eth0").stdout for host in ("m1", "w1")]
+        return [json.loads(link)[0]["address"] for link in links]
+
+    before = addresses()
+    assert len(set(before)) == 3
+    lab.kill("m1", "w1")
+    lab.start("m1", "w1")
+    assert addresses() == before
+
+
 def test_a_partition_parts_hosts_from_each_other_but_not_from_the_machine(lab):
     assert eventually(lambda: ping(lab, "m1", "w1"))
     assert eventually(lambda: all(refuses(host.address) for host in lab.status()))
