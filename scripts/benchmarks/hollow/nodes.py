@@ -13,12 +13,14 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from functools import lru_cache
 from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import structlog
 import trio
+from msgspec.structs import replace
 from scripts.benchmarks.hollow import remote
 from swarmlet import clock, daemon
 from swarmlet.agent.session import AgentSession, StatusReporter
@@ -44,6 +46,9 @@ PARALLEL_JOINS: Final = 8
 
 #: Seconds that a task stays in each state on its way.
 STEP: Final = 0.02
+
+#: The fields of a forwarding update that hold records.
+_ROWS: Final = ("peers", "networks", "services", "tasks", "gone")
 
 _source_address: ContextVar[str] = ContextVar("source_address")
 
@@ -192,8 +197,7 @@ class HollowNode:
 
     def on_forwarding(self, forwarding: ForwardingUpdate) -> None:
         self._counters["forwardings"] += 1
-        records = (forwarding.peers, forwarding.networks, forwarding.services, forwarding.tasks)
-        self._counters["records"] += sum(map(len, records)) + len(forwarding.gone)
+        self._counters["records"] += sum(len(getattr(forwarding, name)) for name in _ROWS)
 
     async def wait_forwarding_applied(self) -> None:
         return
@@ -250,6 +254,27 @@ class HollowNodes:
                 await trio.sleep(1)
 
 
+def _share_decompression() -> None:
+    """Decode the records of a broadcast once for all nodes.
+
+    Real nodes do that on processors of their own. Here it would take longer than all other work,
+    and the nodes would miss their heartbeats.
+    """
+    decompress = ForwardingUpdate.decompress
+
+    @lru_cache(maxsize=256)
+    def rows(compressed: bytes) -> dict[str, Any]:
+        update = decompress(ForwardingUpdate(seq=0, compressed=compressed))
+        return {name: getattr(update, name) for name in _ROWS}
+
+    def shared(update: ForwardingUpdate) -> ForwardingUpdate:
+        if not update.compressed:
+            return update
+        return replace(update, compressed=b"", **rows(update.compressed))
+
+    ForwardingUpdate.decompress = shared
+
+
 async def main(folder: str) -> None:
     """Serve calls until the benchmark ends."""
     daemon.raise_descriptors()
@@ -258,6 +283,7 @@ async def main(folder: str) -> None:
         processors=[structlog.processors.TimeStamper(), structlog.processors.JSONRenderer()],
         logger_factory=structlog.PrintLoggerFactory(sys.stderr),
     )
+    _share_decompression()
     gc.freeze()
     gc.set_threshold(100_000)  # a collection stops all nodes at once
     connect = trio.open_tcp_stream
