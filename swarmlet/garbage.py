@@ -10,6 +10,7 @@ import ctypes
 import gc
 import operator
 import sys
+import time
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
 from itertools import chain, compress, count, cycle, repeat, takewhile
@@ -22,6 +23,11 @@ from swarmlet.pacing import Pacer
 #: New objects after which Python collects young cycles. Its own 700 are a few requests, and the
 #: daemon leaves little that reference counts do not free. Each thousand takes 1 to 2 ms.
 YOUNG_THRESHOLD: Final = 2_000
+
+#: Seconds of processor time after which they are collected anyway. Python subtracts each object
+#: that is freed from the new ones. While new tasks and timers replace old ones, it would wait until
+#: the young generation is as large as the cluster.
+YOUNG_INTERVAL: Final = 0.05
 
 #: Old cycles are collected at most every so many seconds, if the heap has grown by this factor.
 CHECK_INTERVAL: Final = 600.0
@@ -52,14 +58,30 @@ def configure() -> None:
     gc.set_threshold(YOUNG_THRESHOLD, 0, _NEVER)
 
 
+class _YoungCollector(trio.abc.Instrument):
+    """Keeps the young generations small: it collects them before a round of the loop."""
+
+    def __init__(self) -> None:
+        self._due = time.process_time() + YOUNG_INTERVAL
+
+    def after_io_wait(self, timeout: float) -> None:
+        if time.process_time() >= self._due:
+            gc.collect(1)
+            self._due = time.process_time() + YOUNG_INTERVAL
+
+
 async def run() -> None:
-    """Collect whenever the heap has grown, until cancelled."""
-    baseline = sys.getallocatedblocks()
-    while True:
-        await trio.sleep(CHECK_INTERVAL)
-        if sys.getallocatedblocks() > baseline * GROWTH:
-            await collect()
-            baseline = sys.getallocatedblocks()
+    """Collect young cycles as the daemon works, and old ones whenever the heap has grown."""
+    baseline, young = sys.getallocatedblocks(), _YoungCollector()
+    trio.lowlevel.add_instrument(young)
+    try:
+        while True:
+            await trio.sleep(CHECK_INTERVAL)
+            if sys.getallocatedblocks() > baseline * GROWTH:
+                await collect()
+                baseline = sys.getallocatedblocks()
+    finally:
+        trio.lowlevel.remove_instrument(young)
 
 
 async def collect() -> None:

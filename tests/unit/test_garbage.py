@@ -3,9 +3,11 @@
 import gc
 import sys
 import weakref
+from types import SimpleNamespace
 
 import pytest
 import trio
+import trio.testing
 from swarmlet import garbage
 
 
@@ -51,6 +53,28 @@ def test_a_collection_holds_no_tuple_and_no_view_that_is_in_use():
     del view
     buffer.extend(bytes(100))
     steps.close()
+
+
+async def test_young_cycles_are_freed_after_some_work_and_without_python_s_trigger(
+    nursery, monkeypatch, request
+):
+    class Link:
+        pass
+
+    worked = [0.0]
+    monkeypatch.setattr(garbage, "time", SimpleNamespace(process_time=lambda: worked[-1]))
+    gc.disable()
+    request.addfinalizer(gc.enable)
+    nursery.start_soon(garbage.run)
+    await trio.testing.wait_all_tasks_blocked()
+    link = Link()
+    link.cycle, alive = link, weakref.ref(link)
+    del link
+    await trio.testing.wait_all_tasks_blocked()
+    assert alive() is not None
+    worked.append(garbage.YOUNG_INTERVAL)
+    await trio.testing.wait_all_tasks_blocked()
+    assert alive() is None
 
 
 async def test_old_garbage_is_collected_only_after_the_heap_has_grown(
