@@ -6,6 +6,8 @@ import re
 import socket
 import sys
 import termios
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from msgspec.structs import replace
@@ -188,6 +190,26 @@ def test_connections_of_a_task_are_counted_at_its_node(fresh):
     for sock in ways:
         sock.close()
     eventually(lambda: count() == [0, 0])
+
+
+def test_a_connection_that_never_pauses_is_busy_at_every_look(fresh):
+    """Also when its last packet came in the same tick of the kernel's clock as the look."""
+    stop = threading.Event()
+
+    def talk(sock):
+        while not stop.is_set():
+            exchange(sock)
+
+    asker = fresh.containers["web1"].space
+    with connect(asker, ("10.10.9.12", 80)) as sock, ThreadPoolExecutor() as pool:
+        exchange(sock)
+        talking = pool.submit(talk, sock)
+        try:
+            looks = [fresh.hosts[2].order("connections", ["10.10.9.12"]) for _ in range(20)]
+        finally:
+            stop.set()
+        talking.result()
+    assert looks == [{"10.10.9.12": [1, 1]}] * 20
 
 
 #: Things that others do, and what the log calls each.

@@ -274,8 +274,8 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
     by_packed = {socket.inet_aton(address): address for address in addresses}
     counts = dict.fromkeys(addresses, ConnectionCounts())
     with conntrack_socket() as sock:
-        # In whole seconds, rounded down: within the first of them it is one less.
-        fresh = {int(path.read_bytes()) - 1 - n for path in _REMEMBERED for n in range(QUIET)}
+        # In whole seconds, rounded down: the full time only in the tick of the last packet.
+        fresh = {int(path.read_bytes()) - n for path in _REMEMBERED for n in range(QUIET + 1)}
         # Most flows of a busy host are closed, and to parse one costs more than to search it.
         for entry in dump_flows(sock, encode_attribute(_STATE, bytes([_ESTABLISHED]))):
             address = by_packed.get(reply_source(entry))
