@@ -27,6 +27,8 @@ def test_tasks_are_replaced_by_an_update_and_survive_the_leader():
         figures += scenarios.garbage(cluster, SIZE)
         figures += scenarios.update(cluster, SIZE)
         updated = running_tasks(cluster)
+        figures += scenarios.rotation(cluster, SIZE)
+        assert not cluster.api.get("/swarm")["RootRotationInProgress"]
         figures += scenarios.failover(cluster, SIZE)
 
         assert len(started) == len(updated) == SIZE.tasks

@@ -1,8 +1,8 @@
 """The process of all hollow nodes.
 
-A hollow node has its own address and certificate. It joins, listens for probes and holds its
-session with the daemon's code. It reports the states that a real node does, without containers,
-and confirms forwarding records without applying them.
+A hollow node has its own address and certificate. It joins, listens for probes, holds its session
+and renews its certificate with the daemon's code. It reports the states that a real node does,
+without containers, and confirms forwarding records without applying them.
 """
 
 import base64
@@ -16,6 +16,7 @@ from contextvars import ContextVar
 from functools import lru_cache
 from ipaddress import IPv4Network
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, Final
 
 import structlog
@@ -28,6 +29,7 @@ from swarmlet.model.objects import ContainerStatus, NodeDescription, TaskState, 
 from swarmlet.model.specs import Availability, Platform, Resources
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.node import join as node_join
+from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.core.messages import (
     Assignments,
@@ -38,7 +40,6 @@ from swarmlet.rpc.core.messages import (
     UsageRequest,
     UsageResponse,
 )
-from swarmlet.security import ca
 from swarmlet.security.identity import IdentityFiles
 
 #: Nodes that join at the same time.
@@ -93,6 +94,16 @@ class HollowNode:
         identity, files = admission.identity, IdentityFiles(folder)
         files.save(identity)
         self._port = NodeTransport(files, identity.cluster_id)
+        self._renewer = CertificateRenewer(
+            identity,
+            files,
+            notes=SimpleNamespace(manager_addrs=lambda: [peer.addr for peer in admission.managers]),
+            port=self._port,
+            renewed=self._on_renewed,
+            now=clock.wall_clock,
+            rng=self._rng,
+        )
+        self._settings_changed = trio.Event()
         tunnel_key = base64.b64encode(self._rng.randbytes(32)).decode()
         self._description = NodeDescription(
             hostname=f"hollow-{addr.replace('.', '-')}",
@@ -100,7 +111,7 @@ class HollowNode:
             resources=Resources(nano_cpus=8 * 10**9, memory_bytes=16 << 30),
             data_addr=addr,
             tunnel=TunnelKeys(lanes=(tunnel_key, ""), lane=0),
-            credentials=ca.credentials(identity.ca, identity.cert),
+            credentials=self._renewer.credentials(),
             engine_version="20.10.24",
         )
         self._statuses: dict[str, TaskStatus] = {}
@@ -120,6 +131,7 @@ class HollowNode:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._port.serve, listener)
             nursery.start_soon(self.session.run)
+            nursery.start_soon(self._renew)
             while True:
                 await self._assigned.wait()
                 self._assigned = trio.Event()
@@ -127,6 +139,17 @@ class HollowNode:
                     for task_id in list(self._desired):
                         self._advance(task_id)
                     await trio.sleep(STEP)
+
+    async def _renew(self) -> None:
+        while True:
+            await self._settings_changed.wait()
+            self._settings_changed = trio.Event()
+            await self._renewer.update()
+
+    def _on_renewed(self) -> None:
+        self._counters["renewals"] += 1
+        self._description = replace(self._description, credentials=self._renewer.credentials())
+        self.session.refresh_description()
 
     def _advance(self, task_id: str) -> None:
         last = self._statuses.get(task_id)
@@ -204,6 +227,8 @@ class HollowNode:
 
     def on_settings(self, settings: SessionSettings) -> None:
         self._counters["settings"] += 1
+        self._renewer.set_desired(settings.role, settings.credentials, settings.cluster_size)
+        self._settings_changed.set()
 
 
 class HollowNodes:

@@ -143,6 +143,20 @@ def heartbeat(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
     yield _lost_sessions(usage)
 
 
+def rotation(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """The cluster gets a new CA, and all nodes new certificates."""
+    before = len(cluster.declared("disconnected"))
+    with cluster.measure("rotation") as usage:
+        _change(cluster, "/swarm", CAConfig={"ForceRotate": 1})
+        cluster.wait_for("renewals", 2 * size.nodes)  # signed by the new CA, then trusting it
+    suspected = len(cluster.declared("disconnected")) - before
+    yield _figure("duration", usage.wall, "s")
+    yield _figure("leader per node", 1000 * usage.cpu / size.nodes, "ms")
+    yield _figure("wrongly suspected", suspected, "nodes", at_most(0))
+    yield _stall(usage)
+    yield _lost_sessions(usage)
+
+
 def failover(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
     """The leader's daemon is killed."""
     write, back = (1.5, 8) if size <= MEDIUM else (2, 20)
@@ -288,6 +302,7 @@ SCENARIOS: Final = (
     HollowScenario("failover", failover, (MEDIUM, LARGE)),
     HollowScenario("node-loss", node_loss, (LARGE,)),
     HollowScenario("remove", remove, (LARGE,)),
+    HollowScenario("rotation", rotation, (MEDIUM,), "rotation", started=False),
     HollowScenario("power-loss", power_loss, (MEDIUM,), "power-loss"),
     HollowScenario(
         "networks-1", partial(services, networks=1), _SERVICES, "networks-1", started=False
