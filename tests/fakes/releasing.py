@@ -10,7 +10,7 @@ from swarmlet.control.orchestrator import Orchestrator
 from swarmlet.control.release_analysis import ReleaseAnalysis
 from swarmlet.model.release import PROMOTE, STEPS
 from swarmlet.model.traffic import TaskTraffic
-from swarmlet.net.plan.services import build_frontends
+from swarmlet.net.plan.frontends import build_frontends
 from swarmlet.net.plan.topology import Topology
 
 from tests.fakes.leaders import Leaders

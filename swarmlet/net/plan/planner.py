@@ -14,12 +14,13 @@ from msgspec.structs import replace
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.plan import filtering, sets, traffic, tunnels
+from swarmlet.net.plan.balancing import WeightedBackend
 from swarmlet.net.plan.constants import TABLE
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.links import LinkState
 from swarmlet.net.plan.routing import plan_links
 from swarmlet.net.plan.ruleset import NftTable
-from swarmlet.net.plan.services import ServicePlans, WeightedBackend, plan_services
+from swarmlet.net.plan.services import ServicePlans, plan_services
 from swarmlet.net.plan.topology import Bridge, Topology, bridge_of, checked
 
 

@@ -15,8 +15,8 @@ from swarmlet.net.plan.constants import (
 )
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.filtering import FROM_PEER, FROM_PLAIN, FROM_TASK, FROM_TUNNEL
+from swarmlet.net.plan.frontends import Frontends
 from swarmlet.net.plan.ruleset import NftSet
-from swarmlet.net.plan.services import Frontends
 from swarmlet.net.plan.topology import Bridge, Topology
 
 #: Addresses of this node's tasks, by task and network.

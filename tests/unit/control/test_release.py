@@ -21,7 +21,7 @@ from swarmlet.model.specs import (
     UpdateConfig,
 )
 from swarmlet.model.traffic import TaskTraffic
-from swarmlet.net.plan.services import WeightedBackend, split_traffic, sticky_slots
+from swarmlet.net.plan.balancing import WeightedBackend, split_traffic, sticky_slots
 from swarmlet.node.node import cluster_metrics
 from swarmlet.state.commands import DeleteSecret, PutService
 from swarmlet.state.store import ChangeSet

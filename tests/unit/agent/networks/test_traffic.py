@@ -6,7 +6,8 @@ from swarmlet.agent.networks.traffic import TrafficMonitor
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.net.kernel.conntrack import ConnectionCounts
-from swarmlet.net.plan.services import Frontends, ServicePlan
+from swarmlet.net.plan.frontends import Frontends
+from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.traffic import MeteredService, PacketCounts
 from swarmlet.rpc.core.messages import TrafficReport
 

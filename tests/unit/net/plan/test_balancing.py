@@ -7,7 +7,7 @@ from fractions import Fraction
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.net.plan.services import (
+from swarmlet.net.plan.balancing import (
     SLOTS,
     WeightedBackend,
     dnat_statement,
