@@ -10,7 +10,7 @@ import functools
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar, TypeVarTuple
 
 import msgspec
 import structlog
@@ -40,7 +40,7 @@ from swarmlet.net.kernel.port_owners import PortOwners, Sandbox, unowned_ports
 from swarmlet.net.plan.constants import ENGINE_CHAIN, bridge_name
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel
 from swarmlet.net.plan.links import LinkChanges, LinkState, diff_links
-from swarmlet.net.plan.planner import ForwardingPlan, build_plan, empty_plan
+from swarmlet.net.plan.planner import MANY_TASKS, ForwardingPlan, build_plan, empty_plan, is_large
 from swarmlet.net.plan.report import ObservedHost, find_drift, without_pending
 from swarmlet.net.plan.routing import bridge_sysctls
 from swarmlet.net.plan.ruleset import (
@@ -54,9 +54,13 @@ from swarmlet.net.plan.ruleset import (
 from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
 from swarmlet.net.plan.traffic import LOG_PROBE, PacketCounts
+from swarmlet.net.worker import compute
 from swarmlet.polling import poll_until
 
 log = structlog.get_logger()
+
+T = TypeVar("T")
+Args = TypeVarTuple("Args")
 
 #: Seconds between two looks at the settings: ten small files for each bridge.
 SYSCTL_INTERVAL: Final = 2.0
@@ -89,6 +93,8 @@ class Forwarder:
         self._nft = open_nft(self._commands)
         self._kernel = Kernel(self._commands, directory)
         self._tables = ForwardingTables()
+        #: Those of the current step: newer ones may be set while it runs.
+        self._target = self._tables
         self._generation = 0
         self._applied = 0
         self._wake = trio.Event()
@@ -311,14 +317,15 @@ class Forwarder:
         """The plan as the records are now, and what the host holds instead."""
         async with self._lock:
             observed = await self._kernel.read_state(self._tables)
-            desired = build_plan(self._tables, self._merge_facts(observed.facts), self._plan)
+            facts = self._merge_facts(observed.facts)
+            desired = await self._compute(build_plan, self._tables, facts, self._plan)
             sysctls = self._kernel.read_sysctls(desired.links.sysctls)
             links = replace(observed.links, sysctls=sysctls)
             return desired, ObservedHost(links, await self._listings(desired), observed.bridges)
 
     async def find_drift(self) -> list[str]:
         """Each thing in which the host is not as the records want it; it is only looked at."""
-        return find_drift(*await self.observe())
+        return await self._compute(find_drift, *await self.observe())
 
     async def firewall_blocks(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
         """Chains of other programs that refuse what this node needs, and who may do so."""
@@ -380,7 +387,7 @@ class Forwarder:
         """
         async with self._lock:
             subnets = [network.subnet for network in self._tables.networks.values()]
-            self._tables = ForwardingTables()
+            self._tables = self._target = ForwardingTables()
             self._plan, self._in_sync = ForwardingPlan(), False
             self._indexes = InterfaceIndexes()
             failures: list[str] = []
@@ -405,7 +412,11 @@ class Forwarder:
     async def _unlink(self) -> None:
         """Remove all that is ours beside the tables."""
         observed = await self._kernel.read_state(ForwardingTables())
-        await self._kernel.finish(diff_links(observed.links, LinkState()))
+        todo = await compute(
+            lambda: diff_links(observed.links, LinkState()),
+            is_long=len(observed.links.routes) > MANY_TASKS,
+        )
+        await self._kernel.finish(todo)
 
     async def _run_watch(self, watch: Callable[[], Awaitable[None]]) -> None:
         """Listen for ever; without it, foreign changes wait for the next minute's look."""
@@ -467,6 +478,7 @@ class Forwarder:
 
     async def _step(self, tables: ForwardingTables) -> None:
         """Make the kernel what these records want."""
+        self._target = tables
         was_in_sync, self._in_sync = self._in_sync, False
         now = trio.current_time()
         to_check = self._resync.due(now, full=not was_in_sync or now >= self._encryption.retry_at)
@@ -479,8 +491,13 @@ class Forwarder:
         if tables is self._plan.tables and facts is self._planned_by:
             self._in_sync = was_in_sync
             return
-        await self._advance(build_plan(tables, facts, self._plan))
+        await self._advance(await self._compute(build_plan, tables, facts, self._plan), facts)
         self._planned_by = facts
+
+    async def _compute(self, function: Callable[[*Args], T], *args: *Args) -> T:
+        """Call a pure function whose time grows with the number of tasks."""
+        is_long = is_large(self._tables, self._target, self._plan.tables)
+        return await compute(lambda: function(*args), is_long=is_long)
 
     async def _update_ports(self) -> bool:
         """Take in ports that came or went. Returns False if more may have changed."""
@@ -495,21 +512,21 @@ class Forwarder:
         self._ports = frozenset(found.ports)
         return True
 
-    async def _advance(self, new: ForwardingPlan) -> None:
-        """From the plan that the kernel holds to a new one."""
-        todo = diff_links(self._plan.links, new.links)
-        script = update_script(self._plan.rules, new.rules)
-        await self._encryption.ensure_tunnels(self._kernel, todo, planned=self._facts)
+    async def _advance(self, new: ForwardingPlan, facts: HostNetworkFacts) -> None:
+        """From the plan that the kernel holds to a new one, which was made by these facts."""
+        todo = await self._compute(diff_links, self._plan.links, new.links)
+        script = await self._compute(update_script, self._plan.rules, new.rules)
+        await self._encryption.ensure_tunnels(self._kernel, todo, planned=facts)
         await self._kernel.apply(todo)
         full_reload = script is None
         if script != "":
             try:
-                await self._nft.run(replace_script(new.rules) if script is None else script)
+                await (self._replace_rules(new) if script is None else self._nft.run(script))
             except ForwardingFailed:
                 if full_reload:
                     raise
                 # Somebody changed what the script builds on, and what the tables noted is gone.
-                await self._nft.run(replace_script(new.rules))
+                await self._replace_rules(new)
                 self._repaired_ports, full_reload = frozenset(), True
         await self._end_flows(new, full_reload=full_reload)
         await self._repair_neighbours()
@@ -522,24 +539,26 @@ class Forwarder:
     ) -> None:
         """Look at the host, and make it as planned, whatever it is now."""
         old = self._plan
-        desired = build_plan(tables, self._facts, old)
+        desired = await self._compute(build_plan, tables, self._facts, old)
         observed = await self._kernel.read_state(tables, desired.links.sysctls)
         self._journal.log_engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
         self._owners.retain(observed.facts.ports)
         self._set_facts(facts := self._merge_facts(observed.facts))
         self._indexes = observed.indexes
-        new = build_plan(tables, facts, desired)
+        new = await self._compute(build_plan, tables, facts, desired)
         listings = await self._listings(new) if KernelChange.RULES in to_check else None
         if in_sync:
-            self._report(old, observed, listings)
-        todo = diff_links(observed.links, new.links)
-        await self._encryption.ensure_tunnels(self._kernel, todo, planned=self._facts)
+            await self._report(old, observed, listings)
+        todo = await self._compute(diff_links, observed.links, new.links)
+        await self._encryption.ensure_tunnels(self._kernel, todo, planned=facts)
         await self._kernel.apply(todo)
         full_reload = not in_sync or listings is not None
-        if listings is not None and listings == _expected_rules(new):
-            pass
-        elif listings is not None or (script := update_script(old.rules, new.rules)) is None:
-            await self._nft.run(replace_script(new.rules))
+        if listings is None:
+            script = await self._compute(update_script, old.rules, new.rules)
+        else:
+            script = "" if listings == await self._compute(_expected_rules, new) else None
+        if script is None:
+            await self._replace_rules(new)
             # While they were others, anybody may have spoken in anybody's name.
             self._repaired_ports, full_reload = frozenset(), True
         elif script:
@@ -550,6 +569,9 @@ class Forwarder:
         self._plan, self._planned_by, self._in_sync = new, facts, True
         self._bridges, self._ports = observed.bridges, frozenset(observed.facts.ports)
         self._journal.log_skipped(new.problems)
+
+    async def _replace_rules(self, new: ForwardingPlan) -> None:
+        await self._nft.run(await self._compute(replace_script, new.rules))
 
     async def _end_flows(self, new: ForwardingPlan, *, full_reload: bool) -> None:
         """End the flows to what left.
@@ -582,18 +604,17 @@ class Forwarder:
         for key, table in desired.rules.items():
             listing = await self._nft.list_json(f"table {table.ref}")
             if listing is not None:
-                listings[key] = parse_listing(listing, table)
+                listings[key] = await self._compute(parse_listing, listing, table)
         return listings
 
-    def _report(
+    async def _report(
         self, old: ForwardingPlan, observed: KernelState, listings: dict[str, ObservedTable] | None
     ) -> None:
         """Name what others changed; what is only newly wanted, or gone, is no difference."""
-        rules = _expected_rules(old) if listings is None else listings
+        rules = await self._compute(_expected_rules, old) if listings is None else listings
         baseline = without_pending(old, self._bridges, self._ports & observed.facts.ports.keys())
-        self._journal.log_repairs(
-            find_drift(baseline, ObservedHost(observed.links, rules, observed.bridges))
-        )
+        host = ObservedHost(observed.links, rules, observed.bridges)
+        self._journal.log_repairs(await self._compute(find_drift, baseline, host))
 
     def _mark_applied(self, number: int) -> None:
         self._applied = number

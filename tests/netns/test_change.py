@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment, PublishedPort, Reachability
 from swarmlet.net.kernel.host import REMEMBERED
+from swarmlet.net.plan.shards import SHARD_SIZE
 
 from tests.netns.rig import Lan, Namespace, connect, eventually, exchange, tcp, udp
 
@@ -54,6 +55,30 @@ def test_connections_to_what_died_are_reset(fresh, way):
     assert {tcp(fresh.client, "10.88.0.1", 8080) for _ in range(MANY)} == {f"web1 {CLIENT}"}
     with pytest.raises(ConnectionRefusedError):
         tcp(asker, "10.10.9.12", 80)
+
+
+def test_a_large_service_is_balanced_over_its_shards(fresh):
+    """Each node's task is in a shard of its own. The other tasks have no address yet."""
+    for n in range(SHARD_SIZE):
+        idle = replace(fresh.tables.tasks["web2"], id=f"idle{n}", serving=False)
+        fresh.tables.tasks[idle.id] = replace(idle, attachments=())
+    asker = fresh.containers["web1"].space
+
+    def answering() -> list[set[str]]:
+        for host in fresh.hosts.values():
+            host.give(fresh.tables)
+        ways = [
+            (tcp, asker, "10.10.9.200", 80),
+            (tcp, fresh.client, "10.88.0.1", 8080),
+            (udp, fresh.client, "10.88.0.2", 5353),
+        ]
+        return [{ask(*way).split()[0] for _ in range(MANY)} for ask, *way in ways]
+
+    assert answering() == [{"web1", "web2"}] * 3
+    assert "p_tcp_8080_s1" in fresh.hosts[1].space.run("nft", "list", "chains")
+    fresh.tables.tasks["web1"] = replace(fresh.tables.tasks["web1"], serving=False)
+    assert answering() == [{"web2"}] * 3
+    assert tcp(fresh.client, "10.88.0.1", 8080) == f"web2 {CLIENT}"
 
 
 def test_closed_connections_to_what_died_are_not_deleted(fresh):

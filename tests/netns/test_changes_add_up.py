@@ -12,11 +12,11 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.model.forwarding import ForwardingTables, Reachability
 
 from tests.netns.driven import Driven
 from tests.netns.rig import Namespace, require
-from tests.unit.net.clusters import clusters
+from tests.unit.net.clusters import clusters, large_service
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
@@ -123,4 +123,31 @@ def test_changes_add_up(hosts, states, same):
     assert bridges == []
     follower.order("repair")
     assert follower.holds() == fresh.holds()
+    assert follower.order("statistics")["failures"] == 0, follower.log()
+
+
+def test_changes_of_a_large_service_add_up(hosts):
+    """Its shards come, change, become empty and go."""
+    follower, fresh = hosts
+    full = large_service(1100, nodes=6)
+    tasks, service = full.tasks, full.services["s0"]
+    canary = replace(tasks["r7"], weight=0, canary_weight=1)
+    lost = replace(full.peers["p2"], reach=Reachability.LOST)
+    states = [
+        full,
+        replace(full, tasks=tasks | {"r3": replace(tasks["r3"], serving=False)}),
+        replace(full, peers=full.peers | {"p2": lost}),
+        replace(
+            full, tasks=tasks | {"r7": canary}, services={"s0": replace(service, canary_share=10)}
+        ),
+        large_service(600, nodes=6),
+        large_service(20, nodes=6),
+    ]
+    follower.give(states[-1])
+    for state in states:
+        follower.give(state)
+        fresh.order("clear")
+        fresh.give(state)
+        assert follower.holds() == fresh.holds()
+        assert [d for d in follower.order("differences") if "(network " not in d] == []
     assert follower.order("statistics")["failures"] == 0, follower.log()

@@ -6,6 +6,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import PROTOCOL
 
 # --- netlink ------------------------------------------------------------------------------------
@@ -130,7 +131,7 @@ def encode_routes(lines: Sequence[str], index: Callable[[str], int]) -> bytes | 
     """
     requests: list[bytes] = []
     nexthops: dict[str, bytes] = {}
-    for number, line in enumerate(lines):
+    for number, line in enumerate(paced(lines)):
         match = _LINE.fullmatch(line)
         if match is None:
             if (request := _port_request(line, number, index)) is None:

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from swarmlet.net.core.netlink import HEADER, encode_attribute
+from swarmlet.net.plan.checkpoints import checkpoint
 
 # linux/netlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h
 _REQUEST: Final = 1
@@ -40,6 +41,7 @@ _ANY_MAP: Final = b"__map%d\0"
 _INTEGER: Final = 4
 _ADDRESS: Final = 7
 _ADDRESS_AND_PORT: Final = _ADDRESS << 6 | 13
+_VERDICT: Final = 0xFFFF_FF00
 
 #: Characters of a script that libnftables reads about as fast as it looks at a host before that.
 LONG: Final = 16_384
@@ -54,10 +56,11 @@ _RULE: Final = re.compile(
     r"|(?:meta l4proto (?P<protocol>[a-z]+) )?dnat (?:ip )?to "
     r"(?:(?P<address>[0-9.]+)(?::(?P<port>[0-9]+))?"
     r"|(?:numgen random mod (?P<among>[0-9]+)"
-    r"|jhash ip saddr mod (?P<slots>[0-9]+) seed (?P<seed>0x[0-9a-f]+)) map { (?P<map>[^}]+) }))"
+    r"|jhash ip saddr mod (?P<slots>[0-9]+) seed (?P<seed>0x[0-9a-f]+)) map { (?P<map>[^}]+) })"
+    r"|numgen random mod (?P<pools>[0-9]+) vmap { (?P<vmap>[^}]+) })"
     r' comment "(?P<comment>[0-9a-f]+)"'
 )
-_RANGE: Final = re.compile(r"([0-9]+)(?:-([0-9]+))? : ([0-9.]+)(?: \. ([0-9]+))?(?:, |$)")
+_RANGE: Final = re.compile(r"([0-9]+)(?:-([0-9]+))? : ([0-9.]+(?: \. [0-9]+)?|goto \w+)(?:, |$)")
 
 
 class _UnsupportedStatement(ValueError):
@@ -81,14 +84,16 @@ class _Table(NamedTuple):
         rest = iter(encoded)
         while chunk := b"".join(islice(rest, _ELEMENTS_PER_MESSAGE)):
             yield self.message(kind, flags, set_attrs, encode_attribute(3, chunk, nested=True))
+            checkpoint()
 
 
 def encode_transaction(script: str) -> bytes | None:
     """Everything that a script says, to be done or refused as one.
 
-    None if some of it is not usual, or if it is so long that libnftables reads it faster.
+    None if some of it is not usual, or if it is so long that libnftables reads it faster. That is
+    not so with the pools of a large service: libnftables would list all their maps first.
     """
-    if len(script) > LONG:
+    if len(script) > LONG and " vmap { " not in script:
         return None
     try:
         payload = b"".join(
@@ -103,6 +108,7 @@ def encode_transaction(script: str) -> bytes | None:
 
 
 def _command(number: int, line: str) -> Iterator[bytes]:
+    checkpoint()
     verb, noun, family, table, name, *tail = line.split(" ", 5)
     target, rest = _Table(family, table), "".join(tail)
     match verb, noun:
@@ -136,14 +142,16 @@ def _element(key: str, target: str = "") -> bytes:
     value = _value(key)
     if not target:
         return _heads(len(value)) + value
+    payload = encode_attribute(1, encode_attribute(1, value), nested=True) + _verdict(target)
+    return encode_attribute(1, payload, nested=True)
+
+
+def _verdict(target: str) -> bytes:
     word, _, chain = target.partition(" ")
     if word != "goto":
         raise _UnsupportedStatement(target)
     verdict = encode_attribute(2, _GOTO + _text(2, chain), nested=True)
-    payload = encode_attribute(1, encode_attribute(1, value), nested=True) + encode_attribute(
-        2, verdict, nested=True
-    )
-    return encode_attribute(1, payload, nested=True)
+    return encode_attribute(2, verdict, nested=True)
 
 
 @lru_cache
@@ -190,18 +198,22 @@ def _rule(table: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
     steps: tuple[bytes, ...]
     if mark := match["mark"]:
         steps = _set_ct_mark(int(mark, 16))
+    elif modulus := match["pools"]:
+        yield from _ranges(table, number, _RANGE.findall(match["vmap"]), holds=(_VERDICT, 0))
+        steps = (*_choice(modulus, None, None), *_lookup(number, register=0))
     else:
         steps = _match_protocol(match["protocol"]) if match["protocol"] else ()
         if address := match["address"]:
             steps += _redirect(address, match["port"])
         else:
             ranges = _RANGE.findall(match["map"])
-            yield from _ranges(table, number, ranges)
+            has_ports = " . " in ranges[0][2]
+            holds = (_ADDRESS_AND_PORT, 8) if has_ports else (_ADDRESS, 4)
+            yield from _ranges(table, number, ranges, holds=holds)
             steps += _choice(match["among"], match["slots"], match["seed"])
             steps += (
-                _step("byteorder", (1, 1), (2, 1), (3, 1), (4, 4), (5, 4)),
-                _step("lookup", (2, 1), (3, 1), (1, _ANY_MAP), (4, number)),
-                _step("nat", (1, 1), (2, 2), (3, 1), *(((5, 9),) if ranges[0][3] else ())),
+                *_lookup(number, register=1),
+                _step("nat", (1, 1), (2, 2), (3, 1), *(((5, 9),) if has_ports else ())),
             )
     yield table.message(
         _NEW_RULE,
@@ -212,6 +224,14 @@ def _rule(table: _Table, chain: str, text: str, number: int) -> Iterator[bytes]:
         encode_attribute(
             7, bytes([0, len(match["comment"]) + 1]) + match["comment"].encode() + b"\0"
         ),
+    )
+
+
+def _lookup(number: int, *, register: int) -> tuple[bytes, ...]:
+    """Look the chosen number up in a rule's own map. Register 0 takes a verdict."""
+    return (
+        _step("byteorder", (1, 1), (2, 1), (3, 1), (4, 4), (5, 4)),
+        _step("lookup", (2, 1), (3, register), (1, _ANY_MAP), (4, number)),
     )
 
 
@@ -276,12 +296,12 @@ def _step(name: str, *attrs: tuple[int, int | bytes]) -> bytes:
     return encode_attribute(1, _text(1, name) + encode_attribute(2, body, nested=True), nested=True)
 
 
-def _ranges(table: _Table, number: int, ranges: list[tuple[str, str, str, str]]) -> Iterator[bytes]:
-    """The map of a rule: numbers from 0 on, without a gap, to addresses."""
-    has_ports = bool(ranges[0][3])
-    holds = (_ADDRESS_AND_PORT, 8) if has_ports else (_ADDRESS, 4)
+def _ranges(
+    table: _Table, number: int, ranges: list[tuple[str, str, str]], *, holds: tuple[int, int]
+) -> Iterator[bytes]:
+    """The map of a rule: numbers from 0 on, without a gap, to what it ``holds`` (type, length)."""
     # How libnftables shall list it: its own notes of byte orders.
-    notes = struct.pack("=BBIBBIBBI", 0, 4, 1, 1, 4, 0 if has_ports else 2, 6, 4, 0)
+    notes = struct.pack("=BBIBBIBBI", 0, 4, 1, 1, 4, 2 if holds[0] == _ADDRESS else 0, 6, 4, 0)
     ident = _number(4, number)
     yield table.message(
         _NEW_SET,
@@ -293,8 +313,8 @@ def _ranges(table: _Table, number: int, ranges: list[tuple[str, str, str, str]])
     )
     end = int(ranges[-1][1] or ranges[-1][0]) + 1
     elements = [
-        encode_attribute(1, _range_key(int(first)) + _range_target(*backend), nested=True)
-        for first, _, *backend in ranges
+        encode_attribute(1, _range_key(int(first)) + _range_target(target), nested=True)
+        for first, _, target in ranges
     ]
     elements.append(encode_attribute(1, _number(3, 1) + _range_key(end), nested=True))
     yield from table.elements(
@@ -308,9 +328,10 @@ def _range_key(first: int) -> bytes:
 
 
 @lru_cache(maxsize=4096)
-def _range_target(address: str, port: str) -> bytes:
-    value = _value(f"{address} . {port}" if port else address)
-    return encode_attribute(2, encode_attribute(1, value), nested=True)
+def _range_target(target: str) -> bytes:
+    if target.startswith("goto "):
+        return _verdict(target)
+    return encode_attribute(2, encode_attribute(1, _value(target)), nested=True)
 
 
 # --- netlink ------------------------------------------------------------------------------------

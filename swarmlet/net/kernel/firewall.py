@@ -14,6 +14,7 @@ from swarmlet.errors import ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.kernel.nft import Nft
+from swarmlet.net.plan.checkpoints import checkpoint
 from swarmlet.net.plan.constants import (
     ACCEPTED,
     BRIDGE_PREFIX,
@@ -22,6 +23,7 @@ from swarmlet.net.plan.constants import (
     LANE_DEVICES,
     TABLE,
 )
+from swarmlet.net.worker import compute
 
 Json = Any
 
@@ -40,6 +42,9 @@ _DEPTH: Final = 16
 _SILENT: Final = frozenset({"counter", "log", "limit", "mangle", "notrack", "comment", "meta"})
 
 _UFW: Final = "ufw-"
+
+#: Entries are decoded one by one: our own table may have megabytes.
+_LISTING: Final = msgspec.json.Decoder(dict[str, list[msgspec.Raw]])
 
 
 class Packet(msgspec.Struct, frozen=True):
@@ -113,13 +118,15 @@ class FirewallRuleset:
     def __init__(self, document: bytes) -> None:
         self._rules: dict[tuple[str, str, str], list[Sequence[Json]]] = {}
         self._bases: dict[tuple[str, str, str], tuple[str, str]] = {}
-        for entry in msgspec.json.decode(document)["nftables"]:
+        for text in _LISTING.decode(document)["nftables"]:
+            checkpoint()
+            entry = msgspec.json.decode(text)
             if chain := entry.get("chain"):
                 key = (chain["family"], chain["table"], chain["name"])
                 self._rules.setdefault(key, [])
                 if chain.get("type") == "filter":
                     self._bases[key] = (chain["hook"], chain.get("policy", _ACCEPT))
-            elif rule := entry.get("rule"):
+            elif (rule := entry.get("rule")) and rule["table"] != TABLE:
                 key = (rule["family"], rule["table"], rule["chain"])
                 self._rules.setdefault(key, []).append(rule["expr"])
 
@@ -268,9 +275,9 @@ async def find_firewall_blocks(
 
     Raises ForwardingFailed.
     """
-    listing = await nft.list_json("ruleset")
+    listing = await nft.list_json("ruleset") or b'{"nftables": []}'
     try:
-        ruleset = FirewallRuleset(listing or b'{"nftables": []}')
+        ruleset = await compute(lambda: FirewallRuleset(listing), is_long=True)
     except (ValueError, KeyError, TypeError) as exc:
         raise ForwardingFailed("nft", f"unexpected output: {exc!r}") from exc
     from_nodes = [p for p in samples if p.hook == "input" and p.traffic is not TrafficKind.NAMES]

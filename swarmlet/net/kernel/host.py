@@ -22,10 +22,12 @@ from swarmlet.net.kernel.iptables import IptablesChains
 from swarmlet.net.kernel.monitor import InterfaceIndexes
 from swarmlet.net.kernel.rtnetlink import UNKNOWN_NAMESPACE
 from swarmlet.net.kernel.wireguard import WireGuard
+from swarmlet.net.plan.checkpoints import checkpoint, paced
 from swarmlet.net.plan.constants import BRIDGE_PREFIX, LANE_DEVICES, OUR_DEVICES, PROTOCOL
 from swarmlet.net.plan.facts import DEFAULT_MTU, BridgePort, HostNetworkFacts
 from swarmlet.net.plan.links import LinkChanges, LinkState, Vxlan
 from swarmlet.net.plan.routing import host_sysctls
+from swarmlet.net.worker import compute
 
 _SYSCTLS: Final = Path("/proc/sys")
 _BRIDGE_NF: Final = "net/bridge/bridge-nf-call-iptables"
@@ -38,6 +40,9 @@ REMEMBERED: Final = "host-settings.json"
 _QUESTIONS: Final = (
     f"address show\nroute show table all proto {PROTOCOL}\nrule show\nneigh show nud permanent\n"
 )
+
+#: Bytes of answers that take some 5 ms to parse.
+_LONG_ANSWER: Final = 200_000
 
 
 class KernelState(msgspec.Struct, frozen=True):
@@ -86,16 +91,16 @@ class Kernel:
         )
         fdb = await self._commands.check_output("bridge", "-j", "fdb", "show")
         chains = await iptables.read_chains(self._commands)
+        is_long = len(answers) > _LONG_ANSWER
         try:
-            documents = _documents(answers + fdb)
+            documents = await compute(lambda: _documents(answers + fdb), is_long=is_long)
             devices = documents[0]
             tunnels = await self.wireguard.read_tunnels(
                 d for d in devices if d.get("ifname") in LANE_DEVICES
             )
-            # With a thousand nodes, each step here and the caller's next one take some 10 ms.
-            await trio.lowlevel.checkpoint()
-            observed = _parse_state(tables, documents, chains, sysctls or {})
-            await trio.lowlevel.checkpoint()
+            observed = await compute(
+                lambda: _parse_state(tables, documents, chains, sysctls or {}), is_long=is_long
+            )
             return replace(observed, links=replace(observed.links, tunnels=tunnels))
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
@@ -297,7 +302,7 @@ def _parse_state(
                 if entry.get("dev") in own_devices and ":" not in entry["dst"]
             },
             rules=dict(map(_rule, filter(_is_own_rule, rules))),
-            routes=dict(map(_route, routes)),
+            routes=dict(map(_route, paced(routes))),
             sysctls=_settings(sysctls),
             accept=chains.accept,
             hairpin=_hairpin(devices),
@@ -313,13 +318,19 @@ def _parse_state(
 
 def _documents(answers: bytes) -> list[list[dict[str, Any]]]:
     """The answers to our questions: several JSON texts, one after the other."""
-    text, decoder, documents, offset = answers.decode(errors="replace"), json.JSONDecoder(), [], 0
+    text, documents, offset = answers.decode(errors="replace"), [], 0
+    decoder = json.JSONDecoder(object_hook=_after_checkpoint)
     while offset < len(text):
         document, offset = decoder.raw_decode(text, offset)
         documents.append(document)
         while offset < len(text) and text[offset].isspace():
             offset += 1
     return documents
+
+
+def _after_checkpoint(entry: dict[str, Any]) -> dict[str, Any]:
+    checkpoint()
+    return entry
 
 
 def _facts(

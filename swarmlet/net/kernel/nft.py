@@ -18,8 +18,9 @@ import trio
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.net.core.netlink import parse_messages
-from swarmlet.net.core.nft_messages import encode_transaction
+from swarmlet.net.core.nft_messages import LONG, encode_transaction
 from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.worker import compute
 
 # linux/netlink.h, asm-generic/socket.h
 _NETFILTER: Final = 12
@@ -65,7 +66,7 @@ class NetlinkNft:
 
     async def run(self, script: str) -> None:
         """Do all of ``script``, or nothing of it."""
-        batch = encode_transaction(script)
+        batch = await compute(lambda: encode_transaction(script), is_long=len(script) > LONG)
         if batch is None:
             await self._other.run(script)
         else:

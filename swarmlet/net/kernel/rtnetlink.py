@@ -1,5 +1,6 @@
 """Requests by the routing socket: many routes at once, route lookups, numbers of namespaces."""
 
+import functools
 import os
 import socket
 import struct
@@ -21,6 +22,7 @@ from swarmlet.net.core.netlink import (
     parse_route_type,
 )
 from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.worker import run_paced
 
 # --- routes -------------------------------------------------------------------------------------
 
@@ -39,7 +41,8 @@ async def apply_routes(commands: CommandRunner, lines: Sequence[str]) -> list[st
 
     Returns those that failed, and why; None, and nothing is done, if some need the program.
     """
-    return await trio.to_thread.run_sync(_change, commands.port, lines, limiter=commands.limiter)
+    change = functools.partial(_change, commands.port, lines)
+    return await trio.to_thread.run_sync(run_paced, change, limiter=commands.limiter)
 
 
 def _change(port: int, lines: Sequence[str]) -> list[str] | None:

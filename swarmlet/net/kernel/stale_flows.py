@@ -34,14 +34,17 @@ from swarmlet.net.kernel.conntrack import (
 )
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.rtnetlink import lookup_route_type
+from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import FLOW_TARGETS, PROMPT, PUBLISHED, TABLE, UDP_TARGETS
 from swarmlet.net.plan.planner import (
     ForwardingPlan,
+    is_large,
     newly_dead_addresses,
     opens_udp_ports,
     removed_backends,
     udp_mappings,
 )
+from swarmlet.net.worker import compute
 
 # --- stale flows --------------------------------------------------------------------------------
 
@@ -53,7 +56,7 @@ async def flush_stale_flows(commands: CommandRunner, nft: Nft, new: ForwardingPl
 
     The targets of the other flows are recorded again: a new table has empty sets.
     """
-    paths, live = UdpRoutes(new, lookup_route_type), new.live
+    paths, live = await _udp_routes(new), new.live
     targets, udp_targets = set[str](), set[str]()
 
     def stale(flow: Flow) -> bool:
@@ -76,15 +79,19 @@ async def flush_changed_flows(
     commands: CommandRunner, nft: Nft, *, old: ForwardingPlan, new: ForwardingPlan, bridge_nf: bool
 ) -> None:
     """End the flows that a change gives another way, if there are any: to walk all is not cheap."""
-    active = await set_members(commands, UDP_TARGETS, removed_backends(old, new))
-    dead_targets = await set_members(commands, FLOW_TARGETS, newly_dead_addresses(old, new))
+    removed, died = await compute(
+        lambda: (removed_backends(old, new), newly_dead_addresses(old, new)),
+        is_long=is_large(old.tables, new.tables),
+    )
+    active = await set_members(commands, UDP_TARGETS, removed)
+    dead_targets = await set_members(commands, FLOW_TARGETS, died)
     await _change_set(nft, "delete", FLOW_TARGETS, dead_targets)
     # What was redirected inside a bridge cannot be refused in the name of the address that was
     # asked; by its next packet it is a new flow, which can. Elsewhere rules do without this.
     dead = dead_targets if bridge_nf else set[str]()
     if not active and not dead and not opens_udp_ports(old, new):
         return
-    paths, retained = UdpRoutes(new, lookup_route_type), set[str]()
+    paths, retained = await _udp_routes(new), set[str]()
 
     def stale(flow: Flow) -> bool:
         if flow.protocol != IPPROTO_UDP:
@@ -97,6 +104,10 @@ async def flush_changed_flows(
     await delete_flows(commands, stale)
     # An address that is still a backend of something may get its next flow at this moment.
     await _change_set(nft, "delete", UDP_TARGETS, active - retained - paths.backends)
+
+
+async def _udp_routes(plan: ForwardingPlan) -> "UdpRoutes":
+    return await compute(lambda: UdpRoutes(plan, lookup_route_type), is_long=is_large(plan.tables))
 
 
 async def _change_set(nft: Nft, verb: str, name: str, addresses: Collection[str]) -> None:
@@ -113,7 +124,7 @@ class UdpRoutes:
     def __init__(self, plan: ForwardingPlan, destination_of: Callable[[str], RouteType]) -> None:
         self._frontends = plan.parts.whole.frontends
         self._backends = {
-            frontend: {backend.address for backend in backends}
+            frontend: {backend.address for backend in paced(backends)}
             for frontend, backends in plan.balanced.items()
         }
         #: The addresses of all backends.
@@ -210,8 +221,12 @@ async def stalled_connections(
 
     As their clients know them. Tasks that end close their own. Raises ForwardingFailed.
     """
-    dead_addresses = newly_dead_addresses(old, new)
-    if not dead_addresses or _lost_nodes(new) <= _lost_nodes(old):
+    if old.live is new.live or _lost_nodes(new) <= _lost_nodes(old):
+        return []
+    dead_addresses = await compute(
+        lambda: newly_dead_addresses(old, new), is_long=is_large(old.tables, new.tables)
+    )
+    if not dead_addresses:
         return []
     return await trio.to_thread.run_sync(_clients, dead_addresses, limiter=commands.reading)
 

@@ -3,9 +3,13 @@
 import functools
 import hashlib
 import math
+import struct
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
+
+from swarmlet.net.plan.checkpoints import checkpoint, paced
 
 #: Slots of sticky balancing. A backend's share is exact to about half a slot. Another size moves
 #: most clients to another backend, so there are only two.
@@ -15,6 +19,9 @@ FEW_BACKENDS: Final = 50
 
 #: The same on all nodes: a client meets the same backend whichever node it comes in by.
 SEED: Final = 0x5A5A
+
+#: Addresses that differ only in their last byte.
+_BLOCK: Final = 256
 
 #: The most weight that stands for one percent: the kernel draws numbers of 32 bits.
 _PERCENT: Final = 10_000_000
@@ -59,11 +66,21 @@ def _dnat_statement(backends: tuple[WeightedBackend, ...], *, sticky: bool, port
         ranges = weight_ranges(backends)
     suffix = f" . {port}" if port else ""
     family = "ip " if port else ""
-    elements = ", ".join(
-        f"{first if first == last else f'{first}-{last}'} : {address}{suffix}"
-        for first, last, address in ranges
+    return f"dnat {family}to {choice} map {{ {_elements(ranges, suffix=suffix)} }}"
+
+
+def goto_statement(chains: Sequence[WeightedBackend]) -> str:
+    """The nft statement that goes to one of ``chains``, which have names in place of addresses."""
+    chains = reduce_weights(chains)
+    elements = _elements(weight_ranges(chains), prefix="goto ")
+    return f"numgen random mod {sum(chain.weight for chain in chains)} vmap {{ {elements} }}"
+
+
+def _elements(ranges: Iterable[tuple[int, int, str]], prefix: str = "", suffix: str = "") -> str:
+    return ", ".join(
+        f"{first if first == last else f'{first}-{last}'} : {prefix}{target}{suffix}"
+        for first, last, target in ranges
     )
-    return f"dnat {family}to {choice} map {{ {elements} }}"
 
 
 def reduce_weights(backends: Sequence[WeightedBackend]) -> tuple[WeightedBackend, ...]:
@@ -77,7 +94,7 @@ def reduce_weights(backends: Sequence[WeightedBackend]) -> tuple[WeightedBackend
 def weight_ranges(backends: Sequence[WeightedBackend]) -> Iterator[tuple[int, int, str]]:
     """Ranges of numbers, as long as each backend's weight: first, last, address."""
     start = 0
-    for backend in backends:
+    for backend in paced(backends):
         yield start, start + backend.weight - 1, backend.address
         start += backend.weight
 
@@ -96,8 +113,11 @@ def split_traffic(backends: tuple[WeightedBackend, ...], share: int) -> tuple[We
     old, new = sum(b.weight for b in stable), sum(b.weight for b in canaries)
     unit = min(math.lcm(old, new), _PERCENT)
     weighted = (
-        *(b._replace(weight=math.ceil(b.weight * (100 - share) * unit / old)) for b in stable),
-        *(b._replace(weight=b.weight * share * unit // new) for b in canaries),
+        *(
+            b._replace(weight=math.ceil(b.weight * (100 - share) * unit / old))
+            for b in paced(stable)
+        ),
+        *(b._replace(weight=b.weight * share * unit // new) for b in paced(canaries)),
     )
     return tuple(b for b in weighted if b.weight)
 
@@ -121,22 +141,44 @@ def rendezvous(backends: Sequence[WeightedBackend], count: int = 0) -> list[str]
     When one of ten leaves, only its slots move.
     """
     count = count or (SLOTS if len(backends) <= FEW_BACKENDS else MANY_SLOTS)
-    best = [math.inf] * count
-    slots = [""] * count
-    for backend in backends:
-        for slot, draw in enumerate(_slot_scores(backend.address, count)):
-            score = draw / backend.weight
+    if len(backends) <= _BLOCK:
+        return _winners(backends, count)[1]
+    # The best of all is the best of the winners of blocks, and a change concerns only one block.
+    blocks = defaultdict[str, list[WeightedBackend]](list)
+    for backend in paced(backends):
+        blocks[backend.address.rpartition(".")[0]].append(backend)
+    best, slots = [math.inf] * count, [""] * count
+    for block in blocks.values():
+        checkpoint()
+        scores, addresses = _cached_winners(tuple(block), count)
+        for slot, score in enumerate(scores):
             if score < best[slot]:
-                best[slot], slots[slot] = score, backend.address
+                best[slot], slots[slot] = score, addresses[slot]
     return slots
+
+
+def _winners(backends: Sequence[WeightedBackend], count: int) -> tuple[Sequence[float], list[str]]:
+    """The best score for each slot, and whose it is."""
+    best, slots = [math.inf] * count, [""] * count
+    for address, weight, _ in backends:
+        checkpoint()
+        for slot, draw in enumerate(_slot_scores(address, count)):
+            score = draw / weight
+            if score < best[slot]:
+                best[slot], slots[slot] = score, address
+    return array("d", best), slots
+
+
+#: For a network of 65,536 addresses, and as many blocks that changed; 50 kB each.
+_cached_winners: Final = functools.lru_cache(maxsize=512)(_winners)
 
 
 @functools.lru_cache(maxsize=4096)
 def _slot_scores(address: str, count: int) -> Sequence[float]:
     """An exponentially distributed number for each slot: the smallest, divided by weight, wins."""
     digest = hashlib.shake_128(f"{address}/{count}".encode()).digest(4 * count)
-    draws = (int.from_bytes(digest[start : start + 4], "big") for start in range(0, 4 * count, 4))
-    return array("d", (-math.log((draw + 0.5) / 2**32) for draw in draws))  # a quarter of a tuple
+    draws = struct.unpack(f"!{count}I", digest)
+    return array("d", [-math.log((draw + 0.5) / 2**32) for draw in draws])  # a quarter of a tuple
 
 
 def slot_ranges(slots: Sequence[str]) -> Iterator[tuple[int, int, str]]:

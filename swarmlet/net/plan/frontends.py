@@ -1,6 +1,6 @@
 """Virtual addresses and published ports of a service: the chains that they lead to."""
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Final
 
 import msgspec
@@ -8,6 +8,7 @@ import msgspec
 from swarmlet.model.forwarding import PublishedPort, ServiceRecord, TaskRecord
 from swarmlet.model.networks import is_address
 from swarmlet.net.plan.balancing import WeightedBackend, dnat_statement, split_traffic
+from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import EMPTY, PUBLISHED
 from swarmlet.net.plan.ruleset import NftChain
 from swarmlet.net.plan.topology import Topology
@@ -42,7 +43,7 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_frontends(
-    topology: Topology, service: ServiceRecord | None, tasks: Iterable[TaskAddresses]
+    topology: Topology, service: ServiceRecord | None, tasks: Collection[TaskAddresses]
 ) -> Frontends:
     """Those of a service, for which these of its tasks may answer."""
     service_frontends = Frontends()
@@ -50,7 +51,7 @@ def build_frontends(
         return service_frontends
     serving = [
         (task, addresses)
-        for task, addresses in tasks
+        for task, addresses in paced(tasks)
         if task.serving and (task.weight or task.canary_weight) > 0 and task.node in topology.ready
     ]
     for attachment in service.attachments:
@@ -102,16 +103,16 @@ def _hold(frontends: Frontends, service: ServiceRecord, chain: str, *, published
     frontends.held[service.id] = ""
 
 
-def _backends(topology: Topology, serving: Iterable[TaskAddresses], network: str) -> Backends:
+def _backends(topology: Topology, serving: Collection[TaskAddresses], network: str) -> Backends:
     return tuple(
         WeightedBackend(address, task.weight or task.canary_weight, not task.weight)
-        for task, addresses in serving
+        for task, addresses in paced(serving)
         if (address := addresses.get(network)) and topology.can_reach(task.node, network)
     )
 
 
 def _published_backends(
-    topology: Topology, service: ServiceRecord, serving: Iterable[TaskAddresses]
+    topology: Topology, service: ServiceRecord, serving: Collection[TaskAddresses]
 ) -> Backends:
     """Where published ports lead: to each task in the first of its networks that is not internal.
 
@@ -131,7 +132,7 @@ def _published_backends(
     preferred = min(order, key=rank, default="")
     return tuple(
         WeightedBackend(addresses[network], task.weight or task.canary_weight, not task.weight)
-        for task, addresses in serving
+        for task, addresses in paced(serving)
         for network in (preferred if preferred in addresses else min(addresses, key=rank),)
         if topology.can_reach(task.node, network)
     )

@@ -10,7 +10,9 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import PROTOCOL
+from swarmlet.net.plan.revisions import diff
 
 K = TypeVar("K")
 
@@ -116,10 +118,8 @@ def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
         for key, mac in _new(actual.neighbours, desired.neighbours)
         for address, device in (key.split(" dev "),)
     ]
-    ip += [
-        f"route replace {dst} {nexthop} proto {PROTOCOL}"
-        for dst, nexthop in _new(actual.routes, desired.routes)
-    ]
+    gone_routes, routes = diff(actual.routes, desired.routes)
+    ip += [f"route replace {dst} {routes[dst]} proto {PROTOCOL}" for dst in paced(routes)]
     # From the last: the first one's "goto" needs its target.
     for rule, action in sorted(_new(actual.rules, desired.rules), key=_preference, reverse=True):
         ip += [_delete_rule(rule, actual.rules[rule])] if rule in actual.rules else []
@@ -138,7 +138,7 @@ def diff_links(actual: LinkState, desired: LinkState) -> LinkChanges:
         + [f"fdb del {key} self" for key in retained if key not in desired.fdb],
         sysctls=dict(_new(actual.sysctls, desired.sysctls)),
         accept=sorted(desired.accept - actual.accept),
-        removals=_removals(actual, desired),
+        removals=_removals(actual, desired, gone_routes),
         gone_tunnels=[
             TunnelChange(name=name, wanted=None, exists=True)
             for name in actual.tunnels
@@ -157,10 +157,8 @@ def _delete_rule(rule: str, action: str) -> str:
     return f"rule del pref {rule} {action} protocol {PROTOCOL}"
 
 
-def _removals(actual: LinkState, desired: LinkState) -> list[str]:
-    lines = [
-        f"route del {dst} proto {PROTOCOL}" for dst in actual.routes if dst not in desired.routes
-    ]
+def _removals(actual: LinkState, desired: LinkState, routes: list[str]) -> list[str]:
+    lines = [f"route del {dst} proto {PROTOCOL}" for dst in paced(routes)]
     # From the first: once the skip is gone, nothing points at its target.
     lines += [
         _delete_rule(rule, action)
@@ -235,7 +233,7 @@ def without_device(links: LinkState, device: str) -> LinkState:
         addresses=frozenset(a for a in links.addresses if _device_of(a) != device),
         fdb={k: v for k, v in links.fdb.items() if _device_of(k) != device},
         neighbours={k: v for k, v in links.neighbours.items() if _device_of(k) != device},
-        routes={k: v for k, v in links.routes.items() if f"dev {device} " not in f"{v} "},
+        routes={k: v for k, v in paced(links.routes.items()) if f"dev {device} " not in f"{v} "},
         sysctls={k: v for k, v in links.sysctls.items() if f"/{device}/" not in k},
     )
 

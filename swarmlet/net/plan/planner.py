@@ -4,8 +4,10 @@ The same records and the same host give the same plan, so nothing is remembered:
 restarts, or whose state somebody destroyed, gets back to where it was.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from itertools import compress, count
+from operator import is_not
 from typing import Final, NamedTuple
 
 import msgspec
@@ -14,10 +16,12 @@ from msgspec.structs import replace
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.plan import filtering, sets, traffic, tunnels
-from swarmlet.net.plan.balancing import WeightedBackend
+from swarmlet.net.plan.balancing import FEW_BACKENDS, WeightedBackend
+from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import TABLE
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.links import LinkState
+from swarmlet.net.plan.revisions import Revision, diff
 from swarmlet.net.plan.routing import plan_links
 from swarmlet.net.plan.ruleset import NftTable
 from swarmlet.net.plan.services import ServicePlans, plan_services
@@ -72,6 +76,19 @@ class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
 _NO_PLAN: Final = ForwardingPlan()
 
 
+#: Tasks that take some 15 ms to plan from scratch.
+MANY_TASKS: Final = 1000
+
+
+def is_large(*versions: ForwardingTables) -> bool:
+    """Whether work on plans of these records may take too long for one step of an event loop."""
+    return any(
+        len(tables.tasks) > MANY_TASKS
+        or (len(tables.tasks) > FEW_BACKENDS and any(s.sticky for s in tables.services.values()))
+        for tables in versions
+    )
+
+
 def build_plan(
     tables: ForwardingTables, host: HostNetworkFacts, before: ForwardingPlan = _NO_PLAN
 ) -> ForwardingPlan:
@@ -89,17 +106,12 @@ def build_plan(
     basis = BasePlanInputs(topology, tables.control_port, host, tasks.local, bool(tasks.sealed))
     frame = before.frame if before.frame.basis == basis else _frame(basis)
     clients = tasks.frontends
-    same_routes = frame is before.frame and tasks.routes is before.parts.whole.routes
     ip = traffic.with_meters(frame.ip, tasks.metered.values())
     chains = clients.chains
     if clients.held and not host.can_log:
         chains = traffic.without_log(chains)
     return ForwardingPlan(
-        links=(
-            before.links
-            if same_routes
-            else replace(frame.links, routes=frame.links.routes | tasks.routes)
-        ),
+        links=_links(frame, tasks.routes, before),
         rules={
             "ip": replace(
                 ip,
@@ -120,6 +132,20 @@ def build_plan(
         frame=frame,
         parts=new_parts,
     )
+
+
+def _links(frame: BasePlan, routes: dict[str, str], before: ForwardingPlan) -> LinkState:
+    """The links of a frame, with the routes to tasks."""
+    fixed = frame.links.routes
+    if fixed != before.frame.links.routes:
+        return replace(frame.links, routes=Revision(fixed, (), routes))
+    gone, updated = diff(before.parts.whole.routes, routes)
+    if not gone and not updated:
+        same_frame = frame is before.frame
+        return before.links if same_frame else replace(frame.links, routes=before.links.routes)
+    # A task with the address of a node had taken the place of the node's route.
+    updated |= {key: fixed[key] for key in gone if key in fixed}
+    return replace(frame.links, routes=Revision(before.links.routes, gone, updated))
 
 
 def _frame(basis: BasePlanInputs) -> BasePlan:
@@ -173,7 +199,7 @@ def empty_plan() -> ForwardingPlan:
 
 def newly_dead_addresses(old: ForwardingPlan, new: ForwardingPlan) -> AbstractSet[str]:
     """Addresses of tasks that were not known to be dead before."""
-    return frozenset() if old.live is new.live else old.live.keys() - new.live.keys()
+    return frozenset(diff(old.live, new.live)[0])
 
 
 def removed_backends(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
@@ -184,9 +210,20 @@ def removed_backends(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
     removed = set(newly_dead_addresses(old, new))
     for frontend, backends in old.balanced.items():
         current = new.balanced.get(frontend, ())
-        if current != backends:
-            removed |= {b.address for b in backends} - {b.address for b in current}
+        if current is not backends:
+            removed |= _missing(backends, current)
     return removed
+
+
+def _missing(old: Sequence[WeightedBackend], new: Sequence[WeightedBackend]) -> set[str]:
+    """The addresses that only ``old`` has. Backends of unchanged shards are the same objects."""
+
+    def shared(one: Iterable[object], other: Iterable[object]) -> int:
+        return next(compress(count(), map(is_not, one, other)), min(len(old), len(new)))
+
+    head, tail = shared(old, new), shared(reversed(old), reversed(new))
+    kept = {b.address for b in paced(new[head : len(new) - tail])}
+    return {b.address for b in paced(old[head : len(old) - tail]) if b.address not in kept}
 
 
 def udp_mappings(plan: ForwardingPlan) -> set[tuple[str, int]]:

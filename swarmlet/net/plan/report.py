@@ -9,9 +9,11 @@ from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import node_address
+from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import FIRST_TABLE, vtep_mac
 from swarmlet.net.plan.links import LinkState, Tunnel
 from swarmlet.net.plan.planner import BasePlan, ForwardingPlan
+from swarmlet.net.plan.revisions import diff
 from swarmlet.net.plan.routing import return_path_rule
 from swarmlet.net.plan.ruleset import ObservedTable, expected_listing
 from swarmlet.net.plan.services import ServicePlans
@@ -43,12 +45,14 @@ def plan_to_json(plan: ForwardingPlan) -> Json:
 
 def find_drift(plan: ForwardingPlan, observed: ObservedHost) -> list[str]:
     """Each thing in which the host is not as planned, by name."""
-    names = _names(plan.tables)
-    return [
-        *_missing_bridges(plan, observed),
-        *_link_differences(plan.links, observed, names),
-        *_rule_differences(plan, observed.rules, names),
-    ]
+
+    def differences(names: Mapping[str, str]) -> Iterator[str]:
+        yield from _missing_bridges(plan, observed)
+        yield from _link_differences(plan.links, observed, names)
+        yield from _rule_differences(plan, observed.rules, names)
+
+    # To collect the names takes longer than to find that nothing differs.
+    return list(differences(_names(plan.tables))) if any(differences({})) else []
 
 
 def without_pending(
@@ -226,12 +230,15 @@ def _map_differences(
     *,
     extra: bool = True,
 ) -> Iterator[str]:
-    for key in sorted(desired.keys() - actual.keys()):
-        yield f"{kind} {key}{_name_suffix(names, key)} is missing"
-    for key in sorted(actual.keys() - desired.keys()) if extra else ():
+    unwanted, wanted = diff(actual, desired)
+    keys = sorted(wanted)
+    for key in paced(keys):
+        if key not in actual:
+            yield f"{kind} {key}{_name_suffix(names, key)} is missing"
+    for key in paced(sorted(unwanted)) if extra else ():
         yield f"{kind} {key}{_name_suffix(names, key)} should not be there"
-    for key in sorted(desired.keys() & actual.keys()):
-        if desired[key] != actual[key]:
+    for key in paced(keys):
+        if key in actual:
             yield (
                 f"{kind} {key}{_name_suffix(names, key)} is {actual[key] or 'empty'}, not "
                 f"{desired[key]}"
@@ -254,7 +261,7 @@ def _names(tables: ForwardingTables) -> dict[str, str]:
             return_path_rule(peer.number): reply_label,
             f"default table {FIRST_TABLE + peer.number}": reply_label,
         }
-    for task in tables.tasks.values():
+    for task in paced(tables.tasks.values()):
         kind = "container" if task.is_plain else "task"
         names |= {attachment.address: f"{kind} {task.name}" for attachment in task.attachments}
     for service in tables.services.values():

@@ -6,8 +6,12 @@ with what was asked for, although nft prints rules in other words than it was gi
 
 import hashlib
 from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
 
 import msgspec
+
+from swarmlet.net.plan.checkpoints import checkpoint, paced
+from swarmlet.net.plan.revisions import diff
 
 # --- ruleset ------------------------------------------------------------------------------------
 
@@ -135,10 +139,12 @@ def _chains(old: NftTable, new: NftTable) -> tuple[list[str], list[str]]:
 def _elements(old: NftTable, new: NftTable) -> Iterator[str]:
     for name, elements in new.sets.items():
         previous, current = old.sets[name].items, elements.items
-        if previous is current or previous == current:
+        if previous is current:
             continue
-        removed = [_element(k, v) for k, v in previous.items() if current.get(k) != v]
-        added = [_element(k, v) for k, v in current.items() if previous.get(k) != v]
+        gone, updated = diff(previous, current)
+        gone += (key for key in paced(updated) if key in previous)
+        removed = [_element(key, previous[key]) for key in paced(gone)]
+        added = [_element(key, value) for key, value in paced(updated.items())]
         if removed:
             yield f"delete element {new.ref} {name} {{ {', '.join(removed)} }}"
         if added:
@@ -151,7 +157,7 @@ def _element(key: str, value: str) -> str:
 
 def _declaration(name: str, elements: NftSet) -> str:
     word = "map" if elements.is_map else "set"
-    items = ", ".join(_element(k, v) for k, v in elements.items.items())
+    items = ", ".join(_element(k, v) for k, v in paced(elements.items.items()))
     return f"{word} {name} {{ {elements.kind}; {f'elements = {{ {items} }}; ' if items else ''}}}"
 
 
@@ -162,6 +168,7 @@ def _body(chain: NftChain) -> Iterator[str]:
 
 
 def _rules(chain: NftChain) -> Iterator[str]:
+    checkpoint()
     for rule in chain.rules:
         yield f'{rule} comment "{rule_digest(rule)}"'
 
@@ -178,23 +185,37 @@ class ObservedTable(msgspec.Struct, frozen=True):
     hooks: frozenset[str] = frozenset()
 
 
+class _Listed(msgspec.Struct, gc=False):
+    """What is compared of a set, a chain or a rule. The maps of rules are long, and are skipped."""
+
+    name: str = ""
+    chain: str = ""
+    policy: str = ""
+    comment: str = ""
+    elem: tuple[object, ...] = ()
+
+
+_LISTING: Final = msgspec.json.Decoder(dict[str, list[dict[str, _Listed]]])
+
+
 def parse_listing(document: bytes, planned: NftTable) -> ObservedTable:
     """Read the listing of a table; what packets filled is none of the plan's business."""
     dynamic_sets = {name for name, elements in planned.sets.items() if elements.is_dynamic}
     sets: dict[str, dict[str, str]] = {}
     chains: dict[str, list[str]] = {}
     hooks: set[str] = set()
-    for entry in msgspec.json.decode(document)["nftables"]:
+    for entry in paced(_LISTING.decode(document)["nftables"]):
         ((kind, body),) = entry.items()
         if kind in {"set", "map"}:
-            name = body["name"]
-            sets[name] = {} if name in dynamic_sets else dict(map(_item, body.get("elem", ())))
+            sets[body.name] = (
+                {} if body.name in dynamic_sets else dict(map(_item, paced(body.elem)))
+            )
         elif kind == "chain":
-            chains.setdefault(body["name"], [])
-            if body.get("policy") == "accept":
-                hooks.add(body["name"])
+            chains.setdefault(body.name, [])
+            if body.policy == "accept":
+                hooks.add(body.name)
         elif kind == "rule":
-            chains.setdefault(body["chain"], []).append(body.get("comment", ""))
+            chains.setdefault(body.chain, []).append(body.comment)
     return ObservedTable(
         sets, {name: tuple(rules) for name, rules in chains.items()}, frozenset(hooks)
     )
@@ -204,13 +225,13 @@ def expected_listing(table: NftTable) -> ObservedTable:
     """What the listing of a planned table says once it is in the kernel."""
     return ObservedTable(
         {name: _planned_elements(elements) for name, elements in table.sets.items()},
-        {name: tuple(map(rule_digest, chain.rules)) for name, chain in table.chains.items()},
+        {name: tuple(map(rule_digest, chain.rules)) for name, chain in paced(table.chains.items())},
         frozenset(name for name, chain in table.chains.items() if chain.hook),
     )
 
 
 def _planned_elements(elements: NftSet) -> dict[str, str]:
-    return {_normalize(key): _normalize(value) for key, value in elements.items.items()}
+    return {_normalize(key): _normalize(value) for key, value in paced(elements.items.items())}
 
 
 def _normalize(text: str) -> str:

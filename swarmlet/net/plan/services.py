@@ -1,18 +1,24 @@
 """What each service adds to a node's plan: virtual addresses, published ports, load balancing.
 
-When one service changes, its part is exchanged in what all of them add up to.
+When one service changes, its part is exchanged in what all of them add up to. Of a large
+service, only the shard with the task that changed is exchanged.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar
+from itertools import compress, filterfalse
+from operator import attrgetter, is_not
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables, ServiceRecord, TaskRecord
+from swarmlet.net.plan.checkpoints import checkpoint, paced
 from swarmlet.net.plan.frontends import Frontends, TaskAddresses, build_frontends
+from swarmlet.net.plan.revisions import Revision
 from swarmlet.net.plan.routing import next_hops
+from swarmlet.net.plan.shards import Pool, build_pools, join_pools, shard_count
 from swarmlet.net.plan.topology import Topology
 from swarmlet.net.plan.traffic import MeteredService
 
@@ -27,6 +33,9 @@ class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
     and network. ``live`` are those that can be reached, as keys; ``routes`` lead to them.
     ``sealed`` are the nodes of tasks in encrypted networks; this one only if clients of others may
     ask it. ``claims`` is how often an address or a port is claimed.
+
+    A large service has its tasks in ``shards``, by their node's number. A shard has ``pools`` in
+    place of frontends.
     """
 
     tasks: tuple[str, ...] = ()
@@ -38,6 +47,8 @@ class ServicePlan(msgspec.Struct, frozen=True, kw_only=True):
     frontends: Frontends = Frontends()
     metered: dict[str, MeteredService] = msgspec.field(default_factory=dict[str, MeteredService])
     claims: int = 0
+    shards: tuple["ServicePlan", ...] = ()
+    pools: tuple[Pool, ...] = ()
 
     @property
     def is_conflict_free(self) -> bool:
@@ -57,6 +68,18 @@ class ServicePlans(msgspec.Struct, frozen=True, kw_only=True):
     each: dict[str, ServicePlan] = msgspec.field(default_factory=dict[str, ServicePlan])
     whole: ServicePlan = ServicePlan()
     disputes: tuple[str, ...] = ()
+
+
+_NO_PART: Final = ServicePlan()
+
+
+class _Change(NamedTuple):
+    """The old and the new records of a service's changed tasks. ``is_total``: it changed itself."""
+
+    key: str
+    gone: Sequence[TaskRecord]
+    come: Sequence[TaskRecord]
+    is_total: bool
 
 
 def plan_services(
@@ -88,24 +111,21 @@ def _build_parts(
 
     Of those that claim the same, the last one has it.
     """
-    by_service, touched = dict(cached.each), _affected_services(cached.tables, tables)
-    if cached.topology is not None and cached.topology is not topology:
-        touched = {
-            key: set[str]() for key in _dependants(cached.topology, topology, tables)
-        } | touched
+    tasks, services = _changed_records(topology, tables, cached)
+    gone, come = _by_service(cached.tables.tasks, tasks), _by_service(tables.tasks, tasks)
+    touched = services | gone.keys() | come.keys()
+    by_service = dict(cached.each)
     removed: list[ServicePlan] = []
     added: list[ServicePlan] = []
     # The first one by its identifier comes last.
     for key in sorted(touched, reverse=True):
-        changed, old = touched[key], by_service.pop(key, None)
-        if old is not None:
-            removed.append(old)
-            changed.update(old.tasks)
-        records = (tables.tasks.get(ident) for ident in sorted(changed))
-        tasks = [task for task in records if task is not None and _key(task) == key]
-        if tasks or key in tables.services:
-            by_service[key] = _part(topology, tables.services.get(key), tasks, tables.halted)
-            added.append(by_service[key])
+        old = by_service.pop(key, _NO_PART)
+        change = _Change(key, gone[key], come[key], is_total=key in services)
+        new = _update_part(topology, tables, old, change)
+        if new.tasks or new.shards or key in tables.services:
+            by_service[key] = new
+        removed += (old, *_other_shards(old, new))
+        added += (new, *_other_shards(new, old))
     merged = (
         _replace_parts(cached.whole, removed, added, by_service.values())
         if touched
@@ -114,39 +134,89 @@ def _build_parts(
     return ServicePlans(topology=topology, tables=tables, each=by_service, whole=merged)
 
 
-def _affected_services(old: ForwardingTables, new: ForwardingTables) -> dict[str, set[str]]:
-    """Whose part is another one than before, and those of its tasks whose records are."""
-    affected = {key: set[str]() for key in _changed_ids(old.services, new.services)}
-    for ident in _changed_ids(old.tasks, new.tasks) | (old.halted ^ new.halted):
-        for task in (old.tasks.get(ident), new.tasks.get(ident)):
-            if task is not None:
-                affected.setdefault(_key(task), set()).add(ident)
-    return affected
-
-
-def _dependants(old: Topology, new: Topology, tables: ForwardingTables) -> Iterator[str]:
-    """Whose part depends on a node or a network that has changed."""
-    nodes = {
+def _changed_records(
+    topology: Topology, tables: ForwardingTables, cached: ServicePlans
+) -> tuple[set[str], set[str]]:
+    """The tasks and the services that changed, or whose node or network did."""
+    before, old = cached.tables, cached.topology
+    tasks = _changed_ids(before.tasks, tables.tasks) | (before.halted ^ tables.halted)
+    services = _changed_ids(before.services, tables.services)
+    if old is None or old is topology:
+        return tasks, services
+    if nodes := {
         n
-        for n in old.peers.keys() | new.peers.keys()
-        if (old.reachability(n), n in old.keyed) != (new.reachability(n), n in new.keyed)
-    }
-    yield from (_key(task) for task in tables.tasks.values() if task.node in nodes)
-    if networks := _changed_ids(old.networks, new.networks):
-        for task in tables.tasks.values():
-            yield from (_key(task) for a in task.attachments if a.network_id in networks)
-        for key, service in tables.services.items():
-            yield from (key for a in service.attachments if a.network_id in networks)
+        for n in old.peers.keys() | topology.peers.keys()
+        if (old.reachability(n), n in old.keyed) != (topology.reachability(n), n in topology.keyed)
+    }:
+        tasks.update(task.id for task in paced(tables.tasks.values()) if task.node in nodes)
+    if networks := {ident for ident, _ in old.networks.items() ^ topology.networks.items()}:
+        tasks.update(_attached(tables.tasks.values(), networks))
+        services.update(_attached(tables.services.values(), networks))
+    return tasks, services
+
+
+def _attached(records: Collection[TaskRecord | ServiceRecord], networks: set[str]) -> Iterator[str]:
+    return (r.id for r in paced(records) for a in r.attachments if a.network_id in networks)
 
 
 def _changed_ids(old: Mapping[str, R], new: Mapping[str, R]) -> set[str]:
     """Identifiers of records that differ: a record that did not change is the same object."""
     if old is new:
         return set()
-    changed = {ident for ident, record in new.items() if old.get(ident) is not record}
-    if len(old) + sum(ident not in old for ident in changed) > len(new):
-        changed |= old.keys() - new.keys()
+    changed = set(compress(paced(new), map(is_not, new.values(), map(old.get, new))))
+    if len(old) + len(changed.difference(old)) > len(new):
+        changed.update(filterfalse(new.__contains__, paced(old)))
     return changed
+
+
+def _by_service(
+    tasks: Mapping[str, TaskRecord], idents: Collection[str]
+) -> defaultdict[str, list[TaskRecord]]:
+    found = defaultdict[str, list[TaskRecord]](list)
+    for task in filter(None, map(tasks.get, paced(idents))):
+        found[_key(task)].append(task)
+    return found
+
+
+def _update_part(
+    topology: Topology, tables: ForwardingTables, old: ServicePlan, change: _Change
+) -> ServicePlan:
+    """The part of a service after a change. It keeps the shards that are not concerned."""
+    service, pieces = tables.services.get(change.key), old.shards or (old,)
+    size = sum(len(piece.tasks) for piece in pieces) - len(change.gone) + len(change.come)
+    count = shard_count(service, size)
+    stale = set(range(count))
+    if count and count == len(old.shards) and not change.is_total:
+        stale = {task.node % count for task in (*change.gone, *change.come)}
+        pieces = tuple(old.shards[number] for number in stale)
+    idents = {ident for piece in pieces for ident in paced(piece.tasks)}
+    idents.difference_update(task.id for task in paced(change.gone))
+    tasks = [*map(tables.tasks.__getitem__, paced(idents)), *change.come]
+    if not count:
+        return _part(topology, service, tasks, tables.halted)
+    members: dict[int, list[TaskRecord]] = {number: [] for number in stale}
+    for task in paced(tasks):
+        members[task.node % count].append(task)
+    shards = tuple(
+        _part(topology, service, members[number], tables.halted, shard=(number, count))
+        if number in stale
+        else old.shards[number]
+        for number in range(count)
+    )
+    frontends = join_pools(topology, service, [pool for shard in shards for pool in shard.pools])
+    return ServicePlan(
+        sealed=frozenset[int]().union(*(shard.sealed for shard in shards)),
+        frontends=frontends,
+        claims=len(frontends.balanced),
+        shards=shards,
+    )
+
+
+def _other_shards(part: ServicePlan, other: ServicePlan) -> Iterable[ServicePlan]:
+    """The shards of a part that the other one does not share."""
+    if len(part.shards) != len(other.shards):
+        return part.shards
+    return compress(part.shards, map(is_not, part.shards, other.shards))
 
 
 def _key(task: TaskRecord) -> str:
@@ -166,11 +236,8 @@ def _replace_parts(
         previous, current = _merge(map(field_of, removed)), _merge(map(field_of, added))
         if previous == current:
             return field_of(merged)
-        entries = field_of(merged).copy()
-        for key in previous:
-            del entries[key]
-        entries.update(current)
-        return entries
+        gone = [key for key in paced(previous) if key not in current]
+        return Revision(field_of(merged), gone, current)
 
     return ServicePlan(
         addresses=maps(lambda part: part.addresses),
@@ -195,8 +262,9 @@ def _replace_parts(
 
 def _merge(maps: Iterable[Mapping[str, V]]) -> dict[str, V]:
     merged: dict[str, V] = {}
-    for mapping in maps:
+    for mapping in filter(None, maps):
         merged.update(mapping)
+        checkpoint()
     return merged
 
 
@@ -205,45 +273,56 @@ def _part(
     service: ServiceRecord | None,
     tasks: Sequence[TaskRecord],
     halted: frozenset[str],
+    shard: tuple[int, int] | None = None,
 ) -> ServicePlan:
+    """The part of a whole service, or of a ``shard``: its number, and how many there are."""
+    checkpoint()
     own_number, encrypted = topology.me, topology.encrypted
-    attached = [(task, addresses) for task in tasks if (addresses := topology.task_addresses(task))]
+    tasks = sorted(tasks, key=attrgetter("id"))
+    attached = [(task, found) for task in paced(tasks) if (found := topology.task_addresses(task))]
     running = [pair for pair in attached if pair[0].id not in halted] if halted else attached
     is_published = service is not None and bool(service.ports)
     nexthops = next_hops(topology)
-    answering = build_frontends(topology, service, running)
+    pools: tuple[Pool, ...]
+    if shard is None:
+        answering, pools, is_local = build_frontends(topology, service, running), (), True
+    else:
+        number, count = shard
+        answering, is_local = _NO_PART.frontends, own_number % count == number
+        pools = tuple(build_pools(topology, service, running, number))
     sealed = {
         task.node
-        for task, addresses in attached
+        for task, addresses in paced(attached)
         if encrypted and addresses.keys() & encrypted and (task.node != own_number or is_published)
     }
     if service and service.on_demand and encrypted & {a.network_id for a in service.attachments}:
         sealed.add(own_number)  # or each wake-up would build the tunnels of all nodes again
     return ServicePlan(
         tasks=tuple(task.id for task in tasks),
-        addresses={address: "" for _, addresses in attached for address in addresses.values()},
+        addresses={address: "" for _, found in paced(attached) for address in found.values()},
         local={task.id: addresses for task, addresses in attached if task.node == own_number},
         live={
             address: ""
-            for task, addresses in running
+            for task, addresses in paced(running)
             for network, address in addresses.items()
             if task.node in nexthops[network]
         },
         routes={
             f"{address}/32": nexthop
-            for task, addresses in attached
+            for task, addresses in paced(attached)
             for network, address in addresses.items()
             if (nexthop := nexthops[network].get(task.node))
         },
         sealed=frozenset(sealed),
         frontends=answering,
-        metered=_metered(service, running, own_number),
+        metered=_metered(service, running, own_number) if is_local else {},
         claims=sum(len(addresses) for _, addresses in attached) + len(answering.balanced),
+        pools=pools,
     )
 
 
 def _metered(
-    service: ServiceRecord | None, tasks: Iterable[TaskAddresses], node: int
+    service: ServiceRecord | None, tasks: Collection[TaskAddresses], node: int
 ) -> dict[str, MeteredService]:
     if service is None or not (service.metered or service.on_demand):
         return {}
@@ -260,7 +339,8 @@ def _resolve_address_conflicts(
     owners: dict[str, TaskRecord] = {}
     problems: list[str] = []
     resolved: dict[str, TaskRecord] = {}
-    for key, task in sorted(tasks.items()):
+    for key in paced(sorted(tasks)):
+        task = tasks[key]
         for address in topology.task_addresses(task).values():
             owner = owners.setdefault(address, task)
             if owner is not task:

@@ -1,6 +1,7 @@
 """Clusters for hypothesis: records that fit together, of every sort."""
 
 import base64
+from collections.abc import Sequence
 from functools import cache
 
 from hypothesis import strategies as st
@@ -113,6 +114,39 @@ def clusters(draw: st.DrawFn) -> ForwardingTables:
         networks=networks,
         services=services,
         tasks=tasks,
+    )
+
+
+def replicas(count: int, nodes: Sequence[int], service: str = "s0") -> dict[str, TaskRecord]:
+    """Serving tasks in network 1, at addresses that :func:`clusters` does not use."""
+    return {
+        f"r{t}": TaskRecord(
+            id=f"r{t}",
+            service_id=service,
+            name=f"replica.{t}",
+            node=nodes[t % len(nodes)],
+            attachments=(Attachment("net1", f"10.1.{100 + t // 250}.{1 + t % 250}"),),
+            serving=True,
+        )
+        for t in range(count)
+    }
+
+
+def large_service(count: int, nodes: int) -> ForwardingTables:
+    """One service with a virtual address and a published port."""
+    numbers = range(1, nodes + 1)
+    service = ServiceRecord(
+        id="s0",
+        name="large",
+        attachments=(Attachment("net1", "10.1.255.1"),),
+        ports=(PublishedPort("tcp", 8000, 80),),
+    )
+    return ForwardingTables(
+        me=1,
+        peers={f"p{n}": PeerRecord(id=f"p{n}", number=n, addr=f"192.0.2.{n}") for n in numbers},
+        networks={"net1": network(1)},
+        services={"s0": service},
+        tasks=replicas(count, numbers),
     )
 
 

@@ -25,8 +25,9 @@ from swarmlet.net.kernel.port_owners import Sandbox
 from swarmlet.net.plan.constants import bridge_name
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel, PortOwner
 from swarmlet.net.plan.links import LinkChanges, LinkState
+from swarmlet.net.plan.planner import MANY_TASKS
 
-from tests.unit.net.clusters import keys, network
+from tests.unit.net.clusters import keys, large_service, network
 from tests.unit.net.kernel_model import obey
 
 
@@ -547,3 +548,23 @@ async def test_tunnels_stay_for_a_sleeping_service_that_needs_them(rig, nursery,
     rig.forwarder.set_tables(replace(encrypted(), services={"e": service}, tasks={}))
     await rig.forwarder.wait_applied()
     assert bool(rig.kernel.links.tunnels) == stay
+
+
+async def test_the_loop_runs_while_a_large_service_is_planned(rig, monkeypatch):
+    """And records that come meanwhile are not lost."""
+    large, real = large_service(MANY_TASKS + 1, nodes=4), module.build_plan
+    smaller = large_service(MANY_TASKS // 2, nodes=4)
+
+    def plan_and_interrupt(records, *args):
+        if records is large:
+            trio.from_thread.run_sync(rig.forwarder.set_tables, smaller)
+        return real(records, *args)
+
+    monkeypatch.setattr(module, "build_plan", plan_and_interrupt)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(rig.forwarder.run)
+        rig.forwarder.set_tables(large)
+        await rig.forwarder.wait_applied()
+        await rig.forwarder.wait_applied()
+        nursery.cancel_scope.cancel()
+    assert rig.kernel.links.routes == real(smaller, HostNetworkFacts()).links.routes

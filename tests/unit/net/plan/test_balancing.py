@@ -1,6 +1,8 @@
 """Shares of new connections."""
 
+import hashlib
 import itertools
+import math
 from collections import Counter
 from fractions import Fraction
 
@@ -85,3 +87,16 @@ def test_sticky_clients_are_hashed():
     """By their address, into a fixed number of slots."""
     several = (WeightedBackend("10.0.0.1", 1), WeightedBackend("10.0.0.2", 1))
     assert f"jhash ip saddr mod {SLOTS} seed" in dnat_statement(several, sticky=True)
+
+
+def test_sticky_slots_of_many_backends_are_those_of_one_contest():
+    """They are found block by block, and must be the same as on nodes that do not do so."""
+    several = [WeightedBackend(f"10.0.{n % 3}.{n // 3}", n % 4 + 1) for n in range(300)]
+
+    def score(backend, slot):
+        digest = hashlib.shake_128(f"{backend.address}/16".encode()).digest(64)
+        draw = int.from_bytes(digest[4 * slot : 4 * slot + 4], "big")
+        return -math.log((draw + 0.5) / 2**32) / backend.weight
+
+    winners = [min(several, key=lambda b, slot=slot: score(b, slot)) for slot in range(16)]
+    assert rendezvous(several, 16) == [backend.address for backend in winners]

@@ -1,0 +1,40 @@
+"""Copies of a dictionary that know in which keys they differ from it, so that a diff is cheap."""
+
+from collections.abc import Collection, Mapping
+from typing import TypeVar
+
+from swarmlet.net.plan.checkpoints import paced
+
+V = TypeVar("V")
+
+
+class Revision(dict[str, V]):
+    """``base`` without ``removed`` and with ``updated``. Neither may change afterwards."""
+
+    def __init__(
+        self, base: Mapping[str, V], removed: Collection[str], updated: Mapping[str, V]
+    ) -> None:
+        super().__init__(base)
+        for key in paced(removed):
+            del self[key]
+        self.update(updated)
+        # A token stands for the base: a reference would keep all earlier revisions alive.
+        self.token = object()
+        self.base_token: object = base.token if isinstance(base, Revision) else None
+        self.touched = (*removed, *updated)
+
+
+def diff(old: Mapping[str, V], new: Mapping[str, V]) -> tuple[list[str], dict[str, V]]:
+    """The keys that are gone, and the items that are new or have another value."""
+    if old is new:
+        return [], {}
+    old_keys: Collection[str] = old
+    new_keys: Collection[str] = new
+    if isinstance(old, Revision) and isinstance(new, Revision) and new.base_token is old.token:
+        old_keys = new_keys = new.touched
+    elif old == new:
+        return [], {}
+    return (
+        [key for key in paced(old_keys) if key not in new],
+        {key: new[key] for key in paced(new_keys) if key in new and old.get(key) != new[key]},
+    )

@@ -1,0 +1,89 @@
+"""Balancing in two steps for large services: the kernel draws a pool, and then a backend in it.
+
+A rule can only be replaced whole. With one rule for all backends, a task that changes would cost as
+much as its whole service.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from itertools import chain
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.model.forwarding import ServiceRecord
+from swarmlet.net.plan.balancing import WeightedBackend, goto_statement, split_traffic
+from swarmlet.net.plan.frontends import Backends, Frontends, TaskAddresses, build_frontends
+from swarmlet.net.plan.ruleset import NftChain
+from swarmlet.net.plan.topology import Topology
+
+#: The most tasks of a service that has no shards, and of an average shard.
+SHARD_SIZE: Final = 256
+
+#: A change also replaces the rule that draws a pool, so beyond this number shards grow instead.
+MAX_SHARDS: Final = 256
+
+
+class Pool(NamedTuple):
+    """The canaries or the stable backends of one frontend in one shard, and their rules.
+
+    ``target`` has the name of their chain in place of an address, and the sum of their weights.
+    """
+
+    frontend: str
+    target: WeightedBackend
+    backends: Backends
+    rules: NftChain
+
+
+def shard_count(service: ServiceRecord | None, tasks: int) -> int:
+    """A power of two, so that it seldom changes; or 0 for a service that is planned whole.
+
+    A sticky service has no shards: its rule is short anyway, and each slot depends on all backends.
+    """
+    if tasks <= SHARD_SIZE or (service is not None and service.sticky):
+        return 0
+    return min(1 << ((tasks - 1) // SHARD_SIZE).bit_length(), MAX_SHARDS)
+
+
+def build_pools(
+    topology: Topology, service: ServiceRecord | None, tasks: Collection[TaskAddresses], shard: int
+) -> Iterator[Pool]:
+    """The pools of a shard with these tasks. None is empty."""
+    if service is None:
+        return
+    unsplit = replace(service, canary_share=100)
+    for canary, suffix in ((False, f"s{shard}"), (True, f"c{shard}")):
+        members = [pair for pair in tasks if (not pair[0].weight) == canary]
+        frontends = build_frontends(topology, unsplit, members)
+        for frontend, name in _chain_names(frontends).items():
+            if backends := frontends.balanced[frontend]:
+                weight = sum(backend.weight for backend in backends)
+                target = WeightedBackend(f"{name}_{suffix}", weight, canary)
+                yield Pool(frontend, target, backends, frontends.chains[name])
+
+
+def join_pools(
+    topology: Topology, service: ServiceRecord | None, pools: Sequence[Pool]
+) -> Frontends:
+    """The frontends of a service whose backends are in these pools."""
+    empty = build_frontends(topology, service, ())
+    if service is None:
+        return empty
+    by_frontend: dict[str, dict[str, Pool]] = {frontend: {} for frontend in empty.balanced}
+    for pool in pools:
+        by_frontend[pool.frontend][pool.target.address] = pool
+    balanced, chains = dict(empty.balanced), dict(empty.chains)
+    for frontend, name in _chain_names(empty).items():
+        own = by_frontend[frontend]
+        if targets := split_traffic(tuple(p.target for p in own.values()), service.canary_share):
+            used = [own[target.address] for target in targets]
+            balanced[frontend] = tuple(chain.from_iterable(pool.backends for pool in used))
+            chains[name] = NftChain((goto_statement(targets),))
+            chains |= {pool.target.address: pool.rules for pool in used}
+    held = {} if all(balanced.values()) else empty.held
+    return replace(empty, balanced=balanced, chains=chains, held=held)
+
+
+def _chain_names(frontends: Frontends) -> dict[str, str]:
+    verdicts = frontends.vips | frontends.ports | frontends.ports_at
+    return {frontend: verdict.removeprefix("goto ") for frontend, verdict in verdicts.items()}
