@@ -13,7 +13,8 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.model.forwarding import ForwardingTables, TaskRecord
+from swarmlet.net.plan.checkpoints import paced
 
 TABLE: Final = "names.table"
 RECORD: Final = "resolver.json"
@@ -25,6 +26,14 @@ FORMAT: Final = 1
 PORT: Final = 53
 
 _CHECKSUM: Final = 4
+
+#: Tasks, and bytes, from which on a table is encoded and decoded task by task: no other thread runs
+#: during a call of msgspec.
+MANY_TASKS: Final = 2000
+MANY_BYTES: Final = 300_000
+
+#: How msgpack begins a map whose length has four bytes.
+_MAP32: Final = b"\xdf"
 
 
 class NameTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -61,13 +70,25 @@ class BadNameTable(ValueError):
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _DECODER: Final = msgspec.msgpack.Decoder(NameTable)
+_FIELDS_DECODER: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
+_TASK_DECODER: Final = msgspec.msgpack.Decoder(TaskRecord)
 _RECORD_DECODER: Final = msgspec.json.Decoder(ProcessRecord)
 
 
 def encode_table(table: NameTable) -> bytes:
     """Format, checksum, msgpack."""
-    body = _ENCODER.encode(table)
+    is_long = len(table.tables.tasks) > MANY_TASKS
+    body = _encode_by_task(table) if is_long else _ENCODER.encode(table)
     return bytes([FORMAT]) + zlib.crc32(body).to_bytes(_CHECKSUM, "big") + body
+
+
+def _encode_by_task(table: NameTable) -> bytes:
+    tasks = bytearray(_MAP32 + len(table.tables.tasks).to_bytes(4, "big"))
+    for ident, task in paced(table.tables.tasks.items()):
+        tasks += _ENCODER.encode(ident)
+        tasks += _ENCODER.encode(task)
+    tables = msgspec.structs.replace(table.tables, tasks=msgspec.Raw(tasks))
+    return _ENCODER.encode(msgspec.structs.replace(table, tables=tables))
 
 
 def decode_table(raw: bytes) -> NameTable:
@@ -84,9 +105,18 @@ def decode_table(raw: bytes) -> NameTable:
         message = "its checksum is wrong"
         raise BadNameTable(message)
     try:
-        return _DECODER.decode(body)
-    except (msgspec.MsgspecError, ValueError) as exc:
+        return _decode_by_task(body) if len(body) > MANY_BYTES else _DECODER.decode(body)
+    except (msgspec.MsgspecError, ValueError, KeyError) as exc:
         raise BadNameTable(str(exc)) from exc
+
+
+def _decode_by_task(body: bytes) -> NameTable:
+    fields = _FIELDS_DECODER.decode(body)
+    tables = _FIELDS_DECODER.decode(fields["tables"])
+    tasks = _FIELDS_DECODER.decode(tables.pop("tasks"))
+    table = _DECODER.decode(_ENCODER.encode({**fields, "tables": tables}))
+    table.tables.tasks.update((key, _TASK_DECODER.decode(tasks[key])) for key in paced(tasks))
+    return table
 
 
 def replace(path: Path, data: bytes) -> None:

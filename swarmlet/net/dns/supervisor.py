@@ -25,6 +25,7 @@ from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.dns import files
 from swarmlet.net.dns.files import PORT, RECORD, TABLE, NameTable, ProcessRecord
+from swarmlet.net.worker import compute
 
 #: For a resolver to listen. It takes half a second; a busy machine is no reason to start another.
 READY_WITHIN: Final = 30.0
@@ -105,8 +106,9 @@ class ResolverSupervisor:
         table = NameTable(
             tables=tables, listen=tuple(listen), nameservers=servers_by_task, port=self._port
         )
-        data = files.encode_table(table)
         async with self._files:
+            is_long = len(tables.tasks) > files.MANY_TASKS
+            data = await compute(lambda: files.encode_table(table), is_long=is_long)
             if data != self._written or not self._requested.is_set():
                 try:
                     await trio.to_thread.run_sync(files.replace, self.table, data)

@@ -15,6 +15,7 @@ import trio
 import trio.testing
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net import resolver
@@ -23,6 +24,7 @@ from swarmlet.net.dns.files import RECORD, TABLE, BadNameTable, NameTable, Proce
 from swarmlet.net.dns.supervisor import ResolverSupervisor
 
 from tests.unit.net import dns_lab
+from tests.unit.net.clusters import large_service, replicas
 from tests.unit.net.dns_lab import addresses, ask_udp, query, records, table
 from tests.waiting import PATIENCE, eventually, eventually_async
 
@@ -132,6 +134,25 @@ async def process(directory: Path, *more: str) -> AsyncIterator[trio.Process]:
 def write(directory: Path, data: NameTable | bytes) -> None:
     raw = data if isinstance(data, bytes) else files.encode_table(data)
     files.replace(directory / TABLE, raw)
+
+
+def test_a_large_table_is_read_back_also_by_a_plain_decoder():
+    large = NameTable(tables=large_service(4000, nodes=3), listen=("10.1.0.1",))
+    raw = files.encode_table(large)
+    assert len(raw) > files.MANY_BYTES
+    assert files.decode_table(raw) == large
+    assert msgspec.msgpack.decode(raw[5:], type=NameTable) == large
+
+
+async def test_process_follows_a_large_table(tmp_path):
+    port = dns_lab.free_port()
+    write(tmp_path, with_backends(1, port))
+    async with process(tmp_path):
+        assert await backends(port) == 1
+        table = with_backends(2, port)
+        tables = replace(table.tables, tasks=table.tables.tasks | replicas(4000, [1], "other"))
+        write(tmp_path, replace(table, tables=tables))
+        await until_backends(2, port)
 
 
 async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path):
