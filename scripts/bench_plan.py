@@ -1,6 +1,7 @@
 #!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../.venv/bin/python" "$0" "$@"'
 """What a node's forwarding costs: 100 services of 10 tasks from scratch, and one task that changes.
 
+The last case is one task that changes in a service of 50,000 on 500 nodes.
 In a network namespace of its own: ``unshare --net python scripts/bench_plan.py`` (as root).
 Times are the processor's, of this process and of the programs that it runs, in milliseconds.
 """
@@ -11,6 +12,7 @@ import resource
 import statistics
 import subprocess
 import tempfile
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final
 
@@ -30,15 +32,17 @@ from swarmlet.net.forwarder import Forwarder
 SERVICES: Final = 100
 REPLICAS: Final = 10
 NODES: Final = 10
+LARGE_REPLICAS: Final = 50_000
+LARGE_NODES: Final = 500
 
 
-def cluster() -> ForwardingTables:
+def cluster(services: int, replicas: int, nodes: int) -> ForwardingTables:
     """One network, whose services each have a virtual address and a published port."""
     return ForwardingTables(
         me=1,
         peers={
-            f"n{n}": PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}")
-            for n in range(1, NODES + 1)
+            f"n{n}": PeerRecord(id=f"n{n}", number=n, addr=str(IPv4Address("192.0.2.0") + n))
+            for n in range(1, nodes + 1)
         },
         networks={
             "net": NetworkRecord(id="net", name="net", subnet="10.9.0.0/16", gateway="10.9.0.1")
@@ -50,26 +54,25 @@ def cluster() -> ForwardingTables:
                 attachments=(Attachment("net", f"10.9.200.{s + 1}"),),
                 ports=(PublishedPort("tcp", 20_000 + s, 80),),
             )
-            for s in range(SERVICES)
+            for s in range(services)
         },
         tasks={
             f"s{s}t{t}": TaskRecord(
                 id=f"s{s}t{t}",
                 service_id=f"s{s}",
                 name=f"service-{s}.{t}",
-                node=1 + (s + t) % NODES,
-                attachments=(Attachment("net", f"10.9.{s + 1}.{t + 1}"),),
+                node=1 + (s + t) % nodes,
+                attachments=(Attachment("net", str(IPv4Address(f"10.9.{s + 1}.1") + t)),),
                 serving=True,
             )
-            for s in range(SERVICES)
-            for t in range(REPLICAS)
+            for s in range(services)
+            for t in range(replicas)
         },
     )
 
 
-def without_one(tables: ForwardingTables, number: int) -> ForwardingTables:
+def without_one(tables: ForwardingTables, name: str) -> ForwardingTables:
     """One backend fewer than all."""
-    name = f"s{number % SERVICES}t0"
     gone = replace(tables.tasks[name], serving=False)
     return replace(tables, tasks=tables.tasks | {name: gone})
 
@@ -89,8 +92,8 @@ def _cpu() -> float:
 
 async def measure(trials: int) -> dict[str, list[float]]:
     """From scratch, and then one backend at a time."""
-    tables = cluster()
-    found: dict[str, list[float]] = {"whole": [], "one": []}
+    tables = cluster(SERVICES, REPLICAS, NODES)
+    found: dict[str, list[float]] = {"whole": [], "one": [], "large": []}
     with tempfile.TemporaryDirectory(prefix="swarmlet-bench-") as folder:
         forwarder = Forwarder(Path(folder))
         async with trio.open_nursery() as nursery:
@@ -99,8 +102,14 @@ async def measure(trials: int) -> dict[str, list[float]]:
                 await cost(forwarder, replace(tables, services={}, tasks={}))
                 found["whole"].append(await cost(forwarder, tables))
                 for number in range(10):
-                    for changed in (without_one(tables, number), tables):
+                    for changed in (without_one(tables, f"s{number}t0"), tables):
                         found["one"].append(await cost(forwarder, changed))
+            tables = cluster(1, LARGE_REPLICAS, LARGE_NODES)
+            await cost(forwarder, tables)
+            await forwarder.repair()  # or the comparison that follows a start would be counted
+            for number in range(2 * trials):
+                for changed in (without_one(tables, f"s0t{number}"), tables):
+                    found["large"].append(await cost(forwarder, changed))
             await forwarder.clear()
             nursery.cancel_scope.cancel()
     return found

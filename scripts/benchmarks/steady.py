@@ -134,6 +134,7 @@ def forwarding(trials: int) -> list[Figure]:
             "100 services x 10 backends from scratch", "ms", tuple(found["whole"]), at_most(100)
         ),
         Figure("one backend of 1000 changes", "ms", tuple(found["one"]), at_most(5)),
+        Figure("one backend of a service of 50,000 changes", "ms", tuple(found["large"])),
     ]
 
 
