@@ -6,7 +6,7 @@ By the programs ip, bridge and iptables (one ``-batch`` each), and by files belo
 import contextlib
 import json
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -302,7 +302,7 @@ def _parse_state(
                 if entry.get("dev") in own_devices and ":" not in entry["dst"]
             },
             rules=dict(map(_rule, filter(_is_own_rule, rules))),
-            routes=dict(map(_route, paced(routes))),
+            routes=dict(map(_route, _drain(routes))),
             sysctls=_settings(sysctls),
             accept=chains.accept,
             hairpin=_hairpin(devices),
@@ -326,6 +326,12 @@ def _documents(answers: bytes) -> list[list[dict[str, Any]]]:
         while offset < len(text) and text[offset].isspace():
             offset += 1
     return documents
+
+
+def _drain(entries: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Take the entries out in their order: to free 50,000 at once would be a long step."""
+    entries.reverse()
+    return (entries.pop() for _ in paced(range(len(entries))))
 
 
 def _after_checkpoint(entry: dict[str, Any]) -> dict[str, Any]:

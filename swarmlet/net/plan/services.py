@@ -6,7 +6,7 @@ service, only the shard with the task that changed is exchanged.
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import compress, filterfalse
+from itertools import compress
 from operator import attrgetter, is_not
 from typing import Final, NamedTuple, TypeVar
 
@@ -163,10 +163,19 @@ def _changed_ids(old: Mapping[str, R], new: Mapping[str, R]) -> set[str]:
     """Identifiers of records that differ: a record that did not change is the same object."""
     if old is new:
         return set()
-    changed = set(compress(paced(new), map(is_not, new.values(), map(old.get, new))))
-    if len(old) + len(changed.difference(old)) > len(new):
-        changed.update(filterfalse(new.__contains__, paced(old)))
-    return changed
+    # Tables keep their order and grow at the end. To walk both is faster than to look each one up.
+    unmatched: list[str] = []
+    rest = iter(new.values())
+    other = next(rest, None)
+    for record in paced(old.values()):
+        if record is not other:
+            unmatched.append(record.id)
+            if other is None or other.id != record.id:
+                continue
+        other = next(rest, None)
+    if other is not None:
+        unmatched += (record.id for record in (other, *rest))
+    return {ident for ident in paced(unmatched) if old.get(ident) is not new.get(ident)}
 
 
 def _by_service(
