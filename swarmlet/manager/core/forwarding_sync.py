@@ -42,6 +42,9 @@ MAX_HISTORY: Final = 1000
 #: Recent updates that are kept for other feeds at the same position.
 _SHARED_UPDATES: Final = 4
 
+#: A feed that is so many whole pages behind in a log gets these as they are, like all such feeds.
+_WHOLE_PAGES: Final = 3
+
 #: A page of so many rows is compressed once so many nodes have got it. That costs as much as ten
 #: messages do.
 COMPRESS_ROWS: Final = 50
@@ -133,6 +136,8 @@ class TopicSnapshot:
     def __init__(self, topic: str, records: list[EncodedRecord]) -> None:
         self.size = len(records)
         self.stale: set[str] = set()
+        #: Beyond this a new snapshot costs less than the changes for each subscriber.
+        self.max_stale = min(self.size // 2, max(MAX_RECORDS, self.size // 10))
         self._source = _pages(_rows(records, frozenset({topic})))
         self._pages: list[_Page] = []
 
@@ -150,10 +155,13 @@ class ChangeLog:
     It holds only the latest row of each record. So a feed takes a slice, whatever is in it.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, field: str) -> None:
         #: The feeds that are behind, each with the position of its next row; the lowest first.
         self.cursors: dict[ForwardingSync, int] = {}
+        self._field = field
         self._first = 0
+        #: Whole pages, by the position of their first row.
+        self._pages: dict[int, _Page | None] = {}
         self._rows: list[bytes | str | None] = []
         self._positions: dict[str, int] = {}
 
@@ -169,11 +177,31 @@ class ChangeLog:
         self._positions[ident] = self.end
         self._rows.append(row)
 
-    def take(self, feed: "ForwardingSync") -> list[Any]:
-        """The rows that a feed has yet to send."""
-        rows = list(filter(None, self._rows[self.cursors[feed] - self._first :]))
+    def take(self, feed: "ForwardingSync") -> tuple[list[_Page], list[Any]]:
+        """What a feed has yet to send: whole pages, and the other rows, which must follow them.
+
+        Feeds share a page wherever they stand, so it may hold rows that were replaced since it was
+        made. Their successors come later. Identifiers that are gone have no such pages: they may
+        be in another topic of the node.
+        """
+        cursor = self.cursors[feed]
+        starts = range(cursor + -cursor % MAX_RECORDS, self.end - MAX_RECORDS + 1, MAX_RECORDS)
+        if len(starts) < _WHOLE_PAGES or self._field == _GONE:
+            pages, rows = [], self._slice(cursor, self.end)
+        else:
+            pages = list(filter(None, map(self._page, starts)))
+            rows = self._slice(cursor, starts[0]) + self._slice(starts[-1] + MAX_RECORDS, self.end)
         self.skip(feed)
-        return rows
+        return pages, rows
+
+    def _slice(self, start: int, stop: int) -> list[Any]:
+        return list(filter(None, self._rows[start - self._first : stop - self._first]))
+
+    def _page(self, start: int) -> _Page | None:
+        if start not in self._pages:
+            rows = self._slice(start, start + MAX_RECORDS)
+            self._pages[start] = _Page({self._field: rows}) if rows else None
+        return self._pages[start]
 
     def skip(self, feed: "ForwardingSync") -> None:
         """Move a feed to the end. Rows that all feeds have passed are dropped."""
@@ -183,6 +211,7 @@ class ChangeLog:
             del self._rows[: oldest - self._first]
             self._first = oldest
             self._positions = {i: p for i, p in self._positions.items() if p >= oldest}
+            self._pages = {start: page for start, page in self._pages.items() if start >= oldest}
 
 
 class RecordTable:
@@ -234,7 +263,7 @@ class RecordTable:
                 del self.histories[topic]
             if snapshot := self._snapshots.get(topic):
                 snapshot.stale.add(ident)
-                if len(snapshot.stale) > min(snapshot.size // 2, MAX_RECORDS):
+                if len(snapshot.stale) > snapshot.max_stale:
                     del self._snapshots[topic]
         return True
 
@@ -266,7 +295,7 @@ class RecordTable:
             (topic, field), rows = self._changed.popitem()
             if topic not in self.subscribers:
                 continue
-            log = self.logs.setdefault((topic, field), ChangeLog())
+            log = self.logs.setdefault((topic, field), ChangeLog(field))
             for feed in self.subscribers[topic].difference(log.cursors):
                 log.cursors[feed] = log.end
                 feed.mark_behind(topic, field)
@@ -392,13 +421,13 @@ class ForwardingSync:
         return bool(missed)
 
     def _own_pages(self) -> Iterator[_Page]:
-        logged = self._read_logs()
+        whole_pages, logged = self._read_logs()
         # A record that left one topic may be in another one, or be back.
         idents = set[str]().union(*self._pending, logged.pop(_GONE, ()))
         records = self._table.records
         deleted = idents.difference(records)
         others = _rows([records[ident] for ident in idents - deleted], self._topics)
-        return _pages(chain(logged.items(), [(_GONE, list(deleted))], others))
+        return chain(whole_pages, _pages(chain(logged.items(), [(_GONE, list(deleted))], others)))
 
     def _shared_pages(self) -> list[_Page]:
         """The rest of the logs, read once for all feeds with these topics and cursors."""
@@ -417,20 +446,22 @@ class ForwardingSync:
             if not self._table.logs[key].cursors:
                 del self._table.logs[key]
 
-    def _read_logs(self) -> dict[str, list[Any]]:
-        """Catch up with all logs; return the rows that concern the node, by field."""
+    def _read_logs(self) -> tuple[list[_Page], dict[str, list[Any]]]:
+        """Catch up with all logs; return what concerns the node: whole pages, and rows by field."""
+        whole_pages: list[_Page] = []
         fields: dict[str, list[Any]] = {}
         merged: set[str] = set()
         while self._unread_logs:
             topic, field = key = self._unread_logs.pop()
-            rows = self._table.logs[key].take(self)
+            pages, rows = self._table.logs[key].take(self)
             if not self._table.logs[key].cursors:
                 del self._table.logs[key]
             if field == _GONE or topic in self._topics:
+                whole_pages += pages
                 if field in fields:
                     merged.add(field)
                 fields.setdefault(field, []).extend(rows)
-        return fields | {field: list(dict.fromkeys(fields[field])) for field in merged}
+        return whole_pages, fields | {name: list(dict.fromkeys(fields[name])) for name in merged}
 
     def _subscribe(self, topics: frozenset[str]) -> list[TopicSnapshot]:
         """Enter and leave topics; return the snapshots to send before the pending changes."""

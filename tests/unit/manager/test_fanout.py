@@ -204,6 +204,27 @@ async def test_nodes_converge_on_their_records(rig, large, seed, autojump_clock,
     assert sum(u.full for u in updates) < sum(u.seq == 1 and u.last for u in updates)
 
 
+@pytest.mark.parametrize("seed", range(8))
+async def test_nodes_that_read_at_different_times_converge_on_shared_pages(rig, seed, monkeypatch):
+    """A page that another node got first may hold records that are outdated or gone by now."""
+    monkeypatch.setattr(forwarding_sync, "MAX_RECORDS", 2)
+    monkeypatch.setattr(forwarding_sync, "_WHOLE_PAGES", 1)
+    rng, view, table = Random(seed), rig.replica.view, RecordTable()
+    nodes = {node_id: (ForwardingSync(node_id, table), ForwardingReceiver()) for node_id in NODES}
+    for number, network in enumerate(NETWORKS):
+        await deploy(rig, number, network)
+    for slot in range(1, 121):
+        await change_something(rig, rng, slot)
+        for item in (*view.services(), *view.tasks()):
+            table.refresh(view, item.id)
+        table.publish()
+        [node_id] = rng.choices(NODES, weights=(8, 4, 2, 1))
+        feed, records = nodes[node_id]
+        for update in feed.next_messages(view):
+            records.apply(msgspec.msgpack.decode(msgspec.msgpack.encode(update), type=type(update)))
+        assert records.tables.services | records.tables.tasks == expected(view, node_id)
+
+
 async def test_a_new_leader_sends_only_what_a_node_has_missed(rig):
     def first_update(table, digests=(), node_id="w1"):
         table.publish()

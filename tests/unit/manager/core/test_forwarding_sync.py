@@ -4,6 +4,7 @@ from random import Random
 
 import pytest
 import trio
+from swarmlet.manager.core import forwarding_sync
 from swarmlet.manager.core.forwarding_sync import ChangeLog, ForwardingSync, RecordTable
 from swarmlet.model.forwarding import TaskRecord
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
@@ -301,7 +302,7 @@ async def test_no_node_sends_clients_to_a_task_whose_engine_went_down(rig, autoj
 
 
 def test_a_log_gives_each_feed_the_latest_rows_since_its_last_read():
-    rng, log = Random(1), ChangeLog()
+    rng, log = Random(1), ChangeLog("tasks")
     unread = {ForwardingSync(f"w{n}", RecordTable()): dict[str, str | None]() for n in range(4)}
     for number in range(2000):
         ident, row = f"t{rng.randrange(12)}", rng.choice((None, f"row {number}"))
@@ -310,6 +311,20 @@ def test_a_log_gives_each_feed_the_latest_rows_since_its_last_read():
             rows[ident] = row
         log.put(ident, row)
         reader = rng.choice(list(unread))
-        assert sorted(log.take(reader)) == sorted(filter(None, unread[reader].values()))
+        pages, rows = log.take(reader)
+        assert (pages, sorted(rows)) == ([], sorted(filter(None, unread[reader].values())))
         unread[reader].clear()
     assert len(log._rows) < 50
+
+
+def test_feeds_that_are_far_behind_share_pages_wherever_they_stand(monkeypatch):
+    monkeypatch.setattr(forwarding_sync, "MAX_RECORDS", 2)
+    log, (early, late) = ChangeLog("tasks"), (ForwardingSync(n, RecordTable()) for n in "ab")
+    log.cursors = {early: 0, late: 1}
+    for number in range(8):
+        log.put(f"t{number}", f"first {number}")
+    pages, rows = log.take(early)
+    assert (len(pages), rows) == (4, [])
+    log.put("t3", "second 3")
+    assert log.take(late) == (pages[1:], ["first 1", "second 3"])
+    assert (log._rows, log._pages) == ([], {})
