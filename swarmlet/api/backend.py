@@ -322,7 +322,7 @@ class Backend(Protocol):
         """Note that a container of this node has left a network; one that was not in it is fine."""
         ...
 
-    def network_plan(self) -> NetworkPlan:
+    async def network_plan(self) -> NetworkPlan:
         """This node's forwarding plan; on every node, and without a leader."""
         ...
 

@@ -129,9 +129,9 @@ class Forwarder:
         """What was applied last."""
         return self._plan
 
-    def desired_plan(self) -> ForwardingPlan:
+    async def desired_plan(self) -> ForwardingPlan:
         """What the records of now want, by what the host was when it was last looked at."""
-        return build_plan(self._tables, self._facts, self._plan)
+        return await self._compute(build_plan, self._tables, self._facts, self._plan)
 
     @property
     def failure(self) -> str:
@@ -333,7 +333,7 @@ class Forwarder:
             data_port=self._tables.data_port,
             control_port=self._tables.control_port,
             underlay=self._facts.underlay,
-            encrypted=bool(self.desired_plan().links.tunnels),
+            encrypted=bool((await self.desired_plan()).links.tunnels),
         )
         return await firewall.find_firewall_blocks(self._nft, samples)
 

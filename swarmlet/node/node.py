@@ -52,6 +52,8 @@ from swarmlet.model.objects import AttachedContainer, TaskState
 from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import NodeSpec, Role, ServiceSpec
 from swarmlet.net.plan import report
+from swarmlet.net.plan.planner import is_large
+from swarmlet.net.worker import compute
 from swarmlet.node import addresses
 from swarmlet.node.agent import Agent
 from swarmlet.node.lifecycle import MembershipOperations
@@ -292,15 +294,16 @@ class LocalNode:
     def _agent(self) -> Agent:
         return self._membership_state.member().agent
 
-    def network_plan(self) -> NetworkPlan:
+    async def network_plan(self) -> NetworkPlan:
         """What this node's kernel shall forward by."""
         member = self._membership_state.member()
-        plan, failure = member.agent.networking.desired_plan()
+        plan, failure = await member.agent.networking.desired_plan()
+        text, document = await compute(
+            lambda: (report.format_plan(plan), report.plan_to_json(plan)),
+            is_long=is_large(plan.tables),
+        )
         return NetworkPlan(
-            node_id=member.identity.node_id,
-            text=report.format_plan(plan),
-            plan=report.plan_to_json(plan),
-            failure=failure,
+            node_id=member.identity.node_id, text=text, plan=document, failure=failure
         )
 
     async def check_network(self, node_id: str, *, fix: bool) -> NodeCheck:

@@ -450,7 +450,7 @@ class FakeBackend:
         node_id = self._local.node_id
         self.apply(DetachContainers(node_id=node_id, ids=(ident,), network_id=network_id))
 
-    def network_plan(self) -> NetworkPlan:
+    async def network_plan(self) -> NetworkPlan:
         if self._local.state == "inactive":
             raise Unavailable(messages.NOT_IN_SWARM)
         return NetworkPlan(node_id=self._local.node_id, text="node 1\n", plan={"links": {}})

@@ -40,7 +40,7 @@ MS_BIND, MS_REC, MS_PRIVATE = 0x1000, 0x4000, 0x40000
 async def answer_keys(forwarder: Forwarder, keys: TunnelKeyManager, order: dict[str, Any]) -> Any:
     match order:
         case {"problems": _}:
-            return forwarder.desired_plan().problems
+            return (await forwarder.desired_plan()).problems
         case {"keys": _}:
             return keys.public
         case {"step": _}:

@@ -297,9 +297,9 @@ class NetworkManager:
 
     # --- what operators ask ---------------------------------------------------------------------
 
-    def desired_plan(self) -> tuple[ForwardingPlan, str]:
+    async def desired_plan(self) -> tuple[ForwardingPlan, str]:
         """What the kernel shall hold, and why it does not (or nothing)."""
-        return self._forwarder.desired_plan(), self._forwarder.failure
+        return await self._forwarder.desired_plan(), self._forwarder.failure
 
     async def check(self, *, fix: bool = False) -> NodeCheck:
         """Compare kernel and names with what they should be; ``fix`` has it repaired first."""

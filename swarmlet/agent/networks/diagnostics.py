@@ -36,7 +36,7 @@ class ForwardingInspector(Protocol):
         """Why the kernel lags behind, or nothing."""
         ...
 
-    def desired_plan(self) -> ForwardingPlan:
+    async def desired_plan(self) -> ForwardingPlan:
         """What the records of now want."""
         ...
 
@@ -76,7 +76,7 @@ async def check_networking(
         refusals, suspects = await forwarder.firewall_blocks()
     except ForwardingFailed as exc:
         failure = exc.message
-    plan = forwarder.desired_plan()
+    plan = await forwarder.desired_plan()
     device, sealed = map(plan.links.devices.get, (DEVICE, ENCRYPTED_DEVICE))
     return NodeCheck(
         differences=tuple(remaining[:NAMED]),

@@ -1,8 +1,10 @@
 """The forwarding records of this node: updated by managers, and saved for a boot without them."""
 
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final, TypeVar
 
+import msgpack
 import msgspec
 import structlog
 import trio
@@ -10,6 +12,9 @@ from msgspec.structs import replace
 
 from swarmlet import durable
 from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables
+from swarmlet.net.plan.checkpoints import paced
+from swarmlet.net.plan.planner import is_large
+from swarmlet.net.worker import compute
 from swarmlet.rpc.core.messages import ForwardingUpdate
 
 log = structlog.get_logger(__name__)
@@ -25,39 +30,47 @@ class ForwardingReceiver:
 
     def __init__(self, tables: ForwardingTables | None = None) -> None:
         self.tables = tables or ForwardingTables()
-        self._next: ForwardingTables | None = None
+        self._pieces: list[ForwardingUpdate] = []
 
     def apply(self, message: ForwardingUpdate) -> bool:
         """Take in one message; returns whether :attr:`tables` changed."""
-        base = ForwardingTables() if message.full else self._next or self.tables
-        self._next = merge_tables(base, message)
+        if message.full:
+            self._pieces.clear()
+        self._pieces.append(message)
         if message.last:
-            self.tables, self._next = self._next, None
+            pieces, self._pieces = self._pieces, []
+            self.tables = merge_tables(
+                ForwardingTables() if pieces[0].full else self.tables, pieces
+            )
         return message.last
 
 
-def merge_tables(tables: ForwardingTables, message: ForwardingUpdate) -> ForwardingTables:
-    """The tables with a message's changes."""
-    removed = message.gone
+def merge_tables(tables: ForwardingTables, pieces: Sequence[ForwardingUpdate]) -> ForwardingTables:
+    """The tables with the changes of these messages."""
     return replace(
         tables,
-        me=message.me,
-        data_port=message.data_port,
-        peers=_merge_table(tables.peers, message.peers, removed),
-        networks=_merge_table(tables.networks, message.networks, removed),
-        services=_merge_table(tables.services, message.services, removed),
-        tasks=_merge_table(tables.tasks, message.tasks, removed),
+        me=pieces[-1].me,
+        data_port=pieces[-1].data_port,
+        peers=_merge_table(tables.peers, [(p.peers, p.gone) for p in pieces]),
+        networks=_merge_table(tables.networks, [(p.networks, p.gone) for p in pieces]),
+        services=_merge_table(tables.services, [(p.services, p.gone) for p in pieces]),
+        tasks=_merge_table(tables.tasks, [(p.tasks, p.gone) for p in pieces]),
     )
 
 
 def _merge_table(
-    table: dict[str, R], changed: tuple[R, ...], removed: tuple[str, ...]
+    table: dict[str, R], changes: Iterable[tuple[tuple[R, ...], tuple[str, ...]]]
 ) -> dict[str, R]:
-    if not changed and not any(ident in table for ident in removed):
-        return table
-    new = table | {record.id: record for record in changed}
-    for ident in removed:
-        new.pop(ident, None)
+    """One copy for all changes, and none if they do not concern the table."""
+    new = table
+    for changed, removed in changes:
+        if new is table:
+            if not changed and table.keys().isdisjoint(removed):
+                continue
+            new = table.copy()
+        new.update({record.id: record for record in changed})
+        for ident in removed:
+            new.pop(ident, None)
     return new
 
 
@@ -90,11 +103,21 @@ class ForwardingFile:
 
     async def save(self, tables: ForwardingTables) -> None:
         """Keep this. Raises DiskFailed."""
-        data = bytes([VERSION]) + msgspec.msgpack.encode(tables)
         async with self._write_lock:
+            data = await compute(lambda: _encode(tables), is_long=is_large(tables))
             await trio.to_thread.run_sync(durable.save_private_file, self._path, data)
 
     async def remove(self) -> None:
         """Keep nothing any more. A write that is under way would bring the file back."""
         async with self._write_lock:
             self._path.unlink(missing_ok=True)
+
+
+def _encode(tables: ForwardingTables) -> bytes:
+    """The file's content. Tasks are encoded one by one: no other thread runs during a call."""
+    encode = msgspec.msgpack.encode
+    tasks = bytearray(msgpack.Packer().pack_map_header(len(tables.tasks)))
+    for ident, task in paced(tables.tasks.items()):
+        tasks += encode(ident) + encode(task)
+    fields = msgspec.structs.asdict(tables) | {"tasks": msgspec.Raw(tasks)}
+    return bytes([VERSION]) + encode(fields)

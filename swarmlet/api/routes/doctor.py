@@ -18,7 +18,7 @@ Json = dict[str, Any]
 
 async def get_network_plan(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/network/plan``."""
-    network_plan = call.backend.network_plan()
+    network_plan = await call.backend.network_plan()
     return ApiResponse(
         {
             "NodeID": network_plan.node_id,

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import pytest
 import trio
 import trio.testing
@@ -15,7 +16,7 @@ from msgspec.structs import replace
 from structlog.testing import capture_logs
 from swarmlet.agent.networks import controller
 from swarmlet.agent.networks.controller import NetworkManager
-from swarmlet.agent.networks.records import ForwardingReceiver
+from swarmlet.agent.networks.records import ForwardingFile, ForwardingReceiver
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
@@ -41,6 +42,7 @@ from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
 from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.fakes.fake_podman import FakePodman
 from tests.rig import task
+from tests.unit.net.clusters import large_service
 from tests.waiting import eventually
 
 NO_CHAIN = "No chain/target/match by that name"
@@ -79,7 +81,7 @@ class FakeForwarder:
         #: What only one look each finds, beside it.
         self.passing: list[str] = []
 
-    def desired_plan(self) -> ForwardingPlan:
+    async def desired_plan(self) -> ForwardingPlan:
         return build_plan(self.tables, HostNetworkFacts())
 
     async def find_drift(self) -> list[str]:
@@ -593,6 +595,24 @@ def test_a_change_in_pieces_counts_when_it_is_whole():
     assert records.tables == ForwardingTables(me=1)
 
 
+def test_later_pieces_win_and_earlier_tables_stay_as_they_were():
+    records = ForwardingReceiver()
+    records.apply(ForwardingUpdate(seq=1, full=True, me=1, networks=(FRONT,)))
+    before = records.tables
+    records.apply(ForwardingUpdate(seq=2, last=False, networks=(BACK,), gone=("net1",)))
+    records.apply(ForwardingUpdate(seq=2, me=1, networks=(FRONT,), gone=("net2",)))
+    assert records.tables == before == ForwardingTables(me=1, networks={"net1": FRONT})
+    assert records.tables.tasks is before.tasks
+
+
+@pytest.mark.parametrize("tasks", [0, 3, 1500])
+async def test_the_file_has_the_same_bytes_however_many_tasks_it_holds(tasks, tmp_path):
+    tables, file = large_service(tasks, nodes=5), ForwardingFile(tmp_path)
+    await file.save(tables)
+    assert (tmp_path / "forwarding").read_bytes() == b"\x01" + msgspec.msgpack.encode(tables)
+    assert file.load() == tables
+
+
 async def test_a_check_that_repairs_renews_a_resolver_that_is_no_good(node):
     node.tell(FRONT)
     node.names.stopped = True
@@ -636,7 +656,7 @@ async def test_a_check_says_why_kernel_and_names_lag_behind(fake, directory):
         found = await node.networking.check()
         assert (found.failure, found.resolver) == ("nft: out of memory", "it does not run")
         assert (await node.networking.check(fix=True)).failure == "nft: out of memory"
-        assert node.networking.desired_plan()[1] == "nft: out of memory"
+        assert (await node.networking.desired_plan())[1] == "nft: out of memory"
 
 
 async def test_a_network_that_is_made_during_a_sweep_stays(node):
