@@ -33,6 +33,8 @@ class FilterReason(enum.IntEnum):
     ANTI_AFFINITY = 9
 
 
+_NO_NODE: Final = "no suitable node"
+
 #: Docker's words. Those with {} end in "1 node" or "N nodes".
 _WORDS: Final = {
     FilterReason.NOT_READY: "{} not available for new tasks",
@@ -127,15 +129,36 @@ class TaskRequirements(msgspec.Struct, frozen=True):
 def explain(reasons: Iterable[FilterReason], affinities: Affinities = NO_AFFINITIES) -> str:
     """Why no node was found, given why each one was refused; the commonest reason first."""
     counts = sorted(Counter(reasons).items(), key=lambda item: (-item[1], item[0]))
+    return _explanation(
+        [(reason, "1 node" if count == 1 else f"{count} nodes") for reason, count in counts],
+        affinities,
+    )
+
+
+def explain_briefly(reasons: Iterable[FilterReason], affinities: Affinities = NO_AFFINITIES) -> str:
+    """Like :func:`explain`, in words that stay the same while nodes come and go.
+
+    It has no counts, and names unavailable nodes only if there are no others.
+    """
+    kinds = set(reasons)
+    shown = sorted(kinds - {FilterReason.NOT_READY} or kinds)
+    return _explanation([(reason, "nodes") for reason in shown], affinities).replace(
+        " on nodes", ""
+    )
+
+
+def is_explanation(text: str) -> bool:
+    """Whether a task's error says that the filters refused it, and nothing else."""
+    return text == _NO_NODE or (text.startswith(_NO_NODE) and text.endswith(")"))
+
+
+def _explanation(reasons: list[tuple[FilterReason, str]], affinities: Affinities) -> str:
     names = {
         "required": " and ".join(sorted(affinities.required.values())),
         "forbidden": " and ".join(sorted(affinities.forbidden.values())),
     }
-    parts = [
-        _WORDS[reason].format("1 node" if count == 1 else f"{count} nodes", **names)
-        for reason, count in counts
-    ]
-    return f"no suitable node ({'; '.join(parts)})" if parts else "no suitable node"
+    parts = [_WORDS[reason].format(nodes, **names) for reason, nodes in reasons]
+    return f"{_NO_NODE} ({'; '.join(parts)})" if parts else _NO_NODE
 
 
 def matches_platform(platforms: tuple[Platform, ...], node: Node) -> bool:

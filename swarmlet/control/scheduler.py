@@ -10,6 +10,7 @@ A service with placement labels is ranked by :mod:`.ranking`, and may preempt (:
 import heapq
 import zlib
 from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import evictions
 from swarmlet.control.decision import Decision, change_commands, shut_down
-from swarmlet.control.filters import FilterReason, TaskRequirements, explain
+from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.measured_use import expected_usage
 from swarmlet.control.nodeset import NodeInfo, NodeSet
@@ -48,6 +49,10 @@ from swarmlet.state.store import StoreView
 #: (swarmkit's maxFailures and monitorFailures).
 MAX_FAILURES: Final = 5
 FAILURE_PERIOD: Final = 5 * 60 * SECOND
+
+#: So many waiting tasks of a group count the nodes that refuse them. The others give the reasons
+#: without counts, or each node that joins would have all of them written again.
+DETAILED_TASKS: Final = 50
 
 #: Knuth's multiplicative hash. A CRC alone is linear: the same few nodes would win most ties.
 _MIX: Final = 2_654_435_761
@@ -89,6 +94,23 @@ def requirements(view: StoreView, policies: PolicyIndex, task: Task) -> TaskRequ
         encrypted=any(network is not None and network.spec.encrypted for network in networks),
         affinities=policies.affinities(view, task.service_id),
     )
+
+
+def may_fit(view: StoreView, policies: PolicyIndex, task: Task, loads: Iterable[NodeInfo]) -> bool:
+    """False if it is certain that none of these nodes takes the task, even by preemption."""
+    needs = requirements(view, policies, task)
+    preempts = _may_preempt(view, policies, task.service_id)
+    return any(
+        load.node.schedulable
+        and (preempts or load.has_capacity(needs.reservations))
+        and needs.mismatch(load.node) is None
+        for load in loads
+    )
+
+
+def _may_preempt(view: StoreView, policies: PolicyIndex, service_id: str) -> bool:
+    is_higher = policies.policy(service_id).priority > policies.lowest_priority
+    return is_higher and view.format >= placement.FORMAT
 
 
 def assigned_status(now: Instant) -> TaskStatus:
@@ -157,6 +179,7 @@ class _SchedulingPass:
         self._reservations: list[tuple[NodeInfo, Task]] = []
         self._discounted: list[tuple[NodeInfo, Task]] = []
         self._assigned = assigned_status(now)
+        self._placed: set[str] = set()
         self._evicted: set[str] = set()
         self._preemptor: Preemptor | None = None  # of the present group
 
@@ -210,7 +233,7 @@ class _SchedulingPass:
             else:
                 unpinned.append(task)
         if unpinned:
-            self._schedule_group(unpinned, needs)
+            self._schedule_unpinned(unpinned, group, needs)
 
     def _has_addresses(self, task: Task) -> bool:
         """Whether each network of a task has an address left; else the task is told."""
@@ -248,7 +271,9 @@ class _SchedulingPass:
         load.add_task(task)
         self._assign(task, load)
 
-    def _schedule_group(self, tasks: list[Task], needs: TaskRequirements) -> None:
+    def _schedule_unpinned(
+        self, tasks: list[Task], group: list[Task], needs: TaskRequirements
+    ) -> None:
         reasons: list[FilterReason] = []
         tree = self._tree(tasks[0], needs, reasons)
         unplaced: list[Task] = []
@@ -262,13 +287,13 @@ class _SchedulingPass:
                 unplaced.append(task)
         if unplaced:
             text = explain(reasons, needs.affinities)
+            brief = explain_briefly(reasons, needs.affinities)
+            first = set(islice((t.id for t in group if t.id not in self._placed), DETAILED_TASKS))
             for task in unplaced[self._preempt(unplaced, needs, self._nodes.loads.values()) :]:
-                self._refuse(task, text)
+                self._refuse(task, text if task.id in first else brief)
 
     def _may_preempt(self, needs: TaskRequirements) -> bool:
-        policies = self._nodes.policies
-        is_higher = policies.policy(needs.service_id).priority > policies.lowest_priority
-        return is_higher and self._view.format >= placement.FORMAT
+        return _may_preempt(self._view, self._nodes.policies, needs.service_id)
 
     def _preempt(
         self, tasks: list[Task], needs: TaskRequirements, loads: Iterable[NodeInfo]
@@ -337,6 +362,7 @@ class _SchedulingPass:
 
     def _assign(self, task: Task, load: NodeInfo) -> None:
         self._reservations.append((load, task))
+        self._placed.add(task.id)
         for attachment in task.attachments:
             self._free_addresses[attachment.network_id] -= not attachment.address
         if task.usage is not None:

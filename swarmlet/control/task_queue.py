@@ -1,22 +1,28 @@
 """Which of the waiting tasks the scheduler looks at next: a bounded number, and none in vain.
 
 Tasks wait in groups of one service and version. A group for which a decision changes nothing is
-blocked, like an evaluation in Nomad, until it changes or there may be room somewhere.
+blocked, like an evaluation in Nomad, until it changes or a node that changed may have room for it.
+Other changes can only outdate its explanation, which is refreshed at a bounded rate.
 """
 
 from bisect import bisect_left, insort
+from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
-from swarmlet.clock import Instant
+from swarmlet.clock import SECOND, Instant
 from swarmlet.control import dirty, scheduler
-from swarmlet.control.decision import Decision
+from swarmlet.control.decision import Decision, earlier
+from swarmlet.control.filters import is_explanation
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: Ranking so many nodes for a group costs as much as placing one task.
 _NODES_PER_TASK: Final = 8
+
+#: The pause after a refresh of explanations, for each task's worth of work in it.
+REFRESH_PAUSE: Final = SECOND // 500
 
 _GroupKey = tuple[str, int]
 
@@ -27,6 +33,18 @@ class _Group:
     def __init__(self) -> None:
         self.order: list[scheduler.Priority] = []
         self.by_error: dict[str, dict[str, None]] = {}
+
+    def add(self, task: Task, priority: scheduler.Priority) -> None:
+        """Add a task."""
+        insort(self.order, priority)
+        self.by_error.setdefault(task.status.err, {})[task.id] = None
+
+    def remove(self, task: Task, priority: scheduler.Priority) -> None:
+        """Remove a task, given as it was added."""
+        del self.order[bisect_left(self.order, priority)]
+        del self.by_error[task.status.err][task.id]
+        if not self.by_error[task.status.err]:
+            del self.by_error[task.status.err]
 
 
 class TaskQueue:
@@ -42,11 +60,20 @@ class TaskQueue:
         self._pass: set[_GroupKey] = set()
         self._retry = False
         self._retry_at: Instant | None = None
+        #: Nodes that changed since the last pass began. A pass first screens all groups with them.
+        self._changed_nodes: set[str] = set()
+        self._pass_nodes: set[str] = set()
+        self._unscreened: set[_GroupKey] = set()
+        #: Groups whose explanations may be outdated, in the order of their turns.
+        self._stale: dict[_GroupKey, None] = {}
+        self._refresh_pause: range | None = None
 
     @property
     def has_work(self) -> bool:
-        """Whether a decision may change anything."""
-        return bool(self._changed or self._pass or (self._retry and self._groups))
+        """Whether a decision may change anything before the time that the last one named."""
+        may_refresh = self._stale and self._refresh_pause is None
+        may_retry = self._groups and (self._retry or self._changed_nodes)
+        return bool(self._changed or self._pass or self._unscreened or may_retry or may_refresh)
 
     def retry(self) -> None:
         """Look at all groups again: the last decision was not committed."""
@@ -54,49 +81,97 @@ class TaskQueue:
 
     def update(self, view: StoreView, change: ChangeSet) -> None:
         """Follow what an entry touched."""
-        self._retry |= bool(change.volumes or change.nodes)
         version = self.nodes.policies.version
         self.nodes.update(view, change)
-        self._retry |= version != self.nodes.policies.version
+        self._retry |= bool(change.volumes) or version != self.nodes.policies.version
+        self._changed_nodes |= change.nodes
         for task in change.tasks.values():
             was_scheduled = task.id in self._tasks and not _waits(task)
-            self._retry |= was_scheduled or not task.is_active or view.task(task.id) is None
+            if was_scheduled or not task.is_active or view.task(task.id) is None:
+                self._changed_nodes.add(task.node_id)
             # A moved task, or a withdrawn nomination, changes a node without passing this queue.
             self._retry |= task.is_leaving or self._was_nominated(task)
-            self._remove(task.id)
+            if task.id in self._tasks and not _waits_in(view, task.id):
+                self._remove(task.id)
+        if not self._groups:
+            self._changed_nodes.clear()
         if not any(view.unassigned()):
             return
         # The priority of a task depends on the others in its slot.
         for key in dirty.touched_slots(view, change):
             for task in filter(_waits, view.tasks_in_slot(key)):
-                self._remove(task.id)
-                self._add(task, scheduler.priority(view, task))
+                self._put(task, scheduler.priority(view, task))
 
     def _was_nominated(self, task: Task) -> bool:
         return task.id in self._tasks and bool(self._tasks[task.id][0].nominated_node)
 
     def decide(self, view: StoreView, now: Instant, limit: int) -> Decision:
-        """Place about ``limit`` tasks, or say why they wait."""
+        """Place about ``limit`` tasks, or say why they wait.
+
+        ``limit`` must exceed :data:`.scheduler.DETAILED_TASKS`.
+        """
         if self._retry_at is not None and self._retry_at <= now:
             self._retry, self._retry_at = True, None
-        if self._retry and not self._pass:
-            self._retry, self._pass = False, set(self._groups)
+        if self._refresh_pause is not None and now not in self._refresh_pause:
+            self._refresh_pause = None
+        if not self._pass and not self._unscreened:
+            self._begin_pass()
+        self._screen(view, limit)
+        if self._unscreened:  # a group of a higher priority may be among them
+            return Decision(wake_at=self._wake_at)
         tasks: list[str] = []
-        examined: set[_GroupKey] = set()
-        budget = limit
-        for key in sorted(self._changed | self._pass, key=self._order):
-            if budget <= 0:
+        if urgent := self._changed | self._pass:
+            tasks, _ = self._take(view, sorted(urgent, key=self._order), limit)
+        elif self._stale and self._refresh_pause is None:
+            tasks, cost = self._take(view, list(islice(self._stale, limit)), limit)
+            self._refresh_pause = range(now, now + cost * REFRESH_PAUSE)
+        decision = scheduler.decide(view, now, tasks=tasks, nodes=self.nodes)
+        self._retry_at = self._retry_at or decision.wake_at
+        return Decision(decision.commands, self._wake_at)
+
+    @property
+    def _wake_at(self) -> Instant | None:
+        pause = self._refresh_pause
+        return earlier(self._retry_at, None if pause is None else Instant(pause.stop))
+
+    def _begin_pass(self) -> None:
+        if self._retry:
+            self._pass = set(self._groups)
+        elif self._changed_nodes:
+            self._unscreened = set(self._groups)
+        self._retry, self._pass_nodes, self._changed_nodes = False, self._changed_nodes, set()
+
+    def _screen(self, view: StoreView, limit: int) -> None:
+        """Admit to the pass some of the groups that the changed nodes may help."""
+        if not self._unscreened:
+            return
+        loads = list(filter(None, map(self.nodes.loads.get, self._pass_nodes)))
+        count = 1 + limit * _NODES_PER_TASK // (2 + len(loads))
+        for _ in range(min(count, len(self._unscreened))):
+            key = self._unscreened.pop()
+            group = self._groups[key]
+            first, _ = self._tasks[group.order[0][-1]]
+            lacks_node = all(map(is_explanation, group.by_error))
+            if lacks_node and not scheduler.may_fit(view, self.nodes.policies, first, loads):
+                self._stale[key] = None
+            else:
+                self._pass.add(key)
+
+    def _take(
+        self, view: StoreView, keys: Iterable[_GroupKey], limit: int
+    ) -> tuple[list[str], int]:
+        """The tasks of the first groups for one decision, and its cost in tasks."""
+        tasks: list[str] = []
+        cost = 0
+        for key in keys:
+            if cost >= limit:
                 break
-            examined.add(key)
+            self._unmark(key)
             if view.service(key[0]) is not None:  # else the reaper removes its tasks
                 batch = self._next_of(self._groups[key], limit)
-                budget -= len(batch) + len(self.nodes.loads) // _NODES_PER_TASK
+                cost += len(batch) + len(self.nodes.loads) // _NODES_PER_TASK
                 tasks += batch
-        decision = scheduler.decide(view, now, tasks=tasks, nodes=self.nodes)
-        self._pass -= examined
-        self._changed -= examined
-        self._retry_at = self._retry_at or decision.wake_at
-        return Decision(decision.commands, self._retry_at)
+        return tasks, cost
 
     def _order(self, key: _GroupKey) -> tuple[int, scheduler.Priority]:
         return -self.nodes.policies.policy(key[0]).priority, self._groups[key].order[0]
@@ -107,35 +182,49 @@ class TaskQueue:
         if first.node_id:  # a global service: each task has a node and a reason of its own
             return [priority[-1] for priority in group.order]
         batch = [priority[-1] for priority in group.order[:limit]]
-        if first.status.err:
-            others = (ids for error, ids in group.by_error.items() if error != first.status.err)
-            batch += islice((task_id for ids in others for task_id in ids), limit)
+        if usual := self._tasks[batch[-1]][0].status.err:
+            taken = set(batch)
+            others = (group.by_error[error] for error in sorted(group.by_error.keys() - {usual}))
+            batch += islice((ident for ids in others for ident in ids if ident not in taken), limit)
         return batch
 
-    def _add(self, task: Task, priority: scheduler.Priority) -> None:
+    def _put(self, task: Task, priority: scheduler.Priority) -> None:
         key = (task.service_id, task.spec_version)
         group = self._groups.setdefault(key, _Group())
+        old = self._tasks.get(task.id)
+        if old is not None:
+            group.remove(*old)
+        group.add(task, priority)
         self._tasks[task.id] = (task, priority)
-        insort(group.order, priority)
-        group.by_error.setdefault(task.status.err, {})[task.id] = None
-        self._changed.add(key)
+        if old is not None and _is_reworded(old[0], task):
+            self._stale[key] = None  # more of its tasks may need the new words
+        else:
+            self._changed.add(key)
 
     def _remove(self, task_id: str) -> None:
-        if task_id not in self._tasks:
-            return
         task, priority = self._tasks.pop(task_id)
         key = (task.service_id, task.spec_version)
-        group = self._groups[key]
-        del group.order[bisect_left(group.order, priority)]
-        del group.by_error[task.status.err][task_id]
-        if not group.by_error[task.status.err]:
-            del group.by_error[task.status.err]
+        self._groups[key].remove(task, priority)
         self._changed.add(key)
-        if not group.order:
+        if not self._groups[key].order:
             del self._groups[key]
-            self._changed.discard(key)
-            self._pass.discard(key)
+            self._unmark(key)
+
+    def _unmark(self, key: _GroupKey) -> None:
+        for keys in (self._changed, self._pass, self._unscreened):
+            keys.discard(key)
+        self._stale.pop(key, None)
 
 
 def _waits(task: Task) -> bool:
     return task.is_active and task.status.state <= TaskState.PENDING
+
+
+def _waits_in(view: StoreView, task_id: str) -> bool:
+    task = view.task(task_id)
+    return task is not None and _waits(task)
+
+
+def _is_reworded(old: Task, new: Task) -> bool:
+    before, after = old.status.err, new.status.err
+    return before != after and is_explanation(before) and is_explanation(after)

@@ -1,5 +1,6 @@
 """The leader's caches decide like a look at everything, in bounded steps, at the change's cost."""
 
+from collections import Counter
 from collections.abc import Callable
 from unittest.mock import patch
 
@@ -11,11 +12,19 @@ from swarmlet.control.decision import Decision
 from swarmlet.control.task_queue import TaskQueue
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
 from swarmlet.model.specs import Availability, Placement, UpdateConfig
+from swarmlet.state.commands import ChangeTasks, DeleteService
 from swarmlet.state.store import ChangeSet
 
+from tests.fakes.placement import policy
 from tests.fakes.world import World, a_job, a_node, a_service
 
 LIMIT = 2
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _few_detailed_tasks():
+    with patch.object(scheduler, "DETAILED_TASKS", LIMIT - 1):
+        yield
 
 
 class SteppedWorld(World):
@@ -25,7 +34,7 @@ class SteppedWorld(World):
         super().__init__()
         self.services = orchestrator.Orchestrator(self.new_id, LIMIT)
         self.unlimited = orchestrator.Orchestrator(str, 1_000)
-        self.queue = TaskQueue()
+        self.queue, self.wake_at = TaskQueue(), None
         self.nodes(*(a_node(f"n{number}") for number in range(3)))
 
     def catch_up(self) -> None:
@@ -43,9 +52,27 @@ class SteppedWorld(World):
     def schedule(self) -> Decision:
         self.catch_up()
         decision = Decision()
-        while self.queue.has_work and not decision.commands:
+        while not decision.commands and (self.queue.has_work or self.wake_at == self.now):
             decision = self.queue.decide(self.store, self.now, LIMIT)
+            self.wake_at = decision.wake_at
         return decision
+
+    def pass_time(self, seconds: float) -> None:
+        super().pass_time(seconds)
+        self.wake_at = self.wake_at and max(self.wake_at, self.now)
+
+    def refresh(self) -> None:
+        """Let time pass until the queue has nothing left to do."""
+        self.settle()
+        while self.wake_at is not None:
+            self.now = self.wake_at
+            self.settle()
+
+    def placeable(self) -> list[str]:
+        """The tasks to which a look at everything gives a node."""
+        commands = scheduler.decide(self.store, self.now).commands
+        changes = (c for cmd in commands if isinstance(cmd, ChangeTasks) for c in cmd.changes)
+        return [change.id for change in changes if change.node_id]
 
     def check(self) -> None:
         self.catch_up()
@@ -98,7 +125,83 @@ def test_caches_decide_like_a_look_at_everything(mode, config, steps):
         world.check()
         world.settle()
         assert not orchestrator.decide(world.store, ["web"], world.now, str).commands
+        assert not world.placeable()
+        world.refresh()
         assert not scheduler.decide(world.store, world.now).commands
+
+
+@given(st.lists(st.tuples(st.integers(0, 7), st.integers(0, 11)), min_size=8, max_size=20))
+def test_blocked_tasks_are_placed_at_once_and_explained_in_time(steps):
+    world = SteppedWorld()
+    ssd = Placement(constraints=("node.labels.disk==ssd",))
+    kinds = [
+        a_service("web", replicas=7, cpus=3, placement=ssd),
+        a_service("big", replicas=1, cpus=7),
+        a_service("few", replicas=5, placement=Placement(max_replicas=1)),
+        a_service("all", replicas=None, cpus=4),
+        a_service("top", replicas=3, cpus=5, placement=ssd, labels=policy(priority=5)),
+        a_service("near", replicas=4, labels=policy(affinity="name-web")),
+    ]
+    world.orchestrate = lambda: orchestrator.decide(
+        world.store, [service.id for service in world.store.services()], world.now, world.new_id
+    )
+
+    def toggle(number: int) -> None:
+        service = kinds[number % len(kinds)]
+        if world.store.service(service.id):
+            world.ok(DeleteService(id=service.id))
+        else:
+            world.service(service)
+
+    actions: list[Callable[[int], None]] = [
+        toggle,
+        toggle,
+        lambda _: world.obey(),
+        lambda _: world.refresh(),
+        lambda n: world.nodes(a_node(f"n{n % 5}", labels={"disk": "ssd"}, cpus=n + 1)),
+        lambda n: world.nodes(a_node(f"n{n % 5}", availability=list(Availability)[n % 3])),
+        lambda n: world.node_state(f"n{n % 3}", NodeState.DOWN),
+        lambda n: world.end_task(n, TaskState.FAILED),
+    ]
+    world.service(kinds[0])
+    for action, number in steps:
+        actions[action](number)
+        world.settle()
+        assert not world.placeable()
+    world.refresh()
+    assert not scheduler.decide(world.store, world.now).commands
+
+
+def test_the_cost_of_joins_does_not_grow_with_the_tasks_that_fit_nowhere():
+    def tasks_read(replicas: int) -> int:
+        world = SteppedWorld()
+        world.service(a_service(replicas=replicas, cpus=9))
+        world.refresh()
+        with patch.object(scheduler, "priority", wraps=scheduler.priority) as spy:
+            for number in range(3, 9):
+                world.nodes(a_node(f"n{number}", state=NodeState.UNKNOWN))
+                world.refresh()
+                world.nodes(a_node(f"n{number}"))
+                world.refresh()
+        assert Counter(task.status.err for task in world.store.unassigned()) == {
+            "no suitable node (insufficient resources on 9 nodes)": 1,
+            "no suitable node (insufficient resources)": replicas - 1,
+        }
+        return spy.call_count
+
+    assert tasks_read(12) == tasks_read(48)
+
+
+def test_a_burst_of_joins_is_explained_twice():
+    world = SteppedWorld()
+    world.service(a_service(replicas=1, cpus=9))
+    world.refresh()
+    for number in range(3, 9):
+        world.nodes(a_node(f"n{number}"))
+        world.settle()
+    assert next(iter(world.store.unassigned())).status.err.endswith("on 4 nodes)")
+    world.refresh()
+    assert next(iter(world.store.unassigned())).status.err.endswith("on 9 nodes)")
 
 
 @pytest.mark.parametrize("most", [0, 2], ids=["all placed", "most without a place"])

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND
 from swarmlet.control import scheduler
-from swarmlet.control.filters import FilterReason, explain
+from swarmlet.control.filters import FilterReason, explain, explain_briefly
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Network, Node, NodeState, Plugin, Task, TaskState
@@ -199,6 +199,30 @@ def test_a_reason_that_stays_is_not_written_again():
     world.settle()
     world.pass_time(10)
     assert world.schedule().commands == ()
+
+
+@pytest.mark.parametrize(
+    ("reasons", "words"),
+    [
+        (["NOT_READY"], "nodes not available for new tasks"),
+        (
+            ["CONSTRAINT", "NOT_READY", "CONSTRAINT", "RESOURCES"],
+            "insufficient resources; scheduling constraints not satisfied",
+        ),
+    ],
+)
+def test_a_brief_explanation_names_the_reasons_without_counts(reasons, words):
+    assert explain_briefly(FilterReason[name] for name in reasons) == f"no suitable node ({words})"
+
+
+def test_the_first_tasks_that_are_left_over_count_the_nodes():
+    world = world_with(a_node("n0", cpus=60))
+    world.service(a_service(replicas=60 + scheduler.DETAILED_TASKS + 1, cpus=1))
+    world.ok(*world.orchestrate().commands)
+    world.ok(*world.schedule().commands)
+    *first, last = sorted(world.store.unassigned(), key=lambda task: task.slot)
+    assert {t.status.err for t in first} == {"no suitable node (insufficient resources on 1 node)"}
+    assert last.status.err == "no suitable node (insufficient resources)"
 
 
 def test_missing_plugins_are_named():
