@@ -1,7 +1,7 @@
 """What a route's handler gets and returns, and how fresh the state is that it reads."""
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, TypeVarTuple
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -27,6 +27,7 @@ from swarmlet.pacing import Pacer, RoundGate
 from swarmlet.state.store import StoreView
 
 T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 Json = Any  # builtins that msgspec.json can encode
 
 
@@ -35,6 +36,9 @@ Json = Any  # builtins that msgspec.json can encode
 #: Largest JSON body: a config of 1000 KiB in base64, or a service with as much environment as
 #: execve(2) takes, each with room to spare.
 BODY_BYTES: Final = 4 * 1024 * 1024
+
+#: A body of more bytes takes milliseconds in each step that reads it.
+LARGE_BODY_BYTES: Final = 32 * 1024
 
 #: Seconds for a JSON body to arrive: it is sent from memory by every client.
 BODY_SECONDS: Final = 30.0
@@ -87,6 +91,7 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
     params: Mapping[str, str]
     query: Mapping[str, str]
     doubts: list[str] = msgspec.field(default_factory=list[str])
+    _parsed: list[Json] = msgspec.field(default_factory=list[Json])
 
     async def engine_path(self, path: str) -> str:
         """A path of the engine's, in the client's version or the nearest that it speaks."""
@@ -119,7 +124,19 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
 
     async def body(self, kind: type[T]) -> T:
         """The request's JSON body."""
-        return bodies.decode_body(await self.raw_body(), kind)
+        return await self.step(bodies.convert, await self.parsed_body(), kind)
+
+    async def parsed_body(self) -> Json:
+        """The request's JSON body without a type. It is parsed once, and must not be changed."""
+        if not self._parsed:
+            self._parsed.append(await self.step(bodies.parse, await self.raw_body()))
+        return self._parsed[0]
+
+    async def step(self, work: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Do work that grows with the body: in a time slice if that is large, else at once."""
+        if len(await self.raw_body()) > LARGE_BODY_BYTES:
+            return await self.pacer.call(lambda: work(*args))
+        return work(*args)
 
     async def raw_body(self) -> bytes:
         """The request's body, bounded."""

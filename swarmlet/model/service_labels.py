@@ -5,6 +5,7 @@ Validation at the API, ``deploy.x-swarmlet`` and the options of ``service create
 """
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from swarmlet.model import placement, prometheus, release, scaling, schedules, volume_labels
@@ -28,6 +29,9 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
 LABELS: Final = {label.name: label for group in GROUPS for label in group.labels}
 _KNOWN: Final = {*LABELS, scaling.CURRENT_LABEL}
 
+#: So many unknown labels are compared with the known ones, which takes up to a millisecond each.
+_MAX_UNKNOWN: Final = 20
+
 
 def problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     """The labels for which a spec is refused, each with the reason."""
@@ -43,8 +47,9 @@ def warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     for name in spec.task_template.container.labels:
         if name in LABELS and name not in spec.labels:
             yield name, "has no effect on containers; set it on the service (deploy.labels)"
-    for name in spec.labels:
-        if name.startswith(PREFIX) and name not in _KNOWN and (similar := _similar_label(name)):
+    unknown = (name for name in spec.labels if name.startswith(PREFIX) and name not in _KNOWN)
+    for name in islice(unknown, _MAX_UNKNOWN):
+        if similar := _similar_label(name):
             yield name, f"swarmlet has no such label; did you mean {similar}?"
 
 

@@ -1,6 +1,6 @@
 """Two specs of a service compared, field by field, as the Engine API shows them."""
 
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterator
 from typing import Any, Final, NamedTuple
 
 Json = Any
@@ -55,9 +55,21 @@ def _are_mappings(*values: Json) -> bool:
 
 def _without_common(before: Json, after: Json) -> tuple[Json, Json]:
     """Two lists without what is in both; in full where only their order differs."""
-    removed = [element for element in before if element not in after]
-    new = [element for element in after if element not in before]
+    removed, new = _difference(before, after), _difference(after, before)
     return (removed or None, new or None) if removed or new else (before, after)
+
+
+def _difference(elements: Json, others: Json) -> Json:
+    known = set(map(_hashable, others))
+    return [element for element in elements if _hashable(element) not in known]
+
+
+def _hashable(value: Json) -> Hashable:
+    if isinstance(value, str):
+        return value
+    if isinstance(value, dict):
+        return frozenset((key, _hashable(item)) for key, item in value.items())
+    return tuple(map(_hashable, value)) if isinstance(value, list | tuple) else value
 
 
 def comparable(value: Json, default_values: Json = _DEFAULTS) -> Json:
@@ -66,7 +78,7 @@ def comparable(value: Json, default_values: Json = _DEFAULTS) -> Json:
     ``default_values`` are the defaults of the fields of this mapping.
     """
     if isinstance(value, list | tuple):
-        return [comparable(element) for element in value]
+        return [item if isinstance(item, str) else comparable(item) for item in value]
     if not isinstance(value, dict):
         return value
     normalized = {

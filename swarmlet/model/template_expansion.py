@@ -69,7 +69,8 @@ def _texts(container: ContainerSpec) -> Iterator[tuple[str, str]]:
     """What may be a template, by its place."""
     yield "Hostname", container.hostname
     for i, entry in enumerate(container.env):
-        yield f"Env[{i}]", entry.partition("=")[2]
+        if is_template(entry):  # there may be tens of thousands
+            yield f"Env[{i}]", entry.partition("=")[2]
     for i, mount in enumerate(container.mounts):
         path = f"Mounts[{i}]"
         yield f"{path}.Source", mount.source

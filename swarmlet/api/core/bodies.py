@@ -7,7 +7,7 @@ with the path of the value.
 
 import functools
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, TypeVar
 
@@ -36,14 +36,23 @@ _MAX_WARNINGS: Final = 10
 
 def decode_body(data: bytes, kind: type[T]) -> T:
     """Decode a body. Raises InvalidInput."""
+    return convert(parse(data), kind)
+
+
+def parse(data: bytes) -> Json:
+    """A body as it came. Raises InvalidInput."""
     if not data.strip():
         raise InvalidInput("invalid JSON: got EOF while reading request body")
     try:
-        raw: Json = msgspec.json.decode(data)
+        return msgspec.json.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as exc:
         raise InvalidInput(f"invalid JSON: {exc}") from exc
     except RecursionError as exc:
         raise InvalidInput(f"invalid JSON: more than {_DEPTH} levels deep") from exc
+
+
+def convert(raw: Json, kind: type[T]) -> T:
+    """A parsed body as a struct. Raises InvalidInput."""
     try:
         shape = _type_of(kind)  # type: ignore[arg-type]  # mypy doubts that classes are hashable
         return msgspec.convert(_normalize(raw, shape, 0), kind)
@@ -51,11 +60,9 @@ def decode_body(data: bytes, kind: type[T]) -> T:
         raise InvalidInput(_with_path(str(exc))) from exc
 
 
-def ignored_values(data: bytes, kind: type) -> list[str]:
-    """Warnings of the values that :func:`decode_body` passed over in a body that it accepted."""
-    return list(
-        islice(_ignored_fields(msgspec.json.decode(data), _type_of(kind), ""), _MAX_WARNINGS)
-    )
+def ignored_values(raw: Json, kind: type) -> list[str]:
+    """Warnings of the values that :func:`convert` passed over in a body that it accepted."""
+    return list(islice(_ignored_fields(raw, _type_of(kind), ""), _MAX_WARNINGS))
 
 
 def _ignored_fields(raw: Json, kind: inspect.Type, path: str) -> Iterator[str]:
@@ -93,6 +100,8 @@ def _normalize(raw: Json, kind: inspect.Type, depth: int) -> Json:
     if isinstance(raw, list):
         items = _item_type(kind)
         empty = "" if isinstance(items, inspect.StrType) else None
+        if empty is not None and _are_texts(raw):
+            return raw
         return [_normalize(empty if item is None else item, items, depth + 1) for item in raw]
     if isinstance(raw, str):
         is_text = isinstance(kind, inspect.StrType)
@@ -107,6 +116,8 @@ def _normalize_object(raw: dict[str, Json], kind: inspect.Type, depth: int) -> d
     if struct is None:
         values = _value_type(kind)
         empty = "" if isinstance(values, inspect.StrType) else None
+        if empty is not None and _are_texts(raw) and _are_texts(raw.values()):
+            return raw
         return {
             _text(key): _normalize(empty if value is None else value, values, depth + 1)
             for key, value in raw.items()
@@ -167,6 +178,15 @@ def _normalize_literal(text: str, kind: inspect.Type) -> str:
     """``text``, or the one of a few words that it is in other letters."""
     literals = _literal_values(kind)
     return text.lower() if text not in literals and text.lower() in literals else text
+
+
+def _are_texts(values: Iterable[Json]) -> bool:
+    """Whether all are strings that :func:`_text` accepts. Many times quicker than one by one."""
+    try:
+        "".join(values).encode()
+    except (TypeError, UnicodeEncodeError):
+        return False
+    return True
 
 
 def _text(text: str) -> str:

@@ -1,7 +1,8 @@
 """API versions: which are offered and used, and what clients of older ones cannot express."""
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from functools import cache
 from typing import Any, Final, TypeVar
 
 from msgspec import structs
@@ -108,16 +109,21 @@ _SINCE: Final[dict[type[Spec], dict[str, ApiVersion]]] = {
     TmpfsOptions: {"options": (1, 46)},
 }
 
+_ALL_FIELDS: Final = max(version for fields in _SINCE.values() for version in fields.values())
+
+#: msgspec evaluates the annotations at each call.
+_fields: Final = cache(structs.fields)
+
 
 def with_newer_fields(requested: _S, stored: _S, body: Json, version: ApiVersion) -> _S:
     """A part of a spec with what a client of that version could not say; ``body`` is what it said.
 
     A part that either side lacks is the client's to give or to take.
     """
-    if not isinstance(body, dict):
+    if not isinstance(body, dict) or version >= _ALL_FIELDS:
         return requested
     since, changed = _SINCE.get(type(requested), {}), dict[str, Any]()
-    for field in structs.fields(requested):
+    for field in _fields(type(requested)):
         raw_value, new, old = (
             body.get(field.encode_name),
             *_field_values(field.name, requested, stored),
@@ -125,10 +131,7 @@ def with_newer_fields(requested: _S, stored: _S, body: Json, version: ApiVersion
         if since.get(field.name, version) > version:
             changed[field.name] = old if raw_value is None else new
         elif field.name == "mounts" and isinstance(raw_value, list):
-            pairs = zip(new, raw_value, strict=True)
-            changed[field.name] = tuple(
-                _mount(element, old, text, version) for element, text in pairs
-            )
+            changed[field.name] = tuple(_mounts(new, old, raw_value, version))
         elif isinstance(new, Spec) and isinstance(old, Spec):
             changed[field.name] = with_newer_fields(new, old, raw_value, version)
     return replace(requested, **changed)
@@ -138,12 +141,10 @@ def _field_values(field: str, *specs: Spec) -> list[Any]:
     return [getattr(spec, field) for spec in specs]
 
 
-def _mount(requested: Mount, stored: tuple[Mount, ...], body: Json, version: ApiVersion) -> Mount:
-    for old in stored:
-        if (old.type, old.source, old.target) == (
-            requested.type,
-            requested.source,
-            requested.target,
-        ):
-            return with_newer_fields(requested, old, body, version)
-    return requested
+def _mounts(
+    requested: tuple[Mount, ...], stored: tuple[Mount, ...], body: Json, version: ApiVersion
+) -> Iterator[Mount]:
+    known = {(mount.type, mount.source, mount.target): mount for mount in reversed(stored)}
+    for mount, raw in zip(requested, body, strict=True):
+        old = known.get((mount.type, mount.source, mount.target))
+        yield mount if old is None else with_newer_fields(mount, old, raw, version)

@@ -15,7 +15,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api import streaming
-from swarmlet.api.core import bodies, filters, json_stream, messages
+from swarmlet.api.core import filters, json_stream, messages
 from swarmlet.api.core import network_shapes as shapes
 from swarmlet.api.core.versions import require_supported
 from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view
@@ -234,13 +234,12 @@ async def _find_in_engine(call: ApiCall, reference: str) -> Json | None:
 
 async def create_network(call: ApiCall) -> ApiResponse | None:
     """``POST /networks/create``; None passes one of the engine's own on to it."""
-    raw = await call.raw_body()
-    request = bodies.decode_body(raw, CreateNetworkBody)
+    request = await call.body(CreateNetworkBody)
     if not request.is_swarm_scoped:
         view = await _manager_view(call)
         if view is not None and view.network_by_name(request.name) is not None:
             raise AlreadyExists(f"network with name {request.name} already exists")
-        if not bodies.decode_body(raw, NetworkExtras).enable_ipv4:
+        if not (await call.body(NetworkExtras)).enable_ipv4:
             await require_supported(call.engine, call.version, [_WITHOUT_IPV4])
         return None
     if call.backend.local_state().role is not None:
@@ -248,8 +247,8 @@ async def create_network(call: ApiCall) -> ApiResponse | None:
     call.backend.view()  # a node that is no manager says so before anything else
     if request.name in PREDEFINED:
         raise NotAllowed(f"operation is not permitted on predefined {request.name} network")
-    spec = bodies.decode_body(raw, NetworkSpec)
-    raise_problems(network_problems(spec) + _extra_problems(bodies.decode_body(raw, NetworkExtras)))
+    spec = await call.body(NetworkSpec)
+    raise_problems(network_problems(spec) + _extra_problems(await call.body(NetworkExtras)))
     view = await fresh_view(call)
     warnings = [*network_warnings(spec), *subnets.overlap_warnings(view, spec)]
     await _require_unused_name(call, spec.name)

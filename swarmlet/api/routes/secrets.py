@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from swarmlet.api import streaming
 from swarmlet.api.core import bodies, filters, json_stream, messages, shapes
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.errors import InvalidInput, OutOfSequence
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.problems import FieldProblem
@@ -51,14 +51,14 @@ class FileObjectRoutes(Generic[_F]):
         *,
         find: Callable[[StoreView, str], _F],
         table: Callable[[StoreView], TableView[_F]],
-        decode: Callable[[bytes, str], _F],
+        decode: Callable[[Json, str], _F],
         problems: Callable[[_F], list[FieldProblem]],
         put: Callable[[_F, int], AnyCommand],
         delete: Callable[[str], AnyCommand],
     ) -> None:
         self._find: Callable[[StoreView, str], _F] = find
         self._table: Callable[[StoreView], TableView[_F]] = table
-        self._read: Callable[[bytes, str], _F] = decode
+        self._read: Callable[[Json, str], _F] = decode
         self._problems: Callable[[_F], list[FieldProblem]] = problems
         self._put: Callable[[_F, int], AnyCommand] = put
         self._delete = delete
@@ -76,8 +76,8 @@ class FileObjectRoutes(Generic[_F]):
     async def create(self, call: ApiCall) -> ApiResponse:
         """Create one."""
         call.backend.view()  # a node that is no manager says so before anything else
-        new = self._read(await call.raw_body(), call.backend.new_id())
-        _refuse(self._problems(new))
+        new = await call.step(self._read, await call.parsed_body(), call.backend.new_id())
+        _refuse(await call.step(self._problems, new))
         await call.backend.propose(self._put(new, 0))
         return ApiResponse({"ID": new.id}, 201)
 
@@ -91,9 +91,9 @@ class FileObjectRoutes(Generic[_F]):
         """Change the labels of one: nothing else of it ever changes."""
         call.backend.view()  # a node that is no manager says so before anything else
         version = call.object_version()
-        raw = await call.raw_body()
+        await call.raw_body()
         old = self._find(await fresh_view(call), call.params["id"])
-        new = self._read(raw, old.id)
+        new = await call.step(self._read, await call.parsed_body(), old.id)
         same_data = not new.data or secrets.compare_digest(new.data, old.data)
         if new.spec.name != old.spec.name or not same_data:
             raise InvalidInput(
@@ -122,9 +122,9 @@ def _refuse(problems: list[FieldProblem]) -> None:
         )
 
 
-def _data(raw: bytes) -> bytes:
+def _data(raw: Json) -> bytes:
     """The data of a request, in either alphabet of base64, with its padding or without."""
-    encoded = bodies.decode_body(raw, _Data).data.encode()
+    encoded = bodies.convert(raw, _Data).data.encode()
     text = encoded.translate(_URL_SAFE, b"\r\n").rstrip(b"=")
     try:
         return base64.b64decode(text + b"=" * (-len(text) % 4), validate=True)
@@ -137,12 +137,12 @@ def _data(raw: bytes) -> bytes:
         ) from exc
 
 
-def _secret(raw: bytes, ident: str) -> Secret:
-    return Secret(id=ident, spec=bodies.decode_body(raw, SecretSpec), data=_data(raw))
+def _secret(raw: Json, ident: str) -> Secret:
+    return Secret(id=ident, spec=bodies.convert(raw, SecretSpec), data=_data(raw))
 
 
-def _config(raw: bytes, ident: str) -> Config:
-    return Config(id=ident, spec=bodies.decode_body(raw, ConfigSpec), data=_data(raw))
+def _config(raw: Json, ident: str) -> Config:
+    return Config(id=ident, spec=bodies.convert(raw, ConfigSpec), data=_data(raw))
 
 
 SECRETS: Final = FileObjectRoutes(

@@ -10,7 +10,9 @@ from typing import Final, NamedTuple
 
 import trio
 
+from swarmlet.api import streaming
 from swarmlet.api.core import shapes
+from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.api.http.transports import HalfCloseableTlsStream
 from swarmlet.errors import NotFound
@@ -28,7 +30,16 @@ async def service_history(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/services/{id}/history``: the latest change first."""
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
-    return ApiResponse([_shape(step, view) for step in spec_changes(view, service)])
+    return await streaming.respond_json(call, _history(list(spec_changes(view, service)), view))
+
+
+def _history(steps: list[SpecChange], view: StoreView) -> Fragments:
+    """In time slices: a spec may have tens of thousands of labels, each a difference."""
+    yield b"["
+    for number, step in enumerate(steps):
+        yield b"," if number else None
+        yield from json_object(_shape(step, view))
+    yield b"]"
 
 
 def _shape(step: SpecChange, view: StoreView) -> Json:
@@ -41,9 +52,7 @@ def _shape(step: SpecChange, view: StoreView) -> Json:
         "Action": "create" if step.created else "rollback" if revision.reason else "update",
         "Reason": revision.reason,
         "Author": None if revision.author == THE_CLUSTER else _author(revision.author, view),
-        "Differences": None
-        if changes is None
-        else [_difference(difference) for difference in changes],
+        "Differences": None if changes is None else json_array(map(_difference, changes)),
     }
 
 

@@ -125,7 +125,7 @@ async def autoscale_dry_run(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/services/{id}/autoscale/dry-run``: the body is the spec to try."""
     service = find_service(await fresh_view(call), call.params["id"])
     trial = await call.body(ServiceSpec)
-    raise_problems(spec_problems(trial))
+    raise_problems(await call.step(spec_problems, trial))
     warnings = [f"{name}: {reason}" for name, reason in service_labels.warnings(trial)]
     with trio.move_on_after(_DRY_RUN_TIMEOUT):
         report = await call.backend.scaling_report(service.id, trial)
@@ -139,8 +139,8 @@ async def create_service(call: ApiCall) -> ApiResponse:
     backend.view()  # a node that is no manager says so before anything else
     ident = backend.new_id()
     spec = _with_default_name(await call.body(ServiceSpec), ident, backend.view())
-    raise_problems(spec_problems(spec))
-    _require_storable(backend.view(), spec)
+    raise_problems(await call.step(spec_problems, spec))
+    await call.step(_require_storable, backend.view(), spec)
     await _require_privileges_allowed(call, spec)
     network_fields = await call.body(RequestedNetworks)
     spec = with_changed_networks(spec, network_fields, ServiceSpec(), backend.view())
@@ -203,12 +203,13 @@ async def _write(
         await _require_privileges_allowed(call, changed.spec)
         notices = await port_conflicts.check_rollback(call.backend, changed.spec, service)
     else:
-        body = msgspec.json.decode(await call.raw_body())
-        requested = with_newer_fields(requested, service.spec, body, call.version)
+        body = await call.parsed_body()
+        requested = await call.step(with_newer_fields, requested, service.spec, body, call.version)
         if call.version < _HAS_SWAP:
             requested = _with_swap(requested, service.spec)
-        raise_problems(spec_problems(requested) + service_change_problems(service.spec, requested))
-        _require_storable(view, requested)
+        problems = await call.step(spec_problems, requested)
+        raise_problems(problems + service_change_problems(service.spec, requested))
+        await call.step(_require_storable, view, requested)
         await _require_privileges_allowed(call, requested)
         network_fields = await call.body(RequestedNetworks)
         requested = with_changed_networks(
@@ -276,11 +277,10 @@ def spec_problems(spec: ServiceSpec) -> list[FieldProblem]:
 
 async def _warnings(call: ApiCall, spec: ServiceSpec) -> list[str]:
     placement = spec.task_template.effective_placement
-    ignored = bodies.ignored_values(await call.raw_body(), ServiceSpec)
+    ignored = await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec)
     of_volumes = list(volume_warnings(call.backend.view(), spec))
-    return (
-        service_warnings(spec) + constraints.preference_warnings(placement) + ignored + of_volumes
-    )
+    of_spec = await call.step(service_warnings, spec)
+    return of_spec + constraints.preference_warnings(placement) + ignored + of_volumes
 
 
 async def _require_privileges_allowed(call: ApiCall, spec: ServiceSpec) -> None:

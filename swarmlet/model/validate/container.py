@@ -109,10 +109,8 @@ def _name_servers(path: str, config: DnsConfig | None) -> FieldProblems:
 
 def _settings(path: str, container: ContainerSpec) -> FieldProblems:
     for i, entry in enumerate(container.env):
-        name = entry.partition("=")[0]
-        yield from problem_if(
-            not name or "\0" in entry, f"{path}.Env[{i}]", "a variable needs a name"
-        )
+        if not entry or entry[0] == "=" or "\0" in entry:
+            yield FieldProblem(f"{path}.Env[{i}]", "a variable needs a name")
     for i, line in enumerate(container.hosts):
         names = len(line.replace(":", " ", 1).split()) > 1
         yield from problem_if(

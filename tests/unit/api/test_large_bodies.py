@@ -1,0 +1,57 @@
+"""Large bodies are read in steps between which other tasks run, and mean what small ones mean."""
+
+from unittest.mock import patch
+
+import pytest
+from swarmlet import pacing
+from swarmlet.api import handler
+from swarmlet.api.core import bodies
+from swarmlet.errors import InvalidInput
+from swarmlet.model import service_labels
+from swarmlet.model.specs import ContainerSpec, ServiceSpec
+
+from tests.unit.api.http_client import ask
+from tests.unit.api.routes.test_swarm import create, get, spec, template, update
+
+MANY = handler.LARGE_BODY_BYTES // 8
+ENV = [f"K{number}=value" for number in range(MANY)]
+
+
+@pytest.mark.parametrize(("env", "is_paced"), [(ENV, True), (ENV[:10], False)])
+async def test_only_a_large_body_waits_for_time_slices(api, env, is_paced):
+    with (
+        patch.object(pacing.Pacer, "call", autospec=True, side_effect=pacing.Pacer.call) as call,
+        patch.object(bodies, "parse", wraps=bodies.parse) as parse,
+    ):
+        reply = await ask(api, "POST", "/services/create", spec(TaskTemplate=template(Env=env)))
+    assert (reply.status, call.called, parse.call_count) == (201, is_paced, 1)
+    assert (await get(api, "/services/web"))["Spec"]["TaskTemplate"]["ContainerSpec"]["Env"] == env
+
+
+async def test_the_history_of_a_large_spec_has_each_difference(api):
+    labels = {f"label-{number}": "value" for number in range(MANY)}
+    await create(api)
+    await update(api, "web", spec(TaskTemplate=template(Env=["A=1", ENV[0]]), Labels={}))
+    await update(api, "web", spec(TaskTemplate=template(Env=ENV), Labels=labels))
+    newest, _, _ = await get(api, "/swarmlet/services/web/history")
+    *of_labels, of_env = newest["Differences"]
+    assert {change["Path"] for change in of_labels} == {f"Labels.{name}" for name in labels}
+    assert (of_env["Before"], of_env["After"]) == (["A=1"], ENV[1:])
+
+
+def test_null_among_strings_is_an_empty_one():
+    container = bodies.convert({"Args": ["a", None], "Labels": {"a": None}}, ContainerSpec)
+    assert (container.args, container.labels) == (("a", ""), {"a": ""})
+
+
+@pytest.mark.parametrize(
+    "body", [{"Args": ["\ud83d", "\ude00"]}, {"Labels": {"\udc00": ""}}, {"Labels": {"": "\udc00"}}]
+)
+def test_half_a_character_among_strings_is_refused(body):
+    with pytest.raises(InvalidInput, match="not valid UTF-8"):
+        bodies.convert(body, ContainerSpec)
+
+
+def test_only_some_of_many_unknown_labels_get_a_suggestion():
+    labels = {f"swarmlet.schedule{number}": "" for number in range(100)}
+    assert len(list(service_labels.warnings(ServiceSpec(labels=labels)))) == 20
