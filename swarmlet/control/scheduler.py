@@ -99,7 +99,7 @@ def requirements(view: StoreView, policies: PolicyIndex, task: Task) -> TaskRequ
 def may_fit(view: StoreView, policies: PolicyIndex, task: Task, loads: Iterable[NodeInfo]) -> bool:
     """False if it is certain that none of these nodes takes the task, even by preemption."""
     needs = requirements(view, policies, task)
-    preempts = _may_preempt(view, policies, task.service_id)
+    preempts = may_preempt(view, policies, task.service_id)
     return any(
         load.node.schedulable
         and (preempts or load.has_capacity(needs.reservations))
@@ -108,7 +108,8 @@ def may_fit(view: StoreView, policies: PolicyIndex, task: Task, loads: Iterable[
     )
 
 
-def _may_preempt(view: StoreView, policies: PolicyIndex, service_id: str) -> bool:
+def may_preempt(view: StoreView, policies: PolicyIndex, service_id: str) -> bool:
+    """Whether any service has a lower priority than this one."""
     is_higher = policies.policy(service_id).priority > policies.lowest_priority
     return is_higher and view.format >= placement.FORMAT
 
@@ -293,7 +294,7 @@ class _SchedulingPass:
                 self._refuse(task, text if task.id in first else brief)
 
     def _may_preempt(self, needs: TaskRequirements) -> bool:
-        return _may_preempt(self._view, self._nodes.policies, needs.service_id)
+        return may_preempt(self._view, self._nodes.policies, needs.service_id)
 
     def _preempt(
         self, tasks: list[Task], needs: TaskRequirements, loads: Iterable[NodeInfo]

@@ -22,7 +22,7 @@ from swarmlet.state.store import ChangeSet, StoreView
 _NODES_PER_TASK: Final = 8
 
 #: The pause after a refresh of explanations, for each task's worth of work in it.
-REFRESH_PAUSE: Final = SECOND // 500
+REFRESH_PAUSE: Final = SECOND // 1000
 
 _GroupKey = tuple[str, int]
 
@@ -33,11 +33,14 @@ class _Group:
     def __init__(self) -> None:
         self.order: list[scheduler.Priority] = []
         self.by_error: dict[str, dict[str, None]] = {}
+        #: Of a global service: the nodes for which its last decision still holds.
+        self.examined_nodes: set[str] = set()
 
     def add(self, task: Task, priority: scheduler.Priority) -> None:
         """Add a task."""
         insort(self.order, priority)
         self.by_error.setdefault(task.status.err, {})[task.id] = None
+        self.examined_nodes.discard(task.node_id)
 
     def remove(self, task: Task, priority: scheduler.Priority) -> None:
         """Remove a task, given as it was added."""
@@ -137,6 +140,8 @@ class TaskQueue:
     def _begin_pass(self) -> None:
         if self._retry:
             self._pass = set(self._groups)
+            for group in self._groups.values():
+                group.examined_nodes.clear()
         elif self._changed_nodes:
             self._unscreened = set(self._groups)
         self._retry, self._pass_nodes, self._changed_nodes = False, self._changed_nodes, set()
@@ -145,14 +150,19 @@ class TaskQueue:
         """Admit to the pass some of the groups that the changed nodes may help."""
         if not self._unscreened:
             return
+        policies = self.nodes.policies
         loads = list(filter(None, map(self.nodes.loads.get, self._pass_nodes)))
         count = 1 + limit * _NODES_PER_TASK // (2 + len(loads))
         for _ in range(min(count, len(self._unscreened))):
             key = self._unscreened.pop()
             group = self._groups[key]
             first, _ = self._tasks[group.order[0][-1]]
-            lacks_node = all(map(is_explanation, group.by_error))
-            if lacks_node and not scheduler.may_fit(view, self.nodes.policies, first, loads):
+            lacks_node = all(is_explanation(error) for error in group.by_error if error)
+            if lacks_node and not scheduler.may_preempt(view, policies, first.service_id):
+                group.examined_nodes -= self._pass_nodes
+            else:
+                group.examined_nodes.clear()
+            if lacks_node and not scheduler.may_fit(view, policies, first, loads):
                 self._stale[key] = None
             else:
                 self._pass.add(key)
@@ -180,7 +190,10 @@ class TaskQueue:
         """The first tasks of a group; if they had no place, also some that give another reason."""
         first, _ = self._tasks[group.order[0][-1]]
         if first.node_id:  # a global service: each task has a node and a reason of its own
-            return [priority[-1] for priority in group.order]
+            tasks = (self._tasks[priority[-1]][0] for priority in group.order)
+            due = [task for task in tasks if task.node_id not in group.examined_nodes]
+            group.examined_nodes.update(task.node_id for task in due)
+            return [task.id for task in due]
         batch = [priority[-1] for priority in group.order[:limit]]
         if usual := self._tasks[batch[-1]][0].status.err:
             taken = set(batch)

@@ -160,7 +160,8 @@ def is_opted_out(labels: Mapping[str, str]) -> bool:
 
 def is_managed(spec: "ServiceSpec") -> bool:
     """Whether a service asks to stay with its data. Each of the labels implies that."""
-    return not (_NAMES.isdisjoint(spec.labels) or is_opted_out(spec.labels) or spec.is_global)
+    is_unlabelled = spec.labels.keys().isdisjoint(_NAMES)  # this way round it reads the fewer
+    return not (is_unlabelled or is_opted_out(spec.labels) or spec.is_global)
 
 
 def is_local_volume(mount: "Mount") -> bool:

@@ -192,6 +192,21 @@ def test_the_cost_of_joins_does_not_grow_with_the_tasks_that_fit_nowhere():
     assert tasks_read(12) == tasks_read(48)
 
 
+def test_a_join_has_only_its_own_task_of_a_global_service_examined():
+    def tasks_read(nodes: int) -> int:
+        world = SteppedWorld()
+        world.nodes(*(a_node(f"n{number}") for number in range(3, nodes)))
+        world.service(a_service(replicas=None, cpus=9))
+        world.refresh()
+        with patch.object(scheduler, "priority", wraps=scheduler.priority) as spy:
+            world.nodes(a_node("new"))
+            world.refresh()
+        assert sum(bool(task.status.err) for task in world.store.unassigned()) == nodes + 1
+        return spy.call_count
+
+    assert tasks_read(6) == tasks_read(24)
+
+
 def test_a_burst_of_joins_is_explained_twice():
     world = SteppedWorld()
     world.service(a_service(replicas=1, cpus=9))
