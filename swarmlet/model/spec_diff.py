@@ -39,7 +39,7 @@ def diff_specs(before: Json, after: Json, path: str = "") -> Iterator[FieldDiff]
         return
     if _are_mappings(before, after):
         before, after = before or {}, after or {}
-        for key in sorted({*before, *after}):
+        for key in sorted({**before, **after}):
             key_path = f"{path}.{key}" if path else key
             yield from diff_specs(before.get(key), after.get(key), key_path)
     elif path.rpartition(".")[2] in _ITEMS and isinstance(before or after, list):
