@@ -126,4 +126,6 @@ def _without_empty(part: object) -> object:
     if isinstance(part, dict):
         children = ((key, _without_empty(value)) for key, value in part.items())
         return {key: value for key, value in children if value not in ({}, None)}
-    return [_without_empty(item) for item in part] if isinstance(part, list | tuple) else part
+    if isinstance(part, list | tuple):
+        return [item if isinstance(item, str) else _without_empty(item) for item in part]
+    return part

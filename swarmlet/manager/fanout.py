@@ -6,7 +6,7 @@ records, or an order to stop a task whose withdrawal has not begun.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
@@ -150,14 +150,19 @@ class Fanout:
     async def _send(
         self, session: DispatcherSession, read: Callable[[StoreView], Iterable[SessionMessage]]
     ) -> None:
+        def first_write(view: StoreView) -> tuple[list[SessionMessage], Iterator[SessionMessage]]:
+            messages = iter(read(view))
+            return list(islice(messages, _FIRST_WRITE)), messages
+
         async with self._readers:
-            remaining = iter(await self._read_state(read))
-        batch = [*session.take_acks(), *islice(remaining, _FIRST_WRITE)]
+            first, remaining = await self._read_state(first_write)
+        batch = [*session.take_acks(), *first]
         while batch:
             await session.channel.reply(*batch)
-            if batch := list(islice(remaining, 1)):
-                await self._writers.acquire()
-                self._writers.release()  # before the write: a slow node must not hold up others
+            if len(first) < _FIRST_WRITE:
+                return
+            async with self._writers:  # not the write: a slow node must not hold up others
+                batch = await self._pacer.call(lambda: list(islice(remaining, 1)))
 
     # --- the backlog ----------------------------------------------------------------------------
 

@@ -240,16 +240,17 @@ class DispatcherSession:
         self._sent = dict.fromkeys(deferred_ids, TaskState.RUNNING) | {
             t.id: t.desired for t in tasks
         }
-        first, *rest = assignments.chunk_assignments(
+        pieces = assignments.chunk_assignments(
             [assignments.build_assignment(view, task) for task in tasks]
         )
-        others = (*deferred_ids, *(task.task_id for piece in rest for task in piece))
+        first = next(pieces)
+        others = (*deferred_ids, *(task.id for task in tasks[len(first) :]))
         payloads = self._payloads.next_messages(view, [task.id for task in sendable])
         return chain(
             feed.next_messages(view),
             payloads,
             [Assignments(full=True, tasks=first, others=others, payloads=self._payloads.sent_ids)],
-            [Assignments(full=False, tasks=piece) for piece in rest],
+            (Assignments(full=False, tasks=piece) for piece in pieces),
         )
 
     def changes(
@@ -269,15 +270,13 @@ class DispatcherSession:
             messages.append(Assignments(full=False, gone=update.gone))
         if update.tasks:
             self._assigned_at = trio.current_time()
-            messages += [
-                Assignments(full=False, tasks=p)
-                for p in assignments.chunk_assignments(update.tasks)
-            ]
+        pieces = assignments.chunk_assignments(update.tasks)
+        assigned = (Assignments(full=False, tasks=piece) for piece in pieces if piece)
         needs_records = any(task.attachments and task.task_id in unknown for task in update.tasks)
         if not needs_records and self._records_due > trio.current_time():
-            return chain(staged, messages)
+            return chain(staged, messages, assigned)
         self._records_due = math.inf
-        return chain(staged, feed.next_messages(view), messages)
+        return chain(staged, feed.next_messages(view), messages, assigned)
 
     def _difference(self, view: StoreView, dirty: Iterable[str]) -> Assignments:
         tasks: list[Assignment] = []

@@ -18,7 +18,7 @@ from swarmlet.state.store import StoreView
 # --- assignments --------------------------------------------------------------------------------
 
 #: Bytes of tasks in one message: far below a frame's limit, and a heartbeat fits in between.
-MAX_ASSIGNMENTS: Final = 4 << 20
+MAX_ASSIGNMENTS: Final = 256 << 10
 
 
 def manager_peers(view: StoreView) -> tuple[Peer, ...]:
