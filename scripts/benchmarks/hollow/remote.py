@@ -58,8 +58,10 @@ def serve(handle: Callable[..., Any]) -> None:
 
     def answer() -> None:
         try:
-            for line in sys.stdin:
-                print(json.dumps(handle(*json.loads(line))), flush=True)
+            # An unbuffered stream would drop the rest of a write that a signal cuts short.
+            with open(sys.stdout.fileno(), "w", closefd=False) as answers:
+                for line in sys.stdin:
+                    print(json.dumps(handle(*json.loads(line))), file=answers, flush=True)
         except Exception:  # noqa: BLE001 - the parent shows the log
             sys.excepthook(*sys.exc_info())
         os._exit(1)

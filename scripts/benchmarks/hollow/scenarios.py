@@ -272,6 +272,53 @@ def placement(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
     yield from _task_costs(last, tenth, 3)
 
 
+def pending(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """All nodes change beside tasks that fit nowhere: that should cost nothing more."""
+
+    def label_nodes(name: str) -> LeaderUsage:
+        with cluster.measure(name) as usage:
+            for node in cluster.api.get("/nodes"):
+                _change(cluster, f"/nodes/{node['ID']}", Labels={"rack": name})
+            cluster.settle()
+        return usage
+
+    alone = label_nodes("labels")
+    service = _service(SERVICE, size.tasks, "")
+    service["TaskTemplate"]["Placement"] = {"Constraints": ["node.labels.disk==ssd"]}
+    cluster.api.post("/services/create", service)
+
+    def explained() -> bool:
+        tasks = cluster.api.get("/tasks")
+        return sum("Err" in task["Status"] for task in tasks) == size.tasks
+
+    cluster.wait(explained, "all tasks say why they wait", poll=2.0)
+    cluster.settle()
+    beside = label_nodes("pending")
+    yield _figure("with ÷ without them", beside.cpu / max(alone.cpu, 0.01), "times", at_most(1.5))
+    yield _stall(beside)
+
+
+def large_specs(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
+    """Services with 900 KB of variables or labels, and a config of 1 MB, come and go."""
+    pairs = {f"k{number:06}": f"v{number:05}" for number in range(60_000)}
+    env, labels = _service("env", size.tasks, ""), _service("labels", size.tasks, "")
+    env["TaskTemplate"]["ContainerSpec"]["Env"] = [f"{k}={v}" for k, v in pairs.items()]
+    labels["Labels"] = pairs
+    with cluster.measure("large-specs") as usage:
+        cluster.api.post("/configs/create", {"Name": "large", "Data": "eHh4" * 333_333})
+        for service in (env, labels):
+            path = f"/services/{service['Name']}"
+            cluster.api.post("/services/create", service)
+            cluster.wait_for("running", size.tasks)
+            for read in ("/configs", "/services", "/tasks", path, f"/swarmlet{path}/history"):
+                sum(map(len, cluster.api.stream(read)))
+            cluster.api.delete(path)
+            cluster.wait_for("running", 0)
+        cluster.settle()
+    yield _stall(usage)
+    yield _lost_sessions(usage)
+
+
 class HollowScenario(msgspec.Struct, frozen=True):
     """A scenario, and the sizes at which a full run measures it.
 
@@ -311,6 +358,8 @@ SCENARIOS: Final = (
         "networks-50", partial(services, networks=50), _SERVICES, "networks-50", started=False
     ),
     HollowScenario("placement", placement, (ClusterSize(100, 10_000),), "placement", started=False),
+    HollowScenario("pending", pending, (ClusterSize(200, 20_000),), "pending", started=False),
+    HollowScenario("large-specs", large_specs, (ClusterSize(10, 200),), "specs", started=False),
 )
 
 
