@@ -21,7 +21,7 @@ from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import TABLE
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.links import LinkState
-from swarmlet.net.plan.revisions import Revision, diff
+from swarmlet.net.plan.revisions import DictRevision, diff
 from swarmlet.net.plan.routing import plan_links
 from swarmlet.net.plan.ruleset import NftTable
 from swarmlet.net.plan.services import ServicePlans, plan_services
@@ -138,14 +138,14 @@ def _links(frame: BasePlan, routes: dict[str, str], before: ForwardingPlan) -> L
     """The links of a frame, with the routes to tasks."""
     fixed = frame.links.routes
     if fixed != before.frame.links.routes:
-        return replace(frame.links, routes=Revision(fixed, (), routes))
+        return replace(frame.links, routes=DictRevision(fixed, (), routes))
     gone, updated = diff(before.parts.whole.routes, routes)
     if not gone and not updated:
         same_frame = frame is before.frame
         return before.links if same_frame else replace(frame.links, routes=before.links.routes)
     # A task with the address of a node had taken the place of the node's route.
     updated |= {key: fixed[key] for key in gone if key in fixed}
-    return replace(frame.links, routes=Revision(before.links.routes, gone, updated))
+    return replace(frame.links, routes=DictRevision(before.links.routes, gone, updated))
 
 
 def _frame(basis: BasePlanInputs) -> BasePlan:

@@ -8,7 +8,7 @@ from swarmlet.net.plan.checkpoints import paced
 V = TypeVar("V")
 
 
-class Revision(dict[str, V]):
+class DictRevision(dict[str, V]):
     """``base`` without ``removed`` and with ``updated``. Neither may change afterwards."""
 
     def __init__(
@@ -20,7 +20,7 @@ class Revision(dict[str, V]):
         self.update(updated)
         # A token stands for the base: a reference would keep all earlier revisions alive.
         self.token = object()
-        self.base_token: object = base.token if isinstance(base, Revision) else None
+        self.base_token: object = base.token if isinstance(base, DictRevision) else None
         self.touched = (*removed, *updated)
 
 
@@ -30,7 +30,11 @@ def diff(old: Mapping[str, V], new: Mapping[str, V]) -> tuple[list[str], dict[st
         return [], {}
     old_keys: Collection[str] = old
     new_keys: Collection[str] = new
-    if isinstance(old, Revision) and isinstance(new, Revision) and new.base_token is old.token:
+    if (
+        isinstance(old, DictRevision)
+        and isinstance(new, DictRevision)
+        and new.base_token is old.token
+    ):
         old_keys = new_keys = new.touched
     elif old == new:
         return [], {}

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables, ServiceRecord, TaskRecord
 from swarmlet.net.plan.checkpoints import checkpoint, paced
 from swarmlet.net.plan.frontends import Frontends, TaskAddresses, build_frontends
-from swarmlet.net.plan.revisions import Revision
+from swarmlet.net.plan.revisions import DictRevision
 from swarmlet.net.plan.routing import next_hops
 from swarmlet.net.plan.shards import Pool, build_pools, join_pools, shard_count
 from swarmlet.net.plan.topology import Topology
@@ -246,7 +246,7 @@ def _replace_parts(
         if previous == current:
             return field_of(merged)
         gone = [key for key in paced(previous) if key not in current]
-        return Revision(field_of(merged), gone, current)
+        return DictRevision(field_of(merged), gone, current)
 
     return ServicePlan(
         addresses=maps(lambda part: part.addresses),

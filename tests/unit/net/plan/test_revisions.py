@@ -4,7 +4,7 @@ import itertools
 
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.net.plan.revisions import Revision, diff
+from swarmlet.net.plan.revisions import DictRevision, diff
 
 keys = st.sampled_from("abcde")
 
@@ -14,7 +14,7 @@ def test_any_two_revisions_differ_as_their_items_do(changes):
     versions = [{"a": 0}]
     for removed, updated in changes:
         base = versions[-1]
-        versions.append(Revision(base, removed & base.keys(), updated))
+        versions.append(DictRevision(base, removed & base.keys(), updated))
         assert versions[-1] == {k: v for k, v in base.items() if k not in removed} | updated
     for old, new in itertools.product(versions, repeat=2):
         gone, updated = diff(old, new)
