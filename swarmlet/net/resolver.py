@@ -26,12 +26,10 @@ import trio
 
 from swarmlet import __version__
 from swarmlet.clock import system_rng
-from swarmlet.net.core.dns_names import DnsIndex
 from swarmlet.net.dns import files
 from swarmlet.net.dns.files import BadNameTable, NameTable, WatchedFile
 from swarmlet.net.dns.server import DnsServer
 from swarmlet.net.dns.upstreams import RESOLV_CONF, Upstreams
-from swarmlet.net.worker import compute
 
 #: Seconds between looks at the files, if the kernel announces no changes.
 LOOK_EVERY: Final = 0.2
@@ -126,15 +124,12 @@ class NameTableWatcher:
         self._file = WatchedFile(path)
         self.directory = path.parent
 
-    async def poll(self) -> NameTable | None:
+    def poll(self) -> NameTable | None:
         """A new table, if there is one that can be read."""
         if not self._file.changed():
             return None
         try:
-            raw = self._file.path.read_bytes()
-            return await compute(
-                lambda: files.decode_table(raw), is_long=len(raw) > files.MANY_BYTES
-            )
+            return files.decode_table(self._file.path.read_bytes())
         except (OSError, BadNameTable) as exc:
             log.warning(
                 "table-not-read file=%s reason=%s consequence=%s",
@@ -147,7 +142,7 @@ class NameTableWatcher:
     async def wait_table(self) -> NameTable:
         """The next table."""
         while True:
-            table = await self.poll()
+            table = self.poll()
             if table is not None:
                 return table
             await trio.sleep(LOOK_EVERY)
@@ -159,9 +154,9 @@ async def _follow(
     """Use each new table, until another process is the resolver."""
     with _directory_changes(follower.directory) as changes:
         while own_record is None or own_record.is_owned():
-            table = await follower.poll()
+            table = follower.poll()
             if table is not None:
-                server.set_table(table, await _build_index(table))
+                server.set_table(table)
             if changes is None:
                 await trio.sleep(LOOK_EVERY)
             else:
@@ -169,12 +164,6 @@ async def _follow(
                 with trio.move_on_after(IDLE_LOOK_EVERY):
                     await anext(changes)
     log.info("succeeded-by-another")
-
-
-async def _build_index(table: NameTable) -> DnsIndex:
-    """While that of a large table is built, questions are answered from the table before."""
-    is_long = len(table.tables.tasks) > files.MANY_TASKS
-    return await compute(lambda: DnsIndex(table.tables, table.nameservers), is_long=is_long)
 
 
 @contextmanager

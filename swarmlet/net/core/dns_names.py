@@ -38,7 +38,6 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.model.networks import INGRESS, NODE_POOL
-from swarmlet.net.plan.checkpoints import paced
 
 #: Record types (RFC 1035; RFC 3596).
 A: Final = 1
@@ -111,7 +110,7 @@ class DnsIndex:
         self._subnets = {n: _Subnet(network.subnet) for n, network in tables.networks.items()}
         self._tasks = {
             attachment.address: task
-            for task in paced(tables.tasks.values())
+            for task in tables.tasks.values()
             for attachment in task.attachments
             if attachment.address
         }
@@ -241,7 +240,7 @@ class _Zone:
     def names(self) -> dict[str, _Entry]:
         """All names, each once."""
         merged: dict[str, _Entry] = {}
-        for name, task_addresses in paced(self._tasks.items()):
+        for name, task_addresses in self._tasks.items():
             serving = tuple(address for address, serves in task_addresses if serves)
             merged[name] = _Entry(
                 serving or tuple(address for address, _ in task_addresses), TASK_TTL
@@ -258,7 +257,7 @@ def _fill(zones: Mapping[str, _Zone], tables: ForwardingTables) -> None:
         Reachability.READY
     )  # whatever others think of this node, its own tasks are near
     serving: dict[tuple[str, str], list[tuple[str, TaskRecord]]] = {}
-    for task in paced(tables.tasks.values()):
+    for task in tables.tasks.values():
         # there is no way to a node that we do not know
         node_reach = reach.get(task.node, Reachability.LOST)
         serves = task.serving and node_reach is Reachability.READY

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.forwarding import ForwardingTables, TaskRecord
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.plan.checkpoints import paced
 
 TABLE: Final = "names.table"
@@ -27,10 +27,8 @@ PORT: Final = 53
 
 _CHECKSUM: Final = 4
 
-#: Tasks, and bytes, from which on a table is encoded and decoded task by task: no other thread runs
-#: during a call of msgspec.
+#: A table of more tasks is encoded task by task: no other thread runs during a call of msgspec.
 MANY_TASKS: Final = 2000
-MANY_BYTES: Final = 300_000
 
 #: How msgpack begins a map whose length has four bytes.
 _MAP32: Final = b"\xdf"
@@ -70,8 +68,6 @@ class BadNameTable(ValueError):
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _DECODER: Final = msgspec.msgpack.Decoder(NameTable)
-_FIELDS_DECODER: Final = msgspec.msgpack.Decoder(dict[str, msgspec.Raw])
-_TASK_DECODER: Final = msgspec.msgpack.Decoder(TaskRecord)
 _RECORD_DECODER: Final = msgspec.json.Decoder(ProcessRecord)
 
 
@@ -105,18 +101,9 @@ def decode_table(raw: bytes) -> NameTable:
         message = "its checksum is wrong"
         raise BadNameTable(message)
     try:
-        return _decode_by_task(body) if len(body) > MANY_BYTES else _DECODER.decode(body)
-    except (msgspec.MsgspecError, ValueError, KeyError) as exc:
+        return _DECODER.decode(body)
+    except (msgspec.MsgspecError, ValueError) as exc:
         raise BadNameTable(str(exc)) from exc
-
-
-def _decode_by_task(body: bytes) -> NameTable:
-    fields = _FIELDS_DECODER.decode(body)
-    tables = _FIELDS_DECODER.decode(fields["tables"])
-    tasks = _FIELDS_DECODER.decode(tables.pop("tasks"))
-    table = _DECODER.decode(_ENCODER.encode({**fields, "tables": tables}))
-    table.tables.tasks.update((key, _TASK_DECODER.decode(tasks[key])) for key in paced(tasks))
-    return table
 
 
 def replace(path: Path, data: bytes) -> None:

@@ -73,9 +73,9 @@ class DnsServer:
         self._forwards = _QueryLimiter(MAX_FORWARDED, MAX_FORWARDED_PER_CLIENT)
         self._connections = _QueryLimiter(MAX_CONNECTIONS, MAX_CONNECTIONS_PER_CLIENT)
 
-    def set_table(self, table: NameTable, index: DnsIndex | None = None) -> None:
-        """Answer from this table from the next question on; ``index`` is its own, if it has one."""
-        self._names = index or DnsIndex(table.tables, table.nameservers)
+    def set_table(self, table: NameTable) -> None:
+        """Answer from this table from the next question on."""
+        self._names = DnsIndex(table.tables, table.nameservers)
         self._table = table
         self._frames.clear()
         self._changed.set()

@@ -136,12 +136,11 @@ def write(directory: Path, data: NameTable | bytes) -> None:
     files.replace(directory / TABLE, raw)
 
 
-def test_a_large_table_is_read_back_also_by_a_plain_decoder():
+def test_a_large_table_is_read_back():
     large = NameTable(tables=large_service(4000, nodes=3), listen=("10.1.0.1",))
     raw = files.encode_table(large)
-    assert len(raw) > files.MANY_BYTES
+    assert len(large.tables.tasks) > files.MANY_TASKS
     assert files.decode_table(raw) == large
-    assert msgspec.msgpack.decode(raw[5:], type=NameTable) == large
 
 
 async def test_process_follows_a_large_table(tmp_path):
