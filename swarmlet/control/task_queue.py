@@ -35,6 +35,13 @@ class _Group:
         self.by_error: dict[str, dict[str, None]] = {}
         #: Of a global service: the nodes for which its last decision still holds.
         self.examined_nodes: set[str] = set()
+        #: Tasks that the present pass has yet to read, the first one last.
+        self.unread: list[str] = []
+
+    @property
+    def lacks_node(self) -> bool:
+        """Whether only the filters refuse its tasks, and none waits for a volume or an address."""
+        return all(is_explanation(error) for error in self.by_error if error)
 
     def add(self, task: Task, priority: scheduler.Priority) -> None:
         """Add a task."""
@@ -139,9 +146,9 @@ class TaskQueue:
 
     def _begin_pass(self) -> None:
         if self._retry:
-            self._pass = set(self._groups)
-            for group in self._groups.values():
+            for key, group in self._groups.items():
                 group.examined_nodes.clear()
+                self._admit(key)
         elif self._changed_nodes:
             self._unscreened = set(self._groups)
         self._retry, self._pass_nodes, self._changed_nodes = False, self._changed_nodes, set()
@@ -157,7 +164,7 @@ class TaskQueue:
             key = self._unscreened.pop()
             group = self._groups[key]
             first, _ = self._tasks[group.order[0][-1]]
-            lacks_node = all(is_explanation(error) for error in group.by_error if error)
+            lacks_node = group.lacks_node
             if lacks_node and not scheduler.may_preempt(view, policies, first.service_id):
                 group.examined_nodes -= self._pass_nodes
             else:
@@ -165,7 +172,14 @@ class TaskQueue:
             if lacks_node and not scheduler.may_fit(view, policies, first, loads):
                 self._stale[key] = None
             else:
-                self._pass.add(key)
+                self._admit(key)
+
+    def _admit(self, key: _GroupKey) -> None:
+        """Put a group into the pass. If its tasks wait for different things, each one is read."""
+        self._pass.add(key)
+        group = self._groups[key]
+        if len(group.by_error) > 1 and not group.lacks_node:
+            group.unread = [priority[-1] for priority in reversed(group.order)]
 
     def _take(
         self, view: StoreView, keys: Iterable[_GroupKey], limit: int
@@ -181,21 +195,28 @@ class TaskQueue:
                 batch = self._next_of(self._groups[key], limit)
                 cost += len(batch) + len(self.nodes.loads) // _NODES_PER_TASK
                 tasks += batch
+                if self._groups[key].unread:
+                    self._pass.add(key)
         return tasks, cost
 
     def _order(self, key: _GroupKey) -> tuple[int, scheduler.Priority]:
         return -self.nodes.policies.policy(key[0]).priority, self._groups[key].order[0]
 
     def _next_of(self, group: _Group, limit: int) -> list[str]:
-        """The first tasks of a group; if they had no place, also some that give another reason."""
+        """The first tasks of a group; and some that are unread, or that give another reason."""
         first, _ = self._tasks[group.order[0][-1]]
         if first.node_id:  # a global service: each task has a node and a reason of its own
+            group.unread.clear()
             tasks = (self._tasks[priority[-1]][0] for priority in group.order)
             due = [task for task in tasks if task.node_id not in group.examined_nodes]
             group.examined_nodes.update(task.node_id for task in due)
             return [task.id for task in due]
         batch = [priority[-1] for priority in group.order[:limit]]
-        if usual := self._tasks[batch[-1]][0].status.err:
+        if group.unread:
+            unread = filter(self._tasks.__contains__, reversed(group.unread[-limit:]))
+            batch = list(dict.fromkeys((*batch, *unread)))
+            del group.unread[-limit:]
+        elif usual := self._tasks[batch[-1]][0].status.err:
             taken = set(batch)
             others = (group.by_error[error] for error in sorted(group.by_error.keys() - {usual}))
             batch += islice((ident for ids in others for ident in ids if ident not in taken), limit)

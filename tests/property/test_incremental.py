@@ -16,6 +16,7 @@ from swarmlet.state.commands import ChangeTasks, DeleteService
 from swarmlet.state.store import ChangeSet
 
 from tests.fakes.placement import policy
+from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import World, a_job, a_node, a_service
 
 LIMIT = 2
@@ -205,6 +206,24 @@ def test_a_join_has_only_its_own_task_of_a_global_service_examined():
         return spy.call_count
 
     assert tasks_read(6) == tasks_read(24)
+
+
+def test_tasks_that_wait_for_different_nodes_are_all_read():
+    class Stepped(SteppedWorld, VolumeWorld):
+        pass
+
+    world = Stepped()
+    world.service(with_volumes("web", "data-{{.Task.Slot}}", replicas=60, volumes_policy="stay"))
+    world.rest()
+    homes = Counter(task.node_id for task in world.running())
+    for node_id in homes:
+        world.availability(node_id, Availability.DRAIN)
+    world.rest()
+    assert not world.running()
+    for node_id, count in homes.items():
+        world.availability(node_id, Availability.ACTIVE)
+        world.rest()
+        assert sum(task.node_id == node_id for task in world.running()) == count
 
 
 def test_a_burst_of_joins_is_explained_twice():
