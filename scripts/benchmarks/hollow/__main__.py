@@ -70,6 +70,7 @@ def _parser() -> argparse.ArgumentParser:
     add("names", nargs="*", metavar="SCENARIO", help="what to measure (default: all)")
     add("--size", type=parse_size, action="append", metavar="NODESxTASKS", help="use this size")
     add("--overlay", action="store_true", help="put the service of start in an overlay network")
+    add("--publish", action="store_true", help="give the service of start a published port")
     add("--profile", type=Path, metavar="DIR", help="write profiles of the leader and logs to DIR")
     add("--json", type=Path, metavar="FILE", help="also write all values to FILE")
     return parser
@@ -87,7 +88,7 @@ def _measure(run: Run, options: argparse.Namespace) -> None:
                     cluster.settle()
                     measure = step.measure
                     if step is START:
-                        measure = partial(measure, overlay=options.overlay)
+                        measure = partial(measure, overlay=options.overlay, publish=options.publish)
                     figures = list(measure(cluster, size))
                     label = pending.pop(0)
                     if step.group == group:

@@ -51,15 +51,19 @@ def join(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
     yield _stall(usage)
 
 
-def start(cluster: HollowCluster, size: ClusterSize, *, overlay: bool = False) -> Iterator[Figure]:
+def start(
+    cluster: HollowCluster, size: ClusterSize, *, overlay: bool = False, publish: bool = False
+) -> Iterator[Figure]:
     """One service starts all tasks."""
     service = _service(SERVICE, size.tasks, _network(cluster, 0) if overlay else "")
+    if publish:
+        service["EndpointSpec"] = {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}
     with cluster.measure("start") as usage:
         cluster.api.post("/services/create", service)
         cluster.wait_for("running", size.tasks)
     yield _figure("rate", size.tasks / usage.wall, "tasks/s", at_least(800))
-    yield from _task_costs(usage, size.tasks, 3 if overlay else 1.2)
-    if size in _SWARMKIT and not overlay:
+    yield from _task_costs(usage, size.tasks, 3 if overlay or publish else 1.2)
+    if size in _SWARMKIT and not (overlay or publish):
         rate, cost = _SWARMKIT[size]
         yield _figure("swarmkit's rate (recorded)", rate, "tasks/s")
         yield _figure("swarmkit and agents per task (recorded)", cost, "ms")
