@@ -1,8 +1,9 @@
 """``service why`` and ``task why``: the reasons that lists hide, in sentences."""
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -15,6 +16,9 @@ from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.service.wait import failure_log_tail
 
 Json = Any
+
+#: Tasks with the same problem that are named. A large service may have thousands.
+MAX_ALIKE: Final = 20
 
 
 @click.command("why", epilog=example("swarmlet service why web"))
@@ -61,14 +65,25 @@ def _explain_status(status: ServiceProgress, details: Json) -> list[str]:
     others = [f"{count} {state}" for state, count in status.others.items()]
     if others:
         lines.append(f"Other tasks: {', '.join(others)}.")
-    for problem in status.problems:
-        lines += [f"  {problem}", *(f"    {shortage}" for shortage in problem.lacking)]
+    lines += _explain_problems(status)
     lines += [
         f"  {completion.task} {_explain_completion(details)}" for completion in status.endings
     ]
     if not (status.problems or status.endings or status.step):
         lines.append("There is no error so far: the change is in progress.")
     return [*lines, *_advice(status, details)]
+
+
+def _explain_problems(status: ServiceProgress) -> Iterator[str]:
+    counts = Counter[str]()
+    for problem in status.problems:
+        counts[problem.message] += 1
+        if counts[problem.message] <= MAX_ALIKE:
+            yield f"  {problem}"
+            yield from (f"    {shortage}" for shortage in problem.lacking)
+    for message, count in counts.items():
+        if count > MAX_ALIKE:
+            yield f"  and {count - MAX_ALIKE} more: {message}"
 
 
 def _explain_completion(details: Json) -> str:

@@ -9,9 +9,10 @@ from hypothesis import strategies as st
 from swarmlet.api.core.legacy_health import health_of
 from swarmlet.cli.app import App
 from swarmlet.cli.service import convergence
-from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem
 from swarmlet.cli.service.progress import render_progress
 from swarmlet.cli.service.wait import PlainProgress
+from swarmlet.cli.service.why import explanation_lines
 from swarmlet.model.objects import TaskState
 
 from tests.fakes import swarm
@@ -179,6 +180,13 @@ def test_the_live_view_draws_bars_and_reasons():
         "service [red]web  █████░░░░░░░░░░░░░░░ 1/4  1 pending · 2 waiting",
         "  [red]web.2: no node",
     ]
+
+
+def test_why_counts_tasks_with_the_same_problem_and_hides_no_other():
+    problems = [TaskProblem(f"web.{slot}", "", "no room") for slot in range(1, 26)]
+    problems.append(TaskProblem("web.26", "w1", "no image"))
+    lines = explanation_lines(ServiceProgress("web", 26, 0, problems=problems), WEB)
+    assert lines[20:] == ["  web.20: no room", "  web.26 on w1: no image", "  and 5 more: no room"]
 
 
 def test_the_live_view_fits_the_screen():
