@@ -1,10 +1,10 @@
 """The forwarding records of this node: updated by managers, and saved for a boot without them."""
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-import msgpack
 import msgspec
 import structlog
 import trio
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet import durable
 from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables
-from swarmlet.net.plan.checkpoints import paced
+from swarmlet.net.dns.files import with_encoded_tasks
 from swarmlet.net.plan.planner import is_large
 from swarmlet.net.worker import compute
 from swarmlet.rpc.core.messages import ForwardingUpdate
@@ -104,20 +104,12 @@ class ForwardingFile:
     async def save(self, tables: ForwardingTables) -> None:
         """Keep this. Raises DiskFailed."""
         async with self._write_lock:
-            data = await compute(lambda: _encode(tables), is_long=is_large(tables))
+            if is_large(tables):
+                tables = await compute(partial(with_encoded_tasks, tables), is_long=True)
+            data = bytes([VERSION]) + msgspec.msgpack.encode(tables)
             await trio.to_thread.run_sync(durable.save_private_file, self._path, data)
 
     async def remove(self) -> None:
         """Keep nothing any more. A write that is under way would bring the file back."""
         async with self._write_lock:
             self._path.unlink(missing_ok=True)
-
-
-def _encode(tables: ForwardingTables) -> bytes:
-    """The file's content. Tasks are encoded one by one: no other thread runs during a call."""
-    encode = msgspec.msgpack.encode
-    tasks = bytearray(msgpack.Packer().pack_map_header(len(tables.tasks)))
-    for ident, task in paced(tables.tasks.items()):
-        tasks += encode(ident) + encode(task)
-    fields = msgspec.structs.asdict(tables) | {"tasks": msgspec.Raw(tasks)}
-    return bytes([VERSION]) + encode(fields)

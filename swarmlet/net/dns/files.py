@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import msgpack
 import msgspec
 
 from swarmlet.model.forwarding import ForwardingTables
@@ -27,11 +28,8 @@ PORT: Final = 53
 
 _CHECKSUM: Final = 4
 
-#: A table of more tasks is encoded task by task: no other thread runs during a call of msgspec.
+#: A table of more tasks is encoded in a thread, task by task.
 MANY_TASKS: Final = 2000
-
-#: How msgpack begins a map whose length has four bytes.
-_MAP32: Final = b"\xdf"
 
 
 class NameTable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -73,18 +71,22 @@ _RECORD_DECODER: Final = msgspec.json.Decoder(ProcessRecord)
 
 def encode_table(table: NameTable) -> bytes:
     """Format, checksum, msgpack."""
-    is_long = len(table.tables.tasks) > MANY_TASKS
-    body = _encode_by_task(table) if is_long else _ENCODER.encode(table)
+    if len(table.tables.tasks) > MANY_TASKS:
+        table = msgspec.structs.replace(table, tables=with_encoded_tasks(table.tables))
+    body = _ENCODER.encode(table)
     return bytes([FORMAT]) + zlib.crc32(body).to_bytes(_CHECKSUM, "big") + body
 
 
-def _encode_by_task(table: NameTable) -> bytes:
-    tasks = bytearray(_MAP32 + len(table.tables.tasks).to_bytes(4, "big"))
-    for ident, task in paced(table.tables.tasks.items()):
+def with_encoded_tasks(tables: ForwardingTables) -> ForwardingTables:
+    """A stand-in that encodes to the same msgpack, and is good for nothing else.
+
+    Its tasks are encoded one by one, because no other thread runs during a call of msgspec.
+    """
+    tasks = bytearray(msgpack.Packer().pack_map_header(len(tables.tasks)))
+    for ident, task in paced(tables.tasks.items()):
         tasks += _ENCODER.encode(ident)
         tasks += _ENCODER.encode(task)
-    tables = msgspec.structs.replace(table.tables, tasks=msgspec.Raw(tasks))
-    return _ENCODER.encode(msgspec.structs.replace(table, tables=tables))
+    return msgspec.structs.replace(tables, tasks=msgspec.Raw(tasks))
 
 
 def decode_table(raw: bytes) -> NameTable:
