@@ -1,115 +1,187 @@
 """Random faults under random writes and constant load; when all is healed, all is as it shall be.
 
-``SWARMLET_CHAOS_SECONDS`` makes it longer, ``SWARMLET_CHAOS_SEED`` repeats the choices of a run but
-not their timing, ``SWARMLET_CHAOS_FAULTS`` narrows what happens to networks to some kinds of it
-(``update,drain``). A failure shows the seed and what was done when; ``-s`` shows it as it happens.
-The usual run has a fixed seed; with a length and no seed, each run has another.
-Runs of more than a minute add releases, autoscaling, rebalancing and schedules.
+The oldest release founds the cluster. In the first round, hosts change between the releases and
+today's code while they lose power and cables. Then all are upgraded, and every kind of fault may
+happen. docs/playground.md has the faults, the checks and the settings.
 """
 
 import os
+import random
 import time
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 import pytest
-from swarmlet.client import Client, Json
+from msgspec.structs import replace
+from swarmlet.playground import api_calls, state
 from swarmlet.playground.playground import PlaygroundOptions
 
-from tests.e2e.chaos import audit, load
-from tests.e2e.chaos.faults import OF_HOSTS, OF_NETWORKS, STEADY
+from tests.e2e.chaos import (
+    audit,
+    clocks,
+    disks,
+    faults,
+    launcher,
+    ledger,
+    load,
+    registers,
+    vault,
+    wishes,
+)
 from tests.e2e.chaos.history import task_history
-from tests.e2e.chaos.monkey import SEED, Monkey
-from tests.e2e.chaos.wishes import SLOW_WISHES, WISHES
+from tests.e2e.chaos.monkey import SEED, Broken, Fault, Monkey, Refused
+from tests.e2e.chaos.registers import Registers
+from tests.e2e.chaos.trends import Trends
+from tests.e2e.chaos.versions import Versions
 from tests.e2e.chaos.writer import Writer
-from tests.e2e.cluster import Cluster, eventually
+from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.releases import RELEASES, TODAY, unpacked
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 
-SECONDS: Final = float(os.environ.get("SWARMLET_CHAOS_SECONDS", "60"))
-
-#: All that happens to networks, or what the environment names of it.
-FAULTS: Final = {
-    kind: fault
-    for kind, fault in (
-        OF_HOSTS | OF_NETWORKS | WISHES | (SLOW_WISHES if SECONDS > 60 else {})
-    ).items()
-    if kind in (os.environ.get("SWARMLET_CHAOS_FAULTS") or kind).split(",")
-}
+#: Seconds of faults in all rounds together.
+SECONDS: Final = float(os.environ.get("SWARMLET_CHAOS_SECONDS", "80"))
 
 #: Seconds of faults after which all is healed and looked at, before it goes on.
 ROUND: Final = 300.0
 
-HOSTS: Final = (3, 2)
+#: Seconds of the first round, in which managers run different releases.
+MIXED: Final = min(ROUND, SECONDS / 4)
 
-#: Every other seed's engines leave containers running.
-WISH: Final = PlaygroundOptions(engine_args=("--live-restore",) if SEED % 2 else ())
+#: Kinds of faults that every release survives.
+SURVIVED_BY_RELEASES: Final = ("kill", "kill-daemon", "kill-leader", "kill-engine", "cut", "split")
 
-#: Megabytes and open files that no daemon has, however long it runs.
-MEMORY: Final = 250.0
-FILES: Final = 400
+#: A manager whose daemon runs from the upgrade to the end, so that its trends are long; and the
+#: kinds of faults that would end it.
+LONG_LIVED: Final = f"m{SEED % 3 + 1}"
+ENDING_DAEMONS: Final = (
+    *("kill", "kill-daemon", "stop-daemon", "bounce", "renumber"),
+    *("boot-with-wrong-clock", "fill-disk", "roll-back", "downgrade"),
+)
 
 
-@pytest.mark.timeout(SECONDS * 3 + 600)
-def test_what_was_acknowledged_survives_random_faults(cluster):
-    """In the end: nothing acknowledged is lost, every slot runs once, all managers say the same."""
-    monkey = Monkey(cluster, OF_HOSTS)
-    cluster.create(STEADY, "--replicas=3", "--restart-delay=100ms")
-    with Writer(cluster, SEED) as writer, task_history(cluster) as history:
-        rampage(monkey, SECONDS)
-        monkey.mend_all()
-    assert writer.acknowledged, monkey.story
-    check_writes(cluster, writer, monkey)
-    audit.audit(cluster, monkey, history)
-    assert not audit.fatal(cluster), monkey.story
+@pytest.fixture
+def cluster(make_playground):
+    """Hosts without daemons yet. Every other seed's engines leave containers running."""
+    options = PlaygroundOptions(daemon=None, engine_args=("--live-restore",) if SEED % 2 else ())
+    playground = make_playground(managers=3, workers=2, wish=options)
+    with diagnosed(playground):
+        yield Cluster(playground)
+
+
+@pytest.fixture
+def packages(tmp_path):
+    """The code of each release, and today's. A checkout without history has only today's."""
+    try:
+        return [*(unpacked(commit, tmp_path / "releases") for commit in RELEASES), TODAY]
+    except pytest.skip.Exception:
+        return [TODAY]
 
 
 @pytest.mark.timeout(SECONDS * 3 + 900)
-def test_networks_survive_random_faults(cluster, tmp_path):
-    """After each round: kernels are as planned, every name and port answers, nothing is left over.
+def test_the_cluster_survives_random_faults(cluster, packages, tmp_path):
+    """After each round: nothing acknowledged is lost, all runs as planned, nothing is left over.
 
-    What fails during a round is counted and told, with what may excuse it.
+    Requests to services that fail during a round are counted and told, with what may excuse them.
     """
-    tmp_path.chmod(0o755)
-    monkey = Monkey(cluster, FAULTS)
-    traffic = load.Load(cluster, tmp_path)
-    furnish(cluster, tmp_path)
+    versions = Versions(cluster, packages)
+    found_cluster(cluster)
+    monkey = Monkey(cluster)
+    cluster.create(faults.STEADY, "--replicas=3", "--restart-delay=100ms")
+    cluster.docker("m1", "network", "create", "-d", "overlay", "front")
+    vault.create(cluster)
     writer = Writer(cluster, SEED, most=3, replicas=3, network="front", pause=1.0)
-    with traffic, kept(cluster, traffic), task_history(cluster) as history:
-        eventually(partial(audit.settled, cluster), "all that was asked for runs")
-        assert not traffic.wait_calm(), monkey.story
-        tell_footprints(cluster, monkey)
-        left = SECONDS
-        while left > 0:
-            began = time.monotonic()
-            with writer:
-                rampage(monkey, min(ROUND, left))
-                monkey.mend_all()
-            left -= ROUND
-            notes = [note for note in traffic.notes() if note.at >= began]
-            monkey.say(load.told(notes, monkey.culprits, is_wish))
-            check_writes(cluster, writer, monkey)
-            audit.audit(cluster, monkey, history)
-            failed = traffic.wait_calm()
-            assert not failed, "\n".join([*map(str, failed), monkey.story])
-            tell_footprints(cluster, monkey)
-            assert not audit.fatal(cluster), monkey.story
+    clients = Registers([cluster.client(h, timeout=wishes.ANSWER) for h in cluster.hosts], SEED)
+    clients.create()
+    with clients, Trends(cluster) as trends, task_history(cluster) as history:
+        with writer:
+            rampage(monkey, faults_of_mixed_releases(versions), MIXED)
+            versions.upgrade_all()
+            cluster.wait_connected()
+        check_writes(cluster, monkey, writer, clients)
+
+        tmp_path.chmod(0o755)
+        traffic = load.Load(cluster, tmp_path)
+        furnish(cluster, tmp_path)
+        ledger.create(cluster, tmp_path)
+        rollbacks = disks.Rollbacks(tmp_path / "copies")
+        with traffic, kept(cluster, traffic):
+            eventually(partial(audit.settled, cluster), "all that was asked for runs")
+            assert not traffic.wait_calm(), monkey.story
+            for past in range(int(MIXED), int(SECONDS), int(ROUND)):
+                rollbacks.copy_all(cluster)
+                began = time.monotonic()
+                with writer:
+                    rampage(monkey, all_faults(versions, rollbacks), min(ROUND, SECONDS - past))
+                notes = [note for note in traffic.notes() if note.at >= began]
+                monkey.say(load.told(notes, monkey.culprits, is_wish))
+                check_writes(cluster, monkey, writer, clients)
+                audit.audit(cluster, monkey, history)
+                failed = traffic.wait_calm()
+                assert not failed, "\n".join([*map(str, failed), monkey.story])
+                check_hosts(cluster, monkey, trends, tmp_path)
+    monkey.say(f"done: {dict(sorted(monkey.done.items()))}")
 
 
-def rampage(monkey: Monkey, seconds: float) -> None:
-    """Let the monkey act for a while."""
+def found_cluster(cluster: Cluster) -> None:
+    """Give each host a small disk and a clock, start the daemons, and form the cluster."""
+    playground = cluster.playground
+    playground.record = replace(playground.record, daemon=(*launcher.COMMAND, "daemon"))
+    state.save_record(playground.layout, playground.record)
+    for host in cluster.hosts:
+        disks.mount(playground.layout.host(host).state_dir)
+        clocks.set_offset(cluster, host, 0)
+    playground.start_daemon(*cluster.hosts)
+    api_calls.form_cluster(playground.layout, playground.record.hosts)
+
+
+def faults_of_mixed_releases(versions: Versions) -> dict[str, Fault]:
+    """What may happen while managers run releases."""
+    of_hosts = faults.OF_HOSTS | faults.OF_NETWORKS
+    kinds = {kind: of_hosts[kind] for kind in SURVIVED_BY_RELEASES}
+    return kinds | {"install": versions.install, "rotate-secret": vault.rotate_secret}
+
+
+def all_faults(versions: Versions, rollbacks: disks.Rollbacks) -> dict[str, Fault]:
+    """What may happen once all hosts were upgraded."""
+    kinds = faults.OF_HOSTS | faults.OF_NETWORKS | wishes.WISHES
+    kinds |= wishes.SLOW_WISHES if SECONDS > ROUND else {}
+    kinds |= {
+        "kill-leader": partial(faults.kill_leader, spared=LONG_LIVED),
+        "shift-clock": clocks.shift_clock,
+        "boot-with-wrong-clock": clocks.boot_with_wrong_clock,
+        "fill-disk": disks.fill_disk,
+        "roll-back": rollbacks.roll_back,
+        "downgrade": versions.downgrade,
+        "rotate-secret": vault.rotate_secret,
+        "move-volume": ledger.move_volume,
+    }
+    return kinds | {kind: partial(spare_long_lived, kinds[kind]) for kind in ENDING_DAEMONS}
+
+
+def spare_long_lived(fault: Fault, cluster: Cluster, host: str, rng: random.Random) -> Broken:
+    """Bring a fault about, but not on the host whose daemon shall keep running."""
+    if host == LONG_LIVED:
+        raise Refused("its daemon shall keep running")
+    return fault(cluster, host, rng)
+
+
+def rampage(monkey: Monkey, kinds: Mapping[str, Fault], seconds: float) -> None:
+    """Let the monkey act for a while, with the kinds that the environment names, and mend all."""
+    if named := os.environ.get("SWARMLET_CHAOS_FAULTS"):
+        kinds = {kind: fault for kind, fault in kinds.items() if kind in named.split(",")}
     until = time.monotonic() + seconds
-    while time.monotonic() < until:
-        monkey.act()
+    while kinds and time.monotonic() < until:
+        monkey.act(kinds)
+    monkey.mend_all()
 
 
 def furnish(cluster: Cluster, folder: Path) -> None:
     """Make networks and services of all sorts, and a client on each node that asks them all."""
-    cluster.create(STEADY, "--replicas=3", "--restart-delay=100ms")
-    cluster.docker("m1", "network", "create", "-d", "overlay", "front")
     cluster.docker("m1", "network", "create", "-d", "overlay", "--internal", "back")
     words = ("--restart-delay=100ms", "--update-failure-action=continue", *load.program(folder))
     serve = load.command("serve")
@@ -165,31 +237,35 @@ def is_wish(name: str) -> bool:
 
     A node that left answers nobody.
     """
-    return name.partition(" ")[0] in (WISHES | SLOW_WISHES).keys() - {"leave"}
+    kinds = {*wishes.WISHES, *wishes.SLOW_WISHES, "rotate-secret", "move-volume"}
+    return name.partition(" ")[0] in kinds - {"leave"}
 
 
-def check_writes(cluster: Cluster, writer: Writer, monkey: Monkey) -> None:
-    """Fail if something that was acknowledged is not there."""
-    services = eventually(
-        lambda: [fresh(cluster, "m1", "/services")],
-        "m1 has caught up",
-        seen=lambda: monkey.story,
-    )[0]
-    assert not writer.wrong(services), f"{writer.wrong(services)}\n{monkey.story}"
+def check_writes(cluster: Cluster, monkey: Monkey, writer: Writer, clients: Registers) -> None:
+    """Fail if something that was acknowledged is not there, or no order explains what was read."""
+    wait = partial(eventually, seen=lambda: monkey.story)
+    for host in cluster.managers:
+        for key in registers.KEYS:
+            wait(partial(clients.read, cluster.client(host), key), f"{host} vouches for {key}")
+    services = wait(partial(wishes.confirmed, cluster.client("m1"), "/services"), "m1 is current")
+    assert not (wrong := writer.wrong(services)), f"{wrong}\n{monkey.story}"
+    history = clients.history
+    assert not (wrong := registers.violations(history)), "\n".join([*wrong, monkey.story])
+    counts = Counter(op.kind for op in history)
+    monkey.say(
+        f"linearizable: {counts['read']} reads, {counts['add']} acknowledged writes, "
+        f"{counts['refused']} refused, {counts['write'] - len(registers.KEYS)} without an answer"
+    )
+    assert counts["add"], monkey.story
 
 
-def fresh(cluster: Cluster, host: str, path: str) -> Json:
-    """What a manager answers; one that cannot vouch for its answer has not answered."""
-    doubts: list[str] = []
-    answer = Client(cluster.client(host).path, on_stale=doubts.append).get(path)
-    assert not doubts, doubts
-    return answer
-
-
-def tell_footprints(cluster: Cluster, monkey: Monkey) -> None:
-    """Tell what memory and files daemons hold, and fail if that has no bound."""
-    found = audit.footprints(cluster)
-    monkey.say(", ".join(f"{who}: {mb:.0f} MB, {n} files" for who, (mb, n) in found.items()))
-    for who, (mb, files) in found.items():
-        assert mb < MEMORY, f"{who} has {mb:.0f} MB"
-        assert files < FILES, f"{who} has {files} open files"
+def check_hosts(cluster: Cluster, monkey: Monkey, trends: Trends, folder: Path) -> None:
+    """Fail if a secret or the volume is wrong, a log has an error, or something leaks."""
+    wait = partial(eventually, within=audit.CONVERGENCE, seen=lambda: monkey.story)
+    wait(partial(vault.is_delivered, cluster), "tasks have their secret")
+    wait(partial(ledger.is_complete, cluster, folder), "the volume has all lines")
+    assert not vault.hosts_with_plaintext(cluster), monkey.story
+    logs = {host: cluster.log(host) for host in cluster.hosts}
+    assert not (errors := audit.fatal(logs, monkey)), "\n".join([*errors, monkey.story])
+    monkey.say("\n  ".join(["footprints:", *trends.summary()]))
+    assert not (leaks := trends.leaks()), "\n".join([*leaks, monkey.story])

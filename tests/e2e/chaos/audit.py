@@ -4,16 +4,17 @@ import datetime as dt
 import json
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from swarmlet.client import Client, Json
 from swarmlet.engine.core.networks import NETWORK_LABEL
 
 from tests.e2e.chaos.faults import STEADY
+from tests.e2e.chaos.history import ENDED, SeenTask, note_tasks
 from tests.e2e.chaos.monkey import Monkey
+from tests.e2e.chaos.recovery import is_advice_to_join_again
 from tests.e2e.cluster import PATIENCE, Cluster, eventually
 
 #: Seconds for everything to be as it shall be once all is healed.
@@ -62,6 +63,20 @@ def updated(cluster: Cluster) -> bool:
     return True
 
 
+def has_roles(cluster: Cluster) -> bool:
+    """Whether each host is one node, in its first role, and just the managers answer as such."""
+    nodes = cluster.client("m2").get("/nodes")
+    roles = sorted((node["Description"]["Hostname"], node["Spec"]["Role"]) for node in nodes)
+    assert roles == sorted((host.name, host.role) for host in cluster.playground.record.hosts), (
+        roles
+    )
+    acting = {
+        h for h in cluster.hosts if cluster.client(h).get("/info")["Swarm"]["ControlAvailable"]
+    }
+    assert acting == cluster.voters("m2") == set(cluster.managers), acting
+    return True
+
+
 def agree(cluster: Cluster, path: str) -> bool:
     """Whether the managers answer alike."""
     answers = [
@@ -83,7 +98,7 @@ def addressed(cluster: Cluster) -> bool:
     given = Counter(
         address
         for task in tasks.values()
-        if task["Status"]["State"] not in {"complete", "failed", "shutdown", "rejected", "orphaned"}
+        if task["Status"]["State"] not in ENDED
         for place in task.get("NetworksAttachments") or ()
         for address in place["Addresses"]
     )
@@ -125,24 +140,26 @@ def well(cluster: Cluster, host: str) -> bool:
     return True
 
 
-def audit(cluster: Cluster, monkey: Monkey, history: Mapping[str, Json]) -> None:
+def audit(cluster: Cluster, monkey: Monkey, history: Mapping[str, SeenTask]) -> None:
     """Wait until all of it holds. ``history`` has the earlier tasks of the steady service."""
     eventually(partial(updated, cluster), "updates end", within=UPDATES, seen=lambda: monkey.story)
     claims = {
+        "roles are as asked": partial(has_roles, cluster),
         "every slot runs once": partial(settled, cluster),
         "addresses are those of the records": partial(addressed, cluster),
         "nothing is left of what was removed": partial(swept, cluster),
     }
     claims |= {f"{h} is as planned": partial(well, cluster, h) for h in cluster.hosts}
     claims |= {f"{m} knows all addresses": partial(cluster.is_located, m) for m in cluster.managers}
-    paths = ("/services", "/tasks", "/nodes", "/networks")
+    paths = ("/services", "/tasks", "/nodes", "/networks", "/secrets")
     claims |= {f"managers agree on {p}": partial(agree, cluster, p) for p in paths}
     for what, claim in claims.items():
         eventually(claim, what, within=CONVERGENCE, seen=lambda: monkey.story)
     differ = [host for host in cluster.hosts if "manager-differs" in cluster.log(host)]
     assert not differ, f"managers with another state, say {differ}\n{monkey.story}"
     assert not (wrong := wronged(cluster, monkey)), f"{wrong}\n{monkey.story}"
-    assert not (wrong := abandoned(cluster, monkey, history)), "\n".join([*wrong, monkey.story])
+    tasks = cluster.tasks(STEADY, "m2")
+    assert not (wrong := abandoned(monkey, history, tasks)), "\n".join([*wrong, monkey.story])
 
 
 def wronged(cluster: Cluster, monkey: Monkey) -> list[str]:
@@ -164,56 +181,41 @@ def wronged(cluster: Cluster, monkey: Monkey) -> list[str]:
     return found
 
 
-def abandoned(cluster: Cluster, monkey: Monkey, history: Mapping[str, Json]) -> list[str]:
+def abandoned(monkey: Monkey, history: Mapping[str, SeenTask], tasks: list[Json]) -> list[str]:
     """Tasks that outlived a standstill of their host, and stopped without another reason.
 
-    A successor may, whose predecessor is back.
+    A successor may, whose predecessor is back. ``tasks`` are those that managers show now.
     """
-    tasks = dict(history) | {t["ID"]: t for t in cluster.get("m2", "/tasks", service=STEADY)}
+    history = dict(history)
+    note_tasks(history, tasks, time.monotonic())
+    wanted = {task["ID"] for task in tasks if task["DesiredState"] == "running"}
+    spared = {ident: event.host for event in monkey.events for ident in event.broken.spared}
     found = []
-    for ident in {ident for event in monkey.events for ident in event.broken.spared}:
-        task = tasks.get(ident)
-        if task is None or (task["DesiredState"] == "running" and "SeenAt" not in task):
-            continue
-        host, end = _host_of(cluster, task), _ended_at(task)
+    for ident in spared.keys() & history.keys() - wanted:
+        seen, end = history[ident], history[ident].ended
         standstills = [e.began for e in monkey.events if ident in e.broken.spared and e.began < end]
         # A node that has rebooted loses the task only when it is heard again, maybe much later.
-        if monkey.ended_tasks(host, since=max(standstills, default=end), until=end):
+        if monkey.ended_tasks(spared[ident], since=max(standstills, default=end), until=end):
             continue
-        if not any(_outlasts(other, task) for other in tasks.values()):
-            story = _slot_story(cluster, task["Slot"], tasks.values())
-            found.append(f"{ident} was stopped; its slot:\n{story}")
+        slot = [other for other in history.values() if other.task["Slot"] == seen.task["Slot"]]
+        if not any(_outlasts(other, seen, wanted) for other in slot):
+            story = "\n".join(_task_line(other, monkey.began) for other in slot)
+            found.append(f"{ident} on {spared[ident]} was stopped; its slot:\n{story}")
     return found
 
 
-def _ended_at(task: Json) -> float:
-    """The oldest task of a slot may be forgotten as soon as it ends, before anybody sees that."""
-    status = task["Status"]
-    is_unseen = status["State"] == "running" and "SeenAt" in task
-    return _monotonic(task["SeenAt"] if is_unseen else status["Timestamp"])
-
-
-def _slot_story(cluster: Cluster, slot: int, tasks: Iterable[Json]) -> str:
-    return "\n".join(
-        sorted(
-            f"  {t['CreatedAt']} {t['ID']} {_host_of(cluster, t)} {t['DesiredState']}: "
-            f"{t['Status']['State']} at {t['Status']['Timestamp']}, seen {t.get('SeenAt', 'now')}"
-            for t in tasks
-            if t["Slot"] == slot
-        )
+def _task_line(seen: SeenTask, began: float) -> str:
+    task = seen.task
+    return (
+        f"  {seen.first_seen - began:.0f} to {seen.ended - began:.0f}: {task['ID']} on "
+        f"{task.get('NodeID')} shall be {task['DesiredState']} and is {task['Status']['State']}"
     )
 
 
-def _outlasts(elder: Json, task: Json) -> bool:
-    """Whether an older task of the same slot went on when this one had ended."""
-    is_elder = elder["Slot"] == task["Slot"] and elder["CreatedAt"] < task["CreatedAt"]
-    is_wanted = elder["DesiredState"] == "running" and "SeenAt" not in elder
-    return bool(is_elder and (is_wanted or _ended_at(elder) > _ended_at(task)))
-
-
-def _host_of(cluster: Cluster, task: Json) -> str:
-    nodes, node_id = cluster.client("m2").get("/nodes"), task.get("NodeID")
-    return next((n["Description"]["Hostname"] for n in nodes if n["ID"] == node_id), "")
+def _outlasts(elder: SeenTask, seen: SeenTask, wanted: Collection[str]) -> bool:
+    """Whether an older task went on when this one had ended."""
+    went_on = elder.task["ID"] in wanted or elder.ended >= seen.ended
+    return elder.first_seen < seen.first_seen and went_on
 
 
 def _monotonic(stamp: str) -> float:
@@ -222,18 +224,31 @@ def _monotonic(stamp: str) -> float:
     return time.monotonic() - (dt.datetime.now(dt.UTC) - at).total_seconds()
 
 
-def fatal(cluster: Cluster) -> list[str]:
-    """Lines of daemons' logs that tell of an end that nobody asked for, or of a bug.
+def fatal(logs: Mapping[str, str], monkey: Monkey) -> list[str]:
+    """Lines of the hosts' logs that tell of an end that nobody asked for, or of a bug.
 
     What a kernel refused is none: it is tried again, and a doctor says if that was in vain.
     """
     return [
         f"{host}: {line}"
-        for host in cluster.hosts
-        for line in cluster.log(host).splitlines()
+        for host, log in logs.items()
+        for line in log.splitlines()
         if (line.startswith("Traceback") or "[error" in line or "[critical" in line)
         and "forwarding-failed" not in line
+        and not _is_expected(host, line, monkey)
     ]
+
+
+def _is_expected(host: str, line: str, monkey: Monkey) -> bool:
+    """Whether an error is what docs/recovery.md promises for a fault of that moment."""
+    if line.startswith("Traceback"):
+        return False
+    culprits = monkey.culprits(_monotonic(line.split(maxsplit=1)[0]))
+    if "code=disk-failed" in line:
+        return f"fill-disk {host}" in culprits
+    if "manager-lost-its-log" in line:
+        return any(name.startswith("roll-back ") for name in culprits)
+    return is_advice_to_join_again(line) and f"roll-back {host}" in culprits
 
 
 def state(cluster: Cluster, host: str) -> str:
@@ -247,23 +262,3 @@ def state(cluster: Cluster, host: str) -> str:
         cluster.playground.run(host, "cat", "/proc/net/nf_conntrack", check=False),
     ]
     return "\n\n".join(done.stdout + done.stderr for done in told)
-
-
-def footprints(cluster: Cluster) -> dict[str, tuple[float, int]]:
-    """Resident memory (MB) and open files of each daemon and resolver."""
-    return {
-        f"{host} {program}": _footprint(pid)
-        for host in cluster.hosts
-        for program in PROGRAMS[1:]
-        for pid in cluster.processes(host, program)
-    }
-
-
-def _footprint(pid: int) -> tuple[float, int]:
-    status = Path(f"/proc/{pid}/status").read_text().splitlines()
-    resident = next(int(line.split()[1]) for line in status if line.startswith("VmRSS:"))
-    return resident / 1024, _count(Path(f"/proc/{pid}/fd").iterdir())
-
-
-def _count(items: Iterable[object]) -> int:
-    return sum(1 for _ in items)

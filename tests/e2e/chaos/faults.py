@@ -6,7 +6,8 @@ import os
 import random
 import signal
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from threading import Thread
 from typing import Final
@@ -37,71 +38,75 @@ LEASES: Final = range(100, 110)
 
 def kill(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
     """Cut the power."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     cluster.playground.kill(host)
-    return Broken("", partial(_start, cluster, host))
+    return Broken("", partial(start, cluster, host))
 
 
 def kill_daemon(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
     """SIGKILL for the daemon."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     cluster.playground.stop_daemon(host, kill=True)
-    return Broken("", partial(_start, cluster, host))
+    return Broken("", partial(start, cluster, host))
 
 
 def stop_daemon(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
     """SIGTERM for the daemon."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     cluster.playground.stop_daemon(host)
-    return Broken("", partial(_start, cluster, host))
+    return Broken("", partial(start, cluster, host))
 
 
-def kill_leader(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """SIGKILL for the daemon of whoever leads, says the first manager that answers."""
+def kill_leader(cluster: Cluster, host: str, rng: random.Random, spared: str = "") -> Broken:
+    """SIGKILL for the daemon of whoever leads, says the first manager that answers.
+
+    The leader ``spared`` is cut off instead.
+    """
     for manager in sorted(cluster.managers, key=lambda name: name != host):
         with suppress(SwarmletError):
             if leader := cluster.leader(manager):
-                killed = kill_daemon(cluster, leader, rng)
-                return killed._replace(what=f"it is {leader}", silenced={leader})
+                fault, verb = (cut, "cut off") if leader == spared else (kill_daemon, "killed")
+                lost = fault(cluster, leader, rng)
+                return lost._replace(what=f"{leader} is {verb}", silenced={leader})
     raise Refused("nobody knows a leader")
 
 
 def kill_engine(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
     """SIGKILL for the engine."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     os.kill(cluster.playground.host(host).engine_pid or 0, signal.SIGKILL)
-    return Broken("", partial(_start, cluster, host))
+    return Broken("", partial(start, cluster, host))
 
 
 def bounce(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
     """Restart the daemon."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     cluster.bounce_daemon(host)
     return Broken("")
 
 
 def bounce_engine(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
     """Restart the engine, as an upgrade does."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     cluster.bounce_engine(host)
     return Broken("")
 
 
 def freeze_daemon(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     """SIGSTOP for the daemon, for a while."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     return _freeze(cluster.playground.host(host).daemon_pid, rng)
 
 
 def freeze_engine(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     """SIGSTOP for the engine, for a while."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     return _freeze(cluster.playground.host(host).engine_pid, rng)
 
 
 def freeze(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     """All processes of the host stand still, and its cable is pulled; the monkey goes on."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     seconds = rng.uniform(*STANDSTILL)
     spared = [
         found["Names"][0].rsplit(".", 1)[1]
@@ -125,7 +130,7 @@ def kill_resolver(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
 
 def kill_container(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     """SIGKILL for a container."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     found = sorted(cluster.containers_on(host), key=lambda c: str(c["Names"]))
     if not found:
         raise Refused("there is no container")
@@ -134,24 +139,41 @@ def kill_container(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     return Broken(container["Names"][0])
 
 
-def _wants(cluster: Cluster, host: str, state: str) -> None:
+def require(cluster: Cluster, host: str, state: str) -> None:
+    """Raise Refused unless a host is in a state."""
     now = cluster.playground.host(host).state
     if now != state:
         raise Refused(f"{host} is {now}")
 
 
-def _start(cluster: Cluster, host: str) -> None:
+def start(cluster: Cluster, host: str) -> None:
+    """Start what does not run of a host. Raises SwarmletError if its daemon ends at once."""
     if cluster.playground.host(host).state != "running":
         cluster.playground.start(host)
 
 
-def _freeze(pid: int | None, rng: random.Random) -> Broken:
+def try_to_start(cluster: Cluster, host: str) -> None:
+    """The same, for a daemon that may have a reason to end. Its log is checked later."""
+    with suppress(SwarmletError):
+        start(cluster, host)
+
+
+@contextmanager
+def stopped(pid: int | None) -> Iterator[None]:
+    """Let a process stand still for the length of a ``with`` block."""
     if pid is None:
         raise Refused("there is no such process")
-    seconds = rng.uniform(*STILL)
     os.kill(pid, signal.SIGSTOP)
-    time.sleep(seconds)
-    os.kill(pid, signal.SIGCONT)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+def _freeze(pid: int | None, rng: random.Random) -> Broken:
+    seconds = rng.uniform(*STILL)
+    with stopped(pid):
+        time.sleep(seconds)
     return Broken(f"for {seconds:.1f} s")
 
 
@@ -225,7 +247,7 @@ def _refuse(cluster: Cluster, host: str, name: str, hook: str, rule: str) -> Und
 
 def renumber(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     """Give a host another address, while it runs or while it is off."""
-    _wants(cluster, host, "running")
+    require(cluster, host, "running")
     if lost := _who_loses_all_managers(cluster, host):
         raise Refused(f"{lost} would know no manager any more")
     prefix = cluster.playground.record.network.rpartition(".")[0]
@@ -236,7 +258,7 @@ def renumber(cluster: Cluster, host: str, rng: random.Random) -> Broken:
         cluster.playground.kill(host)
     cluster.playground.renumber(host, address)
     if reboots:
-        return Broken(f"{address} from its next start on", partial(_start, cluster, host))
+        return Broken(f"{address} from its next start on", partial(start, cluster, host))
     return Broken(address)
 
 

@@ -1,10 +1,10 @@
 """Remembers the tasks of the steady service: managers keep only the last five of each slot."""
 
-import datetime as dt
 import threading
-from collections.abc import Iterator
+import time
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmlet.client import Json, encode_filters
 from swarmlet.errors import SwarmletError
@@ -15,11 +15,33 @@ from tests.e2e.cluster import Cluster
 #: Seconds between two looks. A slot takes far longer to get five further tasks.
 INTERVAL: Final = 2.0
 
+#: States of tasks that have ended.
+ENDED: Final = frozenset({"complete", "failed", "shutdown", "rejected", "orphaned"})
+
+
+class SeenTask(NamedTuple):
+    """The newest version of a task, with times by the monkey's clock: those of hosts are wrong."""
+
+    task: Json
+    first_seen: float
+    #: When it was first seen to have ended, or else last seen: the oldest task of a slot may be
+    #: forgotten as soon as it ends.
+    ended: float
+
+
+def note_tasks(history: dict[str, SeenTask], tasks: Iterable[Json], now: float) -> None:
+    """Add what a manager shows, which may be older than what another one has shown."""
+    for task in tasks:
+        known = history.get(task["ID"], SeenTask(task, now, now))
+        newest = max(task, known.task, key=lambda version: version["Version"]["Index"])
+        had_ended = known.task["Status"]["State"] in ENDED
+        history[task["ID"]] = SeenTask(newest, known.first_seen, known.ended if had_ended else now)
+
 
 @contextmanager
-def task_history(cluster: Cluster) -> Iterator[dict[str, Json]]:
-    """The newest version of each task that any manager showed; ``SeenAt`` says when it last did."""
-    tasks: dict[str, Json] = {}
+def task_history(cluster: Cluster) -> Iterator[dict[str, SeenTask]]:
+    """Each task that any manager has shown, by its identifier."""
+    history: dict[str, SeenTask] = {}
     stop = threading.Event()
 
     def follow() -> None:
@@ -27,16 +49,14 @@ def task_history(cluster: Cluster) -> Iterator[dict[str, Json]]:
             for host in cluster.managers:
                 client = cluster.client(host, timeout=INTERVAL)
                 with suppress(SwarmletError):
-                    for task in client.get("/tasks", encode_filters(service=[STEADY])):
-                        task["SeenAt"] = f"{dt.datetime.now(dt.UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
-                        versions = (task, tasks.get(task["ID"], task))
-                        tasks[task["ID"]] = max(versions, key=lambda t: t["Version"]["Index"])
+                    tasks = client.get("/tasks", encode_filters(service=[STEADY]))
+                    note_tasks(history, tasks, time.monotonic())
                 client.close()
 
     thread = threading.Thread(target=follow)
     thread.start()
     try:
-        yield tasks
+        yield history
     finally:
         stop.set()
         thread.join()

@@ -9,15 +9,15 @@ import os
 import random
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Final, NamedTuple
 
 from swarmlet.client import DaemonUnreachable, RemoteError
 from swarmlet.errors import SwarmletError
 
-from tests.e2e.cluster import Cluster, eventually
+from tests.e2e.cluster import PATIENCE, Cluster, eventually
 
 #: The first minute of seed 328 has many kinds of faults.
 SEED: Final = int(os.environ.get("SWARMLET_CHAOS_SEED", "0")) or (
@@ -35,14 +35,21 @@ SPARING: Final = frozenset(
     {
         *("cut", "split", "deafen", "close", "mute", "freeze", "freeze-daemon"),
         *("kill-daemon", "stop-daemon", "kill-leader", "bounce"),
-        *("kill-resolver", "wreck-rules", "wreck-links"),
+        *("kill-resolver", "wreck-rules", "wreck-links", "shift-clock"),
     }
 )
 
+#: Begins the account of a fault that could not be brought about.
+NOT_DONE: Final = "not done"
+
+#: Seconds for all faults to be mended: a manager that is replaced takes several steps.
+MENDED_WITHIN: Final = 3 * PATIENCE
+
+#: Mends a fault; text that it returns is told. Raises Refused or SwarmletError to be called again.
 Undo = Callable[[], object]
 
 
-class Refused(Exception):
+class Refused(SwarmletError):
     """A step could not be done now, for the reason given."""
 
 
@@ -84,9 +91,8 @@ class Event(NamedTuple):
 class Monkey:
     """Does one thing after the other."""
 
-    def __init__(self, cluster: Cluster, faults: Mapping[str, Fault], seed: int = SEED) -> None:
+    def __init__(self, cluster: Cluster, seed: int = SEED) -> None:
         self._cluster = cluster
-        self._faults = faults
         self._seed = seed
         self._step = 0
         self.began = time.monotonic()
@@ -106,28 +112,33 @@ class Monkey:
         sys.stdout.write(f"{self.told[-1]}\n")
         sys.stdout.flush()
 
-    def act(self) -> None:
+    @property
+    def done(self) -> Counter[str]:
+        """How often each kind of fault was brought about, and mended."""
+        return Counter(e.kind for e in self.events if not e.broken.what.startswith(NOT_DONE))
+
+    def act(self, faults: Mapping[str, Fault]) -> None:
         """Do one thing; mending is about as likely as breaking."""
         self._step += 1
         rng = random.Random(f"{self._seed}/{self._step}")
         mends = rng.random() < MENDING
-        kind = rng.choice(sorted(self._faults))
+        kind = rng.choice(sorted(faults))
         host = rng.choice(self._cluster.hosts)
         if mends and self._broken:
             self._mend(rng.choice(sorted(self._broken)))
         else:
-            self._break(kind, host, rng)
+            self._break(kind, faults[kind], host, rng)
         time.sleep(rng.uniform(0.2, 2.5))  # faults that last a while; nothing is concluded from it
 
-    def _break(self, kind: str, host: str, rng: random.Random) -> None:
+    def _break(self, kind: str, fault: Fault, host: str, rng: random.Random) -> None:
         if f"{kind} {host}" in self._broken:
             return
         began = time.monotonic()
         self.say(f"{kind} {host}")
         try:
-            broken = self._faults[kind](self._cluster, host, rng)
-        except (Refused, SwarmletError) as exc:
-            broken = Broken(f"not done: {exc}")
+            broken = fault(self._cluster, host, rng)
+        except (SwarmletError, ProcessLookupError) as exc:  # a daemon may just have ended
+            broken = Broken(f"{NOT_DONE}: {exc}")
         if broken.what:
             self.say(f"  {broken.what}")
         event = Event(kind, host, began, broken)
@@ -142,11 +153,13 @@ class Monkey:
         assert event.broken.undo is not None
         self.say(f"mend {name}")
         try:
-            event.broken.undo()
-        except (Refused, SwarmletError) as exc:
-            self.say(f"  not done: {exc}")
+            outcome = event.broken.undo()
+        except SwarmletError as exc:
+            self.say(f"  {NOT_DONE}: {exc}")
             time.sleep(1.0)  # it is tried again, and said again
             return False
+        if isinstance(outcome, str):
+            self.say(f"  {outcome}")
         del self._broken[name]
         self.events.append(event._replace(ended=time.monotonic()))
         return True
@@ -154,17 +167,21 @@ class Monkey:
     def mend_all(self) -> None:
         """Plug in, switch on, then ask managers for the rest."""
         self.say("mend all")
-        playground = self._cluster.playground
-        for asks in (False, True):
-            names = [name for name, one in self._broken.items() if one.broken.asks is asks]
-            for name in names:
-                eventually(partial(self._mend, name), f"{name} is mended", seen=lambda: self.story)
-            if not asks:
-                playground.heal()
-                for host in playground.status():
-                    with suppress(SwarmletError):  # it runs
-                        playground.start(host.name)
+        eventually(self._mend_each, "all is mended", within=MENDED_WITHIN, seen=lambda: self.story)
         self._cluster.wait_connected()
+
+    def _mend_each(self) -> bool:
+        """Try each fault once, as one may keep another from being mended. Say if none is left."""
+        playground = self._cluster.playground
+        for name in [name for name, event in self._broken.items() if not event.broken.asks]:
+            self._mend(name)
+        playground.heal()
+        for host in playground.status():
+            with suppress(SwarmletError):  # it runs, or an operator must help
+                playground.start(host.name)
+        for name in [name for name, event in self._broken.items() if event.broken.asks]:
+            self._mend(name)
+        return not self._broken and all(host.state == "running" for host in playground.status())
 
     def culprits(self, at: float) -> set[str]:
         """What may excuse a failure at a time."""

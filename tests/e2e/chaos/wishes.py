@@ -35,7 +35,7 @@ def update(cluster: Cluster, host: str, rng: random.Random) -> Broken:
         order_of = {"Order": order, "Parallelism": rng.choice((1, 2))}
         spec["UpdateConfig"] = (spec.get("UpdateConfig") or {}) | order_of
 
-    _change(_client(cluster, host), f"/services/{name}", edit)
+    change(manager_client(cluster, host), f"/services/{name}", edit)
     return Broken(f"{name}, {order}, weight {weight}")
 
 
@@ -46,7 +46,7 @@ def scale(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     def edit(spec: Json) -> None:
         spec["Mode"]["Replicated"]["Replicas"] = replicas
 
-    _change(_client(cluster, host), f"/services/{name}", edit)
+    change(manager_client(cluster, host), f"/services/{name}", edit)
     return Broken(f"{name} to {replicas}")
 
 
@@ -58,7 +58,7 @@ def release(cluster, host, rng):
         _set_labels(spec, "swarmlet.update.", {"steps": steps} if steps else {})
         spec["TaskTemplate"]["ContainerSpec"]["Env"] = [f"TURN={rng.randrange(1_000_000)}"]
 
-    _change(_client(cluster, host), f"/services/{name}", edit)
+    change(manager_client(cluster, host), f"/services/{name}", edit)
     return Broken(f"{name}, {steps or 'no steps'}")
 
 
@@ -70,7 +70,7 @@ def autoscale(cluster, host, rng):
 
     def use(labels):
         edit = partial(_set_labels, prefix="swarmlet.scale.", labels=labels)
-        _change(_client(cluster, host), f"/services/{name}", edit)
+        change(manager_client(cluster, host), f"/services/{name}", edit)
 
     return _wished(partial(use, policy), partial(use, {}))
 
@@ -83,7 +83,7 @@ def _set_labels(spec, prefix, labels):
 def rebalance(cluster, host, _rng):
     """Move tasks back to nodes that were away."""
     plan = {}
-    client = _client(cluster, host)
+    client = manager_client(cluster, host)
     asked(lambda: plan.update(client.post("/swarmlet/rebalance", {"Services": SCALED})))
     return Broken(f"{len(plan['Moves'])} moves")
 
@@ -99,10 +99,10 @@ def schedule(cluster, host, _rng):
     }
 
     def create():
-        _client(cluster, host).post("/services/create", spec)
+        manager_client(cluster, host).post("/services/create", spec)
 
     def remove():
-        client = _client(cluster, host)
+        client = manager_client(cluster, host)
         with suppress(RemoteError):  # it may not have been created
             due = [run["DueAt"] for run in client.get(f"/swarmlet/jobs/{name}")["Runs"]]
             assert len(due) == len(set(due)), due
@@ -120,7 +120,7 @@ def drain(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     via = rng.choice(cluster.managers)
 
     def be(availability: str) -> None:
-        _change_node(_client(cluster, via), host, {"Availability": availability})
+        _change_node(manager_client(cluster, via), host, {"Availability": availability})
 
     return _wished(partial(be, "drain"), partial(be, "active"))
 
@@ -130,10 +130,25 @@ def demote(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     via = rng.choice(cluster.managers)
 
     def be(role: str) -> None:
-        _change_node(_client(cluster, via), host, {"Role": role})
+        _change_node(manager_client(cluster, via), host, {"Role": role})
 
     was, other = ("manager", "worker") if host in cluster.managers else ("worker", "manager")
     return _wished(partial(be, other), partial(be, was))
+
+
+def swap_roles(cluster: Cluster, host: str, rng: random.Random) -> Broken:
+    """Promote a worker and, without a pause, demote a manager. One of the two is ``host``."""
+    workers = [name for name in cluster.hosts if name not in cluster.managers]
+    worker = host if host in workers else rng.choice(workers)
+    manager = rng.choice(cluster.managers) if host in workers else host
+
+    def swap(promoted: str, demoted: str) -> None:
+        client = manager_client(cluster)
+        _change_node(client, promoted, {"Role": "manager"})
+        _change_node(client, demoted, {"Role": "worker"})
+
+    swapped = _wished(partial(swap, worker, manager), partial(swap, manager, worker))
+    return swapped._replace(what=f"{worker} for {manager} {swapped.what}".strip())
 
 
 def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
@@ -142,7 +157,7 @@ def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
         raise Refused("only workers leave")
     via = rng.choice(cluster.managers)
     token: list[str] = []
-    asked(lambda: token.append(_client(cluster, via).get("/swarm")["JoinTokens"]["Worker"]))
+    asked(lambda: token.append(manager_client(cluster, via).get("/swarm")["JoinTokens"]["Worker"]))
     client = cluster.client(host)
     node = str(client.get("/info")["Swarm"]["NodeID"])
     said = ""
@@ -153,19 +168,24 @@ def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     else:
         _left_nothing(cluster, host)
 
-    def join() -> None:
+    def come_back() -> None:
         if client.get("/info")["Swarm"]["LocalNodeState"] != "active":
-            body = {"AdvertiseAddr": cluster.address(host), "JoinToken": token[0]}
-            remotes = [f"{cluster.address(m)}:2377" for m in cluster.managers]
-            client.post("/swarm/join", {**body, "RemoteAddrs": remotes})
-        at = _client(cluster, via)
+            join(cluster, host, token[0])
+        at = manager_client(cluster, via)
         known = {one["ID"] for one in at.get("/nodes")}
         if node in known and client.get("/info")["Swarm"]["NodeID"] != node:
             # Another fault may have promoted it meanwhile.
-            _change(at, f"/nodes/{node}", lambda spec: spec.update(Role="worker"))
+            change(at, f"/nodes/{node}", lambda spec: spec.update(Role="worker"))
             at.delete(f"/nodes/{node}", {"force": "1"})
 
-    return Broken(said, partial(asked, join), asks=True)
+    return Broken(said, partial(asked, come_back), asks=True)
+
+
+def join(cluster: Cluster, host: str, token: str) -> None:
+    """Have a host join through any other manager."""
+    remotes = [f"{cluster.address(name)}:2377" for name in cluster.other_managers(host)]
+    body = {"AdvertiseAddr": cluster.address(host), "JoinToken": token, "RemoteAddrs": remotes}
+    cluster.client(host).post("/swarm/join", body)
 
 
 def _left_nothing(cluster: Cluster, host: str) -> None:
@@ -180,11 +200,11 @@ def _left_nothing(cluster: Cluster, host: str) -> None:
 
 def guest(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     """Make a network and a service in it, or remove what was made before; not waiting for it."""
-    client = _client(cluster, host)
+    client = manager_client(cluster, host)
     number = rng.randrange(GUESTS)
     name = f"guest-{number}"
 
-    def change() -> str:
+    def toggle() -> str:
         if any(s["Spec"]["Name"] == name for s in client.get("/services")):
             client.delete(f"/services/{name}")
             return f"service {name} goes"
@@ -197,7 +217,7 @@ def guest(cluster: Cluster, host: str, rng: random.Random) -> Broken:
         return f"network and service {name} come"
 
     said: list[str] = []
-    asked(lambda: said.append(change()))
+    asked(lambda: said.append(toggle()))
     return Broken(said[0])
 
 
@@ -224,17 +244,26 @@ def _wished(act: Callable[[], None], undo: Callable[[], None]) -> Broken:
     return Broken(said, undo, asks=True)
 
 
-def _client(cluster: Cluster, *first: str) -> Client:
-    """Of a manager that answers: one of the ``first``, or any."""
-    for host in dict.fromkeys([*first, *cluster.managers]):
+def manager_client(cluster: Cluster, *first: str, without: str = "") -> Client:
+    """The client of a manager that has a leader: one of the ``first``, or any. Raises Refused."""
+    for host in dict.fromkeys([*first, *cluster.hosts]):
         client = cluster.client(host, timeout=ANSWER)
-        with suppress(RemoteError, DaemonUnreachable):
-            client.get("/swarm")
-            return client
-    raise Refused("no manager answers")
+        with suppress(RemoteError, DaemonUnreachable, Refused):
+            if host != without and confirmed(client, "/swarm"):
+                return client
+    raise Refused("no manager has a leader")
 
 
-def _change_node(client: Client, host: str, change: Json) -> None:
+def confirmed(client: Client, path: str) -> Json:
+    """GET from a manager. Raises Refused if it marks its answer as possibly old."""
+
+    def refuse(reason: str) -> None:
+        raise Refused(reason)
+
+    return Client(client.path, timeout=client.timeout, on_stale=refuse).get(path)
+
+
+def _change_node(client: Client, host: str, fields: Json) -> None:
     """Change what is wished of the node that a host is now."""
     found: list[Json] = []
     asked(lambda: found.extend(client.get("/nodes")))
@@ -242,18 +271,20 @@ def _change_node(client: Client, host: str, change: Json) -> None:
     if not nodes:
         raise Refused(f"no node is known as {host}")
     node = min(nodes, key=lambda n: n["Status"]["State"] == "down")
-    _change(client, f"/nodes/{node['ID']}", lambda spec: spec.update(change))
+    change(client, f"/nodes/{node['ID']}", lambda spec: spec.update(fields))
 
 
-def _change(client: Client, path: str, edit: Callable[[Json], None]) -> None:
-    def change() -> None:
+def change(client: Client, path: str, edit: Callable[[Json], None]) -> None:
+    """Edit the spec of an object. Raises Refused."""
+
+    def write() -> None:
         found = client.get(path)
         edit(found["Spec"])
         kind = path.split("/")[1]
         version = {"version": str(found["Version"]["Index"])}
         client.post(f"/{kind}/{found['ID']}/update", found["Spec"], version)
 
-    asked(change)
+    asked(write)
 
 
 WISHES: Final[dict[str, Fault]] = {
@@ -261,6 +292,7 @@ WISHES: Final[dict[str, Fault]] = {
     "scale": scale,
     "drain": drain,
     "demote": demote,
+    "swap-roles": swap_roles,
     "leave": leave,
     "guest": guest,
 }

@@ -1,0 +1,63 @@
+"""A service that appends to a file in its volume, which is copied and moved between hosts."""
+
+import random
+from pathlib import Path
+from typing import Final
+
+from swarmlet.client import Client
+
+from tests.e2e.chaos import wishes
+from tests.e2e.chaos.monkey import Broken
+from tests.e2e.cluster import HOST_NETWORK, Cluster
+
+#: The name of the service and of its volume.
+LEDGER: Final = "ledger"
+
+#: Appends a new line to the volume each second, and then acknowledges it outside of the volume.
+SCRIPT: Final = """
+trap 'exit 0' TERM
+while read line </proc/sys/kernel/random/uuid; do
+  echo $line >>/data/lines && echo $line >>/outside/acknowledged
+  sleep 1 & wait $!
+done
+"""
+
+#: A copy lacks the latest lines, so none may take over within a run.
+SETTINGS: Final = {"policy": "move", "copies": "2", "every": "20s", "failover-after": "24h"}
+
+
+def create(cluster: Cluster, folder: Path) -> None:
+    """Start the service, away from the workers: their release may be too old for volumes."""
+    workers = [host for host in cluster.hosts if host not in cluster.managers]
+    cluster.create(
+        *(LEDGER, HOST_NETWORK, "--restart-delay=100ms"),
+        f"--mount=source={LEDGER},target=/data",
+        f"--mount=type=bind,source={folder},target=/outside",
+        *(f"--label=swarmlet.volumes.{key}={value}" for key, value in SETTINGS.items()),
+        *(f"--constraint=node.hostname!={host}" for host in workers),
+        command=("sh", "-c", SCRIPT),
+    )
+
+
+def move_volume(cluster: Cluster, host: str, rng: random.Random) -> Broken:
+    """Ask for a move of the volume, and do not wait for it."""
+    target = rng.choice(cluster.managers)
+    wishes.manager_client(cluster, host).post(f"/swarmlet/volumes/{LEDGER}/move", {"Node": target})
+    return Broken(f"to {target}")
+
+
+def name_new_node(manager: Client, former_id: str, new_id: str) -> None:
+    """If the volume is on a host that has joined again, say which node that is now."""
+    places = wishes.confirmed(manager, "/swarmlet/volumes")["Volumes"]
+    if any(place["Role"] == "primary" and place["NodeID"] == former_id for place in places):
+        manager.post(f"/swarmlet/volumes/{LEDGER}/move", {"Node": new_id, "Source": new_id})
+
+
+def is_complete(cluster: Cluster, folder: Path) -> bool:
+    """Whether one task runs, and its volume has every line that was acknowledged."""
+    acknowledged = (folder / "acknowledged").read_text().split()
+    [container] = cluster.containers(LEDGER)
+    stored = cluster.engine(container["Host"], "exec", container["Id"], "cat", "/data/lines")
+    lost = set(acknowledged) - set(stored.stdout.split())
+    assert not lost, f"{container['Host']} lacks {len(lost)} of {len(acknowledged)} lines"
+    return bool(acknowledged)

@@ -1,0 +1,147 @@
+"""Clients that read and change the same numbers at once, and the check of their history.
+
+A register is a label of a secret or a config. No value is written twice.
+"""
+
+import base64
+import itertools
+import random
+import threading
+import time
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from swarmlet.client import Client, DaemonUnreachable, Json, RemoteError
+
+from tests.e2e.crowd import Crowd
+from tests.sim.linearizable import INFINITY, Op, is_linearizable
+
+#: The registers, by their paths.
+KEYS: Final = ("/secrets/register", "/configs/register")
+
+#: Bytes of the data of each. They are part of each write, so managers take snapshots in a long run.
+BALLAST: Final = 8000
+
+CLIENTS: Final = 4
+
+#: All clients begin at multiples of so many seconds: calls are short, and would seldom overlap.
+BEAT: Final = 0.5
+
+#: Errors that promise that nothing was changed.
+REFUSALS: Final = frozenset({"conflict", "no-quorum", "not-found"})
+
+#: Operations that are shown before the first one that no order explains.
+SHOWN: Final = 12
+
+
+class Registers(Crowd):
+    """Each client reads and changes a register at one of the ``daemons``, then asks another."""
+
+    def __init__(self, daemons: Sequence[Client], seed: int) -> None:
+        super().__init__()
+        self._history: list[Op] = []
+        #: Writes that have begun and have no answer, by their values.
+        self._unanswered: dict[int, Op] = {}
+        self._lock = threading.Lock()
+        self._daemons = daemons
+        self._values = itertools.count(1)
+        self._threads = [
+            threading.Thread(target=self._run, args=(random.Random(f"{seed}/{number}"),))
+            for number in range(CLIENTS)
+        ]
+
+    @property
+    def history(self) -> list[Op]:
+        """All operations so far, without reads that failed or were marked as possibly old."""
+        with self._lock:
+            return [*self._history, *self._unanswered.values()]
+
+    def create(self) -> None:
+        """Make the registers, with the value 0."""
+        data = base64.b64encode(bytes(BALLAST)).decode()
+        for key in KEYS:
+            kind, _, name = key.rpartition("/")
+            begun = time.monotonic()
+            body = {"Name": name, "Labels": {"value": "0"}, "Data": data}
+            self._daemons[0].post(f"{kind}/create", body)
+            self._history.append(Op(key, "write", 0, begun, time.monotonic()))
+
+    def read(self, daemon: Client, key: str) -> Json | None:
+        """The object of a register; None unless the daemon vouches for it."""
+        doubts: list[str] = []
+        client = Client(daemon.path, timeout=daemon.timeout, on_stale=doubts.append)
+        begun = time.monotonic()
+        try:
+            found = client.find(key)
+        except (RemoteError, DaemonUnreachable):
+            return None
+        if doubts:
+            return None
+        value = _value_of(found) if found else None
+        self._history.append(Op(key, "read", 0, begun, time.monotonic(), value))
+        return found
+
+    def write(self, daemon: Client, key: str, found: Json) -> None:
+        """Give a register a new value, unless it has changed since it was ``found``.
+
+        What is acknowledged counts as an addition, which holds only on top of the value found.
+        """
+        value = next(self._values)
+        spec = found["Spec"] | {"Labels": {"value": str(value)}}
+        begun = time.monotonic()
+        with self._lock:
+            self._unanswered[value] = Op(key, "write", value, begun)
+        try:
+            daemon.post(f"{key}/update", spec, {"version": str(found["Version"]["Index"])})
+        except (RemoteError, DaemonUnreachable) as exc:
+            if not isinstance(exc, RemoteError) or exc.remote_code not in REFUSALS:
+                return
+            answered = Op(key, "refused", value, begun, time.monotonic())
+        else:
+            answered = Op(key, "add", value - _value_of(found), begun, time.monotonic(), value)
+        with self._lock:
+            del self._unanswered[value]
+            self._history.append(answered)
+
+    def _run(self, rng: random.Random) -> None:
+        while not self._stop.wait(BEAT - time.monotonic() % BEAT):
+            key, (first, second) = rng.choice(KEYS), rng.sample(self._daemons, 2)
+            if found := self.read(first, key):
+                self.write(first, key, found)
+                self.read(second, key)
+
+
+def _value_of(found: Json) -> int:
+    return int(found["Spec"]["Labels"]["value"])
+
+
+def violations(history: Sequence[Op]) -> list[str]:
+    """For each register whose history is not linearizable, the operations up to where it fails."""
+    found = []
+    for key in sorted({op.key for op in history}):
+        ops = [op for op in history if op.key == key and op.kind != "refused"]
+        if _is_explained(ops, INFINITY):
+            continue
+        ends = sorted(op.done for op in ops)
+        end = ends[bisect_left(ends, True, key=lambda end, ops=ops: not _is_explained(ops, end))]
+        last = sorted((op for op in ops if op.begun <= end), key=lambda op: op.begun)[-SHOWN:]
+        found.append("\n  ".join([f"no order explains {key} at {end:.3f}:", *map(str, last)]))
+    return found
+
+
+def _is_explained(ops: Sequence[Op], until: float) -> bool:
+    """Whether the history is linearizable as it was known at a time.
+
+    A write without an answer whose value nobody saw is left out: it explains nothing, and each
+    one would double the search.
+    """
+    answered = [op for op in ops if op.done <= until and op.done < INFINITY]
+    seen = {op.result for op in answered if op.kind == "read"}
+    unanswered = [
+        replace(op, kind="write", value=op.result if op.kind == "add" else op.value, done=INFINITY)
+        for op in ops
+        if op.kind != "read" and (op.done > until or op.done == INFINITY)
+    ]
+    return is_linearizable(answered + [op for op in unanswered if op.value in seen])

@@ -1,0 +1,120 @@
+"""Follows the memory, descriptors and disk of the hosts, and finds what keeps growing."""
+
+import shutil
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from tests.e2e.chaos.disks import FILLER
+from tests.e2e.cluster import Cluster
+from tests.e2e.crowd import Crowd
+
+#: Seconds between two samples.
+INTERVAL: Final = 3.0
+
+#: Seconds in which a process fills its caches, and after those for a trend to be judged.
+WARM_UP: Final = 120.0
+LONG_ENOUGH: Final = 600.0
+
+PROGRAMS: Final = ("daemon", "swarmlet.net.resolver")
+
+
+class Resource(NamedTuple):
+    """What is measured, how much of it nobody has, and by how much its floor may keep rising."""
+
+    unit: str
+    ceiling: float
+    rise: float
+
+
+MEMORY: Final = Resource("MB of memory", ceiling=250, rise=12)
+DESCRIPTORS: Final = Resource("descriptors", ceiling=400, rise=10)
+DISK: Final = Resource("MB of disk", ceiling=64, rise=8)
+
+
+class Sample(NamedTuple):
+    at: float
+    amount: float
+
+
+def floors(samples: Sequence[Sample]) -> list[float]:
+    """The least amount in each third of the time after the warm-up; none if that is too short.
+
+    Load and faults make peaks, and a log grows until the next snapshot. A leak lifts the floor.
+    """
+    warm = [sample for sample in samples if sample.at >= samples[0].at + WARM_UP]
+    if not warm or warm[-1].at - warm[0].at < LONG_ENOUGH:
+        return []
+    third = len(warm) // 3
+    parts = (warm[:third], warm[third:-third], warm[-third:])
+    return [min(sample.amount for sample in part) for part in parts]
+
+
+def is_leak(samples: Sequence[Sample], resource: Resource) -> bool:
+    """Whether it passed the ceiling, or its floor rose too far and in both steps."""
+    if max(sample.amount for sample in samples) > resource.ceiling:
+        return True
+    if not (levels := floors(samples)):
+        return False
+    first, middle, last = levels
+    return last - first > resource.rise and min(middle - first, last - middle) > resource.rise / 4
+
+
+def measure(pid: int) -> dict[Resource, float]:
+    """What a process holds. Raises OSError or LookupError if it has ended."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    status = dict(line.split(":", 1) for line in lines)
+    descriptors = len(list(Path(f"/proc/{pid}/fd").iterdir()))
+    return {MEMORY: int(status["VmRSS"].split()[0]) / 1024, DESCRIPTORS: descriptors}
+
+
+class Trends(Crowd):
+    """Samples each daemon and resolver for as long as it lives, and each host's state directory."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        super().__init__()
+        self._cluster = cluster
+        self._series: dict[tuple[str, Resource], list[Sample]] = {}
+        self._threads = [threading.Thread(target=self._run)]
+
+    def leaks(self) -> list[str]:
+        """An account of each series that grows without an end."""
+        series = dict(self._series).items()
+        return [_told(*key, samples) for key, samples in series if is_leak(samples, key[1])]
+
+    def summary(self) -> list[str]:
+        """The highest series of each resource, and all that are long enough for a trend."""
+        series = dict(self._series)
+        by_peak = sorted(series, key=lambda key: max(sample.amount for sample in series[key]))
+        highest = {resource: (owner, resource) for owner, resource in by_peak}.values()
+        shown = [key for key in sorted(series) if key in highest or floors(series[key])]
+        return [_told(*key, series[key]) for key in shown]
+
+    def _run(self) -> None:
+        while not self._stop.wait(INTERVAL):
+            for host in self._cluster.hosts:
+                self._sample(host)
+
+    def _sample(self, host: str) -> None:
+        now, disk = time.monotonic(), self._cluster.playground.layout.host(host).state_dir
+        was_filled = (disk / FILLER).exists()
+        usage = shutil.disk_usage(disk)
+        if not was_filled and not (disk / FILLER).exists():
+            self._add(host, DISK, Sample(now, usage.used / 2**20))
+        for program in PROGRAMS:
+            for pid in self._cluster.processes(host, program):
+                with suppress(OSError, LookupError):
+                    for resource, amount in measure(pid).items():
+                        self._add(f"{host} {program} {pid}", resource, Sample(now, amount))
+
+    def _add(self, owner: str, resource: Resource, sample: Sample) -> None:
+        self._series[owner, resource] = [*self._series.get((owner, resource), ()), sample]
+
+
+def _told(owner: str, resource: Resource, samples: Sequence[Sample]) -> str:
+    peak, seconds = max(sample.amount for sample in samples), samples[-1].at - samples[0].at
+    trend = ", ".join(f"{level:.1f}" for level in floors(samples)) or "not known yet"
+    return f"{owner}: at most {peak:.1f} {resource.unit} in {seconds:.0f} s, floors {trend}"
