@@ -1,0 +1,29 @@
+"""The run of random faults fills its own small disks, and nothing else."""
+
+import pytest
+from swarmlet.playground import machine
+
+from tests.e2e.chaos import disks
+
+pytestmark = pytest.mark.netns
+
+
+@pytest.fixture
+def disk(capable, tmp_path):
+    disks.mount(tmp_path, size=1 << 20)
+    yield tmp_path
+    machine.run(["umount", "-l", str(tmp_path)])
+
+
+def test_a_filled_disk_takes_no_more(disk):
+    disks.fill(disk)
+    with pytest.raises(OSError, match="No space left"):
+        (disk / "more").write_text("x")
+
+
+def test_a_folder_that_is_no_mount_point_is_not_filled(disk):
+    folder = disk / "folder"
+    folder.mkdir()
+    with pytest.raises(AssertionError, match="no disk of this run"):
+        disks.fill(folder)
+    assert not list(folder.iterdir())

@@ -1,0 +1,123 @@
+"""The checks at the end of a round of random faults fail for a cluster that is wrong."""
+
+import datetime as dt
+import time
+from types import SimpleNamespace
+
+import pytest
+from swarmlet.errors import JOIN_ANEW
+
+from tests.e2e.chaos import audit, ledger, vault
+from tests.e2e.chaos.history import note_tasks
+from tests.e2e.chaos.monkey import Broken, Event, Monkey
+
+FULL = "[error    ] fatal    code=disk-failed reason='No space left on device'"
+BEHIND = f"[error    ] fatal    advice='{JOIN_ANEW}' code=damaged"
+
+
+def monkey_after(kind, host, *, ago=0.0, spared=()):
+    monkey, at = Monkey(None), time.monotonic() - ago
+    monkey.events.append(Event(kind, host, at - 5, Broken("", spared=spared), at + 60))
+    return monkey
+
+
+@pytest.mark.parametrize(
+    ("line", "kind", "host", "ago", "count"),
+    [
+        (FULL, "fill-disk", "m1", 0, 0),
+        (FULL, "fill-disk", "m2", 0, 1),
+        (FULL, "fill-disk", "m1", 600, 1),
+        (BEHIND, "roll-back", "m1", 0, 0),
+        (BEHIND, "roll-back", "m2", 0, 1),
+        (BEHIND, "fill-disk", "m1", 0, 1),
+        ("[error    ] handler-failed", "fill-disk", "m1", 0, 1),
+    ],
+)
+def test_only_its_own_fault_excuses_an_error_in_a_log(line, kind, host, ago, count):
+    log = f"{dt.datetime.now(dt.UTC):%Y-%m-%dT%H:%M:%S.%f}Z {line}"
+    assert len(audit.fatal({"m1": log}, monkey_after(kind, host, ago=ago))) == count
+
+
+def task(ident, state, version):
+    desired = "running" if state == "running" else "shutdown"
+    fields = {"ID": ident, "Slot": 1, "DesiredState": desired}
+    return fields | {"Status": {"State": state}, "Version": {"Index": version}}
+
+
+@pytest.mark.parametrize(("stays", "stops", "count"), [("old", "new", 0), ("new", "old", 1)])
+def test_after_a_standstill_only_the_younger_task_may_stop(stays, stops, count):
+    monkey, history = monkey_after("freeze", "w1", ago=30, spared=["old", "new"]), {}
+    note_tasks(history, [task("old", "running", 1)], time.monotonic() - 60)
+    note_tasks(history, [task("new", "running", 2)], time.monotonic() - 30)
+    now = [task(stays, "running", 3), task(stops, "shutdown", 3)]
+    assert len(audit.abandoned(monkey, history, now)) == count
+
+
+def with_container(text, answer=None):
+    """A cluster with one container, whose files have a text."""
+    return SimpleNamespace(
+        containers=lambda _: [{"Host": "m1", "Id": "1", "Names": ["/task"]}],
+        engine=lambda *_: SimpleNamespace(stdout=text),
+        client=lambda _: SimpleNamespace(get=lambda _: answer),
+    )
+
+
+def test_a_volume_without_an_acknowledged_line_fails(tmp_path):
+    (tmp_path / "acknowledged").write_text("a\nb\n")
+    assert ledger.is_complete(with_container("a\nb\nc\n"), tmp_path)
+    with pytest.raises(AssertionError, match="lacks 1 of 2 lines"):
+        ledger.is_complete(with_container("b\nc\n"), tmp_path)
+
+
+def test_a_task_with_a_former_secret_fails():
+    service = {"Spec": {"TaskTemplate": {"ContainerSpec": {"Secrets": [{"SecretName": "new"}]}}}}
+    assert vault.is_delivered(with_container(f"{vault.PLAINTEXT}new", service))
+    with pytest.raises(AssertionError, match="old"):
+        vault.is_delivered(with_container(f"{vault.PLAINTEXT}old", service))
+
+
+def test_a_secret_on_a_disk_is_found(tmp_path):
+    hosts = [
+        SimpleNamespace(name=name, state_dir=tmp_path / name, log=tmp_path / "log")
+        for name in ("m1", "m2")
+    ]
+    for host, text in zip(hosts, ("sealed", f"\0{vault.PLAINTEXT}x"), strict=True):
+        host.state_dir.mkdir()
+        (host.state_dir / "file").write_text(text)
+    cluster = SimpleNamespace(playground=SimpleNamespace(status=lambda: hosts))
+    assert vault.hosts_with_plaintext(cluster) == ["m2"]
+
+
+def with_roles(nodes, acting, voters):
+    """A cluster that began with the manager m1 and the worker w1."""
+
+    def client(host):
+        listed = [{"Description": {"Hostname": n}, "Spec": {"Role": role}} for n, role in nodes]
+        answers = {"/nodes": listed, "/info": {"Swarm": {"ControlAvailable": host in acting}}}
+        return SimpleNamespace(get=answers.get)
+
+    hosts = [SimpleNamespace(name=name, role=role) for name, role in ROLES]
+    return SimpleNamespace(
+        client=client,
+        voters=lambda _: voters,
+        hosts=["m1", "w1"],
+        managers=["m1"],
+        playground=SimpleNamespace(record=SimpleNamespace(hosts=hosts)),
+    )
+
+
+ROLES = [("m1", "manager"), ("w1", "worker")]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "acting", "voters"),
+    [
+        pytest.param([*ROLES, ("w1", "worker")], {"m1"}, {"m1"}, id="a former node is left"),
+        pytest.param(ROLES, {"m1", "w1"}, {"m1"}, id="a worker acts as a manager"),
+        pytest.param(ROLES, {"m1"}, set(), id="a manager does not vote"),
+    ],
+)
+def test_a_change_of_roles_that_is_not_complete_fails(nodes, acting, voters):
+    assert audit.has_roles(with_roles(ROLES, {"m1"}, {"m1"}))
+    with pytest.raises(AssertionError):
+        audit.has_roles(with_roles(nodes, acting, voters))

@@ -1,0 +1,130 @@
+"""The clients of the run of random faults notice a store that is not linearizable."""
+
+import json
+import socketserver
+import threading
+from http.server import BaseHTTPRequestHandler
+
+import pytest
+from swarmlet.client import STALE_HEADER, Client
+
+from tests.e2e.chaos.registers import KEYS, Registers, violations
+from tests.e2e.cluster import eventually
+from tests.sim.linearizable import Op
+
+KEY = KEYS[0]
+
+
+class Store(socketserver.UnixStreamServer):
+    """Answers like a manager, one request at a time. Tests give it defects."""
+
+    def __init__(self, path):
+        super().__init__(str(path), Handler)
+        self.client = Client(path)
+        self.objects = {}
+        self.headers = {}
+        self.checks_versions = True
+        #: The code of an error that it answers after it has made a change.
+        self.error_after_writes = ""
+
+    def answer(self, path, spec):
+        path, _, version = path.partition("/update?version=")
+        if spec is None:
+            return (200, self.objects[path]) if path in self.objects else (404, {})
+        path = path.replace("create", spec["Name"])
+        present = self.objects[path]["Version"]["Index"] if version else 0
+        if version and self.checks_versions and int(version) != present:
+            return 500, {"code": "conflict"}
+        self.objects[path] = {"Spec": spec, "Version": {"Index": present + 1}}
+        return (503, {"code": self.error_after_writes}) if self.error_after_writes else (200, {})
+
+
+class Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        sent = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        status, body = self.server.answer(self.path, json.loads(sent) if sent else None)
+        self.send_response(status)
+        for name, value in self.server.headers.items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(json.dumps(body).encode())
+
+    def do_POST(self):
+        self.do_GET()
+
+    def log_message(self, *_):
+        """Say nothing."""
+
+
+@pytest.fixture
+def store(tmp_path):
+    with Store(tmp_path / "s") as server:
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
+        thread.start()
+        yield server
+        server.shutdown()
+        thread.join()
+
+
+@pytest.fixture
+def clients(store):
+    made = Registers([store.client, store.client], seed=1)
+    made.create()
+    return made
+
+
+def change(clients, store):
+    clients.write(store.client, KEY, clients.read(store.client, KEY))
+
+
+def test_concurrent_clients_of_a_correct_store_pass(clients):
+    with clients:
+        eventually(lambda: sum(op.kind == "add" for op in clients.history) >= 3, "clients write")
+    assert violations(clients.history) == []
+
+
+@pytest.mark.parametrize(("headers", "count"), [({}, 1), ({STALE_HEADER: "no quorum"}, 0)])
+def test_an_old_value_fails_unless_it_is_marked(clients, store, headers, count):
+    old = dict(store.objects)
+    change(clients, store)
+    store.objects, store.headers = old, headers
+    clients.read(store.client, KEY)
+    assert len(violations(clients.history)) == count
+
+
+def test_a_register_that_is_gone_fails(clients, store):
+    store.objects.clear()
+    clients.read(store.client, KEY)
+    assert violations(clients.history)
+
+
+@pytest.mark.parametrize(("checks_versions", "count"), [(True, 0), (False, 1)])
+def test_two_accepted_changes_of_one_version_fail(clients, store, checks_versions, count):
+    store.checks_versions = checks_versions
+    found = clients.read(store.client, KEY)
+    clients.write(store.client, KEY, found)
+    clients.write(store.client, KEY, found)
+    assert len(violations(clients.history)) == count
+
+
+@pytest.mark.parametrize(("code", "count"), [("outcome-unknown", 0), ("no-quorum", 1)])
+def test_a_change_that_was_refused_must_not_be_read(clients, store, code, count):
+    store.error_after_writes = code
+    change(clients, store)
+    clients.read(store.client, KEY)
+    assert len(violations(clients.history)) == count
+
+
+def test_the_account_ends_with_the_first_wrong_read_despite_many_unanswered_writes():
+    unanswered = [Op(KEY, "write", 100 + number, 1.5) for number in range(200)]
+    wrong = Op(KEY, "read", 0, 4, 5, result=0)
+    history = [
+        Op(KEY, "write", 0, 0, 1),
+        *unanswered,
+        Op(KEY, "add", 7, 2, 3, result=7),
+        wrong,
+        Op(KEY, "read", 0, 6, 7, result=7),
+    ]
+    [account] = violations(history)
+    assert account.endswith(str(wrong))
+    assert violations([op for op in history if op is not wrong]) == []
