@@ -103,7 +103,8 @@ class Rollbacks:
         operator = recovery.Operator(cluster, host, node_id)
         self._rolled_back = host
         faults.try_to_start(cluster, host)
-        return Broken(f"to {copy.name}", partial(self._mend, operator), asks=True)
+        mend = partial(self._mend, operator)
+        return Broken(f"to {copy.name}", mend, asks=True, starts_daemon=True)
 
     def _mend(self, operator: recovery.Operator) -> str:
         outcome = operator.recover()

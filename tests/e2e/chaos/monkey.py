@@ -64,6 +64,8 @@ class Broken(NamedTuple):
     silenced: Collection[str] | None = None
     #: Tasks that must outlive it.
     spared: Collection[str] = ()
+    #: Whether the host's daemon must stay stopped until ``undo`` starts it.
+    starts_daemon: bool = False
 
 
 #: Breaks something on a host, by the choices of a generator. Raises Refused or SwarmletError.
@@ -176,9 +178,10 @@ class Monkey:
         for name in [name for name, event in self._broken.items() if not event.broken.asks]:
             self._mend(name)
         playground.heal()
-        for host in playground.status():
-            with suppress(SwarmletError):  # it runs, or an operator must help
-                playground.start(host.name)
+        left_alone = {event.host for event in self._broken.values() if event.broken.starts_daemon}
+        for host in sorted(set(self._cluster.hosts) - left_alone):
+            with suppress(SwarmletError):  # it runs
+                playground.start(host)
         for name in [name for name, event in self._broken.items() if event.broken.asks]:
             self._mend(name)
         return not self._broken and all(host.state == "running" for host in playground.status())
