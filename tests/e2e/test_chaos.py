@@ -6,10 +6,9 @@ happen. docs/playground.md has the faults, the checks and the settings.
 """
 
 import os
-import random
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -33,7 +32,7 @@ from tests.e2e.chaos import (
     wishes,
 )
 from tests.e2e.chaos.history import task_history
-from tests.e2e.chaos.monkey import SEED, Broken, Fault, Monkey, Refused
+from tests.e2e.chaos.monkey import SEED, Fault, Monkey
 from tests.e2e.chaos.registers import Registers
 from tests.e2e.chaos.trends import Trends
 from tests.e2e.chaos.versions import Versions
@@ -55,13 +54,15 @@ MIXED: Final = min(ROUND, SECONDS / 4)
 #: Kinds of faults that every release survives.
 SURVIVED_BY_RELEASES: Final = ("kill", "kill-daemon", "kill-leader", "kill-engine", "cut", "split")
 
-#: A manager whose daemon runs from the upgrade to the end, so that its trends are long; and the
-#: kinds of faults that would end it.
+#: A manager whose daemon runs from the upgrade to the end, so that its trends are long.
 LONG_LIVED: Final = f"m{SEED % 3 + 1}"
-ENDING_DAEMONS: Final = (
-    *("kill", "kill-daemon", "stop-daemon", "bounce", "renumber"),
-    *("boot-with-wrong-clock", "fill-disk", "roll-back", "downgrade"),
-)
+
+#: Hosts that a kind of fault leaves alone after the upgrade.
+EXEMPT: Final = {
+    **dict.fromkeys(("kill", "kill-daemon", "stop-daemon", "bounce", "renumber"), (LONG_LIVED,)),
+    **dict.fromkeys(("boot-with-wrong-clock", "fill-disk", "roll-back"), (LONG_LIVED,)),
+    **dict.fromkeys(("downgrade", "leave"), ("m1", "m2", "m3")),
+}
 
 
 @pytest.fixture
@@ -99,7 +100,7 @@ def test_the_cluster_survives_random_faults(cluster, packages, tmp_path):
     clients.create()
     with clients, Trends(cluster) as trends, task_history(cluster) as history:
         with writer:
-            rampage(monkey, faults_of_mixed_releases(versions), MIXED)
+            rampage(monkey, faults_of_mixed_releases(versions), {}, MIXED)
             versions.upgrade_all()
             cluster.wait_connected()
         check_writes(cluster, monkey, writer, clients)
@@ -116,7 +117,8 @@ def test_the_cluster_survives_random_faults(cluster, packages, tmp_path):
                 rollbacks.copy_all(cluster)
                 began = time.monotonic()
                 with writer:
-                    rampage(monkey, all_faults(versions, rollbacks), min(ROUND, SECONDS - past))
+                    seconds = min(ROUND, SECONDS - past)
+                    rampage(monkey, all_faults(versions, rollbacks), EXEMPT, seconds)
                 notes = [note for note in traffic.notes() if note.at >= began]
                 monkey.say(load.told(notes, monkey.culprits, is_wish))
                 check_writes(cluster, monkey, writer, clients)
@@ -150,7 +152,7 @@ def all_faults(versions: Versions, rollbacks: disks.Rollbacks) -> dict[str, Faul
     """What may happen once all hosts were upgraded."""
     kinds = faults.OF_HOSTS | faults.OF_NETWORKS | wishes.WISHES
     kinds |= wishes.SLOW_WISHES if SECONDS > ROUND else {}
-    kinds |= {
+    return kinds | {
         "kill-leader": partial(faults.kill_leader, spared=LONG_LIVED),
         "shift-clock": clocks.shift_clock,
         "boot-with-wrong-clock": clocks.boot_with_wrong_clock,
@@ -160,23 +162,20 @@ def all_faults(versions: Versions, rollbacks: disks.Rollbacks) -> dict[str, Faul
         "rotate-secret": vault.rotate_secret,
         "move-volume": ledger.move_volume,
     }
-    return kinds | {kind: partial(spare_long_lived, kinds[kind]) for kind in ENDING_DAEMONS}
 
 
-def spare_long_lived(fault: Fault, cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Bring a fault about, but not on the host whose daemon shall keep running."""
-    if host == LONG_LIVED:
-        raise Refused("its daemon shall keep running")
-    return fault(cluster, host, rng)
-
-
-def rampage(monkey: Monkey, kinds: Mapping[str, Fault], seconds: float) -> None:
+def rampage(
+    monkey: Monkey,
+    kinds: Mapping[str, Fault],
+    exempt: Mapping[str, Collection[str]],
+    seconds: float,
+) -> None:
     """Let the monkey act for a while, with the kinds that the environment names, and mend all."""
     if named := os.environ.get("SWARMLET_CHAOS_FAULTS"):
         kinds = {kind: fault for kind, fault in kinds.items() if kind in named.split(",")}
     until = time.monotonic() + seconds
     while kinds and time.monotonic() < until:
-        monkey.act(kinds)
+        monkey.act(kinds, exempt)
     monkey.mend_all()
 
 

@@ -81,9 +81,7 @@ class Rollbacks:
     def copy_all(self, cluster: Cluster) -> None:
         """Copy the disks of all hosts, as a snapshot of a running VM does."""
         for host in cluster.hosts:
-            node_id = recovery.node_id_of(cluster, host)
-            with faults.stopped(cluster.playground.host(host).daemon_pid):
-                self._copy(cluster, host, node_id)
+            self._copy_running(cluster, host)
 
     def roll_back(self, cluster: Cluster, host: str, rng: random.Random) -> Broken:
         """Cut a host's power and boot it from an earlier copy. An operator mends that."""
@@ -103,13 +101,19 @@ class Rollbacks:
         operator = recovery.Operator(cluster, host, node_id)
         self._rolled_back = host
         faults.try_to_start(cluster, host)
-        mend = partial(self._mend, operator)
+        mend = partial(self._mend, cluster, operator)
         return Broken(f"to {copy.name}", mend, asks=True, starts_daemon=True)
 
-    def _mend(self, operator: recovery.Operator) -> str:
+    def _mend(self, cluster: Cluster, operator: recovery.Operator) -> str:
         outcome = operator.recover()
+        self._copy_running(cluster, self._rolled_back)  # it may be a new node
         self._rolled_back = ""
         return outcome
+
+    def _copy_running(self, cluster: Cluster, host: str) -> None:
+        node_id = recovery.node_id_of(cluster, host)
+        with faults.stopped(cluster.playground.host(host).daemon_pid):
+            self._copy(cluster, host, node_id)
 
     def _copy(self, cluster: Cluster, host: str, node_id: str) -> None:
         """A manager that knows no other one would lead a cluster of its own: that is not copied."""

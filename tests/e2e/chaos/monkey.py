@@ -119,13 +119,18 @@ class Monkey:
         """How often each kind of fault was brought about, and mended."""
         return Counter(e.kind for e in self.events if not e.broken.what.startswith(NOT_DONE))
 
-    def act(self, faults: Mapping[str, Fault]) -> None:
-        """Do one thing; mending is about as likely as breaking."""
+    def act(self, faults: Mapping[str, Fault], exempt: Mapping[str, Collection[str]]) -> None:
+        """Do one thing; mending is about as likely as breaking.
+
+        ``exempt`` has the hosts that a kind of fault leaves alone.
+        """
         self._step += 1
         rng = random.Random(f"{self._seed}/{self._step}")
         mends = rng.random() < MENDING
         kind = rng.choice(sorted(faults))
-        host = rng.choice(self._cluster.hosts)
+        host = rng.choice(
+            [name for name in self._cluster.hosts if name not in exempt.get(kind, ())]
+        )
         if mends and self._broken:
             self._mend(rng.choice(sorted(self._broken)))
         else:

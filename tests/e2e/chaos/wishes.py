@@ -153,8 +153,6 @@ def swap_roles(cluster: Cluster, host: str, rng: random.Random) -> Broken:
 
 def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     """Have a worker leave; it joins anew, and what it was is forgotten."""
-    if host in cluster.managers:
-        raise Refused("only workers leave")
     via = rng.choice(cluster.managers)
     token: list[str] = []
     asked(lambda: token.append(manager_client(cluster, via).get("/swarm")["JoinTokens"]["Worker"]))
