@@ -263,6 +263,7 @@ def check_hosts(cluster: Cluster, monkey: Monkey, trends: Trends, folder: Path) 
     wait = partial(eventually, within=audit.CONVERGENCE, seen=lambda: monkey.story)
     wait(partial(vault.is_delivered, cluster), "tasks have their secret")
     wait(partial(ledger.is_complete, cluster, folder), "the volume has all lines")
+    monkey.say(ledger.summary(folder))
     assert not vault.hosts_with_plaintext(cluster), monkey.story
     logs = {host: cluster.log(host) for host in cluster.hosts}
     assert not (errors := audit.fatal(logs, monkey)), "\n".join([*errors, monkey.story])

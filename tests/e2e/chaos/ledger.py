@@ -1,6 +1,7 @@
 """A service that appends to a file in its volume, which is copied and moved between hosts."""
 
 import random
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,7 @@ LEDGER: Final = "ledger"
 SCRIPT: Final = """
 trap 'exit 0' TERM
 while read line </proc/sys/kernel/random/uuid; do
-  echo $line >>/data/lines && echo $line >>/outside/acknowledged
+  echo $NODE:$line >>/data/lines && echo $NODE:$line >>/outside/acknowledged
   sleep 1 & wait $!
 done
 """
@@ -30,7 +31,7 @@ def create(cluster: Cluster, folder: Path) -> None:
     """Start the service, away from the workers: their release may be too old for volumes."""
     workers = [host for host in cluster.hosts if host not in cluster.managers]
     cluster.create(
-        *(LEDGER, HOST_NETWORK, "--restart-delay=100ms"),
+        *(LEDGER, HOST_NETWORK, "--restart-delay=100ms", "--env=NODE={{.Node.Hostname}}"),
         f"--mount=source={LEDGER},target=/data",
         f"--mount=type=bind,source={folder},target=/outside",
         *(f"--label=swarmlet.volumes.{key}={value}" for key, value in SETTINGS.items()),
@@ -61,3 +62,10 @@ def is_complete(cluster: Cluster, folder: Path) -> bool:
     lost = set(acknowledged) - set(stored.stdout.split())
     assert not lost, f"{container['Host']} lacks {len(lost)} of {len(acknowledged)} lines"
     return bool(acknowledged)
+
+
+def summary(folder: Path) -> str:
+    """How many lines were acknowledged, and on which hosts in turn."""
+    lines = (folder / "acknowledged").read_text().split()
+    hosts = [host for host, _ in groupby(line.partition(":")[0] for line in lines)]
+    return f"the volume has all {len(lines)} lines, written on {' '.join(hosts)}"
