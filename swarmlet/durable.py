@@ -45,8 +45,15 @@ def replace_file(path: Path, data: bytes, *, mode: int = OWNER_ONLY) -> None:
 
 def save_file(path: Path, data: bytes) -> None:
     """As :func:`replace_file`; a disk that does not take it is a DiskFailed that names the file."""
-    try:
+    with write_errors(path):
         replace_file(path, data)
+
+
+@contextmanager
+def write_errors(path: Path) -> Iterator[None]:
+    """Turn what the disk raises into a DiskFailed that names a file or folder."""
+    try:
+        yield
     except OSError as exc:
         raise DiskFailed(
             f"{path} cannot be written: {exc.strerror or exc}", advice=disk_advice(exc)

@@ -18,6 +18,13 @@ JOIN_ANEW: Final = (
     "join again; if there is no other manager, restore a backup with swarmlet system restore"
 )
 
+#: What to do about a manager that has stopped because its log and the cluster's do not fit.
+AFTER_ROLLBACK: Final = (
+    "if other managers have the later state, run swarmlet node demote NODE and swarmlet node "
+    "promote NODE on one of them; if they have no quorum, or there are none, run sudo swarmlet "
+    "init --force-new-cluster on the manager with the latest state (what it lacks is lost)"
+)
+
 #: The way out for a manager that others do not get through to.
 LET_THROUGH: Final = (
     "open the node's port (2377/tcp by default) to all other nodes, in the machine's firewall "
@@ -184,6 +191,19 @@ class LeaderTimeout(Unavailable):
         )
 
 
+class OlderLeader(Unavailable):
+    """A manager lacks a state of the cluster that this node has obeyed."""
+
+    code = "older-leader"
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the manager lacks changes that this node has already obeyed",
+            advice="the tasks of this node continue; run sudo swarmlet doctor on the managers, "
+            'and see "A manager from an old copy of its disk" in docs/recovery.md',
+        )
+
+
 class ReplicaBehind(Unavailable):
     """This manager has not caught up with what is committed."""
 
@@ -253,6 +273,13 @@ class Damaged(SwarmletError):
     """Stored state fails its checks; going on would risk the cluster, so the daemon stops."""
 
     code = "damaged"
+
+
+class RolledBack(Damaged):
+    """This manager's log and the cluster's do not fit: the manager stops, its daemon continues."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, advice=AFTER_ROLLBACK)
 
 
 class DiskFailed(SwarmletError):

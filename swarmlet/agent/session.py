@@ -12,8 +12,9 @@ import structlog
 import trio
 
 from swarmlet import __version__
+from swarmlet.agent.last_leader import LastLeader
 from swarmlet.clock import Nanos, Rng, Seconds
-from swarmlet.errors import EngineUnavailable, IdentityInUse, SwarmletError
+from swarmlet.errors import EngineUnavailable, IdentityInUse, OlderLeader, SwarmletError
 from swarmlet.model.defaults import HEARTBEAT
 from swarmlet.model.objects import NodeDescription, TaskState, TaskStatus
 from swarmlet.model.specs import Role
@@ -34,6 +35,7 @@ from swarmlet.rpc.core.messages import (
     ManagerMessage,
     Payloads,
     Peer,
+    PositionUpdate,
     ProbeRequest,
     ProbeResponse,
     Redirect,
@@ -227,9 +229,13 @@ class AgentSession:
         *,
         managers: Sequence[Peer],
         saved_addrs: Callable[[], Sequence[str]] = tuple,
+        last_leader: LastLeader | None = None,
         rng: Rng,
     ) -> None:
         self._node = node
+        self._last_leader = last_leader or LastLeader()
+        #: The manager that this node does not obey, while it has no session; or "".
+        self.older_leader = ""
         self._managers = list(managers)
         self._saved_addrs = saved_addrs
         self._announced_addrs: dict[str, str] = {}
@@ -361,6 +367,8 @@ class AgentSession:
             # The connection broke, the manager talks rubbish, or the local engine does not
             # answer: none of it ends the agent.
             self.awaits_leader = False
+            if group.subgroup(OlderLeader):
+                self.older_leader = addr
             self._log_disconnect(addr, str(group.exceptions[0]))
         if refusal:
             raise NodeRemoved(refusal)
@@ -430,6 +438,7 @@ class AgentSession:
                 copy=self._copy,
                 running=running,
                 digests=self._digests,
+                position=self._last_leader.position,
             )
             if not await self._handshake(channel, hello):
                 return
@@ -465,7 +474,9 @@ class AgentSession:
             case Welcome() if self._copy:  # an older version, which does not tell copies apart
                 raise NodeRemoved("another machine has the identity of this node")
             case Welcome():
-                self._resumed = True
+                self._last_leader.require_compared(compared=answer.position is not None)
+                self._last_leader.record(answer.position, urgent=True)
+                self._resumed, self.older_leader = True, ""
                 self._apply_settings(
                     SessionSettings(
                         heartbeat=answer.heartbeat,
@@ -483,6 +494,7 @@ class AgentSession:
                 self.awaits_leader = self._hint is not None
                 return False
             case SessionRefused():
+                self._last_leader.require_compared(compared=answer.compared)
                 raise _refusal(answer)
             case _:
                 raise RemoteProtocolError("the manager did not answer hello")
@@ -510,7 +522,7 @@ class AgentSession:
             return await channel.receive()
         raise ConnectionLost(f"{channel.peer} sends nothing")
 
-    def _handle_message(  # noqa: C901 - one case for each message
+    def _handle_message(  # noqa: C901, PLR0912 - one case for each message
         self, message: ManagerMessage, channel: Channel[ManagerMessage], nursery: trio.Nursery
     ) -> None:
         match message:
@@ -525,6 +537,8 @@ class AgentSession:
                 self._reporter.acknowledge(message.seq)
             case SessionSettings():
                 self._apply_settings(message)
+            case PositionUpdate():
+                self._last_leader.record(message.position, urgent=message.orders)
             case ProbeRequest():
                 nursery.start_soon(self._answer_probe, channel, message)
             case UsageRequest():
@@ -624,6 +638,8 @@ def _refusal(refusal: SessionRefused) -> SwarmletError:
     """What a refusal means: who was removed, or is a copy, has to let its tasks go."""
     if refusal.code in {NodeRemoved.code, IdentityInUse.code}:
         return NodeRemoved(refusal.message)
+    if refusal.code == OlderLeader.code:
+        return OlderLeader()
     return RemoteProtocolError(f"the manager refuses this session: {refusal.message}")
 
 

@@ -285,6 +285,10 @@ class Backend(Protocol):
         """
         ...
 
+    async def wait_role(self, node_id: str, role: Role) -> None:
+        """Wait until a promotion or demotion is complete. Raises Unavailable after a while."""
+        ...
+
     async def transfer_leadership(self, node_id: str) -> None:
         """Have a manager lead the others. Raises FailedPrecondition when it cannot take over."""
         ...

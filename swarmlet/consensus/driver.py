@@ -185,6 +185,8 @@ class SyncObjConsensus:
                 lag=0 if member == core.me or not core.is_leader else core.lag(member),
                 answers=core.is_responsive(member),
                 dialable=core.is_dialable(member),
+                answered_at=math.inf if member == core.me else core.answered_at(member),
+                committed=core.configuration.index <= core.commit,
             )
             for member in [*voters, *core.learner_ids()]
         ]

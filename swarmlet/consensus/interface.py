@@ -85,7 +85,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
 
     ``lag`` (entries), ``reachable`` and ``answers`` (this leader, a moment ago) mean something on a
     leader only. ``dialable`` is False for one that takes part though the local member cannot dial
-    it; for that itself, though a majority cannot.
+    it; for that itself, though a majority cannot. ``answered_at`` is when the leader sent the
+    latest message that the member answered. ``committed``: this configuration will stay.
     """
 
     id: str
@@ -94,6 +95,8 @@ class MemberStatus(msgspec.Struct, frozen=True):
     lag: int
     answers: bool = False
     dialable: bool = True
+    answered_at: float = float("-inf")
+    committed: bool = True
 
 
 class RaftStatistics(msgspec.Struct, frozen=True, kw_only=True):

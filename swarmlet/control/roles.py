@@ -12,10 +12,11 @@ managers     quorum    may be lost
 ===========  ========  =============
 """
 
+from collections.abc import Collection, Iterable
 from collections.abc import Set as AbstractSet
 from typing import Final
 
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, Unavailable
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role
 from swarmlet.state.store import StoreView
@@ -37,45 +38,72 @@ def effective_role(node: Node) -> Role:
     return Role.MANAGER if manager else Role.WORKER
 
 
-def current_managers(view: StoreView) -> list[Node]:
-    """The managers of today: nodes whose certificate says so."""
-    return [node for node in view.nodes() if node.role is Role.MANAGER]
-
-
-def demotion_refusal(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> str | None:
-    """Why this manager may not be demoted or removed; None when it may.
-
-    ``reachable`` are the managers that answer the leader, itself included. What counts is the
-    cluster without this manager: a dead one may go when the others still have a quorum.
-    """
+def is_to_manage(view: StoreView, node_id: str) -> bool:
+    """Whether operators want a node to be a manager."""
     node = view.node(node_id)
-    if node is None or effective_role(node) is not Role.MANAGER:
+    return node is not None and node.spec.role is Role.MANAGER
+
+
+def has_quorum(voters: Collection[str], answering: AbstractSet[str]) -> bool:
+    """Whether most of these voters answer."""
+    return len(answering & set(voters)) >= quorum(len(voters))
+
+
+def demotion_refusal(
+    view: StoreView, node_id: str, voters: Collection[str], answering: AbstractSet[str]
+) -> FailedPrecondition | None:
+    """Why this manager may not be demoted, in Docker's words; None when it may.
+
+    What counts are Raft's voters that stay: not this one, none whose demotion is under way, and no
+    node that is only being promoted. A dead manager may go when the others still have a quorum.
+    """
+    if node_id not in voters:
         return None
-    managers = [other for other in view.nodes() if other.spec.role is Role.MANAGER]
-    if not any(other.id != node_id for other in managers):
-        return LAST_MANAGER
-    if node.role is not Role.MANAGER:
-        return None  # a promotion taken back: it is no member yet
-    rest = [other.id for other in current_managers(view) if other.id != node_id]
-    if not rest:
-        return LAST_MANAGER
-    if sum(other in reachable for other in rest) < quorum(len(rest)):
-        return QUORUM_LOSS
-    return None
+    staying = [voter for voter in voters if voter != node_id and is_to_manage(view, voter)]
+    if not staying:
+        advice = "first make another node a manager: swarmlet node promote NODE"
+        return FailedPrecondition(_PRECONDITION + LAST_MANAGER, advice=advice)
+    if has_quorum(staying, answering):
+        return None
+    silent = [node.hostname for v in staying if v not in answering and (node := view.node(v))]
+    advice = f"first start or demote the managers that do not answer: {', '.join(silent)}"
+    return FailedPrecondition(_PRECONDITION + QUORUM_LOSS, advice=advice)
 
 
-def awaits_promotion(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> bool:
-    """Whether this manager may not be demoted now, while another node is becoming a manager."""
-    return demotion_refusal(view, node_id, reachable) is not None and any(
-        node.spec.role is Role.MANAGER and node.role is Role.WORKER and node.id in reachable
+def awaits_promotion(view: StoreView, voters: Collection[str]) -> bool:
+    """Whether a node that is ready is to get a vote."""
+    return any(
+        node.spec.role is Role.MANAGER
+        and node.id not in voters
+        and node.status.state is NodeState.READY
         for node in view.nodes()
     )
 
 
-def check_demotion(view: StoreView, node_id: str, reachable: AbstractSet[str]) -> None:
-    """Raise FailedPrecondition, in Docker's words, if the cluster cannot lose this manager."""
-    if reason := demotion_refusal(view, node_id, reachable):
-        raise FailedPrecondition(_PRECONDITION + reason)
+def to_demote(view: StoreView, changed: Iterable[str], voters: Iterable[str]) -> list[str]:
+    """Voters, and managers among the changed nodes, that operators do not want as managers."""
+    managers = [node.id for node in map(view.node, changed) if node and node.role is Role.MANAGER]
+    return sorted({ident for ident in (*managers, *voters) if not is_to_manage(view, ident)})
+
+
+def check_promotion(node: Node) -> None:
+    """Raise FailedPrecondition if a node cannot become a manager now."""
+    if node.role is Role.WORKER and node.status.state is NodeState.DOWN:
+        raise FailedPrecondition(
+            f"{_PRECONDITION}node {node.hostname or node.id} is down and cannot become a manager",
+            advice="start it, and promote it when swarmlet node ls shows it as Ready",
+        )
+
+
+def role_change_pending(name: str, role: Role, seconds: float) -> Unavailable:
+    """The error for a promotion or demotion that was accepted, and is not complete."""
+    cause, undo = "the other managers must have a quorum without it", "promote"
+    if role is Role.MANAGER:
+        cause, undo = f"it needs 2377/tcp both ways, and the log of {name} says more", "demote"
+    return Unavailable(
+        f"node {name} has not become a {role} within {seconds:g} s; the cluster keeps trying",
+        advice=f"{cause}; swarmlet node {undo} {name} takes the change back",
+    )
 
 
 def check_removal(node: Node, *, force: bool) -> None:

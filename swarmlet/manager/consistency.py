@@ -86,7 +86,7 @@ class ConsistencyChecker:
             rest = REST * (trio.current_time() - started_at)
 
     async def _compare(self) -> None:
-        voters, reads = self._members.voters(), self._reads()
+        voters, reads = self._members.roles.voters(), self._reads()
         others = [m for m in voters if m != self._own_id and reads.get(m, 0) >= SINCE_FORMAT]
         if not others or self._replica.view.index == self._compared_index:
             return

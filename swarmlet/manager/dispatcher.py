@@ -18,9 +18,10 @@ from msgspec.structs import replace
 from swarmlet.clock import SECOND, Seconds, WallClock
 from swarmlet.control import lost_nodes, roles
 from swarmlet.control.traffic import NO_PACKET_LOG, OLD_RELEASE, TrafficTable
-from swarmlet.errors import IdentityInUse, Unavailable
+from swarmlet.errors import IdentityInUse, OlderLeader, Unavailable
 from swarmlet.manager.core import agent_input, assignments
 from swarmlet.manager.fanout import Fanout
+from swarmlet.manager.lineage import LineageGuard
 from swarmlet.manager.proposer import Committer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
@@ -106,7 +107,7 @@ class LivenessListener(Protocol):
 class Dispatcher:
     """All sessions of one leadership."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - the leader wires it once, by keyword
         self,
         replica: Replica,
         committer: Committer,
@@ -115,7 +116,9 @@ class Dispatcher:
         barrier: Callable[[], Awaitable[None]],
         is_reachable: Callable[[str, str], Awaitable[bool]],
         liveness: LivenessListener,
+        lineage: LineageGuard,
     ) -> None:
+        self._lineage = lineage
         self._replica = replica
         self._committer = committer
         self._now = now
@@ -200,11 +203,18 @@ class Dispatcher:
         await self._started.wait()
         if self._stopped:
             raise ConnectionLost("this manager is no longer the leader")
+        try:
+            await self._lineage.require_descent(node_id, hello.position)
+        except OlderLeader as exc:
+            await channel.send(SessionRefused(code=exc.code, message=exc.message))
+            return
         if not await self._node_exists(node_id):
             await channel.send(_REMOVED)
             return
         with trio.CancelScope() as scope:
-            session = DispatcherSession(node_id, channel, scope, hello=hello, host=caller)
+            session = DispatcherSession(
+                node_id, channel, scope, hello=hello, host=caller, position=self._lineage.position
+            )
             if not await self._replace_session(session):
                 return
             try:
@@ -266,7 +276,9 @@ class Dispatcher:
         refusal = IdentityInUse(copy.node_id)
         with suppress(ConnectionLost):
             await copy.channel.send(
-                SessionRefused(code=refusal.code, message=f"{refusal.message}; {refusal.advice}")
+                SessionRefused(
+                    code=refusal.code, message=f"{refusal.message}; {refusal.advice}", compared=True
+                )
             )
         warnings = self._copies.setdefault(copy.node_id, {})
         if copy.host in warnings:
@@ -394,7 +406,8 @@ class Dispatcher:
             match message:
                 case Heartbeat():
                     response = HeartbeatResponse(shift=self._beat_shift())
-                    await session.channel.reply(response, *session.take_settings())
+                    news = (*session.take_position(), *session.take_settings())
+                    await session.channel.reply(response, *news)
                 case StatusReport():
                     # Agents keep a window far below this: to stop reading here would be to stop
                     # hearing their beats.
@@ -517,4 +530,5 @@ async def _hello(channel: Channel[AgentMessage]) -> Hello:
 _REMOVED: Final = SessionRefused(
     code="node-removed",
     message="this node was removed from the cluster; run swarmlet leave on it and join again",
+    compared=True,
 )

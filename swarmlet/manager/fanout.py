@@ -47,8 +47,9 @@ _SENDERS: Final = 16
 #: Seconds between two such groups: hundreds of sessions that wake together stall the loop.
 _STAGGER: Final = 0.004
 
-#: Messages in the first write: the usual update is tasks with one or two pages of records.
-_FIRST_WRITE: Final = 3
+#: Messages in the first write: the usual update is a position and tasks, with one or two pages of
+#: records.
+_FIRST_WRITE: Final = 4
 
 #: Objects of the backlog in one step, which takes about a millisecond.
 _STEP: Final = 50
@@ -119,7 +120,7 @@ class Fanout:
                 await session.wait_changed()
                 await self._send(session, lambda view: session.changes(view, feed, holds))
                 if settings := session.take_settings():
-                    await session.channel.send(*settings)
+                    await session.channel.send(*session.take_position(), *settings)
         finally:
             if self._feed_of(session):
                 self._disconnect(node_id)

@@ -129,6 +129,7 @@ class Leader:
             barrier=proposer.barrier,
             is_reachable=members.probe,
             liveness=self,
+            lineage=members.lineage,
         )
         self.autoscaler = Autoscaler(
             replica, self._committer, self.dispatcher.usage, self.dispatcher.traffic, now=now
@@ -161,7 +162,7 @@ class Leader:
             nursery.start_soon(self.dispatcher.run)
             nursery.start_soon(self.autoscaler.run)
             nursery.start_soon(self._placement.record_usage, self.dispatcher.usage)
-            nursery.start_soon(self._members.reconcile)
+            nursery.start_soon(self._members.roles.reconcile)
             nursery.start_soon(self._members.expire_joins)
             nursery.start_soon(self._releases.run, self.dispatcher.traffic.of_task)
             nursery.start_soon(self._detect_failures)

@@ -8,7 +8,7 @@ import structlog
 import trio
 
 from swarmlet.clock import Instant, Rng, WallClock
-from swarmlet.consensus.interface import Consensus, NotLeader
+from swarmlet.consensus.interface import Consensus, NotLeader, OutcomeUnknown
 from swarmlet.control import roles
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError, Unavailable
 from swarmlet.manager.attachments import AttachmentHandler
@@ -17,6 +17,7 @@ from swarmlet.manager.core.assignments import manager_peers
 from swarmlet.manager.dispatcher import DEFAULT_PORT
 from swarmlet.manager.job_logs import LogReader
 from swarmlet.manager.leader import Leader
+from swarmlet.manager.lineage import PositionReader
 from swarmlet.manager.membership import MembershipServer, NodeProbe
 from swarmlet.manager.proposer import ManagerConnectionPool, ManagerDialer, Proposer
 from swarmlet.manager.reachability import ReachabilityMonitor, ReadinessProbe
@@ -85,7 +86,10 @@ class RaftMember(Consensus, SplitClusterSource, Protocol):
 
 
 class Manager:
-    """One manager. ``run`` lives as long as the node is a manager."""
+    """One manager. ``run`` lives as long as the node is a manager.
+
+    ``is_named_manager`` says whether a leader has named a node as a manager to this node's agent.
+    """
 
     def __init__(  # noqa: PLR0913 - the node wires it once, by keyword
         self,
@@ -99,6 +103,8 @@ class Manager:
         has_link: Callable[[], bool],
         read_log: LogReader,
         node_dialer: NodeDialer,
+        read_position: PositionReader,
+        is_named_manager: Callable[[str], bool],
         now: WallClock,
         rng: Rng,
     ) -> None:
@@ -123,22 +129,32 @@ class Manager:
         self._rng = rng
         #: Whether the member has been a voter since it was started.
         self.joined = False
-        #: Set when the leader says that this state is not that of the others.
-        self.differs = trio.Event()
+        #: Whether the leader has said that this state is not that of the others.
+        self.differs = False
         #: Called when this manager begins to lead.
         self.on_leadership: Callable[[], None] = lambda: None
+        #: Whether Raft messages are taken. An empty member must first be sure that it is no voter.
+        self.takes_part = True
+        #: Set once the only manager has asked its nodes whether they know a later state.
+        self.compared = trio.Event()
+        self._read_position = read_position
+        self._is_named_manager = is_named_manager
+        self._strangers: dict[str, Peer] = {}
+        self._stranger_called = trio.Event()
         self._leader: Leader | None = None
         self._peers = ConnectionRegistry()
         self._probe = probe
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Be a manager until cancelled. Raises DiskFailed or Damaged."""
+        """Be a manager until cancelled. Raises DiskFailed, Damaged, or RolledBack."""
         async with trio.open_nursery() as nursery:
             await nursery.start(self._links.run)
             nursery.start_soon(self._disconnect_former_managers)
             nursery.start_soon(self.members.undo_failed_joins)
             nursery.start_soon(self.split_detector.watch)
             nursery.start_soon(self.reachability.watch)
+            nursery.start_soon(self.members.lineage.watch)
+            nursery.start_soon(self._question_strangers)
             await nursery.start(self.member.run)
             task_status.started()
             await self._follow_leadership(nursery)
@@ -155,14 +171,6 @@ class Manager:
     def is_sole_voter(self) -> bool:
         """Whether there is no other voter."""
         return not any(m.voter and m.id != self.node_id for m in self.member.members())
-
-    def is_stranded(self, managers: Iterable[str]) -> bool:
-        """Whether the cluster, whose managers these are, has let this member go.
-
-        One that has joined is among them: its address is stored before it votes. (What the member
-        itself believes is no help: it may not have heard, or replay an older removal.)
-        """
-        return self.joined and self.node_id not in set(managers)
 
     def is_ready(self) -> bool:
         """Whether this manager votes and knows the cluster."""
@@ -275,7 +283,7 @@ class Manager:
                     scope = None
                 if leadership.is_leader:
                     scope = trio.CancelScope()
-                    nursery.start_soon(self._lead, scope, previous)
+                    nursery.start_soon(self._lead, scope, previous, leadership.term)
                 if leadership.is_leader or leadership.leader not in {None, self.node_id}:
                     self._emit_leader_events(previous, leadership.leader or "")
                     previous = leadership.leader or ""
@@ -290,7 +298,8 @@ class Manager:
                 event = events.leader_event(node, self._now(), leads=leads)
                 self.replica.event_log.publish(event)
 
-    async def _lead(self, scope: trio.CancelScope, previous: str) -> None:
+    async def _lead(self, scope: trio.CancelScope, previous: str, term: int) -> None:
+        lineage, last_before = self.members.lineage, self.replica.view.index
         leader = Leader(
             self.replica,
             self.proposer,
@@ -305,9 +314,12 @@ class Manager:
             try:
                 # Everything of earlier terms must be applied before the first decision.
                 await self.member.wait_applied(await self.member.read_index())
-            except NotLeader:
+                await self._compare_with_nodes()
+                await lineage.begin_epoch(term, last_before)
+            except (NotLeader, OutcomeUnknown):
                 return
             self._leader = leader
+            self.members.roles.formats = leader.dispatcher.supported_formats
             self.on_leadership()
             agreement = ConsistencyChecker(
                 self.node_id,
@@ -320,11 +332,28 @@ class Manager:
             try:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(agreement.run)
+                    nursery.start_soon(lineage.await_format)
                     await leader.run(previous="" if previous == self.node_id else previous)
             finally:
                 if self._leader is leader:  # not one of a later term
                     self._leader = None
+                    self.members.roles.formats = dict
                     self.reachability.reset()
+
+    async def _compare_with_nodes(self) -> None:
+        """Ask nodes before the first order: no other voter would notice an old copy of the disk."""
+        if self.is_sole_voter() and not self.compared.is_set():
+            others = [peer for peer in self._node_addresses() if peer.id != self.node_id]
+            await self.members.lineage.compare_with(others[:RENDEZVOUS_NODES], self._read_position)
+        self.compared.set()
+
+    async def _question_strangers(self) -> None:
+        """Ask managers that this state does not have: they may be of a time that it has lost."""
+        while True:
+            await self._stranger_called.wait()
+            strangers, self._strangers = self._strangers.values(), {}
+            self._stranger_called = trio.Event()
+            await self.members.lineage.compare_with(strangers, self._read_position)
 
     # What arrives on this node's port.
 
@@ -394,7 +423,7 @@ class Manager:
             return DigestResponse(digest=await self._digest(request.index))
         if isinstance(request, ResetStateRequest):
             self.members.require_manager(caller)
-            self.differs.set()
+            self.differs = True
             return EmptyResponse()
         if isinstance(request, AttachmentRpcRequest):
             return await self.attachments.handle(request, caller)
@@ -441,7 +470,13 @@ class Manager:
         """Take Raft messages from another manager."""
         if caller.role is not Role.MANAGER:
             raise NotAllowed(f"node {caller.node_id or caller.host} is not a manager")
+        if not self.takes_part:
+            raise NotAllowed("this manager has not joined yet")
         if not self._is_peer(caller.node_id):
+            if self.member.leadership.is_leader:
+                stranger = Peer(caller.node_id, f"{caller.host}:{DEFAULT_PORT}")
+                self._strangers[stranger.id] = stranger
+                self._stranger_called.set()
             await self._notify_removed(stream, caller)
             return
         with self._peers.admit(caller.node_id):
@@ -461,7 +496,10 @@ class Manager:
         if view.cluster is None:
             return True  # this member is new and knows nobody yet: the certificate must do
         node = view.node(node_id)
-        return node is not None and roles.effective_role(node) is Role.MANAGER
+        if node is not None and roles.effective_role(node) is Role.MANAGER:
+            return True
+        # The leader may have been promoted while this manager was away.
+        return self.member.leadership.leader in (None, node_id) and self._is_named_manager(node_id)
 
     async def _disconnect_former_managers(self) -> None:
         """End the streams of members that are managers no more, as soon as the state says so."""

@@ -1,12 +1,11 @@
-"""Who belongs to the cluster: joining, certificates, roles, and the Raft members they make.
+"""Who belongs to the cluster: joining, certificates, roles and removal.
 
-A node joins with a token and gets an identity and a certificate. A node whose role is manager
-brings up its own Raft member and then asks the leader to make it a voter; a demoted one is taken
-out of Raft first and only then becomes a worker. The store's nodes are the only truth.
+A node joins with a token and gets an identity and a certificate. The store's nodes are the only
+truth; :mod:`.role_changes` makes Raft's voters follow them.
 """
 
 import ipaddress
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
@@ -15,7 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.clock import Rng, WallClock
-from swarmlet.consensus.interface import Consensus, NotLeader, ProposalId, ReadRequester
+from swarmlet.consensus.interface import Consensus, ProposalId, ReadRequester
 from swarmlet.control import roles
 from swarmlet.errors import (
     Damaged,
@@ -27,14 +26,17 @@ from swarmlet.errors import (
     Unavailable,
 )
 from swarmlet.manager.core.assignments import manager_peers
+from swarmlet.manager.lineage import LineageGuard
 from swarmlet.manager.proposer import Proposer, retry_on_conflict
 from swarmlet.manager.replica import Replica
+from swarmlet.manager.role_changes import ROLE_CHANGE_TIMEOUT, RoleChanger, demotion_change
 from swarmlet.model import defaults, ids
 from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeState, NodeStatus
 from swarmlet.model.specs import NodeSpec, Role
 from swarmlet.rpc.calls import (
     CaRequest,
     CaResponse,
+    CheckRoleRequest,
     EmptyResponse,
     JoinClusterRequest,
     JoinClusterResponse,
@@ -42,6 +44,7 @@ from swarmlet.rpc.calls import (
     LeaveRaftRequest,
     NodeKnownRequest,
     NodeKnownResponse,
+    PositionedRequest,
     ProposeRequest,
     ProposeResponse,
     ReadIndexRequest,
@@ -63,13 +66,9 @@ from swarmlet.state.commands import (
     PutCluster,
     PutNode,
     decode,
-    encode,
 )
 
 log = structlog.get_logger()
-
-#: Seconds for a new member to catch up and become a voter.
-MEMBERSHIP_TIMEOUT: Final = 30.0
 
 #: Seconds that a stranger waits for the answer who has a wrong token, or a wrong name.
 WRONG_TOKEN_PAUSE: Final = 0.5
@@ -78,11 +77,8 @@ WRONG_TOKEN_PAUSE: Final = 0.5
 #: most. The machine of a node that takes longer has not received its certificate, or refused it.
 JOIN_EXPIRY: Final = 600.0
 
-#: Seconds between two tries to bring Raft's members in line with the nodes' roles.
-RECONCILE_RETRY: Final = 1.0
-
-#: Seconds for which a request waits for a promotion or demotion that it depends on.
-ROLE_CHANGE_TIMEOUT: Final = 10.0
+#: Seconds between two tries to remove the node of a failed join.
+UNDO_RETRY: Final = 1.0
 
 #: Seconds for which a removal waits for the leader to record that the node has just left.
 GOODBYE_TIMEOUT: Final = 2.0
@@ -93,7 +89,7 @@ NodeProbe = Callable[[str, str], Awaitable[bool]]
 
 
 class MembershipServer:
-    """Answers the JOIN and MANAGER protocols, and keeps Raft's members in line with roles."""
+    """Answers the JOIN and MANAGER protocols."""
 
     def __init__(
         self,
@@ -111,6 +107,8 @@ class MembershipServer:
         self.probe = probe
         self._now = now
         self._rng = rng
+        self.roles = RoleChanger(replica, consensus, proposer, now=now)
+        self.lineage = LineageGuard(replica, consensus, barrier=proposer.barrier, now=now, rng=rng)
         #: Nodes whose machines got no answer, and until when their creation may still commit.
         self._failed_joins: dict[str, float] = {}
         self._join_failed = trio.Event()
@@ -123,7 +121,7 @@ class MembershipServer:
             case CaRequest():
                 return CaResponse(cert=self._cluster().root_ca.cert)
             case NodeKnownRequest():
-                return NodeKnownResponse(known=await self._node_exists(request.node_id))
+                return await self._is_known(request)
             case JoinClusterRequest():
                 return await self._join(request, caller)
             case _:
@@ -132,7 +130,7 @@ class MembershipServer:
     async def _join(self, request: JoinClusterRequest, caller: RemoteNode) -> JoinClusterResponse:
         role = await self._role_of(request.token)
         if role is Role.MANAGER:
-            self._require_log_format(request.reads)
+            self.roles.require_log_format(request.reads)
         ca.load_request(request.csr)  # whoever sends rubbish leaves no node behind
         if len(self._replica.view.nodes()) >= LAST_NUMBER:
             raise _cluster_full()
@@ -183,7 +181,7 @@ class MembershipServer:
                     del self._failed_joins[node_id]
             if not self._failed_joins:
                 self._join_failed = trio.Event()
-            await trio.sleep(RECONCILE_RETRY)
+            await trio.sleep(UNDO_RETRY)
 
     async def expire_joins(self) -> None:
         """Remove nodes that never get to a session, until cancelled. The leader runs it."""
@@ -204,12 +202,14 @@ class MembershipServer:
         log.info("unfinished-join-removed", node=node_id, host=node.status.addr)
         return True
 
-    async def _node_exists(self, node_id: str) -> bool:
+    async def _is_known(self, request: NodeKnownRequest) -> NodeKnownResponse:
         """Whether a quorum knows this node. Strangers may ask as often as they like: see below."""
-        if self._replica.view.node(node_id) is None:
+        if self._replica.view.node(request.node_id) is None:
             await trio.sleep(WRONG_TOKEN_PAUSE)
             await self._proposer.barrier()
-        return self._replica.view.node(node_id) is not None
+            await self.lineage.require_descent(request.node_id, request.position)
+        known = self._replica.view.node(request.node_id) is not None
+        return NodeKnownResponse(known=known, compared=not known)
 
     async def _role_of(self, token: str) -> Role:
         """The role that a token grants by what a quorum knows. Raises as tokens.role_of does.
@@ -228,6 +228,8 @@ class MembershipServer:
 
     async def handle_node_call(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         """Answer a node; what only managers may ask is refused to others."""
+        if isinstance(request, PositionedRequest):
+            await self.lineage.require_descent(caller.node_id, request.position)
         if isinstance(request, RenewRequest):
             return await self._renew(request, caller)
         self.require_manager(caller)
@@ -243,10 +245,13 @@ class MembershipServer:
             case JoinRaftRequest():
                 await self._become_member(request, caller)
             case RemoveMemberRequest():
-                await self._remove_member(request.member)
+                await self.roles.remove_voter(request.member)
                 await retry_on_conflict(lambda: self._retire(request.member))
             case LeaveRaftRequest():
-                await self._ensure_removed(caller.node_id)
+                await self.roles.remove_voter(caller.node_id)
+            case CheckRoleRequest():
+                self.roles.require_leader()
+                await self.roles.check_here(request.node_id, request.role)
             case TransferLeadershipRequest():
                 await self._consensus.transfer_leadership(request.member)
             case _:
@@ -271,7 +276,7 @@ class MembershipServer:
         if node.role is not role:
             change = NodeChange(id=node.id, role=role)
             await self._proposer.propose(ChangeNodes(changes=(change,)))
-        return RenewResponse(cert=cert, role=role, ca=cluster.root_ca.cert)
+        return RenewResponse(cert=cert, role=role, ca=cluster.root_ca.cert, compared=True)
 
     def _issue(self, cluster: Cluster, csr: bytes, node_id: str, role: Role) -> str:
         subject = ca.CertificateSubject(node_id, role, cluster.id)
@@ -279,9 +284,7 @@ class MembershipServer:
         return ca.issue(cluster.issuer, csr, subject, now=self._now(), lifetime=lifetime)
 
     async def _become_member(self, request: JoinRaftRequest, caller: RemoteNode) -> None:
-        leadership = self._consensus.leadership
-        if not leadership.is_leader:
-            raise NotLeader(leadership.leader)
+        self.roles.require_leader()
         addr = complete_addr(request.addr, caller.host)
         if not await self.probe(caller.node_id, addr):
             # Checked first: a member that nobody reaches would hold up every later change.
@@ -290,42 +293,8 @@ class MembershipServer:
                 advice="run swarmlet leave on the new manager, and join again with "
                 "--advertise-addr",
             )
-        self._require_log_format(request.reads)
-        change = NodeChange(id=caller.node_id, manager_addr=addr, role=Role.MANAGER)
-        await self._proposer.propose(ChangeNodes(changes=(change,)))
-        with trio.move_on_after(MEMBERSHIP_TIMEOUT):
-            await self._consensus.add_member(caller.node_id)
-            log.info("member-added", node=caller.node_id, addr=addr)
-            return
-        raise Unavailable(
-            "the new manager did not catch up in time", advice="look at the log of that manager"
-        )
-
-    def _require_log_format(self, reads: int) -> None:
-        """Refuse a manager that cannot read the log: it would stop at once. Raises InvalidInput."""
-        written = self._replica.view.format
-        if reads < written:
-            raise InvalidInput(
-                f"the managers write format {written}, but this node reads only up to format "
-                f"{reads}",
-                advice="install the version of swarmlet that the managers run on this node",
-            )
-
-    async def _remove_member(self, member: str) -> None:
-        voters = [m.id for m in self._consensus.members() if m.voter]
-        if voters == [member]:
-            raise FailedPrecondition("attempting to remove the last manager of the swarm")
-        if any(m.id == member for m in self._consensus.members()):
-            await self._consensus.remove_member(member)
-
-    async def _ensure_removed(self, member: str) -> None:
-        """Take a member out that throws its log away: it must not vote without it."""
-        leadership = self._consensus.leadership
-        if not leadership.is_leader:
-            raise NotLeader(leadership.leader)
-        await self._remove_member(member)
-        # An earlier try may have taken it out already. What is committed now commits that, too.
-        await self._consensus.propose(encode((), self._now(), self._replica.view.format))
+        self.roles.require_log_format(request.reads)
+        await self.roles.add_voter(caller.node_id, addr)
 
     async def _retire(self, node_id: str) -> None:
         """Record that a manager that left is none: nobody counts, calls or waits for it now."""
@@ -335,7 +304,7 @@ class MembershipServer:
         spec = replace(node.spec, role=Role.WORKER)
         await self._proposer.propose(
             PutNode(node=replace(node, spec=spec), expect=node.version),
-            ChangeNodes(changes=(_demotion_change(node_id),)),
+            ChangeNodes(changes=(demotion_change(node_id),)),
         )
 
     async def demote_other_managers(self, own_id: str, addr: str) -> None:
@@ -360,11 +329,8 @@ class MembershipServer:
     async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
         """Replace a node's whole spec. Raises NotFound, FailedPrecondition or OutOfSequence."""
         await self._proposer.barrier()
-        if spec.role is Role.WORKER and self._node(node_id).spec.role is Role.MANAGER:
-            await self._wait_while(
-                lambda: roles.awaits_promotion(self._replica.view, node_id, self.reachable())
-            )
-            self._refuse_loss(node_id)
+        if spec.role is not self._node(node_id).spec.role:
+            await self.roles.check(node_id, spec.role)
         node = self._node(node_id)
         await self._proposer.propose(PutNode(node=replace(node, spec=spec), expect=expect))
 
@@ -374,9 +340,6 @@ class MembershipServer:
             while changing():
                 watch.take()
                 await watch.wait()
-
-    def _refuse_loss(self, node_id: str) -> None:
-        roles.check_demotion(self._replica.view, node_id, self.reachable())
 
     async def rotate_tokens(self, *, worker: bool, manager: bool) -> None:
         """Replace join tokens; the old ones are refused from now on."""
@@ -389,10 +352,6 @@ class MembershipServer:
         )
         changed = replace(cluster, tokens=new)
         await self._proposer.propose(PutCluster(cluster=changed, expect=cluster.version))
-
-    def voters(self) -> list[str]:
-        """Managers that take part in Raft's decisions."""
-        return [member.id for member in self._consensus.members() if member.voter]
 
     async def step_down(self) -> None:
         """Hand over. Raises SwarmletError if no other manager can lead."""
@@ -411,44 +370,13 @@ class MembershipServer:
     async def remove_node(self, node_id: str, *, force: bool) -> None:
         """Forget a node. Raises NotFound or FailedPrecondition (Docker's words)."""
         await self._proposer.barrier()
-        await self._wait_while(lambda: self._demoted_ids([node_id]))
+        await self._wait_while(lambda: roles.to_demote(self._replica.view, [node_id], ()))
         if not force and self._node(node_id).role is Role.WORKER:
             with trio.move_on_after(GOODBYE_TIMEOUT):
                 await self._wait_while(lambda: self._node(node_id).status.state is NodeState.READY)
         node = self._node(node_id)
         roles.check_removal(node, force=force)
         await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
-
-    # The leader's loop.
-
-    async def reconcile(self) -> None:
-        """Take demoted managers out of Raft, until cancelled."""
-        demoted: list[str] = []
-        with self._replica.watch() as watch:
-            while True:
-                await watch.wait()
-                change, reset = watch.take()
-                changed = {n.id for n in self._replica.view.nodes()} if reset else change.nodes
-                demoted = self._demoted_ids(changed.union(demoted))
-                for node_id in demoted:
-                    await self._complete_demotion(node_id, watch.wake)
-
-    def _demoted_ids(self, node_ids: Iterable[str]) -> list[str]:
-        return [
-            node.id
-            for node in map(self._replica.view.node, sorted(node_ids))
-            if node and node.spec.role is Role.WORKER and node.role is Role.MANAGER
-        ]
-
-    async def _complete_demotion(self, node_id: str, retry: Callable[[], None]) -> None:
-        try:
-            await self._remove_member(node_id)
-            await self._proposer.propose(ChangeNodes(changes=(_demotion_change(node_id),)))
-            log.info("member-removed", node=node_id)
-        except SwarmletError as exc:
-            log.warning("member-not-removed", node=node_id, reason=exc.message)
-            await trio.sleep(RECONCILE_RETRY)
-            retry()
 
     def _cluster(self) -> Cluster:
         cluster = self._replica.view.cluster
@@ -473,11 +401,6 @@ def _cluster_full() -> FailedPrecondition:
         f"the cluster is full: it can have at most {LAST_NUMBER} nodes",
         advice="remove nodes that are down (swarmlet node rm NODE), or form a second cluster",
     )
-
-
-def _demotion_change(node_id: str) -> NodeChange:
-    """What remains of a manager once Raft has let it go: a worker without an address for others."""
-    return NodeChange(id=node_id, role=Role.WORKER, manager_addr="")
 
 
 def check_readable(command: bytes) -> None:

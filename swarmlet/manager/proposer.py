@@ -197,6 +197,26 @@ class Proposer:
         self._warn_if_lagging(index)
         raise ReplicaBehind(applied=self._consensus.applied, committed=index)
 
+    async def ask_leader(self, body: RpcRequest, *, seconds: float) -> RpcResponse | None:
+        """The leader's answer to a question that may be repeated; None if this manager leads.
+
+        Raises CallRefused, NoQuorum, or LeaderTimeout.
+        """
+        started_at = trio.current_time()
+        with trio.move_on_after(seconds):
+            while not (leadership := self._consensus.leadership).is_leader:
+                try:
+                    if leadership.leader is not None:
+                        return await self._call_leader(leadership.leader, body)
+                except (OutcomeUnknown, ConnectionLost):
+                    pass
+                except CallRefused as exc:
+                    if exc.remote_code != NotLeader.code:
+                        raise
+                await self._pause(started_at)
+            return None
+        raise LeaderTimeout
+
     def no_quorum_error(self) -> NoQuorum:
         """The error that says how many managers are missing."""
         members = self._consensus.members()

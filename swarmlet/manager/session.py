@@ -15,6 +15,7 @@ import trio
 from swarmlet.manager.core import assignments
 from swarmlet.manager.core.assignments import PayloadSync
 from swarmlet.manager.core.forwarding_sync import ForwardingSync
+from swarmlet.model.lineage import EPOCH_FORMAT, LeaderPosition
 from swarmlet.model.objects import NodeDescription, Task, TaskState
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.messages import (
@@ -24,6 +25,7 @@ from swarmlet.rpc.core.messages import (
     Assignments,
     GoodbyeReason,
     Hello,
+    PositionUpdate,
     ProbeRequest,
     ProbeResponse,
     SessionMessage,
@@ -61,7 +63,10 @@ class DispatcherSession:
         *,
         hello: Hello,
         host: str,
+        position: Callable[[], LeaderPosition | None],
     ) -> None:
+        self._position = position
+        self._sent_position: LeaderPosition | None = None
         self.node_id = node_id
         self.hello = hello
         self.host = host
@@ -166,6 +171,14 @@ class DispatcherSession:
         sent, self._sent_settings = self._sent_settings, self._settings
         return [self._settings] if self._settings and self._settings != sent else []
 
+    def take_position(self, *, orders: bool = False) -> list[PositionUpdate]:
+        """The leader's position, if the agent does not have it. The caller sends it at once."""
+        position = self._position() if self.hello.reads >= EPOCH_FORMAT else None
+        if position is None or position is self._sent_position:
+            return []
+        self._sent_position = position
+        return [PositionUpdate(position=position, orders=orders)]
+
     def acknowledge(self, seq: int, *, may_wait: bool) -> list[StatusAck]:
         """Note that a report is committed; return the acknowledgements to send at once.
 
@@ -184,6 +197,7 @@ class DispatcherSession:
     async def welcome(self, settings: SessionSettings) -> None:
         """Accept the agent, with its first settings. Raises ConnectionLost."""
         self._settings = self._sent_settings = settings
+        self._sent_position = self._position()
         await self.channel.send(
             Welcome(
                 heartbeat=settings.heartbeat,
@@ -191,6 +205,7 @@ class DispatcherSession:
                 role=settings.role,
                 credentials=settings.credentials,
                 cluster_size=settings.cluster_size,
+                position=self._sent_position,
             )
         )
         self.welcomed = True
@@ -247,6 +262,7 @@ class DispatcherSession:
         others = (*deferred_ids, *(task.id for task in tasks[len(first) :]))
         payloads = self._payloads.next_messages(view, [task.id for task in sendable])
         return chain(
+            self.take_position(orders=True),
             feed.next_messages(view),
             payloads,
             [Assignments(full=True, tasks=first, others=others, payloads=self._payloads.sent_ids)],
@@ -266,6 +282,8 @@ class DispatcherSession:
         update = self._difference(view, [t for t in dirty if not (holds(t) and view.task(t))])
         if update.gone or any(task.desired is TaskState.REMOVE for task in update.tasks):
             self._removed_at = trio.current_time()
+        if update.gone or update.tasks:
+            messages += self.take_position(orders=True)
         if update.gone:
             messages.append(Assignments(full=False, gone=update.gone))
         if update.tasks:

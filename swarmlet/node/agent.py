@@ -94,7 +94,11 @@ class Agent:
         #: Set once the leader has welcomed this node.
         self.welcomed = trio.Event()
         self.session = AgentSession(
-            self, managers=notes.file.managers, saved_addrs=notes.manager_addrs, rng=rng
+            self,
+            managers=notes.file.managers,
+            saved_addrs=notes.manager_addrs,
+            last_leader=notes.last_leader,
+            rng=rng,
         )
         self.forwarder = forwarder = Forwarder(state.forwarding)
         self._traffic = TrafficMonitor(forwarder, self.session)
@@ -158,6 +162,7 @@ class Agent:
             await nursery.start(self._keys.run)
             await nursery.start(self.images.run)
             await nursery.start(self._worker.run)
+            nursery.start_soon(self._notes.last_leader.run)
             nursery.start_soon(self.attachments.run)
             nursery.start_soon(self._peer_monitor.run)
             nursery.start_soon(self._traffic.run)

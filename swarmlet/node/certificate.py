@@ -116,6 +116,8 @@ class CertificateRenewer:
         self._cluster_size = 0
         self._turn_timer = trio.CancelScope()
         self._renewal_lock = trio.Lock()
+        #: Called before a worker's certificate replaces a manager's. Raises DiskFailed.
+        self.before_demotion: Callable[[], None] = lambda: None
         #: Whether there is a leader, which has not said yet whether it renews the certificate.
         self.awaits_leader = False
 
@@ -196,6 +198,8 @@ class CertificateRenewer:
         log.info("certificate-renewed", role=answer.role)
 
     def _install(self, renewed: Identity) -> None:
+        if self.identity.role is Role.MANAGER and renewed.role is Role.WORKER:
+            self.before_demotion()
         self._files.save(renewed)  # first: what hangs on the role looks at the identity
         self.identity = renewed
         self._port.reload()
@@ -220,8 +224,10 @@ class CertificateRenewer:
                 return answer
 
     async def _request_certificate(self, request: RenewRequest) -> RenewResponse:
-        answer = await self._call_managers(request)
+        last_leader = self._notes.last_leader
+        answer = await self._call_managers(replace(request, position=last_leader.position))
         assert isinstance(answer, RenewResponse)
+        last_leader.require_compared(compared=answer.compared)
         if ca.validity(answer.cert)[1] <= self._now():
             raise Unavailable(
                 "the new certificate has already expired: the clock of this machine or of a "

@@ -6,6 +6,7 @@ from contextlib import suppress
 import msgspec
 import trio
 
+from swarmlet.agent.last_leader import LastLeader
 from swarmlet.clock import Instant, WallClock
 from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
 from swarmlet.model.specs import Availability
@@ -46,7 +47,7 @@ class JoinRefused(NotAllowed):
     code, http_status = "join-refused", 400
 
 
-async def is_removed(identity: Identity, managers: Sequence[Peer]) -> bool:
+async def is_removed(identity: Identity, managers: Sequence[Peer], last_leader: LastLeader) -> bool:
     """Whether a manager says that the cluster does not have this node any more.
 
     Asked without a certificate: that of a node which was away while the CA was replaced, and
@@ -63,16 +64,19 @@ async def is_removed(identity: Identity, managers: Sequence[Peer]) -> bool:
                     name=ca.MANAGER_NAME,
                     cluster_id=identity.cluster_id,
                 )
-                question = NodeKnownRequest(node_id=identity.node_id)
+                question = NodeKnownRequest(node_id=identity.node_id, position=last_leader.position)
                 answer = await call_once(stream, question, peer=manager.addr)
         except PeerUntrusted as exc:
             untrusted = exc
         except (SwarmletError, trio.TooSlowError):
             continue
         else:
-            if answer == NodeKnownResponse(
-                known=False
-            ):  # a quorum said so; "known" may be an old story
+            # A quorum says that a node is not known; "known" may be an old story.
+            if (
+                isinstance(answer, NodeKnownResponse)
+                and not answer.known
+                and last_leader.may_obey(compared=answer.compared)
+            ):
                 return True
             trusted = True
     if untrusted is not None and not trusted:

@@ -91,9 +91,11 @@ class MembershipOperations:
             if request.force_new_cluster:
                 self._membership_state.require_unlocked()
             if request.force_new_cluster and self._membership_state.membership is not None:
-                await force_new_cluster(
-                    self._membership_state.membership, self._membership_state.manager(), request
-                )
+                if self._membership_state.membership.role_manager.halted:
+                    _require_no_leader(self._membership_state.membership)
+                else:
+                    await _require_quorum_lost(self._membership_state.manager())
+                await force_new_cluster(self._membership_state.membership, request)
                 return self._membership_state.membership.identity.node_id
             self._require_no_cluster()
             await self._require_host_ready(data_port=request.data_port)
@@ -216,6 +218,11 @@ class MembershipOperations:
             if membership is None:
                 raise Unavailable(messages.NOT_IN_SWARM)
             if not force:
+                if membership.role_manager.halted:
+                    raise Unavailable(
+                        f"{messages.LEAVING_MANAGER}Use `--force` to delete its state.",
+                        advice=membership.describe_problem(),
+                    )
                 await wait_for_demotion(membership.role_manager)
                 if (manager := membership.role_manager.manager) is not None:
                     refuse_manager(list(manager_health(manager).values()))
@@ -362,12 +369,11 @@ async def leave_cluster(membership: Membership, *, notify_managers: bool = True)
 ANYWHERE: Final = "0.0.0.0:2377"
 
 
-async def force_new_cluster(membership: Membership, manager: Manager, request: InitRequest) -> None:
+async def force_new_cluster(membership: Membership, request: InitRequest) -> None:
     """Make this manager the only one of its cluster. Containers are not touched.
 
-    Raises FailedPrecondition or InvalidInput before anything has changed.
+    Raises InvalidInput before anything has changed.
     """
-    await _require_quorum_lost(manager)
     file, node_id = membership.file, membership.identity.node_id
     if request.address_pools or request.data_port != DEFAULT_DATA_PORT:
         raise InvalidInput(
@@ -404,6 +410,16 @@ def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
         advice="set --advertise-addr to an address of this machine, with the port on which it "
         f"listens ({listens})",
     )
+
+
+def _require_no_leader(membership: Membership) -> None:
+    """Refuse on a manager that has stopped, if other managers lead the cluster."""
+    if leader := membership.agent.session.manager:
+        raise FailedPrecondition(
+            f"the manager at {leader} leads the cluster: if this manager continued alone, there "
+            "would be two clusters",
+            advice="on that manager, run swarmlet node demote NODE and swarmlet node promote NODE",
+        )
 
 
 async def _require_quorum_lost(manager: Manager) -> None:

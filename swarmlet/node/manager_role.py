@@ -1,65 +1,60 @@
 """Starts and stops the manager of this node as its role changes."""
 
-from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
 import structlog
 import trio
-from msgspec.structs import replace
 
 from swarmlet.api.backend import ManagerHealth
-from swarmlet.clock import Rng, WallClock, next_tick
+from swarmlet.clock import Rng, WallClock
 from swarmlet.consensus.driver import SyncObjConsensus
-from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.control.roles import role_change_pending
+from swarmlet.durable import TRY_AGAIN
+from swarmlet.errors import (
+    AFTER_ROLLBACK,
+    DiskFailed,
+    FailedPrecondition,
+    RolledBack,
+    SwarmletError,
+    first_of,
+)
 from swarmlet.manager.job_logs import LogReader
+from swarmlet.manager.lineage import LaterStateKnown
 from swarmlet.manager.manager import Manager
 from swarmlet.manager.replica import Replica
 from swarmlet.model.board import RaftStatus
-from swarmlet.model.diagnostics import Connectivity
 from swarmlet.model.objects import STATE_DIFFERS
 from swarmlet.model.specs import Role
 from swarmlet.node import addresses
 from swarmlet.node.autolock import AutolockManager
 from swarmlet.node.certificate import CHECK, CertificateRenewer
+from swarmlet.node.manager_addresses import ManagerAddresses
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
-from swarmlet.pacing import RateLimiter
 from swarmlet.polling import coarse_deadline, poll_until
-from swarmlet.rpc.calls import CheckRequest, JoinRaftRequest, LeaveRaftRequest, RemoveMemberRequest
+from swarmlet.rpc.calls import JoinRaftRequest, LeaveRaftRequest, RemoveMemberRequest, RpcRequest
 from swarmlet.rpc.core.messages import Peer
-from swarmlet.state.commands import FORMAT, AnyCommand, PutNode
+from swarmlet.state.commands import FORMAT, AnyCommand
 
 log = structlog.get_logger()
 
 #: Seconds between two tries to become a Raft member.
 MEMBER_RETRY: Final = 0.25
 
-#: Seconds between two looks whether this manager's address is the one that others know, and after
-#: a try to tell them.
-ANNOUNCE_CHECK: Final = 1.0
-ANNOUNCE_RETRY: Final = 2.0
-
-#: Seconds between two rounds of telling nodes without a leader where this manager is, doubled while
-#: they are the same; for one node to take it; and how many are told at once, and in a second.
-FIRST_FIND: Final = 1.0
-LAST_FIND: Final = 16.0
-FOUND_WITHIN: Final = 2.0
-FOUND_AT_ONCE: Final = 32
-
-#: Seconds without a leader after which it is no mere election.
-ELECTED_WITHIN: Final = 3.0
-
-#: Seconds for the other managers to find out whether they reach this one.
-REACHED_WITHIN: Final = 5.0
-
 #: Seconds between two looks whether a manager that joins has caught up.
 SETTLE_CHECK: Final = 0.02
 
 #: Seconds for a manager that shall be none to hear from Raft's members why.
 VERDICT: Final = 3.0
+
+#: Seconds for which a promotion or demotion is waited for.
+ROLE_COMPLETE_WITHIN: Final = 20.0
+
+#: Seconds between two looks whether Raft has let this manager go.
+STRANDED_CHECK: Final = 1.0
 
 
 class RoleManager:
@@ -93,12 +88,8 @@ class RoleManager:
         self._switch_lock = trio.Lock()  # one start or end of the manager part at a time
         self._nursery: trio.Nursery | None = None
         self._lock: AutolockManager | None = None
-        #: Why the cluster knows another address of this manager, or "".
-        self.address_problem = ""
-        #: Where managers are, as nodes said that know no leader either.
-        self._discovered_addrs: dict[str, str] = {}
-        #: How many addresses of a manager did not answer, since one did.
-        self._failed = Counter[str]()
+        self.addresses = ManagerAddresses(notes, port)
+        identities.before_demotion = state.keep_manager_identity
 
     async def run(
         self,
@@ -112,20 +103,26 @@ class RoleManager:
         """
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            if self._identities.identity.role is Role.MANAGER:
+            if self.halted:
+                log.error("manager-stopped", reason=self.halted, advice=AFTER_ROLLBACK)
+            elif self._identities.identity.role is Role.MANAGER:
                 manager = await self._start(nursery, bootstrap=bool(founding))
                 if founding:
                     await manager.proposer.adopt_format(FORMAT)
                     await manager.proposer.propose(*founding)
-            elif self._state.keyring.path.exists():
-                self._forget_raft()  # a demotion that was interrupted
+            else:
+                await self._match_role(nursery)  # a demotion may have been interrupted
             task_status.started()
             await self._follow_role(nursery)
 
+    @property
+    def halted(self) -> str:
+        """Why this manager has stopped until an operator decides, or ""."""
+        return self._notes.file.halted if self._identities.identity.role is Role.MANAGER else ""
+
     def wake(self) -> None:
-        """The leader has spoken: change the certificate and the manager part if need be."""
-        if self._identities.is_outdated() or self._is_stranded():
-            self._role_changed.set()
+        """The leader has spoken, or the certificate is new: follow with the manager part."""
+        self._role_changed.set()
 
     async def _follow_role(self, nursery: trio.Nursery) -> None:
         while True:
@@ -134,13 +131,32 @@ class RoleManager:
             if await self._is_claimed():
                 continue
             await self._identities.update()
-            async with self._switch_lock:
-                if self._identities.identity.role is Role.WORKER or self._is_stranded():
-                    await self._stop()
-                if self._identities.identity.role is Role.MANAGER and self.manager is None:
-                    await self._start(nursery)
+            await self._match_role(nursery)
             if self._identities.identity.role is not before:
                 log.info("role-changed", role=self._identities.identity.role)
+
+    async def _match_role(self, nursery: trio.Nursery) -> None:
+        """Start or end the manager part, as the certificate says."""
+        async with self._switch_lock:
+            if self._identities.identity.role is Role.WORKER:
+                await self._end()
+                try:
+                    self._finish_demotion()
+                except DiskFailed as exc:  # a worker continues with a full disk
+                    log.warning("log-not-set-aside", reason=exc.message, advice=exc.advice)
+                    nursery.start_soon(self._wake_later)
+            elif self.manager is None and (not self.halted or self._was_demoted()):
+                if self._notes.file.voted:  # demoted and promoted again since its log was in use
+                    self._notes.update(resetting=True, voted=False, halted="")
+                await self._start(nursery)
+
+    async def _wake_later(self) -> None:
+        await trio.sleep(TRY_AGAIN)
+        self.wake()
+
+    def _was_demoted(self) -> bool:
+        """Whether the leader's list of managers lacks this node. Each voter is on that list."""
+        return not self._notes.is_manager(self._notes.node_id)
 
     # What others wait for, and ask of it.
 
@@ -154,14 +170,32 @@ class RoleManager:
         return self._lock is None or self._lock.is_in_sync()
 
     async def wait_cluster_known(self) -> None:
-        """Wait until this node, if it is a manager, knows its cluster's state."""
-        if self.manager is None:
-            return
-        replica = self.manager.replica
-        with replica.watch() as watch:
-            while replica.view.cluster is None:
-                await watch.wait()
-                watch.take()
+        """Wait until a manager knows its cluster's state, and the only one has asked its nodes."""
+        while (manager := self.manager) is not None:
+            is_compared = manager.compared.is_set() or not manager.is_sole_voter()
+            if manager.replica.view.cluster is not None and is_compared:
+                return
+            await trio.sleep(SETTLE_CHECK)
+
+    async def wait_role(self, node_id: str, role: Role) -> None:
+        """Wait until a node has the role that it was given. Raises Unavailable after a while."""
+        name = node_id
+        with trio.move_on_after(ROLE_COMPLETE_WITHIN):
+            while True:
+                if (manager := self.manager) is not None:
+                    if manager.members.roles.is_complete(node_id, role):
+                        return
+                    node = manager.replica.view.node(node_id)
+                    name = (node and node.hostname) or name
+                    if node is None or node.spec.role is not role:
+                        raise FailedPrecondition(
+                            f"node {name} did not become a {role}: another change came between",
+                            advice="swarmlet node ls shows the roles",
+                        )
+                elif node_id == self._notes.node_id and self._identities.identity.role is role:
+                    return
+                await trio.sleep(SETTLE_CHECK)
+        raise role_change_pending(name, role, ROLE_COMPLETE_WITHIN)
 
     def is_demoted(self) -> bool:
         """Whether this node is a manager that shall be none."""
@@ -188,7 +222,7 @@ class RoleManager:
             return
         await manager.step_down()
         await self._port.call_any(
-            self._other_addrs(), RemoveMemberRequest(member=self._notes.node_id)
+            self.addresses.of_others(), RemoveMemberRequest(member=self._notes.node_id)
         )
 
     async def force_new_cluster(self, addr: str) -> None:
@@ -197,7 +231,8 @@ class RoleManager:
         own_peer = Peer(self._notes.node_id, addr)
         other = addr != self._notes.file.advertise_addr
         changes: dict[str, object] = {"asked_addr": addr, "had_addr": False} if other else {}
-        self._notes.update(alone=True, advertise_addr=addr, managers=(own_peer,), **changes)
+        changes |= {"alone": True, "halted": "", "resetting": False}
+        self._notes.update(advertise_addr=addr, managers=(own_peer,), **changes)
         # Not here: whoever asked for it may hang up meanwhile.
         self._nursery.start_soon(self._restart, self._nursery)
         while self._notes.file.alone:  # noqa: ASYNC110 - as in settled()
@@ -206,6 +241,9 @@ class RoleManager:
     # Its start and its end.
 
     async def _start(self, nursery: trio.Nursery, *, bootstrap: bool = False) -> Manager:
+        if self._notes.file.resetting and not self._notes.file.voted:
+            self._set_log_aside()
+            self._notes.update(resetting=False)
         self._state.check_raft(self._notes.file)
         replica, keyring = Replica(), self._state.keyring
         member = SyncObjConsensus(
@@ -216,7 +254,7 @@ class RoleManager:
             key=keyring.keys.raft,
             former_key=keyring.previous_keys.raft if keyring.previous_keys else None,
             state_machine=replica,
-            dial=lambda peer: self._dial(self._port.dial_raft, peer),
+            dial=lambda peer: self.addresses.dial(self._port.dial_raft, peer),
             rng=self._rng,
         )
         self._notes.update(voted=True)  # its files exist by now, and it has not voted yet
@@ -224,12 +262,14 @@ class RoleManager:
             self._notes.node_id,
             replica=replica,
             member=member,
-            dial=lambda peer: self._dial(self._port.dial_manager, peer),
+            dial=lambda peer: self.addresses.dial(self._port.dial_manager, peer),
             probe=self._port.probe,
             probe_health=self._finds_fit,
             has_link=lambda: addresses.has_link(self._notes.file.advertise_addr),
             read_log=self._read_log,
             node_dialer=self._port,
+            read_position=self.addresses.exchange_positions,
+            is_named_manager=self._notes.is_manager,
             now=self._now,
             rng=self._rng,
         )
@@ -242,11 +282,9 @@ class RoleManager:
             reseal=member.rekey,
             renew=self._identities.renew,
         )
+        manager.takes_part = bool(member.members()) or not self._notes.last_leader.has_epoch
         await nursery.start(self._run_manager, manager)
-        nursery.start_soon(self._become_member, manager)
         nursery.start_soon(self._demote_others, manager)
-        nursery.start_soon(self._announce, manager)
-        nursery.start_soon(self._find_nodes, manager)
         nursery.start_soon(self._renew_expired_certificate, manager)
         return manager
 
@@ -260,17 +298,27 @@ class RoleManager:
                 async with trio.open_nursery() as nursery:
                     if self._lock is not None:
                         nursery.start_soon(self._lock.run)
-                    nursery.start_soon(self._reset_if_diverged, manager)
+                    nursery.start_soon(self._reset_when_needed, manager)
+                    nursery.start_soon(self._become_member, manager)
+                    nursery.start_soon(self.addresses.announce, manager)
+                    nursery.start_soon(self.addresses.find_nodes, manager)
                     await manager.run(task_status=task_status)
+            except* RolledBack as group:
+                self._halt(first_of(group, RolledBack))
             finally:
                 self.manager = self._port.manager = None
+                self.addresses.problem = ""
                 manager.replica.close()
                 self.manager_gone.set()
 
-    async def _stop(self) -> None:
-        if self.manager is not None:
-            await self._end()
-            self._forget_raft()
+    def _halt(self, reason: RolledBack | None) -> None:
+        """Take no part until an operator decides, after a restart too. The log stays as it is."""
+        assert reason is not None
+        log.error("manager-stopped", reason=reason.message, advice=reason.advice)
+        if isinstance(reason, LaterStateKnown):
+            self._notes.last_leader.record(reason.position, urgent=True)
+        with suppress(DiskFailed):  # then the next start finds it out again
+            self._notes.update(halted=reason.message, alone=False)
 
     async def _end(self) -> None:
         if self.manager is not None and self._scope is not None:
@@ -279,70 +327,75 @@ class RoleManager:
 
     async def _restart(self, nursery: trio.Nursery, *, empty: bool = False) -> None:
         async with self._switch_lock:
-            await (self._stop if empty else self._end)()
+            if self._identities.identity.role is Role.WORKER:
+                return  # demoted meanwhile
+            await self._end()
+            if empty and self._notes.file.resetting:
+                self._notes.update(voted=False)
             await self._start(nursery)
 
-    async def _reset_if_diverged(self, manager: Manager) -> None:
-        """Begin anew when the leader says that this state is not that of the others.
+    async def _reset_when_needed(self, manager: Manager) -> None:
+        """Join again with an empty log if this state differs, or Raft has let this member go.
 
-        First its member leaves Raft: an empty disk must not vote in its place.
+        The intention is on disk first, so the next start finishes it. The member votes until it
+        has left Raft: an empty disk must not vote in its place.
         """
-        await manager.differs.wait()
-        log.error("manager-begins-anew", reason=STATE_DIFFERS)
+        if not self._notes.file.resetting:
+            reason = await self._wait_reset_needed(manager)
+            log.error("manager-begins-anew", reason=reason)
+            self._notes.update(resetting=True)
         await manager.step_down()
-        while True:
-            try:
-                await self._port.call_any(self._other_addrs(), LeaveRaftRequest())
-            except SwarmletError as exc:
-                log.info("still-a-member", reason=exc.message)
-                await trio.sleep(MEMBER_RETRY)
-            else:
-                break
+        await self._give_up_vote()
         assert self._nursery is not None
         self._nursery.start_soon(partial(self._restart, self._nursery, empty=True))
 
-    def _forget_raft(self) -> None:
-        """This node is no manager any more, or one that begins anew.
+    async def _wait_reset_needed(self, manager: Manager) -> str:
+        def is_stranded() -> bool:
+            # It has joined, so its address was stored. Only a demotion takes that away again.
+            is_out = manager.member.removed or (manager.joined and self._was_demoted())
+            is_wanted = self._identities.desired_role is Role.MANAGER and not self._notes.file.alone
+            return is_out and is_wanted
 
-        The latter keeps its keyring: that may be all that opens its private key. Otherwise it goes
-        last, as a sign that there may be more to remove.
-        """
-        self._notes.update(voted=False)
-        self._state.wipe_raft()
-        if self._identities.identity.role is Role.WORKER:
+        while True:
+            await poll_until(lambda: manager.differs or is_stranded(), period=STRANDED_CHECK)
+            if manager.differs:
+                return STATE_DIFFERS
+            await trio.sleep(VERDICT)  # the leader's word of a demotion may be on its way
+            if is_stranded():
+                return "this manager is no member of Raft any more"
+
+    async def _give_up_vote(self) -> None:
+        """Return once the leader has confirmed that this node is no voter."""
+        await self._call_until_done(
+            lambda: LeaveRaftRequest(position=self._notes.last_leader.position), "still-a-member"
+        )
+
+    async def _call_until_done(self, request: Callable[[], RpcRequest], event: str) -> None:
+        """Repeat a call until another manager carries it out; log each new reason why none did."""
+        last_error = ""
+        while True:
+            try:
+                await self._port.call_any(self.addresses.of_others(), request())
+            except SwarmletError as exc:
+                if exc.message != last_error:
+                    log.info(event, reason=exc.message)
+                last_error = exc.message
+                await trio.sleep(MEMBER_RETRY)
+            else:
+                return
+
+    def _finish_demotion(self) -> None:
+        """Set the log aside. The keyring goes last, as a sign that there may be more to do."""
+        if self._state.keyring.path.exists() or self._notes.file.voted:
+            self._notes.update(voted=False, resetting=True, halted="", alone=False)
+            self._set_log_aside()
             self._state.keyring.remove()
 
+    def _set_log_aside(self) -> None:
+        if folder := self._state.set_raft_aside():
+            log.warning("log-set-aside", folder=str(folder))
+
     # Its place among the managers.
-
-    async def _dial(
-        self, dial: Callable[[str, str], Awaitable[trio.abc.Stream]], node_id: str
-    ) -> trio.abc.Stream:
-        """Dial a manager: each time at the next address it may have, until it answers at one."""
-        addrs = self._candidate_addrs(node_id)
-        index = self._failed[node_id] % len(addrs)
-        self._failed[node_id] = index + 1
-        stream = await dial(node_id, addrs[index])
-        self._failed[node_id] = index
-        return stream
-
-    def _candidate_addrs(self, node_id: str) -> list[str]:
-        """The addresses that a manager may have: the store knows best, unless it is behind.
-
-        The settings name addresses for when all have changed; they do not say whose.
-        """
-        node = self.manager.replica.view.node(node_id) if self.manager else None
-        addrs = [node.manager_addr] if node is not None else []
-        addrs += [peer.addr for peer in self._notes.file.managers if peer.id == node_id]
-        addrs += [self._discovered_addrs.get(node_id, ""), *self._notes.given]
-        return [addr for addr in dict.fromkeys(addrs) if addr] or [""]
-
-    def _other_addrs(self) -> list[str]:
-        addrs = dict.fromkeys((*self._notes.manager_addrs(), *self._discovered_addrs.values()))
-        return [addr for addr in addrs if addr != self._own_addr]
-
-    @property
-    def _own_addr(self) -> str:
-        return self._notes.file.advertise_addr
 
     async def _finds_fit(self, node_id: str, addr: str) -> bool | None:
         """Whether a node, or this one, could run tasks; None if its daemon does not answer."""
@@ -352,115 +405,19 @@ class RoleManager:
 
     async def _become_member(self, manager: Manager) -> None:
         """Ask to be made a voter, unless this member is one already."""
-        while self.manager is manager and not (manager.joined or manager.is_voter()):
-            request = JoinRaftRequest(addr=self._own_addr, reads=FORMAT)
-            try:
-                await self._port.call_any(self._other_addrs(), request)
-                manager.joined = True
-            except SwarmletError as exc:
-                log.info("not-a-member-yet", reason=exc.message)
-                await trio.sleep(MEMBER_RETRY)
+        if not manager.takes_part:
+            # This disk may be a copy from before an earlier promotion, and its node a voter.
+            await self._give_up_vote()
+            manager.takes_part = True
+        if not manager.is_voter():
+            await self._call_until_done(self._join_request, "not-a-member-yet")
         manager.joined = True
 
-    async def _announce(self, manager: Manager) -> None:
-        """Tell the others when this manager has another address than they know."""
-
-        def has_work() -> bool:
-            has_moved = self._recorded_addr(manager) not in ("", self._own_addr)
-            return has_moved or bool(self.address_problem) or self.manager is not manager
-
-        while self.manager is manager:
-            await poll_until(has_work, period=ANNOUNCE_CHECK)
-            addr = self._own_addr
-            if self._recorded_addr(manager) in ("", addr) or not manager.is_voter():
-                self.address_problem = ""
-                continue
-            try:
-                await self._change_addr(manager, addr)
-            except SwarmletError as exc:
-                problem = (
-                    f"the other managers do not know the new address {addr} of this manager: "
-                    f"{exc.message}"
-                )
-                if problem != self.address_problem:
-                    log.warning("address-not-announced", address=addr, reason=exc.message)
-                self.address_problem = problem
-                await trio.sleep(ANNOUNCE_RETRY)
-
-    def _recorded_addr(self, manager: Manager) -> str:
-        """The address that the cluster has of this manager, "" where it is none."""
-        node = manager.replica.view.node(self._notes.node_id)
-        return node.manager_addr if node is not None else ""
-
-    async def _change_addr(self, manager: Manager, addr: str) -> None:
-        """Have the cluster know this manager's new address. Raises SwarmletError."""
-        if not await self._is_reachable(addr):
-            raise Unavailable(f"no other manager can connect to this one at {addr}")
-        await manager.proposer.barrier()
-        node = manager.replica.view.node(self._notes.node_id)
-        if node is None or not node.manager_addr:
-            return  # it was demoted meanwhile
-        command = PutNode(node=replace(node, manager_addr=addr), expect=node.version)
-        await manager.proposer.propose(command)
-        log.info("address-announced", before=node.manager_addr, now=addr)
-
-    async def _is_reachable(self, addr: str) -> bool:
-        """Whether another manager reaches this one at an address; True if none can say."""
-        results = list[bool]()
-        request = CheckRequest(peers=(Peer(self._notes.node_id, addr),), quick=True)
-
-        async def ask(other: Peer) -> None:
-            with suppress(SwarmletError):
-                check = await self._port.request_check(other.id, other.addr, request)
-                results.extend(probe.control is Connectivity.WELL for probe in check.peers)
-            if any(results):
-                nursery.cancel_scope.cancel()
-
-        with trio.move_on_after(REACHED_WITHIN):
-            async with trio.open_nursery() as nursery:
-                for other in self._notes.other_managers():
-                    nursery.start_soon(ask, other)
-        return any(results) or not results
-
-    async def _find_nodes(self, manager: Manager) -> None:
-        """Tell nodes without a leader where this manager is: all that they know may be old.
-
-        Managers that have moved, too, may have told them as well.
-        """
-        limit = trio.CapacityLimiter(FOUND_AT_ONCE)
-        rate = RateLimiter(rate=FOUND_AT_ONCE, burst=FOUND_AT_ONCE)  # each costs a handshake
-
-        async def announce(node: Peer) -> None:
-            async with limit:
-                with trio.move_on_after(FOUND_WITHIN), suppress(SwarmletError):
-                    reply_addr = await self._port.announce_address(node, self._own_addr)
-                    self._discovered_addrs.update((peer.id, peer.addr) for peer in reply_addr)
-
-        def has_work() -> bool:
-            is_leaderless = manager.member.leadership.leader is None
-            return is_leaderless or bool(manager.lost_nodes()) or self.manager is not manager
-
-        pause, before, leading_since = FIRST_FIND, ("", list[Peer]()), trio.current_time()
-        while self.manager is manager:
-            if before[1] or has_work():
-                await trio.sleep_until(next_tick(trio.current_time(), pause))
-            else:
-                await poll_until(has_work, period=pause)
-                leading_since = trio.current_time() - pause
-            if manager.member.leadership.leader is not None:
-                leading_since = trio.current_time()
-            elif trio.current_time() < leading_since + ELECTED_WITHIN:
-                continue
-            nodes = manager.lost_nodes()
-            is_retry = bool(nodes) and before == (self._own_addr, nodes)
-            pause = min(2 * pause, LAST_FIND) if is_retry else FIRST_FIND
-            before = (self._own_addr, nodes)
-            if not nodes:
-                continue
-            async with trio.open_nursery() as nursery:
-                for node in nodes:
-                    await rate.wait()
-                    nursery.start_soon(announce, node)
+    def _join_request(self) -> JoinRaftRequest:
+        position = self._notes.last_leader.position
+        return JoinRaftRequest(
+            addr=self._notes.file.advertise_addr, reads=FORMAT, position=position
+        )
 
     async def _renew_expired_certificate(self, manager: Manager) -> None:
         """Renew an expired certificate here: without managers that have one nobody gets any."""
@@ -475,22 +432,14 @@ class RoleManager:
         """Make workers of the managers that this one goes on without."""
         while self.manager is manager and self._notes.file.alone:
             try:
-                await manager.members.demote_other_managers(self._notes.node_id, self._own_addr)
+                await manager.members.demote_other_managers(
+                    self._notes.node_id, self._notes.file.advertise_addr
+                )
             except SwarmletError as exc:
                 log.info("other-managers-not-retired", reason=exc.message)
                 await trio.sleep(MEMBER_RETRY)
             else:
                 self._notes.update(alone=False)
-
-    def _is_stranded(self) -> bool:
-        """Whether this manager was demoted and promoted again before it could notice.
-
-        Its Raft member was let go then: it must begin anew.
-        """
-        manager = self.manager
-        return manager is not None and manager.is_stranded(
-            peer.id for peer in self._notes.file.managers
-        )
 
 
 def manager_health(manager: Manager) -> dict[str, ManagerHealth]:

@@ -16,7 +16,7 @@ from swarmlet.api.routes.logs import read_log_tail
 from swarmlet.clock import Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
-from swarmlet.errors import DiskFailed, IdentityInUse
+from swarmlet.errors import AFTER_ROLLBACK, DiskFailed, IdentityInUse
 from swarmlet.model.objects import Task
 from swarmlet.node import addresses, join
 from swarmlet.node.advertise import AddressAdvertiser
@@ -85,7 +85,7 @@ class Membership:
             state.identity,
             notes=notes,
             port=port,
-            renewed=self._refresh_description,
+            renewed=self._on_renewed,
             now=now,
             rng=rng,
         )
@@ -161,6 +161,19 @@ class Membership:
             nursery.start_soon(self.node_calls.usage_monitor.run)
             task_status.started()
 
+    def describe_problem(self) -> str:
+        """What keeps this node from its part in the cluster until an operator acts, or ""."""
+        if halted := self.role_manager.halted:
+            return f"this manager has stopped: {halted}; {AFTER_ROLLBACK}"
+        if older := self.agent.session.older_leader:
+            return (
+                f"this node does not obey the leader at {older}, which lacks changes that the node "
+                "has already obeyed; its tasks continue. Run sudo swarmlet doctor on the managers. "
+                f"If that leader's state should count, delete {self._notes.last_leader.path} here "
+                "and restart swarmletd"
+            )
+        return self.problem
+
     def seeks_leader_at(self) -> tuple[str, ...]:
         """The managers that this node tries, if it has no session and that is no mere election."""
         is_lost = self.agent.session.disconnected_for() >= NO_LEADER_AFTER
@@ -214,7 +227,9 @@ class Membership:
             if disconnected_for < REMOVAL_CHECK:
                 continue
             try:
-                removed = await join.is_removed(self.identity, self._notes.other_managers())
+                removed = await join.is_removed(
+                    self.identity, self._notes.other_managers(), self._notes.last_leader
+                )
             except PeerUntrusted as exc:
                 self._report_cannot_rejoin(exc)
                 continue
@@ -260,8 +275,9 @@ class Membership:
         self.agent.session.set_managers(self.file.managers)
         self.agent.session.reregister()
 
-    def _refresh_description(self) -> None:
+    def _on_renewed(self) -> None:
         self.agent.session.refresh_description()
+        self.role_manager.wake()  # any renewal may bring another role
 
     def _apply_settings(self, settings: SessionSettings) -> None:
         """The leader said where managers are, and which role and certificate shall be here."""

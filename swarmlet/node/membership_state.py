@@ -12,7 +12,7 @@ from swarmlet.api.core import messages
 from swarmlet.clock import Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
-from swarmlet.errors import NotASwarmManager, SwarmLocked, Unavailable, first_error
+from swarmlet.errors import AFTER_ROLLBACK, NotASwarmManager, SwarmLocked, Unavailable, first_error
 from swarmlet.manager.manager import Manager
 from swarmlet.node.membership import Membership
 from swarmlet.node.state_dir import StateDir
@@ -148,6 +148,8 @@ class MembershipState:
         self.require_unlocked()
         if self.membership is None:
             raise NotASwarmManager(messages.NOT_A_MANAGER)
+        if halted := self.membership.role_manager.halted:
+            raise NotASwarmManager(f"this manager has stopped: {halted}", advice=AFTER_ROLLBACK)
         if self.membership.role_manager.manager is None:
             raise NotASwarmManager(
                 messages.WORKER_ONLY,

@@ -121,7 +121,7 @@ class LocalNode:
         identity = membership.identity
         host, _ = addresses.split_host_port(membership.file.advertise_addr)
         manager = membership.role_manager.manager
-        problem = self._membership_state.error or membership.problem
+        problem = self._membership_state.error or membership.describe_problem()
         return LocalState(
             state="error" if problem else "active",
             node_id=identity.node_id,
@@ -274,6 +274,10 @@ class LocalNode:
         with self._use_manager() as manager:
             await manager.members.update_node(node_id, expect, spec)
 
+    async def wait_role(self, node_id: str, role: Role) -> None:
+        """Wait until a promotion or demotion is complete. Raises Unavailable after a while."""
+        await self._membership_state.member().role_manager.wait_role(node_id, role)
+
     async def transfer_leadership(self, node_id: str) -> None:
         """Have a manager lead the others."""
         with self._use_manager() as manager:
@@ -385,11 +389,12 @@ async def gather_node_facts(
     )
     manager = membership.role_manager.manager if membership else None
     cluster = manager.replica.view.cluster if manager else None
+    set_aside = StateDir(Path(config.state_dir)).logs_set_aside()
     return replace(
         facts,
         pools=cluster.address_pools if cluster else (),
         daemon=__version__,
-        member=_membership(membership_state, local),
+        member=replace(_membership(membership_state, local), set_aside=tuple(map(str, set_aside))),
     )
 
 
@@ -407,7 +412,7 @@ def _membership(membership_state: MembershipState, local: LocalState) -> Members
         authority_expires=ca.validity(identity.ca)[1],
     )
     if membership is not None:
-        problem = membership.advertiser.problem or membership.role_manager.address_problem
+        problem = membership.advertiser.problem or membership.role_manager.addresses.problem
         facts = replace(facts, address=membership.file.advertise_addr, address_trouble=problem)
         facts = replace(facts, seeks_leader_at=membership.seeks_leader_at())
     manager = membership.role_manager.manager if membership else None
@@ -426,6 +431,11 @@ def _with_manager_facts(facts: MembershipFacts, manager: Manager) -> MembershipF
         nodes=sum(1 for _ in view.nodes()),
         has_leader=manager.member.leadership.leader is not None,
         autolock=bool(view.cluster and view.cluster.unlock_key),
+        changing_roles={
+            node.hostname or node.id: node.spec.role
+            for node in view.nodes()
+            if not manager.members.roles.is_complete(node.id, node.spec.role)
+        },
     )
 
 

@@ -4,6 +4,7 @@ An operator asks any node through this one; managers ask this one.
 """
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -15,7 +16,7 @@ from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.remote_proxy import RemoteEngineProxy
-from swarmlet.errors import NotAllowed, Unavailable
+from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
 from swarmlet.host import listeners
 from swarmlet.model.board import USAGE_BYTES, USAGE_PATH, NodeUsage
 from swarmlet.model.diagnostics import NodeCheck
@@ -152,11 +153,22 @@ class NodeCalls:
 
     async def _answer_check(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         managers = {peer.id for peer in self._notes.file.managers}
-        if isinstance(request, AnnounceAddressRequest) and caller.node_id in managers:
-            return AnnounceAddressResponse(
-                managers=self._session.record_manager_address(Peer(caller.node_id, request.addr))
-            )
+        if isinstance(request, AnnounceAddressRequest):
+            return await self._take_announcement(request, caller.node_id)
         return await self._checker.handle(request, caller, managers=managers)
+
+    async def _take_announcement(
+        self, request: AnnounceAddressRequest, node_id: str
+    ) -> AnnounceAddressResponse:
+        """A manager says where it is, and each side shows the other its last leader's position."""
+        others: tuple[Peer, ...] = ()
+        # A manager that was rolled back knows only the managers of before.
+        if self._notes.is_manager(node_id) or self._manager_role.halted:
+            others = self._session.record_manager_address(Peer(node_id, request.addr))
+        if (manager := self._manager_role.manager) and manager.member.leadership.is_leader:
+            with suppress(SwarmletError):
+                await manager.members.lineage.require_descent(node_id, request.position)
+        return AnnounceAddressResponse(managers=others, position=self._notes.last_leader.position)
 
 
 def _require_live_node(nodes: Sequence[Peer], node_id: str) -> Peer:

@@ -5,7 +5,8 @@
     identity/     key, certificate, CA                (security.identity)
     raft.key      keys of raft/ and of identity/      (security.keyring)
     raft/         log and snapshots, sealed           (consensus)
-    tasks/        assignments of this node            (agent.tasks.store, agent.networks.records)
+    set-aside/    logs that this node once had as a manager, with their keys
+    tasks/        assignments, and the last leader    (agent)
     forwarding/   what the kernel had before, names   (net)
     images/       blobs of the image store            (images)
     node.json     addresses, and the managers that were last known
@@ -21,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet import durable
+from swarmlet.agent.last_leader import LastLeader
 from swarmlet.errors import JOIN_ANEW, Damaged
 from swarmlet.model.specs import Role
 from swarmlet.rpc.core.messages import Peer
@@ -28,6 +30,9 @@ from swarmlet.security.identity import Identity, IdentityFiles, identity_errors
 from swarmlet.security.keyring import RESTORE_KEY, Keyring
 
 FORMAT = 1
+
+#: Why a manager does not take part that an operator has started from a log that was set aside.
+FROM_SET_ASIDE = "it was started from a log that had been set aside"
 
 
 class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,6 +55,10 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     voted: bool = False
     #: Whether this node is becoming its cluster's only manager (:mod:`.lifecycle`).
     alone: bool = False
+    #: Whether this manager is leaving Raft, to join again with an empty log.
+    resetting: bool = False
+    #: Why this manager has stopped until an operator decides, or "".
+    halted: str = ""
 
 
 class StateDir:
@@ -61,7 +70,10 @@ class StateDir:
         self.identity = IdentityFiles(root / "identity", self.keyring.passwords)
         self.raft = root / "raft"
         self._former_raft = root / f"raft{durable.TEMPORARY}"
+        self.set_aside = root / "set-aside"
+        self._manager_pem = self.identity.directory / "manager.pem"
         self.tasks = root / "tasks"
+        self.last_leader = self.tasks / "leader.json"
         self.forwarding = root / "forwarding"
         self.volumes = root / "volumes.json"
         self.images = root / "images"
@@ -165,7 +177,62 @@ class StateDir:
                 advice=RESTORE_KEY,
             )
 
-    def wipe_raft(self) -> None:
+    def keep_manager_identity(self) -> None:
+        """Copy a manager's key and certificate before a worker's replace them.
+
+        They are set aside with the log, which is of no use without them. Raises DiskFailed.
+        """
+        durable.save_file(self._manager_pem, self.identity.node.read_bytes())
+
+    def set_raft_aside(self) -> Path | None:
+        """Move the log to a new folder, with all that starts a manager from it; return the folder.
+
+        The log moves last, at one stroke, so this can be repeated after a crash. Raises DiskFailed.
+        """
+        folder = None
+        with durable.write_errors(self.set_aside):
+            if self.raft.is_dir() and any(self.raft.iterdir()):
+                folder = self.set_aside / str(len(self.logs_set_aside()) + 1)
+                while (folder / self.raft.name).exists():  # an operator has deleted earlier ones
+                    folder = folder.with_name(str(int(folder.name) + 1))
+                self._copy_keys(folder)
+                self._move_raft(folder / self.raft.name)
+            self._manager_pem.unlink(missing_ok=True)
+        self._wipe_raft()
+        return folder
+
+    def _copy_keys(self, folder: Path) -> None:
+        pem = self._manager_pem if self._manager_pem.exists() else self.identity.node
+        node = replace(self.load_node(), voted=True, resetting=False, halted=FROM_SET_ASIDE)
+        files = {
+            self.identity.node: pem.read_bytes(),
+            self.identity.ca: self.identity.ca.read_bytes(),
+            self._node: msgspec.json.encode(node),
+        }
+        if self.keyring.path.exists():
+            files[self.keyring.path] = self.keyring.path.read_bytes()
+        for parent in (self.set_aside, folder):
+            durable.make_directory(parent)
+        for path, data in files.items():
+            durable.save_private_file(folder / path.relative_to(self.root), data)
+        durable.sync_directory(self.set_aside)
+
+    def _move_raft(self, target: Path) -> None:
+        if self.raft.is_mount() or self.raft.is_symlink():  # the log has a disk of its own
+            copy = target.with_name(target.name + durable.TEMPORARY)
+            for file in filter(Path.is_file, self.raft.iterdir()):
+                durable.save_private_file(copy / file.name, file.read_bytes())
+            durable.make_directory(copy)
+            copy.rename(target)
+        else:
+            self.raft.rename(target)
+        durable.sync_directory(target.parent)
+
+    def logs_set_aside(self) -> list[Path]:
+        """The folders that hold a log of this node's time as a manager."""
+        return sorted(log.parent for log in self.set_aside.glob(f"*/{self.raft.name}"))
+
+    def _wipe_raft(self) -> None:
         """Forget the replicated state at one stroke: no member may start on a part of it."""
         with suppress(OSError):  # there is none, or a disk of its own is mounted there
             self.raft.rename(self._former_raft)
@@ -177,7 +244,8 @@ class StateDir:
         """Forget the cluster. Interrupted, it is finished at the next start (:meth:`prepare`)."""
         if not self._unfinished_marker.exists():
             self.mark_incomplete()
-        self.wipe_raft()
+        self._wipe_raft()
+        shutil.rmtree(self.set_aside, ignore_errors=True)
         self.keyring.remove()
         shutil.rmtree(self.identity.directory, ignore_errors=True)
         shutil.rmtree(self.tasks, ignore_errors=True)
@@ -190,13 +258,14 @@ class StateDir:
 
 
 class NodeFileStore:
-    """``node.json`` of a member as it stands, for all of its parts. Raises Damaged.
+    """``node.json`` and the last leader of a member, for all of its parts. Raises Damaged.
 
     ``given`` are addresses of managers that the settings name, as ``host:port``.
     """
 
     def __init__(self, state: StateDir, node_id: str, configured_addrs: Sequence[str] = ()) -> None:
         self.file = state.load_node()
+        self.last_leader = LastLeader(state.last_leader)
         self.node_id = node_id
         self.given = tuple(configured_addrs)
         self._state = state

@@ -303,11 +303,13 @@ class NodeTransport:
         assert isinstance(answer, ConnectionsResponse)
         return answer.tasks
 
-    async def announce_address(self, node: Peer, addr: str) -> tuple[Peer, ...]:
+    async def announce_address(
+        self, node: Peer, request: AnnounceAddressRequest
+    ) -> AnnounceAddressResponse:
         """Tell a node where this manager is; it says where others are. Raises SwarmletError."""
-        answer = await self._call_node(node.id, node.addr, AnnounceAddressRequest(addr=addr))
+        answer = await self._call_node(node.id, node.addr, request)
         assert isinstance(answer, AnnounceAddressResponse)
-        return answer.managers
+        return answer
 
     async def _call_node(self, node_id: str, addr: str, request: RpcRequest) -> RpcResponse:
         with trio.move_on_after(CHECK_TIMEOUT):

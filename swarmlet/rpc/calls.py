@@ -10,6 +10,7 @@ import trio
 from swarmlet.errors import NotSupported, SwarmletError
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord
+from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import Availability, Role, ServiceSpec
@@ -27,6 +28,12 @@ class RpcBody(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Base of requests and answers."""
 
 
+class PositionedRequest(RpcBody, frozen=True, kw_only=True):
+    """A request whose answer the node obeys. A manager whose state lacks ``position`` refuses."""
+
+    position: LeaderPosition | None = None
+
+
 # On JOIN, without a certificate.
 
 
@@ -40,16 +47,17 @@ class CaResponse(RpcBody, frozen=True, kw_only=True, tag="CaIs"):
     cert: str
 
 
-class NodeKnownRequest(RpcBody, frozen=True, kw_only=True, tag="AskKnown"):
+class NodeKnownRequest(PositionedRequest, frozen=True, kw_only=True, tag="AskKnown"):
     """Question whether a node is one of the cluster's: who was away may have an old certificate."""
 
     node_id: str
 
 
 class NodeKnownResponse(RpcBody, frozen=True, kw_only=True, tag="KnownIs"):
-    """Whether it is, by what a quorum knows."""
+    """Whether it is, by what a quorum knows. ``compared``: the position was looked at."""
 
     known: bool
+    compared: bool = False
 
 
 class JoinClusterRequest(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
@@ -80,7 +88,7 @@ class JoinClusterResponse(RpcBody, frozen=True, kw_only=True, tag="Joined"):
 # On MANAGER.
 
 
-class RenewRequest(RpcBody, frozen=True, kw_only=True, tag="AskRenew"):
+class RenewRequest(PositionedRequest, frozen=True, kw_only=True, tag="AskRenew"):
     """A fresh certificate, please, for the role that I shall have (any node).
 
     ``instance`` as in :class:`swarmlet.rpc.core.messages.Hello`.
@@ -91,11 +99,12 @@ class RenewRequest(RpcBody, frozen=True, kw_only=True, tag="AskRenew"):
 
 
 class RenewResponse(RpcBody, frozen=True, kw_only=True, tag="Renewed"):
-    """The fresh certificate."""
+    """The fresh certificate. ``compared``: the position was looked at."""
 
     cert: str
     role: Role
     ca: str
+    compared: bool = False
 
 
 class AttachRequest(RpcBody, frozen=True, kw_only=True, tag="AskAttach"):
@@ -186,7 +195,7 @@ class ResetStateRequest(RpcBody, frozen=True, kw_only=True, tag="BeginAnew"):
     """Your state is not that of the others: throw it away, and join them again (managers)."""
 
 
-class LeaveRaftRequest(RpcBody, frozen=True, kw_only=True, tag="LeaveRaft"):
+class LeaveRaftRequest(PositionedRequest, frozen=True, kw_only=True, tag="LeaveRaft"):
     """Take my member out of the Raft configuration; it comes back, empty (managers)."""
 
 
@@ -213,7 +222,7 @@ class ScalingResponse(RpcBody, frozen=True, kw_only=True, tag="ScalingIs"):
     report: ScalingReport
 
 
-class JoinRaftRequest(RpcBody, frozen=True, kw_only=True, tag="BecomeMember"):
+class JoinRaftRequest(PositionedRequest, frozen=True, kw_only=True, tag="BecomeMember"):
     """My Raft member listens on ``addr``: make it a voter (managers, for themselves).
 
     ``reads``: see :class:`JoinClusterRequest`.
@@ -227,6 +236,13 @@ class RemoveMemberRequest(RpcBody, frozen=True, kw_only=True, tag="RemoveMember"
     """Take a member out of the Raft configuration (managers)."""
 
     member: str
+
+
+class CheckRoleRequest(RpcBody, frozen=True, kw_only=True, tag="CheckRole"):
+    """Asks the leader whether a node can get a role: only it knows who answers (managers)."""
+
+    node_id: str
+    role: Role
 
 
 class TransferLeadershipRequest(RpcBody, frozen=True, kw_only=True, tag="HandOver"):
@@ -259,16 +275,20 @@ class ConnectionsRequest(RpcBody, frozen=True, kw_only=True, tag="AskConnections
     tasks: tuple[str, ...] = ()
 
 
-class AnnounceAddressRequest(RpcBody, frozen=True, kw_only=True, tag="TellAddress"):
+class AnnounceAddressRequest(PositionedRequest, frozen=True, kw_only=True, tag="TellAddress"):
     """I am at ``addr`` now (managers, to nodes that may know only where managers were)."""
 
     addr: str
 
 
 class AnnounceAddressResponse(RpcBody, frozen=True, kw_only=True, tag="ManagersAt"):
-    """Where managers are that said so here: two that both moved find each other by it."""
+    """Where managers are that said so here: two that both moved find each other by it.
+
+    ``position`` is the last one that this node has obeyed.
+    """
 
     managers: tuple[Peer, ...]
+    position: LeaderPosition | None = None
 
 
 class ConnectionsResponse(RpcBody, frozen=True, kw_only=True, tag="ConnectionsAre"):
@@ -313,6 +333,7 @@ RpcRequest = (
     | ScalingRequest
     | JoinRaftRequest
     | RemoveMemberRequest
+    | CheckRoleRequest
     | TransferLeadershipRequest
     | CheckRequest
     | ConnectionsRequest

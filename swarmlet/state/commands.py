@@ -14,6 +14,7 @@ import msgspec
 from swarmlet.clock import Instant
 from swarmlet.errors import Damaged
 from swarmlet.model.job_runs import JobRun, ScheduleCursor
+from swarmlet.model.lineage import Epoch
 from swarmlet.model.objects import (
     AttachedContainer,
     Author,
@@ -44,8 +45,9 @@ from swarmlet.state import formats
 #: service ask for; managers may need an unlock key; a service knows when it was written as a whole,
 #: and by whom. This is the format of the first release. 6: published ports have more networks than
 #: one; any update of a job runs it again; names that differ only in letter case are the same;
-#: a removed service leaves its labels while it has tasks, and many tasks to the reaper.
-FORMAT: Final = 6
+#: a removed service leaves its labels while it has tasks, and many tasks to the reaper. 7: each
+#: leadership begins an epoch.
+FORMAT: Final = 7
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -61,6 +63,12 @@ class PutCluster(Command, frozen=True, kw_only=True, gc=False, tag="PutCluster")
 
     cluster: Cluster
     expect: int
+
+
+class BeginEpoch(Command, frozen=True, kw_only=True, gc=False, tag="BeginEpoch"):
+    """Name a leadership (:mod:`swarmlet.model.lineage`). Only its own leader proposes it."""
+
+    epoch: Epoch
 
 
 class PutNode(Command, frozen=True, kw_only=True, gc=False, tag="PutNode"):
@@ -360,6 +368,7 @@ class ReplaceVolumeGroups(Command, frozen=True, kw_only=True, gc=False, tag="Rep
 
 AnyCommand = (
     PutCluster
+    | BeginEpoch
     | PutNode
     | ChangeNodes
     | DeleteNode

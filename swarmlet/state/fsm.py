@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from swarmlet.clock import Instant
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, OutOfSequence
 from swarmlet.model.defaults import runs_again
+from swarmlet.model.lineage import EPOCH_FORMAT, EPOCHS_KEPT
 from swarmlet.model.objects import (
     AttachedContainer,
     Config,
@@ -35,6 +36,7 @@ from swarmlet.state.commands import (
     AnyCommand,
     AttachContainer,
     Batch,
+    BeginEpoch,
     ChangeImages,
     ChangeNodes,
     ChangeTasks,
@@ -109,6 +111,13 @@ def _put_cluster(store: Store, command: PutCluster, now: Instant) -> Outcome:
     if not _fits(old, command.expect):
         return _STALE
     store.put_cluster(replace(command.cluster, **_metadata(store, command.cluster, old, now)))
+    return None
+
+
+def _begin_epoch(store: Store, command: BeginEpoch, _now: Instant) -> Outcome:
+    if store.effective_format < EPOCH_FORMAT:
+        return Refusal(InvalidInput.code, f"epochs need format {EPOCH_FORMAT}")
+    store.epochs = (*store.epochs, command.epoch)[-EPOCHS_KEPT:]
     return None
 
 
@@ -579,6 +588,7 @@ def _finalize(task: Task, now: Instant) -> Task:
 
 _HANDLERS: Final[dict[type[AnyCommand], Callable[[Store, Any, Instant], Outcome]]] = {
     PutCluster: _put_cluster,
+    BeginEpoch: _begin_epoch,
     PutNode: _put_node,
     ChangeNodes: _change_nodes,
     DeleteNode: _delete_node,

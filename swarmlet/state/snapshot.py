@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmlet.errors import Damaged
 from swarmlet.model.job_runs import ScheduleStatus
+from swarmlet.model.lineage import Epoch
 from swarmlet.model.objects import (
     AttachedContainer,
     Cluster,
@@ -59,10 +60,11 @@ class Snapshot(msgspec.Struct, Generic[_T], frozen=True, array_like=True, gc=Fal
     images: list[StoredImage] = msgspec.field(default_factory=list[StoredImage])
     schedules: dict[str, ScheduleStatus] = {}
     volumes: list[VolumeGroup] = msgspec.field(default_factory=list[VolumeGroup])
+    epochs: list[Epoch] = msgspec.field(default_factory=list[Epoch])
 
 
 #: Tables that are not in the first release: the format that each came with.
-TABLES_SINCE: Final = {"tombstones": 6, "images": 6, "schedules": 6, "volumes": 6}
+TABLES_SINCE: Final = {"tombstones": 6, "images": 6, "schedules": 6, "volumes": 6, "epochs": 7}
 
 #: Tasks are decoded one by one: each comes with a copy of its spec, which is dropped at once.
 _decoder: Final = msgspec.msgpack.Decoder(Snapshot[msgspec.Raw])
@@ -163,6 +165,7 @@ def _from_store(store: Store) -> Snapshot[Task]:
         store.images.ordered(),
         schedules=dict(sorted(store.schedules.items())),
         volumes=store.volumes.ordered(),
+        epochs=list(store.epochs),
     )
 
 
@@ -221,6 +224,7 @@ def restore_store(data: bytes) -> Store:
         store.put_service(service)
     store.restore_histories(snapshot.histories)
     store.schedules.update(snapshot.schedules)
+    store.epochs = tuple(snapshot.epochs)
     store.tombstones.update(snapshot.tombstones)
     store.replace_volumes((), snapshot.volumes)
     for task in tasks:

@@ -14,6 +14,7 @@ from swarmlet.clock import Instant
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.job_runs import ScheduleStatus
+from swarmlet.model.lineage import Epoch
 from swarmlet.model.objects import (
     AttachedContainer,
     Cluster,
@@ -77,6 +78,11 @@ class StoreView(Protocol):
     @property
     def format(self) -> int:
         """The highest format of the entries so far: the one that the cluster writes."""
+        ...
+
+    @property
+    def epochs(self) -> tuple[Epoch, ...]:
+        """The latest leaderships, the oldest first."""
         ...
 
     @property
@@ -329,6 +335,7 @@ class Store:
         self._edit_indexes: dict[str, int] = {}
         self.secrets: NamedTable[Secret] = NamedTable(self._record_write)
         self.configs: NamedTable[Config] = NamedTable(self._record_write)
+        self.epochs: tuple[Epoch, ...] = ()
         self.images = ImageTable()
         self.volumes = VolumeTable()
         self._networks: dict[str, Network] = {}

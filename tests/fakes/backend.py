@@ -401,9 +401,15 @@ class FakeBackend:
     async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
         node = self.store.node(node_id)
         assert node is not None
-        if spec.role is Role.WORKER:
-            roles.check_demotion(self.store, node_id, self.manager_health().keys())
+        voters = self.manager_health().keys()
+        if spec.role is Role.WORKER and (
+            refusal := roles.demotion_refusal(self.store, node_id, voters, voters)
+        ):
+            raise refusal
         await self.propose(PutNode(node=replace(node, spec=spec, role=spec.role), expect=expect))
+
+    async def wait_role(self, node_id: str, role: Role) -> None:
+        assert self.store.node(node_id).role is role
 
     async def transfer_leadership(self, node_id: str) -> None:
         self._need_quorum()

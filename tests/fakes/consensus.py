@@ -3,6 +3,7 @@
 A proposal is applied at once, in the caller's task. Leadership is in the test's hand.
 """
 
+import math
 from collections.abc import AsyncGenerator
 from contextlib import AbstractContextManager
 
@@ -35,6 +36,7 @@ class MemoryConsensus:
         self._applied = 0
         self._sequence = 0
         self._members = [member_id]
+        self.silent: set[str] = set()
         self._lose_answers = 0
         self._stopped: Damaged | None = None
         self._advanced = trio.Event()
@@ -109,8 +111,17 @@ class MemoryConsensus:
             await self._advanced.wait()
 
     def members(self) -> list[MemberStatus]:
-        """Return those the test added; they are all up and up to date."""
-        return [MemberStatus(id=m, voter=True, reachable=True, lag=0) for m in self._members]
+        """Return those the test added; they are up to date, and answer unless ``silent``."""
+        return [
+            MemberStatus(
+                id=member,
+                voter=True,
+                reachable=True,
+                lag=0,
+                answered_at=-math.inf if member in self.silent else math.inf,
+            )
+            for member in self._members
+        ]
 
     def has_lease(self) -> bool:
         """Never: each read asks for an index."""

@@ -512,7 +512,7 @@ def swarm_info_to_json(local: LocalState, view: StoreView | None) -> Json:
     if view is not None:
         nodes = list(view.nodes())
         document["Nodes"] = len(nodes)
-        document["Managers"] = sum(n.role is Role.MANAGER for n in nodes)
+        document["Managers"] = sum(bool(n.manager_addr) for n in nodes)
         if view.cluster is not None:
             document["Cluster"] = cluster_to_json(view.cluster)
     return document

@@ -60,6 +60,9 @@ async def _write(call: ApiCall, version: int, spec: NodeSpec) -> ApiResponse:
     require_unedited(view, node, version)
     if spec != node.spec:
         await call.backend.update_node(node.id, node.version, spec)
+    # The same spec again waits too: so a repeated command says whether the change is complete.
+    if spec.role is not node.spec.role or spec == node.spec:
+        await call.backend.wait_role(node.id, spec.role)
     return ApiResponse()
 
 

@@ -96,8 +96,14 @@ def _set(key: str, value: str) -> Callable[[Json], bool]:
 
 def _role(app: App, names: tuple[str, ...], role: str) -> None:
     def set_role(name: str) -> None:
-        changed = edit_node(app, name, _set("Role", role))
-        app.out(f"Node {name} {'is now' if changed else 'was already'} a {role}.")
+        changes: list[bool] = []
+
+        def edit(spec: Json) -> bool:
+            changes.append(_set("Role", role)(spec))
+            return True  # the daemon answers when the role is complete, also that of an earlier try
+
+        edit_node(app, name, edit)
+        app.out(f"Node {name} {'is now' if changes[-1] else 'was already'} a {role}.")
 
     for_each_name(app, names, set_role)
 
@@ -106,7 +112,7 @@ def _role(app: App, names: tuple[str, ...], role: str) -> None:
 @NODES
 @pass_app
 def promote(app: App, node: tuple[str, ...]) -> None:
-    """Make nodes managers."""
+    """Make nodes managers, and wait until they vote."""
     _role(app, node, "manager")
 
 

@@ -46,7 +46,7 @@ from swarmlet.model.objects import STATE_DIFFERS
 Json = Any
 
 #: What managers say of the cluster, each the same.
-_CLUSTER_CHECKS: Final = frozenset({"autolock", "managers", "quorum"})
+_CLUSTER_CHECKS: Final = frozenset({"autolock", "managers", "quorum", "roles"})
 
 #: Programs of hosts that lose their ports to services.
 _PORTS: Final = "published-ports"

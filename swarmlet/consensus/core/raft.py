@@ -88,7 +88,7 @@ from swarmlet.consensus.core.syncobj_seam import (
 from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration, Wal
 from swarmlet.consensus.disk import Disk
 from swarmlet.consensus.interface import RaftSettings, ReadRequester, StateMachine
-from swarmlet.errors import JOIN_ANEW, Damaged
+from swarmlet.errors import JOIN_ANEW, Damaged, RolledBack
 
 NEVER: Final = float("-inf")
 ALWAYS: Final = float("inf")
@@ -272,15 +272,14 @@ class RaftCore(SyncObjAdapter):
         """Write a configuration of one behind all that is in the log; the first round syncs it.
 
         Whatever this member holds will be committed with it: some of that the others have
-        acknowledged without its knowing.
+        acknowledged without its knowing. A member that was alone before gets the high term too:
+        by that term, nodes accept a state that is older than one they have obeyed.
         """
-        newest = wal.configurations[-1] if wal.configurations else self._store.configuration
-        if newest.members != (self.me,):
-            fork = max(wal.term, wal.last_term)
-            term = fork + FORCED_TERM_GAP
-            wal.fork(fork)
-            wal.add(encode_members([self.me]), wal.last + 1, term)
-            wal.setCurrentTerm(term, None)
+        fork = max(wal.term, wal.last_term)
+        term = fork + FORCED_TERM_GAP
+        wal.fork(fork)
+        wal.add(encode_members([self.me]), wal.last + 1, term)
+        wal.setCurrentTerm(term, None)
 
     # -- input from the driver
 
@@ -452,7 +451,7 @@ class RaftCore(SyncObjAdapter):
             self._emit(peer, question)
 
     def _on_pre_vote(self, peer: RaftPeer, m: PreVote) -> None:
-        if self._notify_if_removed(peer):
+        if not self._may_vote() or self._notify_if_removed(peer):
             return
         up_to_date = (m.last_term, m.last_index) >= (self.wal.last_term, self.wal.last)
         granted = not self._is_sticky() and m.term > self.term and up_to_date
@@ -460,6 +459,14 @@ class RaftCore(SyncObjAdapter):
         if granted:  # let it try first: fewer split votes
             self.deadline = max(self.deadline, self.now + self.settings.election_min / 2)
         self._emit(peer, PreVoteReply(m.term, granted=granted, current=self.term))
+
+    def _may_vote(self) -> bool:
+        """Whether this member has a configuration.
+
+        Without one, its log is empty and any candidate looks up to date. That candidate may count
+        on an earlier member of this name, in a configuration that has long been replaced.
+        """
+        return bool(self.configuration.members)
 
     def _is_sticky(self) -> bool:
         """Whether the leader was heard so recently that voting for another would disturb it."""
@@ -507,6 +514,8 @@ class RaftCore(SyncObjAdapter):
             self._emit(peer, VoteGranted(raw["term"]))
 
     def _on_vote_request(self, peer: RaftPeer, m: VoteRequest) -> None:
+        if not self._may_vote():
+            return
         if (not m.transfer and self._is_sticky()) or self._is_old(peer, m.term):
             return
         if m.term == self.term and self.wal.vote == peer.id:
@@ -752,12 +761,10 @@ class RaftCore(SyncObjAdapter):
         if not has_lost_entries(self.wal, self.term, m):
             return False
         if m.lost and m.lost == self._lost_at:
-            raise Damaged(
+            raise RolledBack(
                 f"this manager's log ends at entry {self.wal.last}, but this manager had "
                 f"acknowledged entries up to {m.acked}: its state directory was replaced by an "
-                "older copy, or its disk lost data that it had confirmed",
-                advice="if this machine is a clone of a manager that still runs, only stop "
-                f"swarmletd here and remove its state directory; otherwise {JOIN_ANEW}",
+                "older copy, or its disk lost data that it had confirmed"
             )
         self._lost_at = self._lost_at or self.now
         self._follow_leader(peer, m.term)
@@ -1113,8 +1120,11 @@ class RaftCore(SyncObjAdapter):
 
     def is_responsive(self, member: str) -> bool:
         """Whether a follower answered this leader within an election timeout."""
-        sent = self._acked_at.get(RaftPeer(member), NEVER)
-        return self.is_leader and self.now - sent < self.settings.election_min
+        return self.now - self.answered_at(member) < self.settings.election_min
+
+    def answered_at(self, member: str) -> float:
+        """When this leader sent the latest message that a follower has answered."""
+        return self._acked_at.get(RaftPeer(member), NEVER) if self.is_leader else NEVER
 
     def has_quorum_contact(self, now: float) -> bool:
         """Whether a majority answers this leader, and can dial it."""

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from swarmlet.consensus.core.entries import REGULAR, LogEntry
 from swarmlet.consensus.core.messages import AppendEntries, SnapshotChunk
 from swarmlet.consensus.core.wal import LogPosition, Wal
-from swarmlet.errors import JOIN_ANEW, Damaged
+from swarmlet.errors import RolledBack
 
 # --- progress of followers ----------------------------------------------------------------------
 
@@ -112,6 +112,9 @@ class Progress:
 # lacks what it acknowledged knows it by what its leader says of that.
 
 
+_WHOSE_COPY: Final = "this manager, or most of the others, started from an older copy of a disk"
+
+
 class AppendMatch(NamedTuple):
     """An append made harmless. ``hint`` is where the leader should start if it does not fit.
 
@@ -143,7 +146,7 @@ def has_lost_entries(wal: Wal, term: int, message: AppendEntries | SnapshotChunk
 
 
 def match_append(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
-    """Fit a leader's append to this log; raise Damaged if it contradicts what is committed."""
+    """Fit a leader's append to this log; raise RolledBack if it contradicts what is committed."""
     prev, prev_term, entries = message.prev_index, message.prev_term, message.entries
     end = prev + len(entries)
     if prev < wal.first:  # older than anything held: a snapshot covers it, so it is the leader's
@@ -162,9 +165,7 @@ def match_append(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     if not entries and wal.last > prev:
         prev = wal.last  # nothing contradicts the rest of the log: keep it
     elif prev < commit:
-        raise Damaged(
-            "the leader would remove entries that are committed on this manager", advice=JOIN_ANEW
-        )
+        raise RolledBack(f"the leader would remove entries that are committed here: {_WHOSE_COPY}")
     return AppendMatch(prev, wal.at(prev)[2], entries, max(end, commit), None)
 
 
@@ -175,7 +176,7 @@ def _has_entry(wal: Wal, entry: LogEntry) -> bool:
 def _conflict(wal: Wal, commit: int, index: int) -> int:
     """Return the first index of the term that conflicts at ``index``, but nothing committed."""
     if index <= commit:
-        raise Damaged("a committed entry differs from the leader's", advice=JOIN_ANEW)
+        raise RolledBack(f"a committed entry differs from the leader's: {_WHOSE_COPY}")
     term = wal.at(index)[2]
     while index > commit + 1 and wal.at(index - 1)[2] == term:
         index -= 1

@@ -471,7 +471,27 @@ def _membership(case: CheckContext) -> CheckOutcome:
     if member.seeks_leader_at and not member.managers:  # of a manager, the quorum says more
         detail = f"this worker reaches no leader; it tries {', '.join(member.seeks_leader_at)}"
         return PROBLEM, detail, _NO_LEADER.format(_log(case))
-    return OK, "a manager" if member.managers else "a worker", ""
+    detail = "a manager" if member.managers else "a worker"
+    if member.set_aside:
+        detail += f"; earlier logs, with the secrets of their time: {', '.join(member.set_aside)}"
+    return OK, detail, ""
+
+
+def _roles(case: CheckContext) -> CheckOutcome:
+    changing = case.facts.member.changing_roles
+    if not changing:
+        return None
+    states = (
+        f"{name} was promoted but does not vote"
+        if role == "manager"
+        else f"{name} was demoted but is still a manager"
+        for name, role in sorted(changing.items())
+    )
+    fix = (
+        "a promoted node must run the managers' release and reach them at 2377/tcp in both "
+        "directions (its log says more); a demotion waits until the other managers have a quorum"
+    )
+    return WARNING, "; ".join(states), fix
 
 
 def _advertised_address(case: CheckContext) -> CheckOutcome:
@@ -607,6 +627,7 @@ CHECKS: Final[Mapping[str, Callable[[CheckContext], CheckOutcome]]] = {
     "autolock": _autolock,
     "managers": _managers,
     "quorum": _quorum,
+    "roles": _roles,
 }
 
 #: Those whose problems no cluster can live with.

@@ -83,6 +83,10 @@ class MembershipFacts(_Facts, frozen=True, kw_only=True):
     autolock: bool = False
     missed_at: str = ""
     missed: tuple[str, ...] = ()
+    #: Nodes whose promotion or demotion is not complete, and the role that they are to get.
+    changing_roles: dict[str, str] = {}
+    #: Folders with logs that this node had as a manager.
+    set_aside: tuple[str, ...] = ()
 
     @property
     def is_member(self) -> bool:

@@ -22,6 +22,7 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
+from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.objects import (
     Credentials,
@@ -59,6 +60,8 @@ class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
     that another machine is this node, and only wants that to be known.
     ``running`` are the tasks that have a process now; empty as well while the node does not know.
     ``digests`` are those of the last :class:`ForwardingUpdate` that this process received.
+
+    ``position`` is the last one that a leader named. A manager whose state lacks it refuses.
     """
 
     description: NodeDescription
@@ -71,6 +74,7 @@ class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
     copy: bool = False
     running: tuple[str, ...] = ()
     digests: tuple[tuple[str, bytes], ...] = ()
+    position: LeaderPosition | None = None
 
 
 class DescriptionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Described"):
@@ -141,10 +145,14 @@ class Redirect(SessionMessage, frozen=True, kw_only=True, tag="Redirect"):
 
 
 class SessionRefused(SessionMessage, frozen=True, kw_only=True, tag="Refused"):
-    """The session cannot be: the node was removed from the cluster, or speaks another protocol."""
+    """The session cannot be: the node was removed from the cluster, or speaks another protocol.
+
+    ``compared``: the manager's state has the position that :class:`Hello` named.
+    """
 
     code: str
     message: str
+    compared: bool = False
 
 
 class Welcome(SessionMessage, frozen=True, kw_only=True, tag="Welcome"):
@@ -155,6 +163,14 @@ class Welcome(SessionMessage, frozen=True, kw_only=True, tag="Welcome"):
     role: Role
     credentials: Credentials | None = None
     cluster_size: int = 0
+    position: LeaderPosition | None = None
+
+
+class PositionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Position"):
+    """The leader's state has advanced. ``orders``: the next messages change the node's tasks."""
+
+    position: LeaderPosition
+    orders: bool = False
 
 
 class SessionSettings(SessionMessage, frozen=True, kw_only=True, tag="Settings"):
@@ -332,6 +348,7 @@ ManagerMessage = (
     | SessionRefused
     | Welcome
     | SessionSettings
+    | PositionUpdate
     | Payloads
     | Assignments
     | ForwardingUpdate

@@ -110,6 +110,7 @@ class Rig:
             barrier=self.proposer.barrier,
             is_reachable=_heard,
             liveness=self.ears,
+            lineage=self.members.lineage,
         )
 
     async def found(self) -> RootCa:

@@ -96,6 +96,8 @@ class ManagerRig(Rig):
             has_link=lambda: True,
             read_log=mock.AsyncMock(return_value=""),
             node_dialer=mock.Mock(),
+            read_position=mock.AsyncMock(return_value=None),
+            is_named_manager=lambda _: False,
             now=now,
             rng=Random(5),
         )

@@ -1,0 +1,80 @@
+"""What this node remembers of its last leader, so that it obeys no older one after a restart."""
+
+from pathlib import Path
+from typing import Final, NoReturn
+
+import msgspec
+import structlog
+import trio
+
+from swarmlet import durable
+from swarmlet.errors import DiskFailed, OlderLeader
+from swarmlet.model.lineage import LeaderPosition
+
+log = structlog.get_logger()
+
+#: Seconds between two writes: a busy cluster has a new position with each heartbeat.
+SAVE_EVERY: Final = 1.0
+
+
+class LastLeader:
+    """The position that a leader named last. Without a ``path`` it is kept in memory only."""
+
+    def __init__(self, path: Path | None = None) -> None:
+        self.path = path
+        self.position = _load(path) if path else None
+        self._changed = trio.Event()
+        self._pause = trio.CancelScope()
+
+    @property
+    def has_epoch(self) -> bool:
+        """Whether all managers run a release that compares positions. That never changes back."""
+        return self.position is not None and bool(self.position.epoch)
+
+    def may_obey(self, *, compared: bool) -> bool:
+        """Whether a manager's word counts, which says whether it has looked at the position.
+
+        Once there is an epoch, one that has not runs an older release, from a disk of that time.
+        """
+        return compared or not self.has_epoch
+
+    def require_compared(self, *, compared: bool) -> None:
+        """Raise OlderLeader unless :meth:`may_obey`."""
+        if not self.may_obey(compared=compared):
+            raise OlderLeader
+
+    def record(self, position: LeaderPosition | None, *, urgent: bool = False) -> None:
+        """Remember a position. One that comes with orders is ``urgent``, and written at once."""
+        if position is not None and position != self.position:
+            self.position = position
+            self._changed.set()
+        if urgent:
+            self._pause.cancel()
+
+    async def run(self) -> NoReturn:
+        """Write each change, until cancelled. A full disk stops nothing: tasks matter more."""
+        while True:
+            await self._changed.wait()
+            self._changed, self._pause, pause = trio.Event(), trio.CancelScope(), SAVE_EVERY
+            try:
+                await trio.to_thread.run_sync(self._save, self.position)
+            except DiskFailed as exc:
+                log.warning("leader-position-not-saved", reason=exc.message)
+                self._changed.set()
+                pause = durable.TRY_AGAIN
+            with self._pause:
+                await trio.sleep(pause)
+
+    def _save(self, position: LeaderPosition | None) -> None:
+        if self.path is not None:
+            durable.save_private_file(self.path, msgspec.json.encode(position))
+
+
+def _load(path: Path) -> LeaderPosition | None:
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=LeaderPosition)
+    except FileNotFoundError:
+        return None
+    except (OSError, msgspec.DecodeError) as exc:
+        log.warning("leader-position-not-read", path=str(path), reason=str(exc))
+        return None

@@ -1,0 +1,175 @@
+"""Tells nodes how far this manager's state is, and stops the manager if a node knows a later one.
+
+:mod:`swarmlet.model.lineage` decides; docs/design/consensus.md has the reasons.
+"""
+
+import hmac
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from typing import Final, NoReturn
+
+import msgspec
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.clock import Rng, WallClock
+from swarmlet.consensus.core.replication import FORCED_TERM_GAP
+from swarmlet.consensus.interface import Consensus
+from swarmlet.errors import OlderLeader, RolledBack, SwarmletError
+from swarmlet.manager.replica import Replica
+from swarmlet.model import ids
+from swarmlet.model.lineage import EPOCH_FORMAT, Descent, Epoch, LeaderPosition, judge_descent
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.state.commands import BeginEpoch, encode
+
+log = structlog.get_logger()
+
+#: Seconds for nodes to say which position they know. The only manager leads so much later after
+#: its start if one of them is off.
+ANSWERED_WITHIN: Final = 0.5
+
+#: Asks a node for the position that it knows. Raises SwarmletError.
+PositionReader = Callable[[Peer], Awaitable[LeaderPosition | None]]
+
+
+class LaterStateKnown(RolledBack):
+    """A node has obeyed a state that this manager has lost; ``position`` stands for it."""
+
+    def __init__(self, node: str, position: LeaderPosition) -> None:
+        super().__init__(
+            f"node {node} has obeyed a later state of the cluster, which this manager lacks: "
+            "the state directory of this manager was replaced by an older copy"
+        )
+        self.position = position
+
+
+class LineageGuard:
+    """One manager's part. ``barrier`` brings the replica up to what a quorum knows."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        member: Consensus,
+        *,
+        barrier: Callable[[], Awaitable[None]],
+        now: WallClock,
+        rng: Rng,
+    ) -> None:
+        self._replica = replica
+        self._member = member
+        self._barrier = barrier
+        self._now = now
+        self._rng = rng
+        self._led_term = -1
+        self._position: LeaderPosition | None = None
+        self._rolled_back: LaterStateKnown | None = None
+        self._found = trio.Event()
+        self._warned: set[str] = set()
+
+    async def watch(self) -> NoReturn:
+        """Raise LaterStateKnown once a node has shown that this manager was rolled back."""
+        await self._found.wait()
+        assert self._rolled_back is not None
+        raise self._rolled_back
+
+    # What a leader says.
+
+    async def begin_epoch(self, term: int, after: int) -> None:
+        """Name this leadership in the state, if its format allows. Raises SwarmletError."""
+        view = self._replica.view
+        if view.format >= EPOCH_FORMAT:
+            command = BeginEpoch(epoch=Epoch(ids.new_id(self._rng), after))
+            # Not forwarded: another leader has an epoch of its own.
+            await self._member.propose(encode((command,), self._now(), view.format))
+        self._led_term, self._position = term, None
+
+    async def await_format(self) -> None:
+        """Begin the first epoch when the managers have raised their format."""
+        with self._replica.watch() as watch, suppress(SwarmletError):  # the leadership is over
+            while self._replica.view.format < EPOCH_FORMAT:
+                watch.take()
+                await watch.wait()
+            if not self._replica.view.epochs:
+                await self.begin_epoch(self._led_term, self._replica.view.index)
+
+    def position(self) -> LeaderPosition | None:
+        """How far this leader's state is. It stays behind once another manager may lead."""
+        view = self._replica.view
+        if self._position is not None and self._position.index == view.index:
+            return self._position
+        if view.cluster is not None and self._member.statistics().term == self._led_term:
+            position = LeaderPosition(
+                generation=self._led_term // FORCED_TERM_GAP,
+                epoch=view.epochs[-1].id if view.epochs else "",
+                index=view.index,
+                voters=self._voters(),
+            )
+            signature = _signature(position, view.cluster.root_ca.key)
+            self._position = replace(position, signature=signature)
+        return self._position
+
+    # What nodes say.
+
+    async def require_descent(self, node_id: str, position: LeaderPosition | None) -> None:
+        """Refuse a node that knows a state which this one does not continue.
+
+        Raises OlderLeader, or Unavailable while no quorum confirms this state.
+        """
+        if self._rolled_back is not None:
+            raise OlderLeader
+        if position is None or self._judge(position) is Descent.CONTINUES:
+            return
+        await self._barrier()  # a deposed leader, or a follower, may only be behind
+        descent = self._judge(position)
+        if descent is Descent.CONTINUES:
+            return
+        node = self._replica.view.node(node_id)
+        name = (node and node.hostname) or node_id
+        if descent is Descent.ROLLED_BACK and self._is_genuine(position):
+            self._rolled_back = LaterStateKnown(name, position)
+            self._found.set()
+        elif node is not None and node_id not in self._warned:
+            self._warned.add(node_id)
+            log.error("node-obeyed-another-cluster", node=name, advice="run swarmlet doctor there")
+        raise OlderLeader
+
+    async def compare_with(self, nodes: Iterable[Peer], read: PositionReader) -> None:
+        """Ask nodes which position they know, and wait a moment for those that answer."""
+
+        async def ask(node: Peer) -> None:
+            with suppress(SwarmletError):
+                await self.require_descent(node.id, await read(node))
+
+        with trio.move_on_after(ANSWERED_WITHIN):
+            async with trio.open_nursery() as nursery:
+                for node in nodes:
+                    nursery.start_soon(ask, node)
+
+    def _voters(self) -> tuple[str, ...]:
+        return tuple(member.id for member in self._member.members() if member.voter)
+
+    def _judge(self, position: LeaderPosition) -> Descent:
+        view = self._replica.view
+        return judge_descent(
+            position,
+            generation=self._member.leadership.term // FORCED_TERM_GAP,
+            epochs=view.epochs,
+            index=view.index,
+            voters=self._voters(),
+            known_voters=[voter for voter in position.voters if view.node(voter)],
+        )
+
+    def _is_genuine(self, position: LeaderPosition) -> bool:
+        """Whether a manager signed it: a worker must not be able to stop the managers."""
+        cluster = self._replica.view.cluster
+        authorities = (cluster.root_ca, cluster.issuer) if cluster else ()
+        return any(
+            hmac.compare_digest(position.signature, _signature(position, authority.key))
+            for authority in authorities
+        )
+
+
+def _signature(position: LeaderPosition, key: str) -> bytes:
+    fields = (position.generation, position.epoch, position.index, position.voters)
+    return hmac.digest(key.encode(), msgspec.msgpack.encode(fields), "sha256")[:16]

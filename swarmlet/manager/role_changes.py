@@ -1,0 +1,236 @@
+"""Promotions and demotions: checks them, and keeps Raft's voters in line with the nodes' roles.
+
+A promoted node starts its own Raft member and asks the leader for a vote. A demoted one is taken
+out of Raft first, and only then becomes a worker. :mod:`swarmlet.control.roles` decides.
+"""
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Final
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from swarmlet.clock import WallClock
+from swarmlet.consensus.interface import Consensus, NotLeader
+from swarmlet.control import roles
+from swarmlet.errors import (
+    REFUSALS,
+    FailedPrecondition,
+    InvalidInput,
+    NotAllowed,
+    SwarmletError,
+    Unavailable,
+)
+from swarmlet.manager.proposer import Proposer
+from swarmlet.manager.replica import Replica
+from swarmlet.model.lineage import EPOCH_FORMAT
+from swarmlet.model.objects import NodeState
+from swarmlet.model.specs import Role
+from swarmlet.rpc.calls import CallRefused, CheckRoleRequest
+from swarmlet.state.commands import AnyCommand, ChangeNodes, NodeChange, PutNode, encode
+
+log = structlog.get_logger()
+
+#: Seconds for a new member to catch up and become a voter.
+CATCH_UP_TIMEOUT: Final = 30.0
+
+#: Seconds for voters to answer before one of them is removed: a leader asks four times a second.
+ANSWER_TIMEOUT: Final = 1.5
+
+#: Seconds for which a request waits for a promotion or demotion that it depends on.
+ROLE_CHANGE_TIMEOUT: Final = 10.0
+
+#: Seconds between two looks at what has no event, and between two tries of a removal.
+CHECK_EVERY: Final = 0.02
+RETRY: Final = 1.0
+
+
+class RoleChanger:
+    """One manager's part. ``formats`` says what connected nodes read, while this one leads."""
+
+    def __init__(
+        self, replica: Replica, consensus: Consensus, proposer: Proposer, *, now: WallClock
+    ) -> None:
+        self.formats: Callable[[], Mapping[str, int]] = dict
+        self._replica = replica
+        self._consensus = consensus
+        self._proposer = proposer
+        self._now = now
+        #: Held from the look at the voters until their change is committed.
+        self._lock = trio.Lock()
+        self._catching_up: dict[str, trio.CancelScope] = {}
+
+    def voters(self) -> list[str]:
+        """Managers that take part in Raft's decisions."""
+        return [member.id for member in self._consensus.members() if member.voter]
+
+    # What operators ask.
+
+    async def check(self, node_id: str, role: Role) -> None:
+        """Refuse a role that a node cannot get now. Raises FailedPrecondition, or InvalidInput."""
+        if self._replica.view.format >= EPOCH_FORMAT:  # older leaders do not know the question
+            try:
+                request = CheckRoleRequest(node_id=node_id, role=role)
+                if await self._proposer.ask_leader(request, seconds=2 * ROLE_CHANGE_TIMEOUT):
+                    return
+            except CallRefused as exc:
+                kind = REFUSALS.get(exc.remote_code, Unavailable)
+                raise kind(exc.message, advice=exc.advice) from exc
+        await self.check_here(node_id, role)
+
+    async def check_here(self, node_id: str, role: Role) -> None:
+        """As :meth:`check`, by what this manager knows."""
+        if role is Role.WORKER:
+            await self._check_demotion(node_id)
+        elif node := self._replica.view.node(node_id):
+            roles.check_promotion(node)
+            if reads := self.formats().get(node_id):
+                self.require_log_format(reads, f"node {node.hostname}")
+
+    async def _check_demotion(self, node_id: str) -> None:
+        """Wait for the voters to answer, and for a promotion that would make up the quorum."""
+        asked_at = trio.current_time()
+        while True:
+            view, voters = self._replica.view, self.voters()
+            refusal = roles.demotion_refusal(view, node_id, voters, self._answering(asked_at))
+            if refusal is None:
+                return
+            limit = ROLE_CHANGE_TIMEOUT if roles.awaits_promotion(view, voters) else ANSWER_TIMEOUT
+            if trio.current_time() >= asked_at + limit:
+                raise refusal
+            await trio.sleep(CHECK_EVERY)
+
+    def _answering(self, since: float) -> set[str]:
+        """The members that have answered since a time. A follower can only go by its streams."""
+        members = self._consensus.members()
+        if self._consensus.leadership.is_leader:
+            answering = {member.id for member in members if member.answered_at >= since}
+            return answering.difference(self._consensus.regressed_members())
+        return {
+            member.id
+            for member in members
+            if member.reachable
+            and (node := self._replica.view.node(member.id))
+            and node.status.state is NodeState.READY
+        }
+
+    def is_complete(self, node_id: str, role: Role) -> bool:
+        """Whether a node has a role both in the state and in Raft's committed configuration."""
+        node = self._replica.view.node(node_id)
+        if node is None or roles.effective_role(node) is not role:
+            return False
+        votes = any(m.id == node_id and m.voter and m.committed for m in self._consensus.members())
+        return role is Role.WORKER or votes
+
+    def require_log_format(self, reads: int, subject: str = "this node") -> None:
+        """Refuse a manager that cannot read the log: it would stop at once. Raises InvalidInput."""
+        written = self._replica.view.format
+        if reads < written:
+            raise InvalidInput(
+                f"the managers write format {written}, but {subject} reads only up to format "
+                f"{reads}",
+                advice=f"install the version of swarmlet that the managers run on {subject}",
+            )
+
+    # What the leader does.
+
+    def require_leader(self) -> None:
+        """Raise NotLeader unless this manager leads."""
+        leadership = self._consensus.leadership
+        if not leadership.is_leader:
+            raise NotLeader(leadership.leader)
+
+    async def _commit(self, *commands: AnyCommand) -> None:
+        """Commit as the leader, and so all earlier changes of the voters too. Raises NotLeader."""
+        await self._consensus.propose(encode(commands, self._now(), self._replica.view.format))
+
+    async def add_voter(self, node_id: str, addr: str) -> None:
+        """Record where a new manager is, let it catch up, and give it its vote."""
+        async with self._lock:
+            if not roles.is_to_manage(self._replica.view, node_id):
+                raise NotAllowed(f"node {node_id} was demoted")
+            change = NodeChange(id=node_id, manager_addr=addr, role=Role.MANAGER)
+            try:
+                with trio.move_on_after(CATCH_UP_TIMEOUT) as self._catching_up[node_id]:
+                    await self._commit(ChangeNodes(changes=(change,)))
+                    await self._consensus.add_member(node_id)
+                    await self._commit()  # an earlier try may have left its entry uncommitted
+                    log.info("member-added", node=node_id, addr=addr)
+                    return
+            finally:
+                del self._catching_up[node_id]
+        raise Unavailable(
+            "the new manager did not catch up in time", advice="look at the log of that manager"
+        )
+
+    async def remove_voter(self, node_id: str) -> None:
+        """Take a member out of Raft for certain. Raises FailedPrecondition, or NotLeader."""
+        async with self._lock:
+            await self._remove_voter(node_id)
+            await self._commit()
+
+    async def _remove_voter(self, node_id: str) -> None:
+        self.require_leader()
+        voters = self.voters()
+        if voters == [node_id]:
+            raise FailedPrecondition("attempting to remove the last manager of the swarm")
+        if node_id in voters:
+            await self._require_quorum([voter for voter in voters if voter != node_id])
+            await self._consensus.remove_member(node_id)
+
+    async def _require_quorum(self, voters: list[str]) -> None:
+        """Go on once most of these have answered from now on. Raises FailedPrecondition."""
+        asked_at = trio.current_time()
+        while not roles.has_quorum(voters, self._answering(asked_at)):
+            if trio.current_time() >= asked_at + ANSWER_TIMEOUT:
+                raise FailedPrecondition(roles.QUORUM_LOSS)
+            await trio.sleep(CHECK_EVERY)
+            self.require_leader()
+
+    async def reconcile(self) -> None:
+        """Complete demotions, as soon as the others have a quorum without them; until cancelled."""
+        last_errors: dict[str, str] = {}
+        with self._replica.watch() as watch:
+            while True:
+                await watch.wait()
+                change, reset = watch.take()
+                if not (reset or change.nodes or last_errors):
+                    continue
+                view = self._replica.view
+                changed = [node.id for node in view.nodes()] if reset else change.nodes
+                errors: dict[str, str] = {}
+                for node_id in roles.to_demote(view, [*changed, *last_errors], self.voters()):
+                    try:
+                        await self._complete_demotion(node_id)
+                    except SwarmletError as exc:
+                        errors[node_id] = exc.message
+                        if last_errors.get(node_id) != exc.message:
+                            log.warning("member-not-removed", node=node_id, reason=exc.message)
+                if last_errors := errors:
+                    await trio.sleep(RETRY)
+                    watch.wake()
+
+    async def _complete_demotion(self, node_id: str) -> None:
+        with suppress(KeyError):
+            self._catching_up[node_id].cancel()
+        async with self._lock:
+            view = self._replica.view
+            if roles.is_to_manage(view, node_id):
+                return  # promoted again meanwhile
+            node = view.node(node_id)
+            if node and self.voters() == [node_id] and not roles.awaits_promotion(view, [node_id]):
+                # Several demotions came at once, and each had counted on the other manager.
+                kept = replace(node, spec=replace(node.spec, role=Role.MANAGER))
+                await self._commit(PutNode(node=kept, expect=node.version))
+                log.warning("demotion-taken-back", node=node_id, reason=roles.LAST_MANAGER)
+                return
+            await self._remove_voter(node_id)
+            await self._commit(ChangeNodes(changes=(demotion_change(node_id),)))
+            log.info("member-removed", node=node_id)
+
+
+def demotion_change(node_id: str) -> NodeChange:
+    """What remains of a manager once Raft has let it go: a worker without an address for others."""
+    return NodeChange(id=node_id, role=Role.WORKER, manager_addr="")
