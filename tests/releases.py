@@ -10,8 +10,12 @@ from typing import Final
 
 import pytest
 
-#: Their commits. A new release is one more line.
-RELEASES: Final = ("919ad5dd888de4f6229fb7be76f5ba1a28981075",)
+#: Their commits, each with the newest format of its log. A new release is one more line.
+FORMATS: Final = {
+    "919ad5dd888de4f6229fb7be76f5ba1a28981075": 5,  # 0.1.0
+    "50e569b3bc77c8a61231a218cfcbb9d1ae428f83": 6,  # 0.2.0
+}
+RELEASES: Final = tuple(FORMATS)
 
 #: Where the code under test is.
 TODAY: Final = Path(__file__).parents[1]

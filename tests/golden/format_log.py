@@ -10,13 +10,15 @@ from pathlib import Path
 import msgspec
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
+from msgspec import inspect
 from swarmlet.clock import Instant
-from swarmlet.model.objects import NodeState
+from swarmlet.model.objects import NodeState, Task
 from swarmlet.model.specs import PortConfig, UpdateConfig
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import (
     FORMAT,
     AnyCommand,
+    Batch,
     DeleteService,
     Outcome,
     PutService,
@@ -103,8 +105,31 @@ def publishing() -> Log:
     return world.log
 
 
+def _add_structs(info: inspect.Type, found: dict[str, type[msgspec.Struct]]) -> None:
+    """All structs that a type can hold."""
+    if isinstance(info, inspect.StructType):
+        if info.cls.__name__ in found:
+            return
+        found[info.cls.__name__] = info.cls
+        for field in info.fields:
+            _add_structs(field.type, found)
+    several = (*getattr(info, "types", ()), *getattr(info, "item_types", ()))
+    single = (getattr(info, name, None) for name in ("item_type", "key_type", "value_type"))
+    for inner in (*several, *filter(None, single)):
+        _add_structs(inner, found)
+
+
+def replicated_structs() -> dict[str, type[msgspec.Struct]]:
+    """All structs that commands and snapshots can hold, by name."""
+    found: dict[str, type[msgspec.Struct]] = {}
+    for root in (Batch, snapshot.Snapshot, Task):
+        _add_structs(inspect.type_info(root), found)
+    return found
+
+
 if __name__ == "__main__":
-    body = msgspec.msgpack.encode({"logs": [publishing(), *random_logs()]})
+    fields = {name: struct.__struct_fields__ for name, struct in replicated_structs().items()}
+    body = msgspec.msgpack.encode({"logs": [publishing(), *random_logs()], "fields": fields})
     path = Path(__file__).with_name(f"format-{FORMAT}.msgpack.gz")
     path.write_bytes(gzip.compress(body, 9, mtime=0))
     print(path, path.stat().st_size)  # noqa: T201
