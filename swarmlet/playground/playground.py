@@ -78,6 +78,10 @@ class PlaygroundOptions(msgspec.Struct, frozen=True):
     retain: bool = False
 
 
+#: Its name in release 0.1.0, which passed it as ``wish``.
+Wish = PlaygroundOptions
+
+
 def default_roots(environ: Mapping[str, str] = os.environ) -> PlaygroundRoots:
     """Return the folders of playgrounds, as the environment asks for."""
     data = environ.get(DATA_VARIABLE)
@@ -144,9 +148,10 @@ class Playground:
         managers: int = 3,
         workers: int = 2,
         options: PlaygroundOptions | None = None,
+        wish: Wish | None = None,
     ) -> Iterator["Playground"]:
         """Make a playground for the length of a ``with`` block."""
-        playground = cls.create(name, managers=managers, workers=workers, options=options)
+        playground = cls.create(name, managers=managers, workers=workers, options=options or wish)
         try:
             yield playground
         finally:
@@ -458,4 +463,4 @@ def _reserve(
     return record
 
 
-__all__ = ["HostIsOff", "HostStatus", "Playground", "PlaygroundOptions", "default_roots"]
+__all__ = ["HostIsOff", "HostStatus", "Playground", "PlaygroundOptions", "Wish", "default_roots"]

@@ -22,7 +22,7 @@ from swarmlet.playground import cgroups, images, machine, provision
 from swarmlet.playground import playground as playground_module
 from swarmlet.playground.cli import playground as cli
 from swarmlet.playground.layout import PlaygroundLayout
-from swarmlet.playground.playground import Playground, PlaygroundOptions, default_roots
+from swarmlet.playground.playground import Playground, PlaygroundOptions, Wish, default_roots
 
 from tests.e2e.conftest import unique_name
 from tests.fakes import swarmletd
@@ -475,3 +475,9 @@ def test_down_of_what_never_was_says_so_and_is_no_failure(capable):
     done = CliRunner().invoke(cli, ["down", "--name", unique_name()])
     assert done.exit_code == 0
     assert "nothing was done" in done.stderr
+
+
+def test_options_can_be_given_by_their_names_of_the_first_release(capable):
+    with Playground.up(unique_name(), managers=1, workers=0, wish=Wish(daemon=None)) as playground:
+        assert playground.host("m1").engine_pid is not None
+        assert playground.host("m1").daemon_pid is None
