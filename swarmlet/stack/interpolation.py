@@ -21,6 +21,12 @@ MAX_DEPTH: Final = 10
 MAX_FILLED: Final = 4 * 1024 * 1024
 TOO_LONG: Final = f"too long: variables make more than {MAX_FILLED} characters here"
 
+#: What the specification calls the name of the stack.
+PROJECT_NAME: Final = "COMPOSE_PROJECT_NAME"
+
+#: The places of a file that decide which volume a service gets.
+_VOLUME_PLACE: Final = re.compile(r"volumes\..*\.(name|device)$|services\..*\.volumes\[")
+
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 _WORD: Final = re.compile(r"(:?)([-?+])")
 #: What ends a variable in braces: pairs of braces in a default belong to it. Where they are no
@@ -139,14 +145,22 @@ def _syntax_error(text: str) -> NoVariableError:
     )
 
 
-def interpolate(root: YamlNode, variables: Mapping[str, str], findings: Diagnostics) -> YamlNode:
-    """A tree with its variables filled in; aliases stay shared."""
-    return _Interpolator(variables, findings).node(root, "")
+def interpolate(
+    root: YamlNode, variables: Mapping[str, str], findings: Diagnostics, *, is_name_implied: bool
+) -> YamlNode:
+    """A tree with its variables filled in; aliases stay shared.
+
+    ``is_name_implied`` says that :data:`PROJECT_NAME` is the stack's name because nobody set it.
+    """
+    return _Interpolator(variables, findings, is_name_implied=is_name_implied).node(root, "")
 
 
 class _Interpolator:
-    def __init__(self, variables: Mapping[str, str], findings: Diagnostics) -> None:
+    def __init__(
+        self, variables: Mapping[str, str], findings: Diagnostics, *, is_name_implied: bool
+    ) -> None:
         self._variables = variables
+        self._is_name_implied = is_name_implied
         self._findings = findings
         self._cache: dict[int, YamlNode] = {}
         self._length = 0
@@ -185,4 +199,22 @@ class _Interpolator:
         self._length += len(new)
         if self._length > MAX_FILLED:
             raise StackError([Diagnostic(old.mark, path, TOO_LONG)])
+        if self._is_name_implied and PROJECT_NAME in text and _VOLUME_PLACE.match(path):
+            self._warn_of_unused_default(old, text, new, path)
         return YamlNode(old.mark, new, new, interpolated=True)
+
+    def _warn_of_unused_default(self, node: YamlNode, text: str, filled: str, path: str) -> None:
+        """Release 0.1.0 did not set the variable, so the same file named another volume."""
+        others = {name: value for name, value in self._variables.items() if name != PROJECT_NAME}
+        unset: list[str] = []
+        try:
+            former = substitute(text, others, unset.append)
+        except ValueError:
+            return
+        if former != filled and PROJECT_NAME not in unset:
+            message = (
+                f"{PROJECT_NAME} is the name of the stack, but with swarmlet 0.1.0 it was unset "
+                f"and this was {quote_input(former)}; to keep that volume, write its name here "
+                "or set the variable"
+            )
+            self._findings.warn(node.mark, path, message)

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.sizes import quote_input
 from swarmlet.stack import variables
-from swarmlet.stack.interpolation import interpolate
+from swarmlet.stack.interpolation import PROJECT_NAME, interpolate
 from swarmlet.stack.load import MAX_NODES, YamlNode, display_name, folder_of, load_file
 from swarmlet.stack.merge import merge_documents, merge_trees
 from swarmlet.stack.problems import (
@@ -32,9 +32,6 @@ MAX_FILES: Final = 100
 
 #: Values in all these files; some are laid over others.
 MAX_READ: Final = 2 * MAX_NODES
-
-#: What the specification calls the name of the stack.
-PROJECT_NAME: Final = "COMPOSE_PROJECT_NAME"
 
 #: The name of a profile that stands for all.
 EVERY: Final = "*"
@@ -68,9 +65,12 @@ def load_project(
     folder = folder_of(files[0])
     env_files = [variables.locate_env_file(file, folder, findings) for file in env_files]
     environ = variables.load_environment(folder, env_files, outer, findings)
-    if name:
-        environ.setdefault(PROJECT_NAME, name)
-    root = _ProjectLoader(findings).load_files(files, folder, environ)
+    is_name_implied = bool(name) and PROJECT_NAME not in environ
+    if is_name_implied:
+        environ[PROJECT_NAME] = name
+    root = _ProjectLoader(findings, is_name_implied=is_name_implied).load_files(
+        files, folder, environ
+    )
     services = root.fields.get("services")
     if services is not None:
         active_profiles = {*profiles, *environ.get("COMPOSE_PROFILES", "").split(",")}
@@ -145,8 +145,9 @@ def string_list(node: YamlNode | None) -> list[str]:
 class _ProjectLoader:
     """Reads files, each with what it refers to."""
 
-    def __init__(self, findings: Diagnostics) -> None:
+    def __init__(self, findings: Diagnostics, *, is_name_implied: bool) -> None:
         self._findings = findings
+        self._is_name_implied = is_name_implied
         self._count = 0
         self._values = 0
         #: Files that are being read, the outermost first.
@@ -204,7 +205,12 @@ class _ProjectLoader:
         roots = load_file(file, folder, self._findings)
         if self._count > 1:  # one alone is within its limit
             self._values += sum(_size(root, {}) for root in roots)
-        return merge_documents([interpolate(root, environ, self._findings) for root in roots])
+        return merge_documents(
+            [
+                interpolate(root, environ, self._findings, is_name_implied=self._is_name_implied)
+                for root in roots
+            ]
+        )
 
     def _load_includes(self, root: YamlNode, environ: Environment) -> list[YamlNode]:
         """The trees of the files that a file includes."""

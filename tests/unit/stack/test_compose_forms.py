@@ -194,6 +194,30 @@ def test_the_name_of_the_stack_is_a_variable():
     assert spec["TaskTemplate"]["ContainerSpec"]["Image"] == "shop/a"
 
 
+@pytest.mark.parametrize(
+    ("name", "variables", "volume", "former"),
+    [
+        ("${COMPOSE_PROJECT_NAME:-app}_data", {}, "shop_data", "app_data"),
+        ("${COMPOSE_PROJECT_NAME:+my_}data", {}, "my_data", "data"),
+        ("${COMPOSE_PROJECT_NAME:-app}_data", {"COMPOSE_PROJECT_NAME": "x"}, "x_data", ""),
+        ("${COMPOSE_PROJECT_NAME:-shop}_data", {}, "shop_data", ""),
+        ("${COMPOSE_PROJECT_NAME}_data", {}, "shop_data", ""),
+        ("${COMPOSE_PROJECT_NAME:?}_data", {}, "shop_data", ""),
+    ],
+)
+def test_a_volume_that_the_first_release_named_otherwise_is_warned_of(
+    name, variables, volume, former
+):
+    text = (
+        "services: {a: {image: '${COMPOSE_PROJECT_NAME:-app}', volumes: ['data:/data']}}\n"
+        f"volumes: {{data: {{name: '{name}'}}}}"
+    )
+    stack = stack_of(text, variables=variables)
+    assert stack.services[0]["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] == volume
+    warnings = [warning.line for warning in stack.warnings if "COMPOSE_PROJECT" in warning.line]
+    assert [f'this was "{former}"' in line for line in warnings] == ([True] if former else [])
+
+
 def test_env_files_of_the_command_line_are_where_it_runs():
     files = {"in/a.yml": "services: {a: {image: 'a:$TAG'}}", "t.env": "TAG=1", "in/t.env": "TAG=2"}
     stack = stack_of(files, "in/a.yml", env_files=["t.env"])
