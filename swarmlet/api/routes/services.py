@@ -24,6 +24,8 @@ from swarmlet.control import scaling_edits, schedules
 from swarmlet.control.release import without_promotion
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
+    in_progress,
+    is_paused,
     previous_spec,
     with_new_spec,
     with_previous_spec,
@@ -33,6 +35,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfS
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import constraints, host_access, service_labels
 from swarmlet.model.ids import generate_name
+from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.objects import Author, Service
 from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
@@ -196,10 +199,8 @@ async def _write(
             if rollback == _PREVIOUS
             else service_history.spec_at_version(view, service, int(rollback))
         )
-        spec, changed = (
-            service.spec,
-            with_previous_spec(service, call.backend.now(), revision_spec, reason),
-        )
+        changed = with_previous_spec(service, call.backend.now(), revision_spec, reason)
+        spec = changed.spec
         await _require_privileges_allowed(call, changed.spec)
         notices = await port_conflicts.check_rollback(call.backend, changed.spec, service)
     else:
@@ -229,7 +230,16 @@ async def _write(
     await call.backend.propose(
         PutService(service=changed, expect=service.version, author=author, reason=reason)
     )
+    notices += await call.step(_changed_volumes, service, changed.spec)
     return ApiResponse({"Warnings": [*await _warnings(call, spec), *notices] or None})
+
+
+def _changed_volumes(service: Service, new: ServiceSpec) -> list[str]:
+    """Until an update is complete, some tasks still have the mounts of the previous spec."""
+    in_use = [service.spec]
+    if service.previous_spec and (in_progress(service) or is_paused(service)):
+        in_use.append(service.previous_spec)
+    return list(dict.fromkeys(text for old in in_use for text in changed_volume_warnings(old, new)))
 
 
 def _unedited_service(view: StoreView, name: str, version: int) -> Service:

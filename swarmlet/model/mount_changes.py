@@ -1,0 +1,89 @@
+"""Warnings for a change of a service that gives its tasks other data at a path."""
+
+import posixpath
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import PurePosixPath
+from typing import Final, NamedTuple
+
+from swarmlet.model.specs import Driver, Mount, ServiceSpec, VolumeOptions
+from swarmlet.model.template_expansion import expand_text
+from swarmlet.model.templates import FIELDS, LABELS, BadTemplate, TemplateScope
+
+_VOLUME_TYPES: Final = frozenset({"volume", "cluster"})
+
+#: The fields of templates, each standing for itself: most differ from task to task.
+_UNEXPANDED: Final = {field: "{{" + field + "}}" for field in FIELDS}
+
+
+class _Storage(NamedTuple):
+    """What a task finds at a path. The default is the container's own file system."""
+
+    type: str = ""
+    source: str = ""
+    subpath: PurePosixPath = PurePosixPath()
+    #: Never shown: its options may hold a password.
+    driver: Driver | None = None
+
+    def __str__(self) -> str:
+        if not self.type:
+            return "no volume"
+        if not self.source:
+            return "an anonymous volume" if self.type == "volume" else f"a {self.type}"
+        noun = "host path" if self.type == "bind" else self.type
+        return f"{noun} {self.source}" + (f" (subpath {self.subpath})" if self.subpath.name else "")
+
+
+def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[str]:
+    """Name each volume that a path no longer leads to, and each host path that is replaced."""
+    old_mounts, new_mounts = _mounts_by_path(old), _mounts_by_path(new)
+    for path in sorted(old_mounts.keys() | new_mounts.keys()):
+        before, after = _storage_at(path, old_mounts), _storage_at(path, new_mounts)
+        is_replaced_bind = before.type == "bind" and path in old_mounts and path in new_mounts
+        if before == after or not (before.type in _VOLUME_TYPES or is_replaced_bind):
+            continue
+        if str(before) == str(after):
+            yield (
+                f"service {new.name}: {before} at {path} gets another driver or other options, "
+                "but nodes that have the volume keep the old ones; give it another name"
+            )
+        else:
+            way_back = ": if you still need it, mount it again" if before.source else ""
+            yield (
+                f"service {new.name}: {path} changes from {before} to {after}; "
+                f"the data is not copied{way_back}"
+            )
+
+
+def _storage_at(path: PurePosixPath, mounts: Mapping[PurePosixPath, _Storage]) -> _Storage:
+    """The mount at a path, or else the part of the closest mount above it."""
+    for target in (path, *path.parents):
+        if storage := mounts.get(target):
+            return storage._replace(subpath=storage.subpath / path.relative_to(target))
+    return _Storage()
+
+
+def _mounts_by_path(spec: ServiceSpec) -> dict[PurePosixPath, _Storage]:
+    scope = TemplateScope({**_UNEXPANDED, ".Service.Name": spec.name, LABELS: spec.labels})
+    return {
+        PurePosixPath(posixpath.normpath(_expand(mount.target, scope))): _storage(mount, scope)
+        for mount in spec.task_template.container.mounts
+    }
+
+
+def _storage(mount: Mount, scope: TemplateScope) -> _Storage:
+    options = mount.volume_options or VolumeOptions()
+    driver = options.driver_config or Driver()
+    driver_options = {name: _expand(text, scope) for name, text in driver.options.items()}
+    return _Storage(
+        type=mount.type or "bind",
+        source=_expand(mount.source, scope),
+        subpath=PurePosixPath(options.subpath),
+        driver=Driver(name=driver.name or "local", options=driver_options),
+    )
+
+
+def _expand(text: str, scope: TemplateScope) -> str:
+    with suppress(BadTemplate):
+        return expand_text(text, scope)
+    return text
