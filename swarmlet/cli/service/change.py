@@ -31,6 +31,7 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
     follow: str,
     unchanged: Container[str] = (),
     scaling: bool = False,
+    is_default_timeout: bool = False,
 ) -> list[str]:
     """Wait for services, unless ``-d`` was given. Returns the names of those still in a release.
 
@@ -41,7 +42,13 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
     from swarmlet.cli.service.wait import wait_for_convergence
 
     statuses = wait_for_convergence(
-        app, ids, timeout=timeout, follow=follow, unchanged=unchanged, scaling=scaling
+        app,
+        ids,
+        timeout=timeout,
+        follow=follow,
+        unchanged=unchanged,
+        scaling=scaling,
+        is_default_timeout=is_default_timeout,
     )
     for status in statuses:
         if status.scheduled:
@@ -288,7 +295,8 @@ def _roll_back(app: App, name: str, revision: int | None = None) -> None:
     service = services.get_service(app, name)
     target = "previous" if revision is None else str(revision)
     query = {"version": str(service["Version"]["Index"]), "rollback": target}
-    app.client.post(f"/services/{quote_segment(service['ID'])}/update", service["Spec"], query)
+    path = f"/services/{quote_segment(service['ID'])}/update"
+    print_warnings(app, app.client.post(path, service["Spec"], query))
 
 
 @click.command(epilog=example("swarmlet service rm web"))

@@ -115,6 +115,7 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     until: Callable[[ServiceProgress], bool] | None = None,
     unchanged: Container[str] = (),
     scaling: bool = False,
+    is_default_timeout: bool = False,
 ) -> list[ServiceProgress]:
     """Wait until all services have converged and stayed so. Raises DidNotConverge.
 
@@ -122,10 +123,12 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     ``until`` the wait ends as soon as it is true of each. Services that are ``unchanged`` have
     stayed up already if their tasks are old enough; what is undone there was another's.
     A release is followed to its end or to a manual step, unless the command is only ``scaling``.
+    With a timeout that the user gave, the wait includes the replicas that have no place.
     """
     if not ids:
         return []
-    watch = _ConvergenceWatcher(app, ids, until, unchanged, scaling=scaling)
+    needs_all = timeout is not None and not is_default_timeout
+    watch = _ConvergenceWatcher(app, ids, until, unchanged, scaling=scaling, needs_all=needs_all)
     with _view(app) as view:
         try:
             statuses = watch.run(view, timeout)
@@ -239,8 +242,11 @@ class _ConvergenceWatcher:
         unchanged: Container[str],
         *,
         scaling: bool,
+        needs_all: bool,
     ) -> None:
         self._scaling = scaling
+        #: Whether replicas without a place are waited for, too.
+        self._needs_all = needs_all
         self.app = app
         self.ids = ids
         self._until = until
@@ -352,6 +358,8 @@ class _ConvergenceWatcher:
                 status = replace(status, rolled_back="", problems=problems, released=released)
             if self._scaling and status.step:
                 status = replace(status, ends_in_step=status.running == status.desired)
+            if self._needs_all and any(problem.unschedulable for problem in status.problems):
+                status = replace(status, released=False, ends_in_step=False)
             statuses.append(status)
             self._deadlines[status.name].observe(service, status, self.app.monotonic())
             monitors.append((service["Spec"].get("UpdateConfig") or {}).get("Monitor") or 0)

@@ -7,6 +7,7 @@ from itertools import chain
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
@@ -79,6 +80,8 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     Services that others depend on start first; the command waits for them even with --detach.
     """
     limit = parse_timeout(timeout)
+    source = click.get_current_context().get_parameter_source("timeout")
+    is_default_timeout = source is ParameterSource.DEFAULT
     start = app.monotonic()
     dry = how["dry_run"] or how["diff"]
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"])
@@ -99,6 +102,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         service_name: existing[service_name]
         for service_name in sorted(existing.keys() - desired.keys())
     }
+    stack_rollout.warn_of_changed_volumes(app, desired)
     if dry:
         stack_rollout.print_plan(app, desired, fields=how["diff"])
         for service_name in obsolete if how["prune"] else ():
@@ -110,7 +114,9 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     }
     _leave(app, first, prune=True)
     after = with_port_dependencies(stack.after, ports)
-    rollout = stack_rollout.Rollout(app, name, desired, after, limit)
+    rollout = stack_rollout.Rollout(
+        app, name, desired, after, limit, is_default_timeout=is_default_timeout
+    )
     ids = rollout.run()
     _leave(app, obsolete, prune=how["prune"])
     if how["detach"]:
@@ -123,6 +129,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         timeout=rollout.remaining,
         follow=f"swarmlet stack ps {name}",
         unchanged=rollout.unchanged,
+        is_default_timeout=is_default_timeout,
     )
     services = list_stack_services(app, name)
     secrets.prune_files(app, name, services)

@@ -4,6 +4,8 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from swarmlet.cli.app import App
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.errors import DidNotConverge
@@ -17,10 +19,12 @@ from swarmlet.cli.stack import idempotent
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.client import RemoteError, quote_segment
 from swarmlet.model.defaults import ON_CHANGE, RERUN_LABEL
+from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.scaling import CURRENT_LABEL, replica_range
 from swarmlet.model.schedules import SCHEDULE, has_schedule
 from swarmlet.model.spec_diff import comparable, diff_specs
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 
 Json = Any
@@ -120,6 +124,23 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
                 show_fields(app, diff_specs(before, changed))
 
 
+def warn_of_changed_volumes(app: App, changes: Mapping[str, DesiredService]) -> None:
+    """Warn before any service changes, and in a dry run. The manager's warning is not repeated."""
+    for change in changes.values():
+        if change.existing is not None:
+            old, new = _mounts_only(change.existing["Spec"]), _mounts_only(change.spec)
+            for warning in changed_volume_warnings(old, new):
+                app.warn(warning)
+                app.explained.add(warning.partition(": ")[2])
+
+
+def _mounts_only(spec: Json) -> ServiceSpec:
+    """A spec with only its mounts, and the name and labels that their templates may use."""
+    container = {"Mounts": spec["TaskTemplate"]["ContainerSpec"].get("Mounts") or ()}
+    fields = {"Name": spec["Name"], "Labels": spec.get("Labels") or {}}
+    return msgspec.convert(fields | {"TaskTemplate": {"ContainerSpec": container}}, ServiceSpec)
+
+
 # --- doing it -----------------------------------------------------------------------------------
 
 #: What of a stack's services is waited for, by the strictest wish of those that depend on it.
@@ -143,12 +164,15 @@ class Rollout:
         changes: Mapping[str, DesiredService],
         after: Mapping[str, Sequence[Dependency]],
         limit: float | None,
+        *,
+        is_default_timeout: bool,
     ) -> None:
         self._app = app
         self._stack = stack
         self._changes = changes
         self._dependencies = after
         self._ends = None if limit is None else app.monotonic() + limit
+        self._is_default_timeout = is_default_timeout
         self.unchanged: set[str] = set()
 
     @property
@@ -192,6 +216,7 @@ class Rollout:
                 follow=follow,
                 until=is_satisfied,
                 unchanged=self.unchanged,
+                is_default_timeout=self._is_default_timeout,
             )
         except DidNotConverge as error:
             waiting = sorted(

@@ -569,26 +569,68 @@ def test_why_names_the_port_that_a_start_first_update_waits_for(api, cli):
     ]
 
 
-@pytest.mark.parametrize("grown", [False, True])
-def test_a_release_does_not_wait_for_a_replica_without_a_place(api, cli, *, grown):
-    """Unless it was to have more replicas than before."""
+def _short_of_one(api: FakeApi, *, replicas_before: int = 3) -> Json:
+    """A service whose update is complete, and whose third replica has no place."""
     web = _created(api, replicas=3)
-    before = {"Mode": {"Replicated": {"Replicas": 2 if grown else 3}}}
+    before = {"Mode": {"Replicated": {"Replicas": replicas_before}}}
     web |= {"UpdateStatus": {"State": "completed"}, "PreviousSpec": before}
     shown = swarm.health(web, "waiting", swarm.reason("no-place", "web.3", NO_ROOM), running=2)
     api.on("GET /services/web", shown)
     api.on(f"GET /services/{web['ID']}", shown)
-    api.on(f"POST /services/{web['ID']}/update", {"Warnings": None})
-    result = cli("service", "update", "--timeout", "60s", "--env-add", "A=b", "web")
-    if grown:
-        assert result.status == 9
-        assert f"web.3: {NO_ROOM}" in result.err
-    else:
-        assert result.status == 0, result.err
-        assert result.err.splitlines()[-2:] == [
-            "service web: 2/3 converged",
-            f"warning: web.3: {NO_ROOM}; it starts when a node has room",
-        ]
+    return shown
+
+
+def test_without_a_timeout_an_update_does_not_wait_for_a_replica_without_a_place(api, cli):
+    _short_of_one(api)
+    result = cli("service", "update", "--env-add", "A=b", "web")
+    assert result.status == 0, result.err
+    assert result.err.splitlines()[-2:] == [
+        "service web: 2/3 converged",
+        f"warning: web.3: {NO_ROOM}; it starts when a node has room",
+    ]
+
+
+def test_an_update_that_adds_a_replica_waits_for_its_place(api, cli):
+    _short_of_one(api, replicas_before=2)
+    result = cli("service", "update", "--replicas=3", "web")
+    assert result.status == 9
+    assert f"web.3: {NO_ROOM}" in result.err
+
+
+@pytest.mark.parametrize(
+    "command", ["update --env-add=A=b web", "update --rollback web", "rollback web", "scale web=3"]
+)
+def test_a_timeout_ends_with_9_while_a_replica_has_no_place(api, cli, command):
+    _short_of_one(api)
+    result = cli("service", *command.split(), "--timeout=20s")
+    assert result.status == 9
+    assert "web did not converge within 20 s: 2 of 3 tasks run" in result.err
+    assert f"web.3: {NO_ROOM}" in result.err
+
+
+def test_a_timeout_ends_with_0_if_the_replica_finds_a_place_in_time(api, cli):
+    web = _short_of_one(api)
+    whole = swarm.health(web, "running", running=3)
+    api.on(f"GET /services/{web['ID']}", lambda _: web if cli.now < 10 else whole)
+    result = cli("service", "update", "--timeout=20s", "--env-add=A=b", "web")
+    assert result.status == 0, result.err
+    assert result.err.splitlines()[-1] == "service web: 3/3 converged"
+
+
+@pytest.mark.parametrize(("options", "status"), [((), 0), (("--timeout=20s",), 9)])
+def test_a_timeout_waits_at_a_manual_step_for_a_replica_without_a_place(api, cli, options, status):
+    web = _short_of_one(api)
+    web["UpdateStatus"] = {"State": "updating", "Message": "step 2 of 2 (50%) waits for promotion"}
+    web["Health"] |= {"State": "updating", "Release": {"Blocked": False, "AwaitsPromotion": True}}
+    assert cli("service", "promote", *options, "web").status == status
+
+
+@pytest.mark.parametrize("command", ["rollback", "update --rollback", "update --env-add=A=b"])
+def test_the_warnings_of_the_manager_are_printed(api, cli, command):
+    web = _created(api)
+    api.on(f"POST /services/{web['ID']}/update", {"Warnings": ["service web: /data changes"]})
+    result = cli("service", *command.split(), "-d", "web")
+    assert result.err == "warning: service web: /data changes\n"
 
 
 @pytest.mark.parametrize(

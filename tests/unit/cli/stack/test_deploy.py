@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 from swarmlet.api.core.shapes import service_spec_to_json, strip_client_defaults
+from swarmlet.cli.service import wait
 from swarmlet.cli.stack.deploy import describe_published_ports
 from swarmlet.cli.stack.rollout import preserve_unmanaged_fields, runs_again
 from swarmlet.model.spec_diff import comparable
@@ -93,6 +94,48 @@ def test_deploy_creates_and_waits(api, cli, shop):
     first, _ = api.sent("POST /services/create")
     assert first.body["Name"] == "shop_web"
     assert first.body["Labels"] == NAMESPACE | {"com.docker.stack.image": "nginx:1.29"}
+
+
+@pytest.mark.parametrize("depends", ["", ", depends_on: {web: {condition: service_healthy}}"])
+@pytest.mark.parametrize("image", ["nginx:1.29", "nginx:1.28"], ids=["unchanged", "updated"])
+@pytest.mark.parametrize(
+    ("options", "status"), [((), 0), (("--timeout=20s",), 9), (("--timeout=10m",), 9)]
+)
+def test_only_a_given_timeout_waits_for_a_replica_without_a_place(
+    api, cli, shop, monkeypatch, *, depends, image, options, status
+):
+    Path(shop).write_text(SHOP.replace('"postgres:17"', f'"postgres:17"{depends}'))
+    web, db = _member("web", image, replicas=2), _member("db", "postgres:17")
+    if image != "nginx:1.29":
+        web |= {"UpdateStatus": {"State": "completed"}, "PreviousSpec": web["Spec"]}
+    no_place = swarm.reason("no-place", "shop_web.2", "no suitable node")
+    _running(api, swarm.health(web, "waiting", no_place), swarm.health(db, "running"))
+    monkeypatch.setattr(wait, "POLL", 5)
+    result = cli("stack", "deploy", "--resolve-image=never", *options, "-c", shop, "shop")
+    assert result.status == status, result.err
+    assert "shop_web.2: no suitable node" in result.err
+    assert ("shop_db depends on it and was not changed" in result.err) == bool(depends and status)
+
+
+@pytest.mark.parametrize("options", [("-d",), ("-d", "--quiet"), ("--dry-run",)])
+@pytest.mark.parametrize("manager_warns", [False, True])
+def test_a_deployment_names_the_volume_that_a_service_loses(api, cli, shop, options, manager_warns):
+    """Once, whether or not the manager has a release that says so too."""
+    Path(shop).write_text(
+        "services: {db: {image: 'postgres:17', volumes: ['data:/data']}}\nvolumes: {data: {}}"
+    )
+    db = _member("db", "postgres:17")
+    mount = {"Type": "volume", "Source": "app_data", "Target": "/data"}
+    db["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"] = [mount]
+    _running(api, db)
+    warning = (
+        "service shop_db: /data changes from volume app_data to volume shop_data; "
+        "the data is not copied: if you still need it, mount it again"
+    )
+    api.on(f"POST /services/{db['ID']}/update", {"Warnings": [warning] if manager_warns else None})
+    result = cli("stack", "deploy", "--resolve-image=never", *options, "-c", shop, "shop")
+    assert result.status == 0, result.err
+    assert result.err.splitlines().count(f"warning: {warning}") == 1
 
 
 def test_a_stack_at_a_manual_step_has_not_converged(api, cli, shop):
