@@ -1,6 +1,9 @@
 """Nodes of a release beside nodes of today's code, upgraded in any order while clients go on."""
 
 import base64
+import json
+import platform
+import shutil
 import sys
 from functools import partial
 from pathlib import Path
@@ -8,14 +11,17 @@ from typing import NamedTuple
 
 import pytest
 from swarmlet import __version__
+from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.model.constraints import normalize_architecture
 from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.state.commands import FORMAT
 
 from tests.e2e.chaos import audit
 from tests.e2e.chaos.writer import Writer
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed, eventually
 from tests.e2e.visitor import Visitors
-from tests.releases import RELEASES, TODAY, unpacked
+from tests.fakes.images import image_blobs, oci_archive, tar_of
+from tests.releases import FORMATS, RELEASES, TODAY, unpacked
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 
@@ -46,7 +52,12 @@ Store.put_service = forgetful
 #: So many configs of so many bytes make managers take a snapshot.
 CONFIGS, CONFIG_BYTES = 22, 400_000
 
+ARCHITECTURE = normalize_architecture(platform.machine())
+
 HOSTS = ("m1", "m2", "m3", "w1")
+
+#: The format that managed volumes and the image store came with.
+HAS_VOLUMES_AND_IMAGES = 6
 
 
 class Mixed(NamedTuple):
@@ -59,6 +70,8 @@ class Mixed(NamedTuple):
     #: What a release saved, and the passphrase.
     backup: Path
     words: Path
+    #: The newest format of the release's log.
+    format: int
 
     def choose(self, host: str, *code: Path) -> None:
         """A host runs this code from its next start on."""
@@ -95,7 +108,8 @@ def mixed(
     playground = make_shared_playground(managers=3, workers=1, wish=PlaygroundOptions(daemon=argv))
     with diagnosed(playground):
         cluster = Cluster(playground)
-        found = Mixed(cluster, released, folder, folder / "all.swarm", folder / "words")
+        backup, words = folder / "all.swarm", folder / "words"
+        found = Mixed(cluster, released, folder, backup, words, FORMATS[request.param])
         fill(found)
         yield found
 
@@ -108,6 +122,8 @@ def fill(mixed: Mixed) -> None:
     options = ("--secret=index.html", "--network=back", "--publish=8080:80", "--stop-signal=KILL")
     cluster.create("web", "--replicas=4", *options, command=SERVER)
     cluster.create("steady", "--constraint=node.hostname==w1", "--network=back")
+    if mixed.format >= HAS_VOLUMES_AND_IMAGES:
+        fill_volumes_and_images(mixed)
     for number in range(CONFIGS):
         data = base64.b64encode(bytes(CONFIG_BYTES)).decode()
         cluster.client("m1").post("/configs/create", {"Name": f"c{number}", "Data": data})
@@ -122,8 +138,29 @@ def fill(mixed: Mixed) -> None:
     mixed.swarmlet("m1", "system", "backup", *words)
 
 
+def fill_volumes_and_images(mixed: Mixed) -> None:
+    """Have a release store an image that no engine has, and move a volume from m3 to w1."""
+    cluster, archive = mixed.cluster, mixed.chosen / "image.tar"
+    layer = tar_of({"bin/busybox": Path("/bin/busybox").read_bytes(), "word": b"pushed"})
+    archive.write_bytes(oci_archive(*image_blobs(layer, architecture=ARCHITECTURE)))
+    mixed.swarmlet("m1", "image", "push", "--input", str(archive), "kept:1")
+
+    cluster.engine("m3", "run", "--rm", "-v", "data:/data", IMAGE, "sh", "-c", "echo rows >/data/f")
+    options = ("--mount=src=data,dst=/data", "--label=swarmlet.volumes.policy=stay")
+    cluster.create("db", *options, "--stop-signal=KILL")
+    cluster.wait_running("db", 1)
+    mixed.swarmlet("m1", "volume", "move", "data", "w1")
+    assert read_in_task(cluster, "w1", "db", "/data/f") == "rows\n"
+    shutil.copy(cluster.playground.layout.host("w1").state_dir / "volumes.json", mixed.chosen)
+
+
+def read_in_task(cluster: Cluster, host: str, service: str, path: str) -> str:
+    [container] = eventually(lambda: cluster.containers_on(host, service), f"{service} on {host}")
+    return cluster.engine(host, "exec", container["Id"], "/bin/busybox", "cat", path).stdout
+
+
 def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed):
-    """While clients write and read. Then no manager is of the release, and a new format begins."""
+    """While clients write and read. With the last manager, a newer format begins, if any."""
     cluster = mixed.cluster
     before = cluster.started("web")
     places = [f"{cluster.address(host)}:8080" for host in HOSTS]
@@ -141,10 +178,11 @@ def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed):
         assert "c0" in mixed.swarmlet("m2", "config", "ls")
         for host in ("m3", "m1"):
             mixed.install(host, TODAY)
-        eventually(
-            lambda: any(f"format={FORMAT}" in cluster.log(host) for host in cluster.managers),
-            "the managers write the new format",
-        )
+        if mixed.format < FORMAT:
+            eventually(
+                lambda: any(f"format={FORMAT}" in cluster.log(host) for host in cluster.managers),
+                "the managers write the new format",
+            )
         mixed.install("m2", TODAY)  # the leader restarts
         acknowledged = writer.acknowledged
         eventually(lambda: writer.acknowledged > acknowledged, "the client still writes")
@@ -188,6 +226,34 @@ def test_a_node_runs_what_a_release_left_on_its_disk(mixed):
     cluster.wait_running("steady", 1)
 
 
+def upgrade_all(mixed: Mixed) -> None:
+    """Skips for a release without managed volumes and an image store."""
+    if mixed.format < HAS_VOLUMES_AND_IMAGES:
+        pytest.skip("this release has no managed volumes and no image store")
+    for host in HOSTS:
+        if not (mixed.chosen / host).read_text().endswith(str(TODAY)):
+            mixed.install(host, TODAY)
+
+
+def test_an_image_that_a_release_stored_is_pulled(mixed):
+    upgrade_all(mixed)
+    cluster = mixed.cluster
+    options = ("--name=pulled", "--constraint=node.hostname==w1", "--stop-signal=KILL")
+    cluster.swarmlet("m1", "service", "create", "-d", *options, "kept:1", "/bin/busybox", *FOREVER)
+    assert read_in_task(cluster, "w1", "pulled", "/word") == "pushed"
+    cluster.remove("pulled")
+
+
+def test_a_volume_that_a_release_moved_keeps_its_data_and_moves_on(mixed):
+    upgrade_all(mixed)
+    cluster, path = mixed.cluster, mixed.chosen / "volumes.json"
+    written, ledger = json.loads(path.read_text()), VolumeLedger(path)
+    assert "data" in ledger.protected
+    assert ledger.attempts == written["attempts"] != {}
+    cluster.swarmlet("m1", "volume", "move", "data", "m2")
+    assert read_in_task(cluster, "m2", "db", "/data/f") == "rows\n"
+
+
 def test_a_backup_of_a_release_is_restored(mixed):
     cluster = mixed.cluster
     token = cluster.swarmlet("m1", "join-token", "-q", "worker").stdout
@@ -203,3 +269,8 @@ def test_a_backup_of_a_release_is_restored(mixed):
         inside = cluster.engine("w1", "exec", container, "cat", "/run/secrets/index.html")
         assert inside.stdout == "sesame"
     assert len(cluster.client("w1").get("/configs")) == CONFIGS
+    if mixed.format >= HAS_VOLUMES_AND_IMAGES:
+        images = cluster.client("w1").get("/swarmlet/images")
+        assert [image["Repository"] for image in images] == ["kept"]
+        volumes = cluster.client("w1").get("/swarmlet/volumes")["Volumes"]
+        assert "data" in [volume["Name"] for volume in volumes if volume["Role"] == "primary"]
