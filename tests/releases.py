@@ -22,7 +22,7 @@ TODAY: Final = Path(__file__).parents[1]
 
 
 def unpacked(commit: str, folder: Path) -> Path:
-    """Write the package of a release below a folder; returns what to set PYTHONPATH to.
+    """Write the package and the pages of a release below a folder; returns its PYTHONPATH.
 
     It runs with the libraries of this environment, so the extra ``dev`` keeps those that only a
     release needs. Skips where the history is missing.
@@ -32,7 +32,7 @@ def unpacked(commit: str, folder: Path) -> Path:
             f"needs git and commit {commit[:7]}, a release, which this checkout lacks; "
             "git fetch --unshallow completes a shallow clone"
         )
-    archive = _git("archive", "--format=zip", commit, "swarmlet")
+    archive = _git("archive", "--format=zip", commit, "swarmlet", "README.md", "docs")
     assert archive.returncode == 0, archive.stderr.decode()
     place = folder / commit[:7]
     with zipfile.ZipFile(BytesIO(archive.stdout)) as packed:

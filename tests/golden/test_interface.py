@@ -1,0 +1,58 @@
+"""What a release offers to programs is still offered. Both lists are made from the code itself."""
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.golden import interface
+from tests.golden.interface import REQUIRES
+from tests.releases import RELEASES, TODAY, unpacked
+
+Interface = dict[str, set[str]]
+
+#: The parts of an interface, each with an entry that every release has.
+PARTS = {
+    "commands": "swarmlet stack deploy --timeout VALUE",
+    "exit statuses": "not-converged: exit status 9",
+    "routes": "POST /services/{}/update",
+    "stack-file keys": ".services.*.deploy.replicas",
+    "labels": "swarmlet.lb.drain",
+    "settings": "advertise_addr",
+    "metrics": "swarmlet_tasks{state}",
+    "Python names": "swarmlet.playground.playground.Playground.client.get(path=)",
+}
+
+
+def interface_of(code: Path, pages: Path) -> Interface:
+    argv = [sys.executable, "-P", interface.__file__, str(pages)]
+    environ = os.environ | {"PYTHONPATH": str(code)}
+    output = subprocess.run(argv, env=environ, stdout=subprocess.PIPE, check=True).stdout
+    parts = {part: set(names) for part, names in json.loads(output).items()}
+    assert parts.pop("package") == {str(code / "swarmlet")}
+    assert parts.keys() == PARTS.keys()
+    return parts
+
+
+@pytest.fixture(scope="module", params=RELEASES, ids=lambda commit: commit[:7])
+def interfaces(request, tmp_path_factory) -> tuple[Interface, Interface]:
+    """That of a release, and today's."""
+    released = unpacked(request.param, tmp_path_factory.mktemp("release"))
+    return interface_of(released, released), interface_of(TODAY, released)
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_nothing_that_a_release_offers_is_gone(interfaces, part):
+    released, today = (parts[part] for parts in interfaces)
+    assert PARTS[part] in released, "interface.py does not understand the code of this release"
+    assert sorted(name for name in released - today if REQUIRES not in name) == []
+
+
+@pytest.mark.parametrize("part", ["commands", "Python names"])
+def test_no_command_or_function_of_a_release_requires_more(interfaces, part):
+    released, today = (parts[part] for parts in interfaces)
+    required = (name for name in today - released if REQUIRES in name)
+    assert sorted(name for name in required if name.partition(REQUIRES)[0] in released) == []
