@@ -349,6 +349,7 @@ class _ConvergenceWatcher:
         for service_id in self.ids:
             service, status = fetch_progress(self.app.client, service_id)
             status = self._with_shortages(service_id, status)
+            has_unplaced = any(problem.unschedulable for problem in status.problems)
             if status.step:  # whoever began the release, its outcome decides what runs
                 self._unchanged_ids.discard(service_id)
             if service_id in self._unchanged_ids:
@@ -358,7 +359,7 @@ class _ConvergenceWatcher:
                 status = replace(status, rolled_back="", problems=problems, released=released)
             if self._scaling and status.step:
                 status = replace(status, ends_in_step=status.running == status.desired)
-            if self._needs_all and any(problem.unschedulable for problem in status.problems):
+            if self._needs_all and has_unplaced:
                 status = replace(status, released=False, ends_in_step=False)
             statuses.append(status)
             self._deadlines[status.name].observe(service, status, self.app.monotonic())

@@ -117,6 +117,16 @@ def test_only_a_given_timeout_waits_for_a_replica_without_a_place(
     assert ("shop_db depends on it and was not changed" in result.err) == bool(depends and status)
 
 
+def test_a_timeout_waits_for_all_replicas_of_a_service_that_was_once_rolled_back(api, cli, shop):
+    web, db = _shop()
+    web["UpdateStatus"] = {"State": "rollback_completed"}
+    no_place = swarm.reason("no-place", "shop_web.2", "no suitable node")
+    _running(api, swarm.health(web, "waiting", no_place, RolledBackByItself=True), db)
+    result = cli("stack", "deploy", "--resolve-image=never", "--timeout=20s", "-c", shop, "shop")
+    assert result.status == 9
+    assert "shop_web did not converge within 20 s: 1 of 2 tasks run" in result.err
+
+
 @pytest.mark.parametrize("options", [("-d",), ("-d", "--quiet"), ("--dry-run",)])
 @pytest.mark.parametrize("manager_warns", [False, True])
 def test_a_deployment_names_the_volume_that_a_service_loses(api, cli, shop, options, manager_warns):
