@@ -10,15 +10,19 @@ from typing import Final
 
 import pytest
 
-#: Their commits. A new release is one more line.
-RELEASES: Final = ("919ad5dd888de4f6229fb7be76f5ba1a28981075",)
+#: Their commits, each with the newest format of its log. A new release is one more line.
+FORMATS: Final = {
+    "919ad5dd888de4f6229fb7be76f5ba1a28981075": 5,  # 0.1.0
+    "50e569b3bc77c8a61231a218cfcbb9d1ae428f83": 6,  # 0.2.0
+}
+RELEASES: Final = tuple(FORMATS)
 
 #: Where the code under test is.
 TODAY: Final = Path(__file__).parents[1]
 
 
 def unpacked(commit: str, folder: Path) -> Path:
-    """Write the package of a release below a folder; returns what to set PYTHONPATH to.
+    """Write the package and the pages of a release below a folder; returns its PYTHONPATH.
 
     It runs with the libraries of this environment, so the extra ``dev`` keeps those that only a
     release needs. Skips where the history is missing.
@@ -28,7 +32,7 @@ def unpacked(commit: str, folder: Path) -> Path:
             f"needs git and commit {commit[:7]}, a release, which this checkout lacks; "
             "git fetch --unshallow completes a shallow clone"
         )
-    archive = _git("archive", "--format=zip", commit, "swarmlet")
+    archive = _git("archive", "--format=zip", commit, "swarmlet", "README.md", "docs")
     assert archive.returncode == 0, archive.stderr.decode()
     place = folder / commit[:7]
     with zipfile.ZipFile(BytesIO(archive.stdout)) as packed:
