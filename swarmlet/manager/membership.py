@@ -54,7 +54,7 @@ from swarmlet.rpc.calls import (
     TransferLeadershipRequest,
 )
 from swarmlet.rpc.listener import RemoteNode
-from swarmlet.security import ca, tokens
+from swarmlet.security import ca, dates, tokens
 from swarmlet.state.allocator import LAST_NUMBER
 from swarmlet.state.commands import (
     ChangeNodes,
@@ -109,6 +109,8 @@ class MembershipServer:
         self._consensus = consensus
         self._proposer = proposer
         self.probe = probe
+        #: The dates of this manager's certificate. Without them, its clock is believed.
+        self.own_dates: Callable[[], dates.CertificateDates] | None = None
         self._now = now
         self._rng = rng
         #: Nodes whose machines got no answer, and until when their creation may still commit.
@@ -276,7 +278,10 @@ class MembershipServer:
     def _issue(self, cluster: Cluster, csr: bytes, node_id: str, role: Role) -> str:
         subject = ca.CertificateSubject(node_id, role, cluster.id)
         lifetime = defaults.cert_expiry(cluster.spec)
-        return ca.issue(cluster.issuer, csr, subject, now=self._now(), lifetime=lifetime)
+        if self.own_dates is None:
+            return ca.issue(cluster.issuer, csr, subject, now=self._now(), lifetime=lifetime)
+        valid = dates.dates_to_sign(self.own_dates(), self._now(), lifetime)
+        return dates.issue(cluster.issuer, csr, subject, valid)
 
     async def _become_member(self, request: JoinRaftRequest, caller: RemoteNode) -> None:
         leadership = self._consensus.leadership

@@ -1,7 +1,8 @@
 """Who this node is, and its certificate: renewed at two thirds of its life, or when it is outdated.
 
-Outdated is what the cluster gives out no more: another role, or another CA. One that has expired is
-renewed too: managers sign for themselves, and then for the others (docs/design/security.md).
+Outdated is what the cluster gives out no more: another role, or another CA. Managers sign for
+themselves when the time has come, after a look at the clocks of other nodes; workers ask a manager
+(docs/design/security.md).
 """
 
 import secrets
@@ -13,9 +14,11 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from swarmlet import durable
 from swarmlet.agent.session import NodeRemoved
-from swarmlet.clock import Instant, Rng, WallClock
-from swarmlet.errors import IdentityInUse, SwarmletError, Unavailable
+from swarmlet.clock import Instant, Rng, WallClock, format_time
+from swarmlet.errors import DiskFailed, IdentityInUse, SwarmletError, Unavailable
+from swarmlet.manager.manager import Manager
 from swarmlet.model import defaults
 from swarmlet.model.objects import Cluster, Credentials
 from swarmlet.model.specs import Role
@@ -26,18 +29,18 @@ from swarmlet.rpc.calls import (
     AddressesRequest,
     AddressesResponse,
     CallRefused,
+    CheckRequest,
     RenewRequest,
     RenewResponse,
     RpcResponse,
 )
 from swarmlet.rpc.channel import ConnectionLost
-from swarmlet.security import ca
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.security import ca, ca_rotation, dates
+from swarmlet.security.dates import CertificateDates
 from swarmlet.security.identity import Identity, IdentityFiles
 
 log = structlog.get_logger()
-
-#: Certificates are renewed at this part of their life.
-RENEW_AT: Final = 2 / 3
 
 #: Seconds between two looks at the wall clock: it may be set, and machines sleep.
 CHECK: Final = 10.0
@@ -54,19 +57,24 @@ RETRY: Final = 0.5
 #: changes. All hear of it at once and call the same manager, and each call costs it a handshake.
 SPREAD_PER_NODE: Final = 0.04
 
+#: How many other nodes a manager asks for the time, and the seconds that they have to answer.
+CLOCKS_ASKED: Final = 6
+CLOCKS_WITHIN: Final = 2.0
 
-def renewal_time(cert_pem: str) -> Instant:
-    """When a certificate is to be renewed."""
-    start, end = ca.validity(cert_pem)
-    return Instant(start + int((end - start) * RENEW_AT))
+#: Seconds for which clocks must show a time before the cluster's creation until that is believed.
+#: Machines without a battery all boot with such a time, and the network corrects it soon.
+BEFORE_CLUSTER_PATIENCE: Final = 24 * 3600.0
+
+_CHECK_CLOCKS: Final = "swarmlet doctor --cluster compares the clocks; correct those that are wrong"
 
 
-def _is_due(cert_pem: str, now: Instant) -> bool:
-    """Whether it is late in its life; or not begun: whoever issued it had a clock that was ahead.
-
-    It would be renewed far too late.
-    """
-    return not ca.validity(cert_pem)[0] <= now < renewal_time(cert_pem)
+async def _is_only_node(manager: Manager) -> bool:
+    """Whether the cluster has one node. A replica that catches up may not know the others yet."""
+    if len(manager.replica.view.nodes()) == 1:
+        with trio.move_on_after(CLOCKS_WITHIN), suppress(SwarmletError):
+            await manager.proposer.barrier()
+            return len(manager.replica.view.nodes()) == 1
+    return False
 
 
 async def renew_when_due(
@@ -75,7 +83,7 @@ async def renew_when_due(
     """Call ``renew`` whenever the present certificate is due, until cancelled."""
     pause = FLOOR
     while True:
-        if _is_due(certificate(), now()):
+        if CertificateDates.of(certificate()).is_due(now()):
             await renew()
             await trio.sleep(pause)
             pause = min(2 * pause, CEILING)
@@ -118,10 +126,28 @@ class CertificateRenewer:
         self._renewal_lock = trio.Lock()
         #: Whether there is a leader, which has not said yet whether it renews the certificate.
         self.awaits_leader = False
+        #: Whether :meth:`certify_manager` has lately been able to sign.
+        self._signs_for_itself = False
+        #: Since when clocks show a time before the cluster's creation, by trio's clock.
+        self._before_cluster_since: float | None = None
+        self._warned: set[str] = set()
 
     async def run(self) -> None:
         """Renew the certificate in time, until cancelled."""
-        await renew_when_due(lambda: self.identity.cert, self.renew, now=self._now)
+        await renew_when_due(lambda: self.identity.cert, self._renew_due, now=self._now)
+
+    async def _renew_due(self) -> None:
+        """Ask a manager, unless this is one that has the state to sign for itself."""
+        if self.identity.role is Role.MANAGER:
+            self._signs_for_itself = False
+            await trio.sleep(FLOOR)
+            if self._signs_for_itself or not self.own_dates().is_due(self._now()):
+                return
+        await self.renew()
+
+    def own_dates(self) -> CertificateDates:
+        """The dates of this node's certificate."""
+        return CertificateDates.of(self.identity.cert)
 
     def credentials(self) -> Credentials:
         """What the leader compares with those that it gives out."""
@@ -155,32 +181,78 @@ class CertificateRenewer:
         """Write the identity, sealed as the keyring says now. Raises DiskFailed."""
         self._files.save(self.identity)
 
-    def certify_manager(self, cluster: Cluster) -> None:
-        """Sign this manager's certificate here if it has expired: no other would talk to it.
+    async def certify_manager(self, manager: Manager) -> None:
+        """Sign this manager's certificate here if it is due: there may be no quorum to ask.
 
         Whoever has the CA's key could do so. That this node is a manager still, others ask the
-        state, not the certificate. Raises DiskFailed.
+        state, not the certificate.
         """
-        expired = ca.validity(self.identity.cert)[1]
-        if self.identity.role is not Role.MANAGER or self._now() < expired:
+        self._signs_for_itself = self._signing_state(manager) is not None
+        if not self._signs_for_itself or not self.own_dates().is_due(self._now()):
+            self._before_cluster_since = None
             return
-        key = ca.new_key()
-        subject = ca.CertificateSubject(
-            self.identity.node_id, Role.MANAGER, self.identity.cluster_id
-        )
-        lifetime = defaults.cert_expiry(cluster.spec)
-        cert = ca.issue(
-            cluster.issuer, ca.signing_request(key), subject, now=self._now(), lifetime=lifetime
-        )
-        self._install(replace(self.identity, key=key.decode(), cert=cert))
-        log.warning("expired-certificate-renewed", by="this manager itself")
+        agreed = await self._agreed_time(manager)
+        cluster = self._signing_state(manager)
+        if cluster is None:
+            return
+        own, now, lifetime = self.own_dates(), self._now(), defaults.cert_expiry(cluster.spec)
+        if agreed is None or self._distrusts(agreed, cluster):
+            reason = f"no other node confirms that it is {format_time(now)}"
+            self._warn_once("clock-not-confirmed", reason, _CHECK_CLOCKS)
+            new = dates.unconfirmed_dates(own, now, lifetime)
+        else:
+            new = CertificateDates.beginning(agreed, lifetime) if own.is_due(agreed) else own
+        if new != own:
+            key = ca.new_key()
+            subject = ca.CertificateSubject(
+                self.identity.node_id, Role.MANAGER, self.identity.cluster_id
+            )
+            cert = dates.issue(cluster.issuer, ca.signing_request(key), subject, new)
+            renewed = replace(self.identity, key=key.decode(), cert=cert)
+            self._install(renewed, by="this manager itself")
+
+    def _signing_state(self, manager: Manager) -> Cluster | None:
+        """The cluster, if this node is a manager and may sign for itself with the CA in it."""
+        cluster = manager.replica.view.cluster
+        if cluster is None or self.identity.role is not Role.MANAGER:
+            return None
+        return cluster if ca_rotation.may_sign_for_itself(cluster, self.credentials()) else None
+
+    def _distrusts(self, agreed: Instant, cluster: Cluster) -> bool:
+        """Whether clocks that agree are probably all behind, and will be corrected."""
+        if not dates.is_before_cluster(self.own_dates(), agreed, cluster.created_at):
+            self._before_cluster_since = None
+            return False
+        if self._before_cluster_since is None:
+            self._before_cluster_since = trio.current_time()
+        return trio.current_time() < self._before_cluster_since + BEFORE_CLUSTER_PATIENCE
+
+    async def _agreed_time(self, manager: Manager) -> Instant | None:
+        """The time by most clocks that answer; by its own if this is the cluster's only node."""
+        if await _is_only_node(manager):
+            return self._now()
+        clocks = list[Instant]()
+
+        async def ask(node: Peer) -> None:
+            with suppress(SwarmletError):
+                check = await self._port.request_check(node.id, node.addr, CheckRequest(quick=True))
+                if check.ended:
+                    clocks.append(check.ended)
+
+        others = [node for node in await manager.addresses() if node.id != self.identity.node_id]
+        with trio.move_on_after(CLOCKS_WITHIN):
+            async with trio.open_nursery() as nursery:
+                for node in others[:CLOCKS_ASKED]:
+                    nursery.start_soon(ask, node)
+        return dates.agreed_time(self._now(), clocks)
 
     async def renew(self) -> None:
         """Get a fresh certificate (with a fresh key) for the role that the cluster gives."""
         async with self._renewal_lock:  # an answer that is late must not undo a newer one
-            await self._renew_now()
+            while not await self._try_to_renew():  # noqa: ASYNC110 - a disk announces no room
+                await trio.sleep(durable.TRY_AGAIN)
 
-    async def _renew_now(self) -> None:
+    async def _try_to_renew(self) -> bool:
         key = ca.new_key()
         request = RenewRequest(csr=ca.signing_request(key), instance=self.instance)
         answer = await self._request_with_retry(request)
@@ -192,14 +264,27 @@ class CertificateRenewer:
             cert=answer.cert,
             ca=answer.ca,
         )
-        self._install(renewed)
-        log.info("certificate-renewed", role=answer.role)
+        return self._install(renewed, by="a manager")
 
-    def _install(self, renewed: Identity) -> None:
-        self._files.save(renewed)  # first: what hangs on the role looks at the identity
+    def _install(self, renewed: Identity, *, by: str) -> bool:
+        """Use a new identity if the disk takes it; else the old one stays."""
+        try:
+            self._files.save(renewed)  # first: what hangs on the role looks at the identity
+        except DiskFailed as exc:
+            self._warn_once("certificate-not-saved", exc.message, exc.advice)
+            return False
         self.identity = renewed
+        self._warned.clear()
         self._port.reload()
         self._on_renewed()
+        provisional = self.own_dates().provisional
+        log.info("certificate-renewed", role=renewed.role, by=by, provisional=provisional)
+        return True
+
+    def _warn_once(self, event: str, reason: str, advice: str) -> None:
+        if event not in self._warned:  # it may last for days
+            log.warning(event, reason=reason, advice=advice)
+            self._warned.add(event)
 
     async def _request_with_retry(self, request: RenewRequest) -> RenewResponse:
         """Get a certificate that counts. Raises NodeRemoved where another machine has that."""
@@ -222,10 +307,10 @@ class CertificateRenewer:
     async def _request_certificate(self, request: RenewRequest) -> RenewResponse:
         answer = await self._call_managers(request)
         assert isinstance(answer, RenewResponse)
-        if ca.validity(answer.cert)[1] <= self._now():
+        if dates.is_step_back(self.own_dates(), CertificateDates.of(answer.cert), self._now()):
             raise Unavailable(
-                "the new certificate has already expired: the clock of this machine or of a "
-                "manager is wrong"
+                "the new certificate has already expired: the clock of a manager is behind",
+                advice=_CHECK_CLOCKS,
             )
         return answer
 

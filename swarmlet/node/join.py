@@ -87,7 +87,8 @@ async def find_alive(managers: Sequence[str], authority: str) -> str:
     async def ask(addr: str) -> None:
         nonlocal alive_addr
         with suppress(ConnectionLost):
-            stream = await dial(addr, joining_context(authority), name=ca.MANAGER_NAME)
+            context = joining_context(authority)
+            stream = await dial(addr, context, name=ca.MANAGER_NAME, accept_expired=True)
             alive_addr = addr
             nursery.cancel_scope.cancel()
             await trio.aclose_forcefully(stream)

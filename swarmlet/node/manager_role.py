@@ -234,6 +234,7 @@ class RoleManager:
             rng=self._rng,
         )
         manager.on_leadership = self.on_leadership
+        manager.members.own_dates = self._identities.own_dates
         self._port.manager = manager
         self._lock = AutolockManager(
             keyring,
@@ -463,12 +464,10 @@ class RoleManager:
                     nursery.start_soon(announce, node)
 
     async def _renew_expired_certificate(self, manager: Manager) -> None:
-        """Renew an expired certificate here: without managers that have one nobody gets any."""
+        """Renew this manager's certificate here: without managers that have one nobody gets any."""
         await self.wait_cluster_known()
         while self.manager is manager:
-            cluster = manager.replica.view.cluster
-            if cluster is not None:
-                self._identities.certify_manager(cluster)
+            await self._identities.certify_manager(manager)
             await trio.sleep_until(coarse_deadline(CHECK))
 
     async def _demote_others(self, manager: Manager) -> None:

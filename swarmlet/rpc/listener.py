@@ -11,14 +11,16 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet.clock import Instant, wall_clock
+from swarmlet import clock
+from swarmlet.clock import Instant
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.specs import Role
 from swarmlet.rpc.admission import HandshakeLimiter, has_hung_up, wait_client_hello
 from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted, stream_errors
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.security import dates
 from swarmlet.security.ca import not_after, subject_of
-from swarmlet.security.tls import AlpnProtocol
+from swarmlet.security.tls import AlpnProtocol, NodeContext
 
 log = structlog.get_logger()
 
@@ -84,7 +86,7 @@ async def serve(
             try:
                 stream, host = await handshake(raw, secured, handshakes)
                 async with stream:
-                    await _dispatch(stream, host, handlers)
+                    await _dispatch(stream, _subject(stream, host, context()), handlers)
             except* SwarmletError as group:
                 log.debug("connection-ended", reason=[str(e) for e in group.exceptions])
             except* Exception:
@@ -141,24 +143,34 @@ async def handshake(
 
 
 async def _dispatch(
-    stream: TlsStream, host: str, handlers: Mapping[AlpnProtocol, ConnectionHandler]
+    stream: TlsStream, caller: RemoteNode, handlers: Mapping[AlpnProtocol, ConnectionHandler]
 ) -> None:
     handler = handlers.get(AlpnProtocol(stream.protocol)) if stream.protocol else None
     if handler is None:
-        raise InvalidInput(f"{host} asked for a protocol that this node does not speak")
-    await handler(stream, _subject(stream, host))
+        raise InvalidInput(f"{caller.host} asked for a protocol that this node does not speak")
+    await handler(stream, caller)
 
 
-def _subject(stream: TlsStream, host: str) -> RemoteNode:
+def _subject(stream: TlsStream, host: str, context: ssl.SSLContext) -> RemoteNode:
     der = stream.peer_certificate
     if not der:
         return RemoteNode("", None, "", host)
     subject, end = subject_of(der), not_after(der)
-    expired = end if end <= wall_clock() else None
+    cutoff = clock.wall_clock()
+    if isinstance(context, NodeContext) and context.own_dates is not None:
+        cutoff = dates.expiry_cutoff(context.own_dates, cutoff)
+    expired = end if end <= cutoff else None
     return RemoteNode(subject.node_id, subject.role, subject.cluster_id, host, expired)
 
 
-async def dial(addr: str, context: ssl.SSLContext, *, name: str, cluster_id: str = "") -> TlsStream:
+async def dial(
+    addr: str,
+    context: ssl.SSLContext,
+    *,
+    name: str,
+    cluster_id: str = "",
+    accept_expired: bool = False,
+) -> TlsStream:
     """Connect to ``host:port`` and shake hands; ``name`` is what its certificate must say.
 
     So is ``cluster_id``, if given: two clusters have one CA where one was made of the other's
@@ -183,8 +195,8 @@ async def dial(addr: str, context: ssl.SSLContext, *, name: str, cluster_id: str
         )
     if context.verify_mode is ssl.CERT_NONE:  # who asks for the CA itself
         return stream
-    remote = _subject(stream, host)
-    if remote.expired is not None:
+    remote = _subject(stream, host, context)
+    if remote.expired is not None and not accept_expired:
         await trio.aclose_forcefully(stream)
         raise ConnectionLost(
             f"connection to {addr}: its certificate has expired",

@@ -35,6 +35,9 @@ BACKDATE: Final = dt.timedelta(hours=1)
 #: What a CA may sign with that an operator brings; ours are ECDSA.
 SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
+#: In the subject of a certificate whose dates no second clock has confirmed (:mod:`.dates`).
+_PROVISIONAL: Final = x509.NameAttribute(NameOID.DN_QUALIFIER, "provisional")
+
 _BEGIN: Final = "-----BEGIN CERTIFICATE-----"
 
 MANAGER_NAME: Final = "swarm-manager"
@@ -80,20 +83,28 @@ def load_key(pem: bytes) -> SigningKey:
     return key
 
 
-def create_root(now: Instant) -> RootCa:
-    """A new self-signed root."""
+def _root_dates(now: Instant, replaces: RootCa | None) -> tuple[dt.datetime, dt.datetime]:
+    start, end = _time(now) - BACKDATE, _time(now) + ROOT_LIFE
+    if replaces is None:
+        return start, end
+    old_start, old_end = map(_time, validity(replaces.cert))
+    return min(start, old_start), max(end, old_end)
+
+
+def create_root(now: Instant, *, replaces: RootCa | None = None) -> RootCa:
+    """A new self-signed root. It is valid whenever the one that it replaces is, by any clock."""
     key = new_key()
     private = load_key(key)
     name = _name("", "", "swarm-ca")
-    start = _time(now)
+    start, end = _root_dates(now, replaces)
     cert = (
         x509.CertificateBuilder()
         .subject_name(name)
         .issuer_name(name)
         .public_key(private.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(start - BACKDATE)
-        .not_valid_after(start + ROOT_LIFE)
+        .not_valid_before(start)
+        .not_valid_after(end)
         .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
         .add_extension(
@@ -105,7 +116,7 @@ def create_root(now: Instant) -> RootCa:
 
 
 def cross_certify(old: RootCa, new: RootCa, now: Instant) -> str:
-    """The key of a new root, certified by the old one: PEM."""
+    """The key of a new root, certified by the old one for as long as the new one is valid: PEM."""
     issuer = x509.load_pem_x509_certificate(old.cert.encode())
     successor = x509.load_pem_x509_certificate(new.cert.encode())
     cert = (
@@ -114,7 +125,7 @@ def cross_certify(old: RootCa, new: RootCa, now: Instant) -> str:
         .issuer_name(issuer.subject)
         .public_key(successor.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(_time(now) - BACKDATE)
+        .not_valid_before(min(_time(now) - BACKDATE, successor.not_valid_before_utc))
         .not_valid_after(successor.not_valid_after_utc)  # the old root may be over already
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
@@ -219,10 +230,17 @@ class CertificateProfile(NamedTuple):
     common: str
     names: Sequence[x509.GeneralName]
     uses: Sequence[x509.ObjectIdentifier]
+    provisional: bool = False
 
 
 def issue(
-    root: RootCa, csr_pem: bytes, subject: CertificateSubject, *, now: Instant, lifetime: Nanos
+    root: RootCa,
+    csr_pem: bytes,
+    subject: CertificateSubject,
+    *,
+    now: Instant,
+    lifetime: Nanos,
+    provisional: bool = False,
 ) -> str:
     """Sign the request of a node, as :func:`sign` does."""
     unit = _OU[subject.role]
@@ -232,6 +250,7 @@ def issue(
         subject.node_id,
         names=(x509.DNSName(unit), x509.DNSName(subject.node_id)),
         uses=(ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH),
+        provisional=provisional,
     )
     return sign(root, csr_pem, holder, now=now, lifetime=lifetime)
 
@@ -252,9 +271,10 @@ def sign(
     csr = load_request(csr_pem)
     issuer, key_identifier, key = _load_issuer(root)
     start = _time(now)
+    name = _name(holder.organization, holder.unit, holder.common)
     builder = (
         x509.CertificateBuilder()
-        .subject_name(_name(holder.organization, holder.unit, holder.common))
+        .subject_name(x509.Name([*name, _PROVISIONAL]) if holder.provisional else name)
         .issuer_name(issuer)
         .public_key(csr.public_key())
         .serial_number(x509.random_serial_number())
@@ -318,6 +338,11 @@ def validity(cert_pem: str) -> tuple[Instant, Instant]:
     cert = x509.load_pem_x509_certificate(cert_pem.encode())
     start, end = cert.not_valid_before_utc, cert.not_valid_after_utc
     return Instant(int(start.timestamp()) * 10**9), Instant(int(end.timestamp()) * 10**9)
+
+
+def is_provisional(cert_pem: str) -> bool:
+    """Whether a certificate was extended by a clock that no other has confirmed."""
+    return _PROVISIONAL in x509.load_pem_x509_certificate(cert_pem.encode()).subject
 
 
 def issuer_info(ca_pem: str) -> tuple[bytes, bytes]:

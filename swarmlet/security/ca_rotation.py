@@ -46,7 +46,7 @@ def apply_ca_config(cluster: Cluster, spec: ClusterSpec, now: Instant) -> Cluste
         is_present = _read(config).cert == cluster.root_ca.cert
         successor = None if is_present else load_external_root(spec, now, cluster.root_ca)
     elif count != before.force_rotate:
-        successor = ca.create_root(now)
+        successor = ca.create_root(now, replaces=cluster.root_ca)
     if count != config.force_rotate:
         spec = replace(spec, ca_config=replace(config, force_rotate=count))
     return replace(cluster, spec=without_key(spec), next_ca=successor)
@@ -71,6 +71,16 @@ def desired_credentials(cluster: Cluster) -> Credentials:
     """What every node shall have now."""
     cross = cluster.issuer.cross
     return Credentials(ca.digest(cluster.root_ca.cert), ca.digest(cross) if cross else "")
+
+
+def may_sign_for_itself(cluster: Cluster, own: Credentials) -> bool:
+    """Whether a manager's state names the CA of its certificate, or the successor of that CA.
+
+    A replica that catches up shows CAs that the other nodes accept no longer.
+    """
+    desired = desired_credentials(cluster)
+    is_successor = cluster.issuer != cluster.root_ca and desired.root == own.root
+    return is_successor or desired.cross == own.cross
 
 
 def advance(cluster: Cluster, nodes: Iterable[Node], now: Instant, rng: Rng) -> Cluster | None:

@@ -11,6 +11,7 @@ import os
 import ssl
 from typing import Final
 
+from swarmlet.security.dates import CertificateDates
 from swarmlet.security.identity import IdentityFiles
 
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for.
@@ -29,21 +30,32 @@ class AlpnProtocol(enum.StrEnum):
     BULK = "swarmlet-bulk/1"  # any node: large amounts of bytes, for a purpose that it names
 
 
+class NodeContext(ssl.SSLContext):
+    """A context between nodes. ``own_dates`` are those of the certificate that it shows, if any."""
+
+    own_dates: CertificateDates | None = None
+
+    def load_identity(self, files: IdentityFiles) -> None:
+        """Show this node's certificate, and trust its CA."""
+        self.load_cert_chain(files.node, password=files.password)
+        self.load_verify_locations(files.ca)
+        self.verify_flags |= _AT_ANY_TIME
+        self.own_dates = CertificateDates.of(files.node.read_text())
+
+
 def server_context(files: IdentityFiles) -> ssl.SSLContext:
     """Context of a node's listener."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context = NodeContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.load_cert_chain(files.node, password=files.password)
-    context.load_verify_locations(files.ca)
+    context.load_identity(files)
     context.verify_mode = ssl.CERT_OPTIONAL
     context.num_tickets = 0  # no node resumes a session, and tickets take a millisecond
-    context.verify_flags |= _AT_ANY_TIME
     context.set_alpn_protocols(list(AlpnProtocol))
     return context
 
 
-def _dialling_context(protocol: AlpnProtocol) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+def _dialling_context(protocol: AlpnProtocol) -> NodeContext:
+    context = NodeContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_alpn_protocols([protocol])
     # With OpenSSL 3.0 a handshake costs both sides less than half if the client offers one group.
@@ -56,9 +68,7 @@ def _dialling_context(protocol: AlpnProtocol) -> ssl.SSLContext:
 def client_context(files: IdentityFiles, protocol: AlpnProtocol) -> ssl.SSLContext:
     """Context of a node that dials another: shows its certificate, checks name and CA."""
     context = _dialling_context(protocol)
-    context.load_cert_chain(files.node, password=files.password)
-    context.load_verify_locations(files.ca)
-    context.verify_flags |= _AT_ANY_TIME
+    context.load_identity(files)
     return context
 
 
@@ -81,13 +91,15 @@ def joining_context(ca_pem: str | None) -> ssl.SSLContext:
 def api_context(key: bytes, cert: str, ca_pem: str) -> ssl.SSLContext:
     """Context of the API on TCP: clients must show a certificate of the cluster's CA.
 
-    Each connection shakes hands in full (no tickets), so each shows it.
+    Each connection shakes hands in full (no tickets), so each shows it. Its end is checked with
+    the cluster's list of clients, not here.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.num_tickets = 0
     context.load_verify_locations(cadata=ca_pem)
     context.verify_mode = ssl.CERT_REQUIRED
+    context.verify_flags |= _AT_ANY_TIME
     context.set_alpn_protocols(["http/1.1"])
     with os.fdopen(os.memfd_create("swarmlet-api"), "wb") as file:  # OpenSSL reads files only
         file.write(key + cert.encode())

@@ -4,6 +4,7 @@ import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
+from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import (
     FailedPrecondition,
     InvalidInput,
@@ -29,6 +30,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca, ca_rotation, tokens
+from swarmlet.security.dates import CertificateDates
 from swarmlet.state import allocator
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster
 
@@ -122,6 +124,18 @@ async def test_promoted_worker_is_certified_as_manager_at_renewal(rig):
     assert ca.subject_of_pem(renewed.cert).role is Role.MANAGER
     promoted = rig.the_node("w1")
     assert promoted.role is Role.MANAGER
+
+
+@pytest.mark.parametrize("days_ahead", [-365, 365])
+async def test_a_manager_with_a_wrong_clock_gives_certificates_that_are_valid(rig, days_ahead):
+    day = 24 * 3600 * SECOND
+    true_time = Instant(NOW - days_ahead * day)
+    rig.members.own_dates = lambda: CertificateDates.beginning(true_time, 90 * day)
+    await rig.node("w1")
+    request = RenewRequest(csr=ca.signing_request(ca.new_key()))
+    renewed = await rig.members.handle_node_call(request, RemoteNode("w1", Role.WORKER, "c1", "h"))
+    start, end = ca.validity(renewed.cert)
+    assert start < true_time < end
 
 
 async def test_last_manager_cannot_be_demoted(rig):

@@ -113,6 +113,12 @@ async def test_a_cluster_that_is_alive_is_found_by_its_ca(tmp_path):
         assert not await join.find_alive(managers, ca.create_root(NOW).cert)
 
 
+async def test_a_cluster_that_is_alive_is_found_whatever_the_clock_says(tmp_path):
+    """A restore beside it would run every service twice."""
+    async with manager(tmp_path, OLD, life=Nanos(0)) as peer:
+        assert await join.find_alive([peer.addr], OLD.cert) == peer.addr
+
+
 @pytest.mark.parametrize(
     ("server", "offered", "token_on"),
     [

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 import trio
 from msgspec.structs import replace
+from swarmlet import clock
 from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.errors import NotAllowed
 from swarmlet.model.diagnostics import NodeCheck
@@ -143,6 +144,20 @@ async def test_expired_certificates_are_refused_and_those_that_begin_later_are_n
         nursery.start_soon(other.serve, listener)
         addr = f"127.0.0.1:{listener.socket.getsockname()[1]}"
         assert await one.probe("m2", addr) is heard
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("ahead", [-3650, -365, 45, 89, 365, 3650])
+@pytest.mark.parametrize(("caller", "called"), [(0, -59), (-59, 0)])
+async def test_no_wrong_clock_refuses_a_node_that_renews_in_time(
+    ahead, caller, called, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(clock, "wall_clock", lambda: NOW + ahead * DAY)
+    one, other = _node(tmp_path, "m1", begins=caller), _node(tmp_path, "m2", begins=called)
+    async with trio.open_nursery() as nursery:
+        [listener] = await other.listen("127.0.0.1", 0)
+        nursery.start_soon(other.serve, listener)
+        assert await one.probe("m2", f"127.0.0.1:{listener.socket.getsockname()[1]}")
         nursery.cancel_scope.cancel()
 
 
