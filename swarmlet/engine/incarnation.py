@@ -13,7 +13,8 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Instant, wall_clock
+from swarmlet import clock
+from swarmlet.clock import Instant
 
 #: struct ucred: pid, uid, gid.
 UCRED: Final = struct.Struct("3i")
@@ -55,7 +56,7 @@ def _boot() -> str:
 def _boot_offset_to_instant(since_boot: float) -> Instant:
     """When it was so many seconds after the boot."""
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - since_boot
-    return Instant(wall_clock() - int(age * 1e9))
+    return Instant(clock.wall_clock() - int(age * 1e9))
 
 
 def _command(pid: int) -> bytes:

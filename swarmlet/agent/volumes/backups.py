@@ -3,6 +3,7 @@
 A backup has a folder ``NAME/_data`` for each volume, as the engine has.
 """
 
+import datetime as dt
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,11 +12,11 @@ from typing import Any, Final
 import msgspec
 import trio
 
-from swarmlet import durable
+from swarmlet import clock, durable
 from swarmlet.agent.volumes import files
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.agent.volumes.storage import VolumeStorage
-from swarmlet.clock import Instant
+from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition, NotFound
@@ -42,6 +43,17 @@ class _ResticSummary(msgspec.Struct):
     snapshot_id: str
 
 
+def time_options(latest: Instant, now: Instant) -> tuple[str, ...]:
+    """Options of restic that date a backup after the latest one, also if a clock was wrong.
+
+    Their times say which backups are forgotten, and which one is restored.
+    """
+    if latest < now:
+        return ()
+    local = dt.datetime.fromtimestamp(latest // SECOND + 1, dt.UTC).astimezone()
+    return (f"--time={local:%Y-%m-%d %H:%M:%S}",)
+
+
 class _Repository:
     """A repository of restic. The tags of a snapshot are ``volume:NAME`` or ``warm-up:NAME``."""
 
@@ -53,6 +65,7 @@ class _Repository:
             raise FailedPrecondition(str(exc)) from None
         settings = {"RESTIC_REPOSITORY": location, "RESTIC_CACHE_DIR": str(cache)}
         self._env = {**os.environ, **credentials, **settings}
+        self._latest = Instant(0)
 
     async def run(self, *argv: str | Path, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
         return await files.run("restic", *argv, env=self._env, **options)
@@ -72,13 +85,16 @@ class _Repository:
                 raise
             await self.run("init")
             return []
-        return await self.snapshots(*tags)
+        earlier = await self.snapshots(*tags)
+        self._latest = parse_instant(earlier[-1].time) if earlier else Instant(0)
+        return earlier
 
     async def back_up(self, kind: str, folders: Sequence[Path], parent: str, **options: Any) -> str:  # noqa: ANN401
         """Make a snapshot; returns its identifier."""
         output = await self.run(
             *("backup", "--json", "--quiet"),
             f"--parent={parent}" if parent else "--force",
+            *time_options(self._latest, clock.wall_clock()),
             *(f"--tag={kind}:{folder.parent.name}" for folder in folders),
             *_relative(folders),
             cwd=folders[0].parents[1],

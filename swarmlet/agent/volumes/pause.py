@@ -9,10 +9,11 @@ from typing import Final
 
 import trio
 
+from swarmlet import clock
 from swarmlet.agent.core.counters import parse_freezer
 from swarmlet.agent.volumes import pause_guard
 from swarmlet.agent.volumes.ledger import PauseRecord, VolumeLedger
-from swarmlet.clock import Instant, wall_clock
+from swarmlet.clock import Instant
 from swarmlet.engine.client import Engine
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.volume_labels import MAX_PAUSE
@@ -69,7 +70,7 @@ class ContainerPauser:
             freezer = Path(last.freezer)
             if not last.ended_at:
                 pause_guard.thaw(freezer)
-                last.ended_at = wall_clock()
+                last.ended_at = clock.wall_clock()
             elif not await trio.Path(freezer).exists():
                 del pauses[container]
         await self._ledger.save()
@@ -108,7 +109,7 @@ class ContainerPauser:
             raise FailedPrecondition(_STOPPING)
         for container, freezer in freezers.items():
             earlier = self._ledger.pauses.get(container, [])[-_HISTORY:]
-            self._ledger.pauses[container] = [*earlier, PauseRecord(freezer, wall_clock())]
+            self._ledger.pauses[container] = [*earlier, PauseRecord(freezer, clock.wall_clock())]
         try:
             with trio.CancelScope() as scope:
                 self._scopes = dict.fromkeys(freezers, scope)

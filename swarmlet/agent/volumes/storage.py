@@ -15,10 +15,10 @@ from typing import Any, Final
 import trio
 from msgspec.structs import replace
 
-from swarmlet import durable
+from swarmlet import clock, durable
 from swarmlet.agent.volumes import files
 from swarmlet.agent.volumes.ledger import VolumeLedger
-from swarmlet.clock import Instant
+from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.volumes import parse_volume
@@ -90,7 +90,8 @@ class VolumeStorage:
         folder = await self.find(name)
         if folder is None or not await _entries(folder):
             return ""
-        stem = f"{name}-aside-{dt.datetime.now(dt.UTC):%Y%m%d-%H%M%S}"
+        now = dt.datetime.fromtimestamp(clock.wall_clock() // SECOND, dt.UTC)
+        stem = f"{name}-aside-{now:%Y%m%d-%H%M%S}"
         aside, numbers = stem, count(2)
         while await self.find(aside):
             aside = f"{stem}-{next(numbers)}"

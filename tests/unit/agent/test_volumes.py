@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 import trio
 from swarmlet.agent.core.healthcheck import is_unhealthy_from_pause
-from swarmlet.agent.volumes import files, pause, storage
+from swarmlet.agent.volumes import backups, files, pause, storage
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.server import VolumeServer
 from swarmlet.clock import SECOND, wall_clock
@@ -226,6 +226,18 @@ async def test_an_install_that_crashed_is_finished_and_keeps_what_was_there(pair
     texts = [path.read_text() for path in sorted(pair.source.root.glob("volumes/*/_data/file"))]
     assert texts == ["one", "two"]
     assert VolumeLedger(pair.source.root / "volumes.json").protected == set(pair.source.labels)
+
+
+@pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+async def test_the_last_backup_is_restored_though_an_earlier_one_is_dated_in_the_future(pair):
+    backup = BackupSpec(repository=f"{pair.target.root}/restic", pause=False)
+    common = {"names": NAMES, "backup": backup, "secret": b"RESTIC_PASSWORD=x"}
+    with mock.patch.object(backups, "time_options", return_value=["--time=2099-01-01 00:00:00"]):
+        await pair.sender.handle(rpc.BackUpVolumes(attempt=1, container="", max_pause=9, **common))
+    put(pair.data / "file", "two")
+    await pair.sender.handle(rpc.BackUpVolumes(attempt=2, container="", max_pause=9, **common))
+    await pair.sender.handle(rpc.FetchVolumes(attempt=3, **common))
+    assert (pair.source.root / rpc.SNAPSHOTS / "data/3/data/file").read_text() == "two"
 
 
 async def test_a_program_is_ended_before_it_fills_the_disk(tmp_path, monkeypatch):
