@@ -2,6 +2,7 @@
 
 import datetime as dt
 import random
+from collections.abc import Callable
 from typing import NewType, Protocol
 
 #: Wall-clock time in nanoseconds since the Unix epoch, UTC. What objects carry and the API shows.
@@ -14,6 +15,9 @@ Nanos = NewType("Nanos", int)
 Seconds = NewType("Seconds", float)
 
 SECOND = Nanos(1_000_000_000)
+
+#: A wall clock has jumped if it gains or loses more than this against a monotonic one.
+JUMP = SECOND
 
 
 class WallClock(Protocol):
@@ -43,6 +47,27 @@ def wall_clock() -> Instant:
     delta = now - epoch
     micros = (delta.days * 86_400 + delta.seconds) * 1_000_000 + delta.microseconds
     return Instant(micros * 1_000)
+
+
+class SteadyClock:
+    """A wall clock that notices its jumps. ``steady_since`` is its time after the last one.
+
+    Times from then on can be subtracted from each other, and give the time that has really passed.
+    """
+
+    def __init__(self, now: WallClock, monotonic: Callable[[], float]) -> None:
+        self._now = now
+        self._monotonic = monotonic
+        self.steady_since = now()
+        self._steady_from = monotonic()
+
+    def __call__(self) -> Instant:
+        """See :class:`WallClock`."""
+        now, seconds = self._now(), self._monotonic()
+        expected = self.steady_since + int((seconds - self._steady_from) * SECOND)
+        if abs(now - expected) > JUMP:
+            self.steady_since, self._steady_from = now, seconds
+        return now
 
 
 def format_time(instant: int) -> str:

@@ -5,6 +5,7 @@ from itertools import islice
 from typing import Final
 
 from swarmlet.clock import Instant
+from swarmlet.control import lost_nodes
 from swarmlet.control.decision import change_commands, earlier, shut_down
 from swarmlet.control.slot_index import SlotIndex
 from swarmlet.control.slot_status import SlotCondition, SlotStatus
@@ -77,13 +78,16 @@ class BaseReconciler:
 
     def add(self, key: SlotKey, *, on_hold: bool = False, not_before: Instant = AT_ONCE) -> None:
         """Make a task for a slot; one that is held is prepared, and waits to be let go."""
+        after_lost = lost_nodes.successor_not_before(
+            self.view, self.view.tasks_in_slot(key), self.now
+        )
         self._new.append(
             NewTask(
                 id=self._new_id(),
                 slot=key[1],
                 node_id=key[2],
                 desired=TaskState.READY if on_hold else TaskState.RUNNING,
-                not_before=not_before,
+                not_before=max(not_before, after_lost),
             )
         )
 

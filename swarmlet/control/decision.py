@@ -7,6 +7,7 @@ call returns nothing. See docs/design/control.md.
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 import msgspec
 
@@ -14,6 +15,9 @@ from swarmlet.clock import SECOND, Instant
 from swarmlet.model.objects import TaskState
 from swarmlet.state.commands import AnyCommand, ChangeTasks, TaskChange
 from swarmlet.state.store import SlotKey
+
+#: For ``steady_since``, if all stamps are from one clock that never jumped.
+ALWAYS_STEADY: Final = Instant(0)
 
 #: What a decider is asked about: a service, a node, or a slot.
 DirtyKey = str | SlotKey

@@ -13,7 +13,14 @@ from typing import Final
 
 from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.control import evictions, lost_nodes
-from swarmlet.control.decision import Decision, DirtyKey, build_decision, change_commands, shut_down
+from swarmlet.control.decision import (
+    ALWAYS_STEADY,
+    Decision,
+    DirtyKey,
+    build_decision,
+    change_commands,
+    shut_down,
+)
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.objects import (
@@ -36,19 +43,21 @@ from swarmlet.state.store import StoreView
 ORPHANED_AFTER: Final = Nanos(24 * 3600 * SECOND)
 
 
-def decide(view: StoreView, nodes: Iterable[str], now: Instant) -> Decision:
+def decide(
+    view: StoreView, nodes: Iterable[str], now: Instant, steady_since: Instant = ALWAYS_STEADY
+) -> Decision:
     """Ask the tasks to stop that must leave these nodes; give up those that cannot be asked."""
     changes: list[TaskChange] = []
     notes: list[TaskAnnotation] = []
     wakeups: dict[DirtyKey, Instant] = {}
     templates: dict[str, TaskTemplate] = {}
     for node_id in sorted(set(nodes)):
-        for task in _tasks_to_evict(view, node_id, now, templates):
+        for task in _tasks_to_evict(view, node_id, now, steady_since, templates):
             if not _drains_gradually(view, task):
                 changes.append(shut_down(task.id))
             elif eviction := _drain_eviction(task, now):
                 notes.append(evictions.record(task, eviction))
-        given_up_at = _orphan_deadline(view, node_id)
+        given_up_at = _orphan_deadline(view, node_id, now, steady_since)
         if given_up_at is None:
             continue
         if now < given_up_at:
@@ -90,12 +99,14 @@ def _drains_gradually(view: StoreView, task: Task) -> bool:
     )
 
 
-def _orphan_deadline(view: StoreView, node_id: str) -> Instant | None:
+def _orphan_deadline(
+    view: StoreView, node_id: str, now: Instant, steady_since: Instant
+) -> Instant | None:
     """When nobody waits any more for the tasks of a node that is down."""
     node = view.node(node_id)
     if node is None or node.status.state is not NodeState.DOWN or not _active_tasks(view, node_id):
         return None
-    return Instant(node.status.since + ORPHANED_AFTER)
+    return Instant(lost_nodes.wait_start(node.status.since, now, steady_since) + ORPHANED_AFTER)
 
 
 def _active_tasks(view: StoreView, node_id: str) -> list[Task]:
@@ -112,7 +123,11 @@ def keeps_tasks(node: Node | None) -> bool:
 
 
 def _tasks_to_evict(
-    view: StoreView, node_id: str, now: Instant, templates: dict[str, TaskTemplate]
+    view: StoreView,
+    node_id: str,
+    now: Instant,
+    steady_since: Instant,
+    templates: dict[str, TaskTemplate],
 ) -> list[Task]:
     """Wanted tasks on a node that must go.
 
@@ -128,7 +143,10 @@ def _tasks_to_evict(
         for task in wanted_tasks
         if task.id in overcommitted
         or not is_eligible(_placement_spec(view, task, templates), node)
-        or (lost_nodes.is_down(node) and not lost_nodes.awaits_reconnect(node, task, now))
+        or (
+            lost_nodes.is_down(node)
+            and not lost_nodes.awaits_reconnect(node, task, now, steady_since)
+        )
     ]
 
 

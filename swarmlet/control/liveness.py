@@ -49,6 +49,9 @@ ASK_AGAIN: Final = 1.0
 PROBE_RESULT_TTL: Final = 3.0
 
 
+#: By so much the clock of a former leader may be ahead without being wrong.
+_CLOCK_DIFFERENCE: Final = 3600 * SECOND
+
 #: The status message of a node that was silent from the beginning of a leadership. Nobody knows for
 #: how long before: all managers may have been off.
 UNHEARD: Final = "not heard since this manager began to lead"
@@ -387,12 +390,14 @@ def _message(record: _NodeLiveness, state: NodeState, now: float) -> str:
     return ""
 
 
-def has_newer_certificate(status: NodeStatus, expired: Instant, *, responsive: bool) -> bool:
+def has_newer_certificate(
+    status: NodeStatus, expired: Instant, *, responsive: bool, now: Instant
+) -> bool:
     """Whether a node must have replaced a certificate that ended at ``expired``.
 
     It was heard after that, which it cannot have been with this one. ``responsive``: in this
-    leadership.
+    leadership. A time in the future is from a wrong clock, and proves nothing.
     """
     if status.state is NodeState.READY and responsive:
         return True
-    return status.since > expired and status.message != UNHEARD
+    return expired < status.since <= now + _CLOCK_DIFFERENCE and status.message != UNHEARD

@@ -8,14 +8,17 @@ is heard again, one of the two goes (docs/design/manager.md):
 * But once a successor has run for :data:`SETTLED_AFTER`, its predecessor is given up.
 
 A job's task is carried out once, if that can be: it gets a successor after :data:`JOB_GRACE`.
+
+No wrong clock decides any of this: a successor is recorded as the younger task, and waits count
+only time for which this leader has watched its own clock run (``steady_since``).
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant, Nanos
+from swarmlet.clock import JUMP, SECOND, Instant, Nanos
 from swarmlet.model.objects import Credentials, Node, NodeState, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import TaskChange
@@ -59,19 +62,31 @@ def _has_left(node: Node) -> bool:
     return node.description is not None and node.description.credentials == Credentials()
 
 
-def awaits_reconnect(node: Node, task: Task, now: Instant) -> bool:
+def wait_start(stamp: Instant, now: Instant, steady_since: Instant) -> Instant:
+    """From when a wait counts that began at ``stamp``: never from too early.
+
+    Since ``steady_since`` this manager leads and its clock has not jumped. An earlier stamp, or one
+    in the future, is from another clock.
+    """
+    return stamp if steady_since <= stamp <= now + 2 * JUMP else steady_since
+
+
+def awaits_reconnect(node: Node, task: Task, now: Instant, steady_since: Instant) -> bool:
     """Whether a task stays wanted on a node that is down, unless a successor settles."""
-    in_time = task.job_iteration is None or now < node.status.since + JOB_GRACE
+    down_since = wait_start(node.status.since, now, steady_since)
+    in_time = task.job_iteration is None or now < down_since + JOB_GRACE
     return in_time and may_resume(node, task)
 
 
-def replacement_final_at(task: Task, successor: Task) -> Instant | None:
+def replacement_final_at(
+    task: Task, successor: Task, now: Instant, steady_since: Instant
+) -> Instant | None:
     """When ``successor`` has the slot of a lost task for good; None while it does not run."""
     if not _is_up(successor):
         return None
     if age_rank(successor) < age_rank(task):
-        return successor.running_at  # it is the original, and back
-    return Instant(successor.running_at + SETTLED_AFTER)
+        return now  # it is the original, and back
+    return Instant(wait_start(successor.running_at, now, steady_since) + SETTLED_AFTER)
 
 
 def survivor_rank(task: Task) -> tuple[bool, int, str]:
@@ -82,7 +97,17 @@ def survivor_rank(task: Task) -> tuple[bool, int, str]:
 
 def age_rank(task: Task) -> tuple[Instant, str]:
     """The older, the less."""
-    return (task.created_at, task.id)
+    return (max(task.created_at, task.not_before), task.id)
+
+
+def successor_not_before(view: StoreView, slot: Iterable[Task], now: Instant) -> Instant:
+    """What makes a new task younger than the lost ones of its slot; 0 if the clock does that.
+
+    It does not if it is behind the clock by which they were created.
+    """
+    lost = (task for task in slot if may_resume(view.node(task.node_id), task))
+    latest = max((age_rank(task)[0] for task in lost), default=None)
+    return Instant(0 if latest is None or latest < now else latest + 1)
 
 
 def stop_ended(view: StoreView, node_id: str, running: Collection[str]) -> list[TaskChange]:

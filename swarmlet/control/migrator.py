@@ -13,7 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant
-from swarmlet.control import evictions, restart, scheduler, updater
+from swarmlet.control import evictions, lost_nodes, restart, scheduler, updater
 from swarmlet.control.decision import change_commands, earlier, shut_down
 from swarmlet.control.evictions import eviction_of, slot_name
 from swarmlet.control.filters import explain
@@ -272,7 +272,11 @@ class Migrator:
 
     def _create(self, task: Task, *, on_hold: bool = False) -> str:
         desired = TaskState.RUNNING if self._policy.start_first and not on_hold else TaskState.READY
-        self._new.append(NewTask(id=self._new_id(), slot=task.slot, desired=desired))
+        slot = self._view.tasks_in_slot(task.slot_key)
+        after_lost = lost_nodes.successor_not_before(self._view, slot, self._now)
+        self._new.append(
+            NewTask(id=self._new_id(), slot=task.slot, desired=desired, not_before=after_lost)
+        )
         if task.usage is not None:
             self._inherited.append(TaskAnnotation(id=self._new[-1].id, usage=task.usage))
         return self._new[-1].id

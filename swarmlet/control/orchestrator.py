@@ -25,7 +25,7 @@ from msgspec.structs import replace
 from swarmlet.clock import Instant
 from swarmlet.control import dirty, schedules
 from swarmlet.control.base_reconciler import BaseReconciler
-from swarmlet.control.decision import Decision, DirtyKey, build_decision, earlier
+from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision, earlier
 from swarmlet.control.nodeset import host_ports
 from swarmlet.control.ranking import preference_rank
 from swarmlet.control.reconciler import ServiceReconciler
@@ -45,10 +45,14 @@ _NO_LIMIT: Final = 1 << 31
 
 
 def decide(
-    view: StoreView, services: Iterable[str], now: Instant, new_id: Callable[[], str]
+    view: StoreView,
+    services: Iterable[str],
+    now: Instant,
+    new_id: Callable[[], str],
+    steady_since: Instant = ALWAYS_STEADY,
 ) -> Decision:
     """Bring the tasks of these services closer to their specs, from scratch and in one step."""
-    return Orchestrator(new_id, _NO_LIMIT).decide(view, services, now)
+    return Orchestrator(new_id, _NO_LIMIT).decide(view, services, now, steady_since)
 
 
 class Orchestrator:
@@ -70,7 +74,13 @@ class Orchestrator:
                 self._indexes[key[0]].stale.add(key)
         return change.services | {key[0] for key in keys}
 
-    def decide(self, view: StoreView, services: Iterable[str], now: Instant) -> Decision:
+    def decide(
+        self,
+        view: StoreView,
+        services: Iterable[str],
+        now: Instant,
+        steady_since: Instant = ALWAYS_STEADY,
+    ) -> Decision:
         """Bring the tasks of these services closer to their specs. The services take turns."""
         commands: list[AnyCommand] = []
         wakeups: dict[DirtyKey, Instant] = {}
@@ -99,7 +109,7 @@ class Orchestrator:
                 self._indexes[service_id] = SlotIndex(view, service)
             index = self._indexes[service_id]
             # Slots from all over a large index cost twice as much as those at its end.
-            budget -= index.refresh(view, service, now, max(1, self._limit // 2))
+            budget -= index.refresh(view, service, now, max(1, self._limit // 2), steady_since)
             if index.stale:
                 deferred.add(service_id)
                 continue

@@ -84,7 +84,7 @@ def _history(
     deletable = [t.id for t in tasks if t.desired >= TaskState.REMOVE and _may_go(view, t)]
     ended_tasks = sorted(
         (t for t in tasks if t.status.state.ended and t.desired < TaskState.REMOVE),
-        key=lambda task: (task.created_at, task.id),
+        key=_end_order,
         reverse=True,
     )
     is_vacant = not any(t.is_active and not may_resume(view.node(t.node_id), t) for t in tasks)
@@ -114,6 +114,11 @@ def _history(
             continue
         deletable.append(task.id)
     return deletable, wake_at
+
+
+def _end_order(task: Task) -> tuple[int, Instant, str]:
+    """Ended tasks by the log entry that last wrote them, which no wrong clock changes."""
+    return (task.version, task.created_at, task.id)
 
 
 def _retention_limit(service: Service, limit: int) -> int | None:

@@ -50,7 +50,7 @@ class ServiceReconciler(BaseReconciler):
         super().__init__(view, service, now, new_id, index=index, limit=limit)
         self.cutoff: SlotPosition = (SlotRank.UNUSED, 0, "")
         self.new_slots = 0
-        self._evaluator = SlotEvaluator(view, service, now)
+        self._evaluator = SlotEvaluator(view, service, now, index.steady_since)
         self._replaced_slots: set[SlotKey] = set()
         self._update_command: AnyCommand | None = None
 

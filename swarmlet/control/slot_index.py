@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import updater
+from swarmlet.control.decision import ALWAYS_STEADY
 from swarmlet.control.slot_status import SlotCondition, SlotEvaluator, SlotRank, SlotStatus
 from swarmlet.model.objects import Service
 from swarmlet.state.store import SlotKey, StoreView
@@ -32,6 +33,7 @@ class SlotIndex:
         self.stale = {*view.steady_slots(service.id), *view.unsteady_slots(service.id)}
         if service.spec.is_global:
             self.stale.update((service.id, 0, node.id) for node in view.nodes())
+        self.steady_since = ALWAYS_STEADY
         #: Slots whose task runs, by node. This and all other lists are sorted.
         self.running: defaultdict[str, list[SlotPosition]] = defaultdict(list)
         self._service = service
@@ -43,16 +45,24 @@ class SlotIndex:
         self._refresh_order: list[SlotKey] = []
         self._refreshed_at = Instant(0)
 
-    def refresh(self, view: StoreView, service: Service, now: Instant, limit: int) -> int:
+    def refresh(
+        self,
+        view: StoreView,
+        service: Service,
+        now: Instant,
+        limit: int,
+        steady_since: Instant = ALWAYS_STEADY,
+    ) -> int:
         """Evaluate up to ``limit`` stale slots; returns how many. It is valid when none is left."""
         if service is not self._service:
             self._follow(view, service)
         if now < self._refreshed_at - SECOND:  # the clock was set back
             self.stale.update(self._slots)
-        self._refreshed_at = now
+        self._refreshed_at, self.steady_since = now, steady_since
         expired = takewhile(lambda entry: entry[0] <= now, self._expiries[: limit + 1])
         self.stale.update(key for _, key in expired)
-        evaluator, count = SlotEvaluator(view, service, now), min(limit, len(self.stale))
+        evaluator = SlotEvaluator(view, service, now, steady_since)
+        count = min(limit, len(self.stale))
         for _ in range(count):
             if not self._refresh_order:  # lowest first, so that the sorted lists grow at their ends
                 self._refresh_order = sorted(self.stale, key=itemgetter(1), reverse=True)

@@ -12,7 +12,7 @@ import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes, restart, updater
-from swarmlet.control.decision import earlier, is_far_ahead, shut_down
+from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.forwarding import is_serving
@@ -119,11 +119,14 @@ class SlotStatus(msgspec.Struct, gc=False):
 class SlotEvaluator:
     """Evaluates the slots of one service at one time."""
 
-    def __init__(self, view: StoreView, service: Service, now: Instant) -> None:
+    def __init__(
+        self, view: StoreView, service: Service, now: Instant, steady_since: Instant = ALWAYS_STEADY
+    ) -> None:
         self._view = view
         self._releasing = service if service.release else None
         self._service = service = service.stable
         self._now = now
+        self._steady_since = steady_since
         self._down = view.down_nodes()
         self._global = service.spec.is_global
         self._policy = restart_policy(service.spec.task_template)
@@ -300,8 +303,10 @@ class SlotEvaluator:
             ):
                 yield TaskChange(id=candidate.id, desired=TaskState.RUNNING)
         for predecessor in lost:
-            final_at = lost_nodes.replacement_final_at(predecessor, task)
-            if self._is_over(slot, final_at, lost_nodes.SETTLED_AFTER):
+            final_at = lost_nodes.replacement_final_at(
+                predecessor, task, self._now, self._steady_since
+            )
+            if self._is_due(slot, final_at):
                 yield shut_down(predecessor.id)
 
     def _empty_slot_conditions(

@@ -13,7 +13,7 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.clock import Instant, Rng, WallClock
+from swarmlet.clock import Instant, Rng, SteadyClock, WallClock
 from swarmlet.control import dirty, enforcer, orchestrator, reaper
 from swarmlet.control.decision import Decision
 from swarmlet.control.liveness import (
@@ -94,7 +94,7 @@ class Leader:
         self._proposer = proposer
         self._members = members
         self._reach = reach
-        self._now = now
+        self._now = now = SteadyClock(now, trio.current_time)
         self._rng = rng
         self._committer = Committer(proposer, linger=lambda: debounce_time(replica.view) / 2)
         self._detector = FailureDetector(self._settings(), trio.current_time(), own_id=reach.me)
@@ -178,9 +178,15 @@ class Leader:
             self._volumes.observe(view, change)
             return services.update(view, change)
 
+        def orchestrate(view: StoreView, service_ids: set[str], now: Instant) -> Decision:
+            return services.decide(view, service_ids, now, self._now.steady_since)
+
+        def enforce(view: StoreView, node_ids: set[str], now: Instant) -> Decision:
+            return enforcer.decide(view, node_ids, now, self._now.steady_since)
+
         return [
-            LoopSpec("orchestrator", note, services.decide, batch=SERVICES_PER_STEP),
-            LoopSpec("enforcer", dirty.dirty_nodes, enforcer.decide, batch=NODES_PER_STEP),
+            LoopSpec("orchestrator", note, orchestrate, batch=SERVICES_PER_STEP),
+            LoopSpec("enforcer", dirty.dirty_nodes, enforce, batch=NODES_PER_STEP),
             LoopSpec("reaper", dirty.dirty_slots, reaper.decide),
             _succession(self._rng),
             self._placement.rule,
@@ -217,7 +223,7 @@ class Leader:
         if (session and await session.ping(within=ANSWER)) or await probe(node_id, addr):
             raise IdentityInUse(node_id)
         responsive = self._detector.has_seen(node_id)
-        if has_newer_certificate(node.status, expired, responsive=responsive):
+        if has_newer_certificate(node.status, expired, responsive=responsive, now=self._now()):
             raise NotAllowed(
                 f"the managers heard node {node_id} after this certificate had expired, so the "
                 "node had a newer one: this machine seems to have an old copy of its disk",

@@ -251,6 +251,7 @@ class World:
         self.store = Store()
         self.store.format = self.store.effective_format = FORMAT  # all managers run this version
         self.now = START
+        self.steady_since = Instant(0)
         #: How far tasks of an image get, where they do not simply run.
         self.fates: dict[str, TaskState] = {}
         self._ids = count()
@@ -338,7 +339,7 @@ class World:
 
     def orchestrate(self) -> Decision:
         services = [service.id for service in self.store.services()]
-        return orchestrator.decide(self.store, services, self.now, self.new_id)
+        return orchestrator.decide(self.store, services, self.now, self.new_id, self.steady_since)
 
     def schedule(self) -> Decision:
         return scheduler.decide(self.store, self.now)
@@ -355,7 +356,7 @@ class World:
         return Decision(wake_at=min(filter(None, wakeups), default=None))
 
     def enforce(self) -> Decision:
-        return enforcer.decide(self.store, self._node_ids(), self.now)
+        return enforcer.decide(self.store, self._node_ids(), self.now, self.steady_since)
 
     def reap(self) -> Decision:
         slots = {task.slot_key for task in self.store.tasks()}
@@ -442,6 +443,11 @@ class World:
 
     def pass_time(self, seconds: float) -> None:
         self.now = Instant(self.now + int(seconds * SECOND))
+
+    def jump(self, seconds: float) -> None:
+        """The leader's clock is set, or a manager with another clock leads."""
+        self.pass_time(seconds)
+        self.steady_since = self.now
 
     def wanted(self, service_id: str = "web") -> list[Task]:
         return sorted(self.store.active_tasks(service_id), key=lambda task: task.slot_key)

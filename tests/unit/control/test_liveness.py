@@ -368,6 +368,7 @@ def test_the_constants_fit_together():
         (READY, 50, "", False, False),  # the same, a moment after the managers' start
         (READY, 50, "", True, True),
         (READY, 150, "", False, True),
+        (DOWN, 10**17, "heartbeat failure", True, False),  # by a clock that was years ahead
     ],
 )
 def test_a_certificate_was_replaced_if_its_node_was_heard_after_its_end(
@@ -375,7 +376,7 @@ def test_a_certificate_was_replaced_if_its_node_was_heard_after_its_end(
 ):
     """Then it is that of an old copy of the disk."""
     status = NodeStatus(state=state, since=Instant(since), message=message)
-    assert has_newer_certificate(status, Instant(100), responsive=heard) is newer
+    assert has_newer_certificate(status, Instant(100), responsive=heard, now=Instant(200)) is newer
 
 
 def test_of_a_node_that_was_silent_from_the_beginning_that_is_said():

@@ -91,6 +91,63 @@ def test_a_successor_that_ran_for_long_has_the_slot_for_good(world):
     assert stay(world) == [second.id]
 
 
+YEAR = 365 * 24 * 3600
+
+
+@pytest.mark.parametrize("jump", [-10 * YEAR, -YEAR, -60, YEAR])
+def test_the_original_stays_if_a_wrong_clock_dated_its_successor(world, jump):
+    first = original(world)
+    world.jump(jump)
+    lose(world)
+    world.run()
+    assert len(world.running()) == 2
+    world.jump(-jump)
+    world.run()
+    world.node_state("n0", NodeState.READY)
+    assert stay(world) == [first.id]
+
+
+def test_the_original_stays_if_a_clock_that_was_ahead_dated_it(world):
+    world.jump(YEAR)
+    world.service(a_service(replicas=1, image="app:2"))
+    world.run()
+    first = original(world)
+    world.jump(-YEAR)
+    lose(world, first.node_id)
+    world.run()
+    assert len(world.running()) == 2
+    world.node_state(first.node_id, NodeState.READY)
+    assert stay(world) == [first.id]
+
+
+@pytest.mark.parametrize("jump", [-YEAR, -3600, 600, 2 * 24 * 3600, 10 * YEAR])
+def test_five_minutes_must_really_pass_after_a_jump_of_the_clock(world, jump):
+    """So it is with a new leader, whose clock may be another."""
+    first = original(world)
+    lose(world)
+    world.run()
+    world.jump(jump)
+    world.pass_time(SETTLED - 10)
+    world.run()
+    assert world.task(first.id).is_active
+    world.pass_time(10)
+    world.run()
+    assert not world.task(first.id).is_active
+
+
+def test_the_history_keeps_the_tasks_that_ended_last_whatever_their_dates(world):
+    stopped = []
+    for number in range(2, 12):
+        stopped += [task.id for task in world.running()]
+        world.jump(-YEAR)
+        world.service(a_service(replicas=1, image=f"app:{number}"))
+        world.run()
+        world.pass_time(3600)
+    world.jump(11 * YEAR)
+    world.run()
+    assert {t.id for t in world.store.tasks() if t.status.state.ended} == set(stopped[-4:])
+
+
 def test_a_task_that_no_other_node_can_run_waits_for_its_node(world):
     first = original(world)
     world.nodes(*(a_node(node_id, cpus=0) for node_id in ("n1", "n2")))

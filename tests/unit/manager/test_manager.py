@@ -7,14 +7,14 @@ import pytest
 import structlog
 import trio
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant
+from swarmlet.clock import SECOND, Instant, WallClock
 from swarmlet.errors import NotAllowed, Unavailable
 from swarmlet.manager.manager import Manager
 from swarmlet.manager.proposer import ManagerConnectionPool
 from swarmlet.manager.reachability import ReadinessProbe
 from swarmlet.manager.replica import Replica
 from swarmlet.model.defaults import DOWN_AFTER
-from swarmlet.model.objects import NodeState
+from swarmlet.model.objects import NodeState, NodeStatus, TaskState, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
     AddressesRequest,
@@ -30,7 +30,14 @@ from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.messages import GoodbyeReason, Hello, ManagerMessage
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca
-from swarmlet.state.commands import FORMAT, ChangeNodes, DeleteNode, NodeChange
+from swarmlet.state.commands import (
+    FORMAT,
+    ChangeNodes,
+    ChangeTasks,
+    DeleteNode,
+    NodeChange,
+    TaskChange,
+)
 from swarmlet.state.formats import FIRST
 
 from tests.fakes.consensus import MemoryConsensus
@@ -83,7 +90,7 @@ async def _alive(node_id: str, addr: str) -> bool:
 class ManagerRig(Rig):
     """A whole manager, its replica and member in the test's hand."""
 
-    def __init__(self, *, finds_fit: ReadinessProbe = _silent) -> None:
+    def __init__(self, *, finds_fit: ReadinessProbe = _silent, now: WallClock = now) -> None:
         super().__init__()
         self.member = Member(self.replica)
         self.manager = Manager(
@@ -230,6 +237,35 @@ async def test_a_leader_that_nobody_gets_through_to_calls_nobody_down(others, au
     assert NodeState.DOWN not in states
     assert [log["event"] for log in logs].count("manager-unreached") == 1
     assert rig.member.leadership.leader == ("m2" if "m2" in others else "m1")
+
+
+@pytest.mark.parametrize("jumps_at", [0, 100], ids=["new-leader", "running-leader"])
+@pytest.mark.parametrize("days", [-365, 365])
+async def test_a_lost_task_is_given_up_after_five_real_minutes(days, jumps_at, autojump_clock):
+    """Its successor runs, and the leader's clock is not the one that recorded this."""
+
+    def clock() -> Instant:
+        seconds = trio.current_time()
+        return Instant(now() + int((seconds + (seconds >= jumps_at) * days * 86_400) * SECOND))
+
+    rig = ManagerRig(now=clock)
+    await rig.found()
+    await rig.node("w1")
+    running = TaskStatus(state=TaskState.RUNNING, at=now())
+    for task_id, node_id in (("first", "w1"), ("second", "m1")):
+        await rig.task(task_id, node_id)
+        await rig.proposer.propose(ChangeTasks(changes=(TaskChange(id=task_id, status=running),)))
+    down = NodeChange(id="w1", status=NodeStatus(state=NodeState.DOWN, since=now()))
+    await rig.proposer.propose(ChangeNodes(changes=(down,)))
+    async with trio.open_nursery() as nursery:
+        await nursery.start(rig.manager.run)
+        await trio.testing.wait_all_tasks_blocked()
+        for seconds, is_wanted in ((290, True), (jumps_at + 320, False)):
+            while trio.current_time() < seconds:
+                rig.manager.leader.on_heartbeat("m1")
+                await trio.sleep(1)
+            assert rig.replica.view.task("first").is_active is is_wanted
+        nursery.cancel_scope.cancel()
 
 
 async def test_each_loss_of_a_managers_log_is_told_once(autojump_clock):
