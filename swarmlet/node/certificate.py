@@ -191,13 +191,18 @@ class CertificateRenewer:
         if not self._signs_for_itself or not self.own_dates().is_due(self._now()):
             self._before_cluster_since = None
             return
-        agreed = await self._agreed_time(manager)
+        clocks = await self._read_other_clocks(manager)
         cluster = self._signing_state(manager)
         if cluster is None:
             return
         own, now, lifetime = self.own_dates(), self._now(), defaults.cert_expiry(cluster.spec)
-        if agreed is None or self._distrusts(agreed, cluster):
-            reason = f"no other node confirms that it is {format_time(now)}"
+        agreed = now if clocks is None else dates.agreed_time(now, clocks)
+        if (
+            agreed is None
+            or self._distrusts(agreed, cluster)
+            or dates.would_lock_out(own, agreed, clocks or (), lifetime)
+        ):
+            reason = f"the other nodes do not confirm that it is {format_time(now)}"
             self._warn_once("clock-not-confirmed", reason, _CHECK_CLOCKS)
             new = dates.unconfirmed_dates(own, now, lifetime)
         else:
@@ -227,10 +232,10 @@ class CertificateRenewer:
             self._before_cluster_since = trio.current_time()
         return trio.current_time() < self._before_cluster_since + BEFORE_CLUSTER_PATIENCE
 
-    async def _agreed_time(self, manager: Manager) -> Instant | None:
-        """The time by most clocks that answer; by its own if this is the cluster's only node."""
+    async def _read_other_clocks(self, manager: Manager) -> list[Instant] | None:
+        """The times of some other nodes, as far as they answer; None if the cluster has none."""
         if await _is_only_node(manager):
-            return self._now()
+            return None
         clocks = list[Instant]()
 
         async def ask(node: Peer) -> None:
@@ -244,7 +249,7 @@ class CertificateRenewer:
             async with trio.open_nursery() as nursery:
                 for node in others[:CLOCKS_ASKED]:
                     nursery.start_soon(ask, node)
-        return dates.agreed_time(self._now(), clocks)
+        return clocks
 
     async def renew(self) -> None:
         """Get a fresh certificate (with a fresh key) for the role that the cluster gives."""

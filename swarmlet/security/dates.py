@@ -92,6 +92,16 @@ def agreed_time(now: Instant, others: Collection[Instant]) -> Instant | None:
     return None
 
 
+def would_lock_out(
+    own: CertificateDates, agreed: Instant, others: Collection[Instant], lifetime: Nanos
+) -> bool:
+    """Whether some node's clock has not made the jump from ``own`` to the agreed time.
+
+    That node would not renew its certificate, and be refused. Its clock may be the right one.
+    """
+    return any(own.has_begun(other) and other < agreed - lifetime // 3 for other in others)
+
+
 def is_before_cluster(own: CertificateDates, now: Instant, created_at: Instant) -> bool:
     """Whether a time is before both the certificate and the cluster, as after a boot in 1970."""
     return not own.has_begun(now) and now < created_at - TOLERANCE
