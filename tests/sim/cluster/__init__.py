@@ -1,0 +1,1 @@
+"""The whole cluster in virtual time; docs/design/simulation.md describes it."""

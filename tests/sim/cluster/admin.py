@@ -1,0 +1,109 @@
+"""An administrator, who changes roles, drains, removes and joins nodes, and rotates keys."""
+
+import trio
+
+
+class Admin:
+    def __init__(self, world) -> None:
+        self.world = world
+        self._busy: set = set()
+
+    async def run(self, actions: list[str]) -> None:
+        while True:
+            await self.world.pause(6.0)
+            machine = self.world.rng.choice(list(self.world.machines.values()))
+            await getattr(self, self.world.rng.choice(actions))(machine)
+
+    async def edit_node(self, node_id: str, **changes: str):
+        """Return the answer, and the spec as it was."""
+        answer = await self.world.call("GET", f"/nodes/{node_id or 'unknown'}")
+        if not answer.ok:
+            return answer, {}
+        spec, version = answer.body["Spec"], answer.body["Version"]["Index"]
+        path = f"/nodes/{node_id}/update?version={version}"
+        return await self.world.call("POST", path, spec | changes), spec
+
+    async def set_role(self, machine, role: str) -> bool:
+        if machine in self._busy:
+            return False
+        world, node_id, era = self.world, machine.last_node_id, self.world.era
+        self._busy.add(machine)
+        try:
+            world.note(None, f"make {role}", node=machine.name)
+            answer, _ = await self.edit_node(node_id, Role=role)
+        finally:
+            self._busy.discard(machine)
+        world.note(None, f"make {role}", node=machine.name, answer=answer[:2])
+        if "loss of quorum" in str(answer.body):
+            world.counts["demotion refused"] += 1
+        if answer.ok and era == world.era and (voters := world.voters()):
+            is_right = (node_id in voters) == (role == "manager")
+            is_right = is_right or node_id in world.rejoining
+            world.checks.require(is_right, 6, f"{machine} is reported to be a {role}, and is none")
+        return answer.ok
+
+    async def toggle_role(self, machine) -> None:
+        self.world.faults.maybe_set_trap(machine)
+        is_voter = machine.last_node_id in self.world.voters()
+        await self.set_role(machine, "worker" if is_voter else "manager")
+
+    async def change_several_roles(self, _machine) -> None:
+        """As a script does, or two people at once."""
+        machines = list(self.world.machines.values())
+        async with trio.open_nursery() as nursery:
+            for machine in self.world.rng.sample(machines, min(2, len(machines))):
+                nursery.start_soon(self.toggle_role, machine)
+                await trio.sleep(self.world.rng.choice((0, 0.05, 1)))
+
+    async def demote_and_promote(self, machine) -> None:
+        await self.set_role(machine, "worker")
+        self.world.faults.maybe_set_trap(machine)
+        await self.set_role(machine, "manager")
+
+    async def shrink(self, machine) -> None:
+        """Demote the managers that are off, then the others down to one."""
+        others = [m for m in self.world.machines.values() if m is not machine]
+        for other in sorted(others, key=lambda m: m.is_up):
+            if other.last_node_id in self.world.voters():
+                await self.set_role(other, "worker")
+
+    async def lead(self, machine) -> None:
+        await self.world.call("POST", f"/swarmlet/nodes/{machine.last_node_id or 'none'}/lead")
+
+    async def drain(self, machine) -> None:
+        self.world.checks.emptied.add(machine)
+        self.world.note(None, "drain", node=machine.name)
+        await self.edit_node(machine.last_node_id, Availability="drain")
+        await self.world.pause(8.0)
+        await self.edit_node(machine.last_node_id, Availability="active")
+
+    async def remove(self, machine) -> None:
+        """Take a node out of the cluster; the operator has it join again."""
+        if await self.set_role(machine, "worker"):
+            self.world.checks.emptied.add(machine)
+            self.world.note(None, "remove", node=machine.name)
+            await self.world.call("DELETE", f"/nodes/{machine.last_node_id}?force=1")
+
+    async def _edit_cluster(self, machine, changes: dict, query: str = "") -> None:
+        if (answer := await self.world.call("GET", "/swarm")).ok:
+            self.world.faults.maybe_set_trap(machine)
+            path = f"/swarm/update?version={answer.body['Version']['Index']}{query}"
+            await self.world.call("POST", path, answer.body["Spec"] | changes)
+
+    async def rotate_ca(self, machine) -> None:
+        self.world.note(None, "rotate the CA")
+        self.world.faults.forget_snapshot()
+        await self._edit_cluster(
+            machine, {"CAConfig": {"ForceRotate": self.world.rng.getrandbits(30)}}
+        )
+
+    async def rotate_tokens(self, machine) -> None:
+        await self._edit_cluster(machine, {}, "&rotateWorkerToken=true&rotateManagerToken=true")
+
+    async def change_lock(self, machine) -> None:
+        is_locked = self.world.rng.random() < 0.7
+        self.world.note(None, "autolock", on=is_locked)
+        query = "&rotateManagerUnlockKey=true" * is_locked
+        await self._edit_cluster(
+            machine, {"EncryptionConfig": {"AutoLockManagers": is_locked}}, query
+        )

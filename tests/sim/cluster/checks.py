@@ -1,0 +1,252 @@
+"""The promises that are checked at every step; docs/design/simulation.md numbers them.
+
+The checks keep their own record of every state that any manager had, as a tree. They rely on none
+of the product's terms, epochs or positions.
+"""
+
+import math
+from collections import Counter
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+import trio
+from swarmlet.agent.session import AgentSession
+from swarmlet.consensus.core.raft import RaftCore
+from swarmlet.manager.replica import Replica
+from swarmlet.model.volumes import OperationKind
+from swarmlet.rpc.core.messages import Assignments, SessionSettings
+from swarmlet.security import ca
+
+from tests.sim.cluster.disk import Image
+from tests.sim.cluster.engine import service_of, volumes_of
+from tests.sim.cluster.machine import PROCESS
+
+#: Seconds after which a leader must have noticed that a voter has died.
+NOTICED_WITHIN = 2.0
+
+#: Seconds in which a node writes down what it has obeyed, if its disk is well.
+REMEMBERED_WITHIN = 0.5
+
+
+class BrokenPromise(Exception):
+    def __init__(self, promise: int, text: str) -> None:
+        super().__init__(f"promise {promise}: {text}")
+        self.promise = promise
+
+
+class History:
+    """A state of the cluster: the command that made it, after the state before."""
+
+    __slots__ = ("children", "depth", "parent")
+
+    def __init__(self, parent: "History | None" = None) -> None:
+        self.parent, self.depth = parent, parent.depth + 1 if parent else 0
+        self.children: dict[tuple[int, bytes], History] = {}
+
+    def after(self, index: int, command: bytes) -> "History":
+        return self.children.setdefault((index, command), History(self))
+
+    def continues(self, earlier: "History") -> bool:
+        state = self
+        while state.depth > earlier.depth:
+            state = state.parent
+        return state is earlier
+
+
+class Obeyed(NamedTuple):
+    history: History
+    at: float
+
+
+class Checks:
+    def __init__(self, world) -> None:
+        self.world = world
+        self.failure: BrokenPromise | None = None
+        self.histories: WeakKeyDictionary[Replica, History] = WeakKeyDictionary()
+        #: The latest state of the one true cluster.
+        self.truth = self._empty = History()
+        #: Machines that may hold another state than the true one: users avoid them.
+        self.doubted: set = set()
+        #: What each machine has obeyed, the latest last.
+        self.obeyed: dict[object, list[Obeyed]] = {}
+        #: Machines whose operator is deleting their state, and those that were ever emptied.
+        self.wiping: set = set()
+        self.emptied: set = set()
+        self.unlock_keys: dict[str, None] = {}
+        self.finished_jobs: set[str] = set()
+        self.last_states: dict[object, History] = {}
+        self._chosen: set = set()
+        self._snapshots: dict[bytes, History] = {}
+        self._ended_at: dict[str, float] = {}
+        self._starts = Counter()
+
+    def fail(self, promise: int, text: str) -> None:
+        if self.failure is None:
+            self.failure = BrokenPromise(promise, text)
+            self.world.note(None, "BROKEN", text=text.splitlines()[0])
+            self.world.stop()
+
+    def require(self, condition: object, promise: int, text: str) -> None:
+        if not condition:
+            self.fail(promise, text)
+
+    def replacements(self) -> list[tuple[object, str, object]]:
+        """Listen where the product applies, obeys, and changes its voters."""
+        apply, load, snapshot = Replica.apply, Replica.load, Replica.snapshot
+        handle, change_members = AgentSession._handle_message, RaftCore.change_members
+
+        def on_apply(replica, index, command):
+            answer = apply(replica, index, command)
+            self._advance(replica, self.histories.get(replica, self._empty).after(index, command))
+            return answer
+
+        def on_load(replica, state):
+            load(replica, state)
+            self._advance(replica, self._snapshots.setdefault(state, History()))
+
+        def on_snapshot(replica):
+            encode, history = snapshot(replica), self.histories.get(replica, self._empty)
+
+            def record():
+                self._snapshots[state := encode()] = history
+                return state
+
+            return record
+
+        def on_message(session, message, channel, nursery):
+            if isinstance(message, Assignments | SessionSettings):
+                self._on_obey(channel.stream)
+            handle(session, message, channel, nursery)
+
+        def on_change(core, members):
+            self._on_voters_change(set(core.configuration.members), members)
+            return change_members(core, members)
+
+        return [
+            (Replica, "apply", on_apply),
+            (Replica, "load", on_load),
+            (Replica, "snapshot", on_snapshot),
+            (AgentSession, "_handle_message", on_message),
+            (RaftCore, "change_members", on_change),
+        ]
+
+    # 1 and 2: there is one history, and nobody obeys a leader that lacks a part of it.
+
+    def choose(self, machines: set, *, forgive: bool) -> None:
+        """The state of these machines is the true one from now on, whatever it lacks."""
+        self._chosen = set(machines)
+        self.doubted = set(self.world.machines.values()) - machines
+        if forgive:
+            self.obeyed.clear()
+
+    def _advance(self, replica: Replica, history: History) -> None:
+        process = PROCESS.get()
+        self.histories[replica] = self.last_states[process.machine] = history
+        machine, cluster = process.machine, replica.view.cluster
+        for group in replica.view.volumes.ordered():
+            if group.operation and group.operation.kind is OperationKind.FAILOVER:
+                self.world.counts["volume failover"] += 1
+        if cluster is not None:
+            self.unlock_keys[cluster.unlock_key] = None
+        if not process.is_alive or not history.depth and cluster is None:
+            return
+        if machine in self._chosen and self._is_leading(machine):
+            self.truth, self._chosen = history, set()
+        elif machine in self._chosen:
+            return
+        elif machine in self.doubted:
+            if history is self.truth and not self._chosen and self._follows_trusted(machine):
+                self.doubted.discard(machine)
+        elif history.continues(self.truth):
+            self.truth = history
+        elif not self._chosen:
+            is_same = self.truth.continues(history)
+            self.require(is_same, 2, f"{machine} commits to a second history of the cluster")
+
+    def _is_leading(self, machine) -> bool:
+        return bool(machine.manager and machine.manager.member.leadership.is_leader)
+
+    def _follows_trusted(self, machine) -> bool:
+        leader = machine.manager and machine.manager.member.leadership.leader
+        return any(
+            m.node_id == leader and m not in self.doubted for m in self.world.machines.values()
+        )
+
+    def _on_obey(self, stream) -> None:
+        machine, history = stream.process.machine, stream.note
+        if not stream.process.is_alive or history is None:
+            return
+        obeyed = self.obeyed.setdefault(machine, [])
+        if obeyed and not history.continues(obeyed[-1].history):
+            leader = stream.peer.process.machine
+            self.fail(2, f"{machine} obeys {leader}, which lacks what {machine} has obeyed before")
+        obeyed.append(Obeyed(history, trio.current_time() + 3 * machine.disk.latency))
+        if machine.disk.is_full:
+            obeyed[-1] = Obeyed(history, math.inf)
+        if not machine.manager and not machine.membership.role_manager.halted:
+            self.doubted.discard(machine)
+
+    def on_daemon_end(self, machine) -> None:
+        """What it had no time or room to write down, a node may have forgotten."""
+        before = trio.current_time() - REMEMBERED_WITHIN
+        self.obeyed[machine] = [o for o in self.obeyed.get(machine, ()) if o.at < before][-1:]
+        self._ended_at[machine.name] = trio.current_time()
+
+    # 3: logs are not deleted, and certificates not damaged.
+
+    def on_disk_commit(self, machine, before: Image, after: Image) -> None:
+        if machine not in self.wiping and "unfinished" not in before:
+            lost = _count_logs(after) < _count_logs(before)
+            self.require(not lost, 3, f"{machine} has deleted its Raft log")
+        old, new = before.get("identity/node.pem"), after.get("identity/node.pem")
+        if old and new and old != new:
+            is_damaged = _expiry(new) < self.world.true_time() < _expiry(old)
+            self.require(not is_damaged, 3, f"{machine} has put an expired certificate in place")
+
+    # 4 and 7: containers.
+
+    def on_container_start(self, machine, container: dict) -> None:
+        name, others = container["Name"], machine.engine.running()
+        self._starts[name] += 1
+        for other in others:
+            shares = other is not container and set(volumes_of(other)) & set(volumes_of(container))
+            self.require(not shares, 4, f"{name} and {other['Name']} write one volume on {machine}")
+        if machine not in self.doubted:
+            is_again = service_of(container) in self.finished_jobs and self._starts[name] > 1
+            self.require(not is_again, 7, f"{name} runs again, though its job was complete")
+
+    def on_container_stop(self, machine, container: dict) -> None:
+        """The original ``db`` has the data: a young replacement must not drive it out."""
+        is_original = service_of(container) == "db" and self._starts[container["Name"]] == 1
+        if not is_original or machine in self.emptied or self.world.has_lost_state:
+            return
+        for other in self.world.machines.values():
+            for successor in other.engine.running("db"):
+                age = trio.current_time() - successor["CreatedAt"]
+                is_young = container["CreatedAt"] + 5 < successor["CreatedAt"] and age < 240
+                self.require(not is_young, 4, f"db on {machine} stops for a {age:.0f} s old one")
+
+    # 6: changes of roles.
+
+    def _on_voters_change(self, before: set[str], after: set[str]) -> None:
+        now = trio.current_time()
+        machines = {m.last_node_id: m for m in self.world.machines.values()}
+        alive = {
+            voter
+            for voter in before | after
+            if (m := machines.get(voter))
+            and (m.membership or now - self._ended_at.get(m.name, now) < NOTICED_WITHIN)
+        }
+        if PROCESS.get().is_alive and 2 * len(alive & before) > len(before):
+            has_quorum = 2 * len(alive & after) > len(after)
+            names = sorted(str(machines.get(voter, "gone")) for voter in after)
+            self.require(has_quorum, 6, f"most of the new voters {names} are dead")
+
+
+def _count_logs(image: Image) -> int:
+    folders = {name.rpartition("/")[0] for name, data in image.items() if data is not None}
+    return sum(folder == "raft" or folder.endswith("/raft") for folder in folders)
+
+
+def _expiry(pem: bytes) -> int:
+    return ca.validity(pem[pem.index(b"-----BEGIN CERTIFICATE") :].decode())[1]

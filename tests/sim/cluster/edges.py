@@ -1,0 +1,183 @@
+"""Replaces what a daemon asks of its machine. All above these edges is the real code."""
+
+import contextvars
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial
+from types import SimpleNamespace
+
+import structlog
+import trio
+import trio._core._run
+import trio._path
+from swarmlet import clock, pacing, polling
+from swarmlet.agent import description, session, usage
+from swarmlet.agent.core.counters import UsageCounters
+from swarmlet.agent.networks import controller, peer_health
+from swarmlet.agent.tasks import monitor, secrets, worker
+from swarmlet.consensus import disk, transport
+from swarmlet.consensus.driver import SyncObjConsensus
+from swarmlet.host import listeners, probe
+from swarmlet.host.core.facts import HostFacts
+from swarmlet.model.diagnostics import NodeCheck
+from swarmlet.node import addresses, agent, lifecycle, manager_role, membership, network_probe, node
+from swarmlet.rpc import listener
+from swarmlet.rpc.calls import JoinRaftRequest
+from swarmlet.rpc.channel import stream_errors
+from swarmlet.rpc.core.messages import Hello
+
+from tests.sim.cluster.engine import Kernel
+from tests.sim.cluster.machine import PROCESS
+from tests.sim.cluster.network import Listener, Poller
+
+
+def here():
+    """The machine whose daemon runs this code."""
+    return PROCESS.get().machine
+
+
+def returning(value):
+    async def answer(*_, **__):
+        await trio.lowlevel.checkpoint()
+        return value
+
+    return answer
+
+
+async def run_in_place(function, *arguments, **_):
+    """Work of a thread takes the disk's time, cannot be cancelled, and then happens at once."""
+    process = PROCESS.get()
+    await trio.lowlevel.checkpoint_if_cancelled()
+    world = process.machine.world
+    await world.clock.block(process.machine.disk.latency * (0.5 + world.rng.random()))
+    if not process.is_alive:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        raise OSError("the daemon has ended")
+    return function(*arguments)
+
+
+def _sync(descriptor: int, *, names: bool) -> None:
+    process = PROCESS.get()
+    path = os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115
+    if process.is_alive and path.startswith(str(process.machine.disk.root)):
+        process.machine.disk.sync(descriptor, names=names, is_alive=lambda: process.is_alive)
+
+
+async def _listen(port: int, **_) -> list[Listener]:
+    await trio.lowlevel.checkpoint()
+    return [Listener(here().world.network, PROCESS.get(), port)]
+
+
+async def _accept_handshake(raw, secured, _limiter):
+    with stream_errors("caller"), trio.fail_after(listener.HANDSHAKE_TIMEOUT):
+        await secured(raw).do_handshake()
+    return raw, raw.peer.process.machine.address
+
+
+_wait_for_poll = polling._Poller.wait
+
+
+async def _poll_as_caller(poller, poll) -> None:
+    """One task checks the conditions of all machines, each as that machine."""
+    poll.condition = partial(contextvars.copy_context().run, poll.condition)
+    await _wait_for_poll(poller, poll)
+
+
+def _log(_logger, level: str, fields: dict):
+    process = PROCESS.get(None)
+    if process is not None and process.is_alive and level != "debug":
+        process.machine.world.on_log(process.machine, level, fields)
+    raise structlog.DropEvent
+
+
+def _replacements(world) -> list[tuple[object, str, object]]:
+    network, poll = world.network, trio._core._run.TheIOManager.get_events
+
+    def get_events(manager, timeout: float) -> list:
+        """The only real socket is trio's own, which it needs to end a run."""
+        return poll(manager, timeout) if world.has_ended else []
+
+    return [
+        # Threads, time and the order of tasks.
+        (trio.to_thread, "run_sync", run_in_place),
+        (trio._path, "run_sync", run_in_place),
+        (trio.from_thread, "check_cancelled", lambda: None),
+        (trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
+        (trio._core._run.TheIOManager, "get_events", get_events),
+        (clock, "wall_clock", lambda: here().wall_clock()),
+        (polling._Poller, "wait", _poll_as_caller),
+        (pacing.StepAlarm, "installed", lambda _: nullcontext()),  # no step takes any time
+        (pacing.RoundGate, "wait", _pass),
+        (worker.Worker.__init__, "__kwdefaults__", _with_parallel_calls(6)),
+        # The disk.
+        (os, "fsync", partial(_sync, names=True)),
+        (os, "fdatasync", partial(_sync, names=False)),
+        (disk, "FIRST_GROWTH", 4096),
+        (disk, "FULL_GROWTH", 16_384),
+        (manager_role, "SyncObjConsensus", partial(SyncObjConsensus, settings=world.raft_settings)),
+        # The network.
+        (trio, "open_tcp_listeners", _listen),
+        (trio, "open_tcp_stream", lambda host, port: network.connect(PROCESS.get(), host, port)),
+        (listener, "TlsStream", lambda raw, context, **more: raw.secure(context, **more)),
+        (listener, "handshake", _accept_handshake),
+        (listener, "_BatchListener", lambda inner: inner),
+        (listener, "_bound_silence", lambda _: None),
+        (transport, "select", SimpleNamespace(poll=lambda: Poller(network), POLLIN=1)),
+        # The host.
+        (socket, "gethostname", lambda: here().name),
+        (addresses, "has_address", lambda host: host == here().address),
+        (addresses, "has_link", lambda _: True),
+        (addresses, "_default_source", lambda: here().address),
+        (addresses, "_is_interface", lambda _: False),
+        *((m, "own_addresses", lambda: {here().address}) for m in (membership, node)),
+        *((m, "own_subnets", lambda: ()) for m in (description, lifecycle)),
+        (lifecycle.MembershipOperations, "_require_host_ready", returning(None)),
+        (probe, "gather_facts", returning(HostFacts())),
+        (listeners, "list_listeners", tuple),
+        (agent, "Forwarder", Kernel),
+        (agent, "ResolverSupervisor", Kernel),
+        (peer_health, "probe_peers", returning({})),
+        (controller.NetworkManager, "check", returning(NodeCheck())),
+        (network_probe.NetworkChecker, "_ping", _pass),
+        (monitor, "wait_process_exit", returning(False)),
+        (usage.KernelCounters, "read", lambda *_: (UsageCounters(at=trio.current_time()), {})),
+        (secrets, "is_in_memory", lambda _: True),
+        # What an older release says of itself.
+        (session, "Hello", lambda **fields: Hello(**fields | {"reads": here().reads})),
+        (
+            manager_role,
+            "JoinRaftRequest",
+            lambda **f: JoinRaftRequest(**f | {"reads": here().reads}),
+        ),
+    ]
+
+
+async def _pass(*_, **__) -> None:
+    """Go on at once."""
+
+
+def _with_parallel_calls(count: int) -> dict:
+    """The default follows the processors of the real machine."""
+    return worker.Worker.__init__.__kwdefaults__ | {"parallel": count}
+
+
+@contextmanager
+def replaced(replacements: list[tuple[object, str, object]]) -> Iterator[None]:
+    with ExitStack() as stack:
+        for owner, name, value in replacements:
+            stack.callback(setattr, owner, name, getattr(owner, name))
+            setattr(owner, name, value)
+        yield
+
+
+@contextmanager
+def simulated_edges(world) -> Iterator[None]:
+    logging = structlog.get_config()
+    structlog.configure(processors=[_log], wrapper_class=structlog.BoundLogger)
+    try:
+        with replaced(_replacements(world)):
+            yield
+    finally:
+        structlog.configure(**logging)

@@ -1,0 +1,232 @@
+"""A machine's engine, its containers' work, and the kernel's forwarding.
+
+A container does what its image is called. A volume is a file of numbered writes.
+"""
+
+import json
+import math
+import shutil
+from contextlib import aclosing, asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from urllib.parse import unquote
+
+import msgspec
+import trio
+from swarmlet.clock import Instant, format_time
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core.dialect import EngineRequest
+from swarmlet.engine.core.versions import OLDEST_API, EngineVersions
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.engine.incarnation import Incarnation
+from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+
+from tests.fakes.fake_engine import FakeEngine, Refusal
+
+IMAGES = ("serves:1", "serves:2", "serves:3", "crashes:1", "completes:1", "writes:1", "writes:2")
+
+#: The file of a volume.
+WRITES = "writes"
+
+
+def read_writes(folder: Path) -> list[int]:
+    path = folder / WRITES
+    return list(map(int, path.read_text().split())) if path.exists() else []
+
+
+def service_of(container: dict) -> str:
+    return container["Name"].lstrip("/").partition(".")[0]
+
+
+def volumes_of(container: dict) -> list[str]:
+    return [mount["Name"] for mount in container["Mounts"]]
+
+
+class MachineEngine(FakeEngine):
+    def __init__(self, machine, root: Path) -> None:
+        super().__init__(root, images=IMAGES)
+        self.machine = machine
+        self.root = root
+        self.paused: set[str] = set()
+        (root / "volumes").mkdir(parents=True)
+
+    def client(self, process) -> Engine:
+        """The daemon's real client, connected to this engine."""
+
+        async def incarnation() -> Incarnation:
+            return Incarnation(f"boot-{self.machine.boots}", Instant(0))
+
+        engine = Engine(self.root)
+        engine.http, engine.incarnation = _DirectClient(self, process), incarnation
+        return engine
+
+    def running(self, service: str = "") -> list[dict]:
+        found = (c for c in self.containers.values() if c["State"]["Running"])
+        return [c for c in found if service in {"", service_of(c)}]
+
+    def lose_power(self) -> None:
+        self.paused.clear()
+        for container in self.running():
+            self.end(container["Id"], 255, silent=True)
+
+    def folder(self, volume: str) -> Path:
+        return self.root / "volumes" / volume / "_data"
+
+    def _handle(self, method: str, path: str, query: dict, body: dict):
+        if path == "/info":
+            sizes = {"NCPU": 4, "MemTotal": 8 << 30, "DockerRootDir": str(self.root)}
+            return {"ServerVersion": "20.10", "OSType": "linux", "Architecture": "amd64", **sizes}
+        if path == "/volumes":
+            return {"Volumes": list(self.volumes.values())}
+        if path == "/volumes/create":
+            return self._create_volume(body["Name"], body.get("Labels") or {})
+        if method == "DELETE" and path.startswith("/volumes/"):
+            return self._remove_volume(path.removeprefix("/volumes/"))
+        return super()._handle(method, path, query, body)
+
+    def _create_volume(self, name: str, labels: dict) -> dict:
+        self.folder(name).mkdir(parents=True, exist_ok=True)
+        volume = {"Name": name, "Driver": "local", "Mountpoint": str(self.folder(name))}
+        return self.volumes.setdefault(name, {**volume, "Labels": labels})
+
+    def _remove_volume(self, name: str) -> None:
+        if any(name in volumes_of(container) for container in self.containers.values()):
+            raise Refusal(409, "volume is in use")
+        self.volumes.pop(name, None)
+        shutil.rmtree(self.folder(name).parent, ignore_errors=True)
+
+    def _list(self, query: dict) -> list[dict]:
+        wanted = json.loads(query.get("filters", "{}")).get("volume")
+        listed = [c | {"Mounts": self.containers[c["Id"]]["Mounts"]} for c in super()._list(query)]
+        return [c for c in listed if wanted is None or set(wanted) & set(volumes_of(c))]
+
+    def _create(self, name: str, body: dict) -> dict:
+        answer = super()._create(name, body)
+        container = self.containers[answer["Id"]]
+        mounts = [m for m in container["HostConfig"].get("Mounts") or () if m["Type"] == "volume"]
+        for mount in mounts:
+            self._create_volume(mount["Source"], {})
+        container["Mounts"] = [{"Name": mount["Source"], "RW": True} for mount in mounts]
+        container["Image"], container["CreatedAt"] = body["Image"], trio.current_time()
+        return answer
+
+    def _start(self, container: dict) -> None:
+        if not container["State"]["Running"]:
+            super()._start(container)
+            self.machine.world.checks.on_container_start(self.machine, container)
+            self.machine.world.nursery.start_soon(self._work, container)
+
+    def _stopped(self, container: dict, code: int) -> None:
+        if container["State"]["Running"]:
+            self.machine.world.checks.on_container_stop(self.machine, container)
+        super()._stopped(container, code)
+
+    async def _work(self, container: dict) -> None:
+        pid, kind = container["State"]["Pid"], container["Image"].partition(":")[0]
+        while kind != "serves":
+            await trio.sleep(1.0)
+            if container["State"]["Pid"] != pid:
+                return
+            if kind != "writes":
+                self.end(container["Id"], 0 if kind == "completes" else 1)
+            elif container["Id"] not in self.paused:
+                for volume in volumes_of(container):
+                    self.machine.world.volumes.write(self.machine, volume)
+
+    def _now(self) -> str:
+        now = self.machine.wall_clock()
+        return f"{format_time(now)[:19].replace(' ', 'T')}.{now % 10**9:09d}Z"
+
+    def _emit(self, action: str, container: dict, **attributes: str) -> None:
+        self._watchers = {w for w in self._watchers if w.statistics().open_receive_channels}
+        super()._emit(action, container, **attributes)
+
+
+class _DirectClient(EngineHttpClient):
+    """Calls without HTTP, which would take a fifth of a run's time."""
+
+    def __init__(self, engine: MachineEngine, process) -> None:
+        super().__init__(self._refuse)
+        self._engine, self._process = engine, process
+        self._versions = EngineVersions(oldest=OLDEST_API, newest=OLDEST_API)
+
+    async def _refuse(self):
+        raise EngineUnavailable("the simulated engine has no socket")
+
+    async def versions(self, _within: float = 0) -> EngineVersions:
+        return self._versions
+
+    async def call(self, request: EngineRequest):
+        rng = self._engine.machine.world.rng
+        await trio.sleep(0 if request.method == "GET" else rng.uniform(0.01, 0.2))
+        if not self._process.is_alive:
+            raise EngineUnavailable("the daemon has ended")
+        path, body = unquote(request.path), _copy(request.body or {})
+        try:
+            answer = self._engine._handle(request.method, path, request.query or {}, body)
+        except Refusal as exc:
+            missing = exc.status == 404
+            error = (
+                NotFound(exc.message) if missing else EngineError(exc.message, status=exc.status)
+            )
+            raise error from None
+        return None if isinstance(answer, bytes) else _copy(answer)
+
+    probe = call
+
+    @asynccontextmanager
+    async def stream_objects(self, request: EngineRequest):
+        assert request.path == "/events", "all images are there"
+        wanted = json.loads(request.query["filters"])
+        send, receive = trio.open_memory_channel(math.inf)
+
+        async def events():
+            async for event in receive:
+                if self._engine._matches(event, wanted):
+                    yield event
+
+        self._engine._watchers.add(send)
+        async with receive, aclosing(events()) as stream:
+            yield stream
+
+
+def _copy(document):
+    return msgspec.json.decode(msgspec.json.encode(document))
+
+
+class Kernel:
+    """Takes what a node forwards by, and its names, at once. No packets are simulated."""
+
+    failure = ""
+    engine_has_rules, engine_rules_gone = True, False
+
+    def __init__(self, _directory: Path) -> None:
+        self.tables = None
+        self.ports = {}
+
+    async def run(self, *, task_status=trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+
+    def set_tables(self, tables) -> None:
+        self.tables = tables
+
+    def bridge(self, network) -> SimpleNamespace:
+        return SimpleNamespace(name=f"sl-{network.id[:12]}", mtu=1450)
+
+    async def wait_ports_changed(self) -> None:
+        await trio.sleep_forever()
+
+    async def connections(self, _addresses) -> dict:
+        return {}
+
+    async def encryption_unsupported_reason(self) -> str:
+        return "the simulated kernel has no tunnels"
+
+    def set_tunnel(self, *_) -> None:
+        """There are none."""
+
+    async def _do_nothing(self, *_) -> None:
+        await trio.lowlevel.checkpoint()
+
+    wait_applied = configure_bridge = remove_bridge = set_port_owners = _do_nothing
+    clear = publish = stop = _do_nothing

@@ -1,0 +1,286 @@
+"""What goes wrong: each fault begins, lasts a while, and ends."""
+
+import trio
+from msgspec.structs import replace
+from swarmlet.clock import SECOND
+from swarmlet.state.commands import FORMAT
+
+DAY = 86_400 * SECOND
+
+#: Seconds within which a manager on an old disk must stop, once other nodes can reach it.
+STOPS_WITHIN = 25.0
+
+
+class Faults:
+    def __init__(self, world) -> None:
+        self.world = world
+        self.rng = world.rng
+        #: What happens to a daemon in the middle of an operation.
+        self.traps: list = []
+        #: Whether a manager has lost its state since the cluster last had to be forced.
+        self.has_lost_manager = False
+        self._active = 0
+        self._is_exclusive = False
+        self._snapshot: dict | None = None
+
+    def is_calm(self) -> bool:
+        return not self._active and all(m.is_up for m in self.world.machines.values())
+
+    async def run(self, kinds: list[str], until: float) -> None:
+        """Begin faults until a time, and return when all have ended."""
+        async with trio.open_nursery() as self._nursery:
+            while kinds and trio.current_time() < until:
+                self._nursery.start_soon(self._inject, getattr(self, self.rng.choice(kinds)))
+                await self.world.pause(6.0)
+            self.traps = []
+            for machine in self.world.machines.values():
+                machine.set_trap(0, None)
+
+    async def _inject(self, fault, machine=None) -> None:
+        if self._is_exclusive and machine is None:
+            return
+        machines, leader = list(self.world.machines.values()), self.world.leader()
+        machine = machine or (leader if leader and self.rng.random() < 0.3 else None)
+        machine = machine or self.rng.choice(machines)
+        self._active += 1
+        self.world.note(machine, f"fault: {fault.__name__}")
+        await fault(machine)
+        self.world.note(machine, f"end of {fault.__name__}")
+        self._active -= 1
+
+    async def _last(self) -> None:
+        await trio.sleep(self.rng.uniform(0.5, 1.0) * self.rng.choice((1, 4, 12, 30)))
+
+    # Crashes at chosen points.
+
+    def maybe_set_trap(self, machine) -> None:
+        """Have one of the next steps of this machine, or of the leader, fail."""
+        if self.traps and not self._is_exclusive and self.rng.random() < 0.6:
+            victim = self.rng.choice((machine, machine, self.world.leader() or machine))
+            victim.set_trap(self.rng.randrange(self.rng.choice((6, 20, 60))), self._spring)
+
+    def _spring(self, machine) -> None:
+        trap = self.rng.choice(self.traps)
+        self.world.counts[f"{trap} at a chosen step"] += 1
+        if trap == "full_disk":
+            machine.disk.is_full = True
+        elif trap == "power_cut":
+            machine.power_off()
+        elif trap == "crash":
+            machine.kill()
+        else:
+            self.world.network.cuts |= self._pairs([machine])
+            self.world.network.changed()
+        self._nursery.start_soon(self._inject, getattr(self, trap), machine)
+
+    # Machines.
+
+    async def crash(self, machine) -> None:
+        machine.kill()
+        await machine.wait_ended()
+
+    async def power_cut(self, machine) -> None:
+        machine.power_off()
+        await self._last()
+        machine.power_on()
+
+    async def long_absence(self, machine) -> None:
+        machine.power_off()
+        await trio.sleep(self.rng.uniform(20, 50))
+        machine.power_on()
+
+    async def restart(self, machine) -> None:
+        await machine.stop_daemon()
+        await trio.sleep(self.rng.random())
+        machine.power_on()
+
+    async def blackout(self, _machine) -> None:
+        async with trio.open_nursery() as nursery:
+            for machine in self.world.machines.values():
+                nursery.start_soon(self.power_cut, machine)
+
+    async def older_release(self, machine) -> None:
+        """A worker says for a while that it reads only the format before."""
+        async with self.world.operator.lock:
+            if machine.manager or machine.last_node_id in self.world.voters() or not machine.is_up:
+                return
+            machine.reads = FORMAT - 1
+        await self.restart(machine)
+        await trio.sleep(self.rng.uniform(20, 40))
+        machine.reads = FORMAT
+        await self.restart(machine)
+
+    async def flipped_bit(self, machine) -> None:
+        """The state of a follower changes in its memory."""
+        manager = machine.manager
+        if manager and manager.is_ready() and len(self.world.voters()) > 2 and self.is_only():
+            store = manager.replica._store
+            if secrets := store.secrets.ordered():
+                store.secrets.put(replace(secrets[0], created_at=secrets[0].created_at + 1))
+                self.world.on_next_log(machine, "manager-begins-anew", self.maybe_set_trap)
+
+    def is_only(self) -> bool:
+        return self._active == 1
+
+    # The network.
+
+    def _pairs(self, side: list, *, both_ways: bool = True) -> set[tuple[str, str]]:
+        others = [m for m in self.world.machines.values() if m not in side]
+        pairs = {(other.name, machine.name) for other in others for machine in side}
+        return pairs | {(b, a) for a, b in pairs if both_ways}
+
+    async def _drop(self, rules: set, pairs: set) -> None:
+        rules |= pairs
+        self.world.network.changed()
+        await self._last()
+        rules -= pairs
+        self.world.network.changed()
+
+    async def isolation(self, machine) -> None:
+        await self._drop(self.world.network.cuts, self._pairs([machine]))
+
+    async def partition(self, machine) -> None:
+        side = [m for m in self.world.machines.values() if m is machine or self.rng.random() < 0.4]
+        await self._drop(self.world.network.cuts, self._pairs(side))
+
+    async def one_way_cut(self, machine) -> None:
+        other = self.rng.choice(list(self.world.machines))
+        await self._drop(self.world.network.cuts, {(machine.name, other)})
+
+    async def closed_port(self, machine) -> None:
+        await self._drop(self.world.network.closed_ports, self._pairs([machine], both_ways=False))
+
+    async def bad_network(self, _machine) -> None:
+        network = self.world.network
+        network.latency, network.loss = self.rng.uniform(0.005, 0.08), self.rng.uniform(0, 0.1)
+        await self._last()
+        network.latency, network.loss = 0.0005, 0.0
+
+    # Disks.
+
+    async def full_disk(self, machine) -> None:
+        machine.disk.is_full = True
+        await self._last()
+        machine.disk.is_full = False
+
+    async def slow_disk(self, machine) -> None:
+        machine.disk.latency = self.rng.choice((0.1, 1.0, 6.0))
+        await self._last()
+        machine.disk.latency = 0.001
+        await trio.sleep(9.0)  # the last slow write
+
+    def take_snapshot(self) -> None:
+        """Copy the state directories of all machines, as they are durable now."""
+        self._snapshot = {
+            machine: (machine.last_node_id, dict(machine.disk.durable))
+            for machine in self.world.machines.values()
+            if machine.node_id
+        }
+        self._snapshot_voters = self.world.voters()
+
+    def forget_snapshot(self) -> None:
+        self._snapshot = None
+
+    async def _wait_settled(self) -> bool:
+        """Let the other faults end. Entries that only one disk has would be lost with that disk."""
+        self._is_exclusive = True
+        with trio.move_on_after(60):
+            while not (self.is_only() and self.world.is_settled()):  # noqa: ASYNC110
+                await trio.sleep(0.5)
+            return True
+        self._is_exclusive = False
+        return False
+
+    async def _replace_disks(self, images: dict) -> None:
+        for machine in images:
+            machine.set_trap(0, None)
+            machine.power_off()
+        await trio.sleep(self.rng.uniform(3, 8))
+        for machine, image in images.items():
+            await machine.wait_ended()
+            machine.disk.restore(image)
+            self.world.checks.obeyed.pop(machine, None)
+            self.world.checks.emptied.add(machine)
+        self.world.has_lost_state = self.has_lost_manager = True
+
+    async def rollback(self, machine) -> None:
+        """One machine, or all managers, start from the snapshot."""
+        world = self.world
+        if not await self._wait_settled():
+            return
+        snapshot, voters = self._snapshot or {}, world.voters()
+        managers = [m for m in world.machines.values() if m.node_id in voters]
+        is_total = managers == [machine] or (machine in managers and self.rng.random() < 0.2)
+        victims = managers if is_total else [machine]
+        is_possible = all(m in snapshot and snapshot[m][0] == m.node_id for m in victims)
+        if is_possible and (not is_total or voters == self._snapshot_voters):
+            world.counts["rollback of all managers" if is_total else "rollback of a machine"] += 1
+            await self._replace_disks({m: snapshot[m][1] for m in victims})
+            if is_total:
+                world.begin_era(set(victims), forgive=False)
+            else:
+                world.checks.doubted.add(machine)
+            await self._boot_from_old_disks(victims, is_total=is_total)
+        self._is_exclusive = False
+        if self.rng.random() < 0.5:
+            self.take_snapshot()
+
+    async def _boot_from_old_disks(self, victims: list, *, is_total: bool) -> None:
+        world, (machine, *_) = self.world, victims
+        cuts = self._pairs(victims) if self.rng.random() < 0.4 else set()
+        world.network.cuts |= cuts
+        for victim in victims:
+            victim.power_on()
+        for number in range(self.rng.randrange(12) if cuts else 0):  # its terms and indexes grow
+            await trio.sleep(1.0)
+            await machine.call("POST", "/configs/create", {"Name": f"lost{number}", "Data": "eA=="})
+            if self.rng.random() < 0.3:
+                await self.crash(machine)
+        world.network.cuts -= cuts
+        world.network.changed()
+        if self.rng.random() < 0.5 and (leader := world.leader()):
+            await self.restart(leader)
+        await trio.sleep(STOPS_WITHIN)
+        manager = machine.manager
+        if not is_total and world.leader() and manager and machine in world.checks.doubted:
+            leads = manager.member.leadership.is_leader
+            world.checks.require(not leads, 2, f"{machine} leads a second cluster from an old disk")
+
+    async def lost_disk(self, machine) -> None:
+        if await self._wait_settled() and self.world.voters() != {machine.node_id}:
+            await self._replace_disks({machine: {}})
+            machine.last_node_id = ""
+            machine.power_on()
+        self._is_exclusive = False
+
+    # Clocks.
+
+    def _wrong_clock(self) -> int:
+        return self.rng.choice((-1, 1)) * self.rng.choice((600 * SECOND, DAY, 70 * DAY, 365 * DAY))
+
+    async def clock_jump(self, machine) -> None:
+        machine.clock_error = self._wrong_clock()
+        await self._last()
+        machine.clock_error = 0
+
+    async def boot_with_wrong_clock(self, machine) -> None:
+        machine.power_off()
+        await trio.sleep(self.rng.uniform(0.5, 3))
+        machine.clock_error = self._wrong_clock()
+        machine.power_on()
+        await trio.sleep(self.rng.uniform(10, 40))
+        machine.clock_error = 0
+
+    async def months_off(self, _machine) -> None:
+        if await self._wait_settled():
+            self.forget_snapshot()
+            for machine in self.world.machines.values():
+                machine.power_off()
+            self.world.time_skipped += self.rng.choice((70, 200)) * DAY
+            for machine in self.rng.sample(
+                list(self.world.machines.values()), len(self.world.machines)
+            ):
+                await trio.sleep(self.rng.uniform(0, 3))
+                self.maybe_set_trap(machine)
+                machine.power_on()
+        self._is_exclusive = False

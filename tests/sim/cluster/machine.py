@@ -1,0 +1,256 @@
+"""A machine: its disk, clock and engine, and the daemon that its service manager keeps running."""
+
+import contextvars
+import random
+import traceback
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import trio
+from swarmlet.api.server import Api
+from swarmlet.clock import Instant
+from swarmlet.config import DaemonConfig
+from swarmlet.daemon import STOP_TIMEOUT, start_delay
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.errors import DiskFailed, EngineError, EngineUnavailable, first_of
+from swarmlet.node.node import LocalNode
+from swarmlet.state.commands import FORMAT
+from trio.testing import memory_stream_pair
+
+from tests.sim.cluster.disk import Disk, Image
+from tests.sim.cluster.engine import MachineEngine
+
+#: The daemon that the running code belongs to.
+PROCESS: contextvars.ContextVar["Process"] = contextvars.ContextVar("process")
+
+
+class Answer(NamedTuple):
+    """``status`` is 0 if there was none. ``is_stale``: it is marked as possibly old."""
+
+    status: int
+    body: object = None
+    is_stale: bool = False
+
+    @property
+    def ok(self) -> bool:
+        return 200 <= self.status < 300
+
+
+class Process:
+    """One life of a daemon. Once it is dead, nothing that its tasks still do has an effect."""
+
+    def __init__(self, machine: "Machine") -> None:
+        self.machine = machine
+        self.is_alive = True
+        self.node: LocalNode | None = None
+        self.api: Api | None = None
+        self.scope = trio.CancelScope()
+        self.nursery: trio.Nursery | None = None
+        self.image_at_death: Image | None = None
+        self.context = contextvars.Context()
+        self.context.run(PROCESS.set, self)
+
+    def start_soon(self, function, *arguments) -> None:
+        self.context.run(self.nursery.start_soon, function, *arguments)
+
+    @property
+    def membership(self):
+        return self.node._membership_state.membership if self.node and self.is_alive else None
+
+    @property
+    def manager(self):
+        return self.membership and self.membership.role_manager.manager
+
+    def history(self):
+        """The state of its replica, as the checks know it."""
+        manager = self.manager
+        return manager and self.machine.world.checks.histories.get(manager.replica)
+
+    async def run(self) -> None:
+        """As ``swarmlet daemon`` does, but for its sockets and signals."""
+        machine = self.machine
+        config = DaemonConfig(
+            state_dir=str(machine.disk.root),
+            socket=str(machine.root / "swarmlet.sock"),
+            managers=machine.managers_setting,
+        )
+        rng = random.Random(machine.world.rng.getrandbits(64))
+        engine = machine.engine.client(self)
+        self.node = LocalNode(config, engine=engine, now=machine.wall_clock, rng=rng)
+        await self.nursery.start(self.node.run)
+        self.api = Api(self.node, engine.http)
+
+
+class Machine:
+    def __init__(self, world, number: int, root: Path) -> None:
+        self.world = world
+        self.name = f"n{number}"
+        self.address = f"192.0.2.{10 + number}"
+        self.root = root
+        self.disk = Disk(root / "state", self.step, self._on_commit)
+        self.engine = MachineEngine(self, root / "engine")
+        self.process: Process | None = None
+        self.has_power = True
+        self.boots = 0
+        #: Whether the service manager starts the daemon.
+        self.is_enabled = True
+        self.clock_error = 0
+        #: The newest format that its release says that it reads.
+        self.reads = FORMAT
+        self.managers_setting = ""
+        self._last_node_id = ""
+        #: What happens after so many more steps of the daemon: syncs and log lines.
+        self._trap = None
+        self._steps_left = 0
+        self._changed = trio.Event()
+        self._ended = trio.Event()
+        self._ended.set()
+
+    def __repr__(self) -> str:
+        return self.name
+
+    def wall_clock(self) -> Instant:
+        return Instant(self.world.true_time() + self.clock_error)
+
+    @property
+    def is_up(self) -> bool:
+        return bool(self.process and self.process.is_alive and self.process.api)
+
+    @property
+    def membership(self):
+        return self.process and self.process.membership
+
+    @property
+    def manager(self):
+        return self.process and self.process.manager
+
+    @property
+    def node_id(self) -> str:
+        return self.membership.identity.node_id if self.membership else ""
+
+    @property
+    def last_node_id(self) -> str:
+        """Its node, also while the daemon does not run."""
+        self._last_node_id = self.node_id or self._last_node_id
+        return self._last_node_id
+
+    @last_node_id.setter
+    def last_node_id(self, node_id: str) -> None:
+        self._last_node_id = node_id
+
+    def set_trap(self, steps: int, trap) -> None:
+        self._steps_left, self._trap = steps, trap
+
+    def step(self) -> None:
+        self._steps_left -= 1
+        if self._trap and self._steps_left < 0:
+            trap, self._trap = self._trap, None
+            trap(self)
+
+    def _on_commit(self, before: Image, after: Image) -> None:
+        self.world.checks.on_disk_commit(self, before, after)
+
+    async def supervise(self) -> None:
+        """Start the daemon whenever it should run, with the pauses of its unit."""
+        failures = 0
+        while True:
+            while not (self.has_power and self.is_enabled):
+                self._changed = trio.Event()
+                await self._changed.wait()
+            process = self.process = Process(self)
+            self._ended = trio.Event()
+            failures = failures + 1 if await self._run(process) else 0
+            self.engine.cut_streams()
+            if process.image_at_death is not None:
+                self.disk.restore(process.image_at_death)
+            self._ended.set()
+            await trio.sleep(self.world.rng.uniform(0.3, 1.5) + start_delay(failures))
+
+    async def _run(self, process: Process) -> bool:
+        """Run a daemon to its end; return whether that was its own failure."""
+        try:
+            with process.scope:
+                async with trio.open_nursery() as process.nursery:
+                    process.start_soon(process.run)
+                    await trio.sleep_forever()
+        except* Exception as group:
+            if process.is_alive:
+                failure = first_of(group, DiskFailed)
+                self.world.note(self, "daemon-ended", reason=failure and "disk")
+                if failure is None:
+                    reason = "".join(traceback.format_exception(group, limit=-8))
+                    self.world.checks.fail(8, f"the daemon of {self} ended:\n{reason}")
+        has_failed = process.is_alive
+        self.kill()
+        return has_failed
+
+    def kill(self, image: Image | None = None) -> None:
+        """End the daemon at once, as SIGKILL does."""
+        process = self.process
+        if process is not None and process.is_alive:
+            self.world.checks.on_daemon_end(self)
+            self._last_node_id = self.last_node_id
+            process.is_alive = False
+            process.image_at_death = self.disk.image() if image is None else image
+            process.scope.cancel()
+            self.engine.paused.clear()  # the guard of a pause thaws
+            self.world.network.disconnect(process)
+
+    def power_off(self) -> None:
+        if self.has_power:
+            self.has_power = False
+            self.world.network.changed()
+            self.kill(dict(self.disk.durable) if self.world.rng.random() < 0.7 else None)
+            self.engine.lose_power()
+
+    def power_on(self) -> None:
+        if not self.has_power:
+            self.has_power, self.boots = True, self.boots + 1
+            self.world.network.changed()
+        self.is_enabled = True
+        self._changed.set()
+
+    async def stop_daemon(self) -> None:
+        """As ``systemctl stop`` does; :meth:`power_on` starts it again."""
+        self.is_enabled = False
+        if self.is_up:
+            process, stopped = self.process, trio.Event()
+
+            async def say_goodbye() -> None:
+                with trio.move_on_after(STOP_TIMEOUT):
+                    await process.node.stop(host_stops=False)
+                stopped.set()
+
+            process.start_soon(say_goodbye)
+            with trio.move_on_after(STOP_TIMEOUT):
+                await stopped.wait()
+        self.kill()
+        await self.wait_ended()
+
+    async def wait_ended(self) -> None:
+        await self._ended.wait()
+
+    async def call(self, method: str, path: str, body: object = None) -> Answer:
+        """Ask this machine's API."""
+        process = self.process
+
+        async def connect() -> trio.abc.HalfCloseableStream:
+            await trio.sleep(0.0001)
+            if not (self.is_up and self.process is process):
+                raise EngineUnavailable("no daemon")
+            ours, theirs = memory_stream_pair()
+            process.start_soon(process.api.http.serve_stream, theirs)
+            return ours
+
+        data = b"" if body is None else msgspec.json.encode(body)
+        answer = Answer(0)
+        with suppress(EngineUnavailable):
+            try:
+                reply = await EngineHttpClient(connect).request(method, path, seconds=60, body=data)
+                decoded = msgspec.json.decode(reply.body) if reply.body.strip() else None
+                answer = Answer(reply.status, decoded, bool(reply.header(b"swarmlet-stale")))
+            except EngineError as exc:
+                answer = Answer(exc.status, exc.message)
+        return answer if process and process.is_alive else Answer(0)

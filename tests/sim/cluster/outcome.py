@@ -1,0 +1,116 @@
+"""What must hold once the faults have ended: promises 8 and 9."""
+
+import trio
+from swarmlet.state import snapshot
+
+from tests.sim.cluster.engine import service_of
+
+#: Seconds for the cluster and its operator to put everything right.
+SETTLES_WITHIN = 240.0
+
+#: Of one daemon that rests: its tasks, and the ends of its connections, beside those per node.
+MAX_TASKS = 150
+MAX_STREAMS = 5
+
+
+async def check_outcome(world) -> None:
+    problem = "nothing was looked at"
+    with trio.move_on_after(SETTLES_WITHIN):
+        well_for = 0
+        while well_for < 2:
+            await trio.sleep(3.0)
+            problem = await _find_problem(world)
+            well_for = 0 if problem else well_for + 1
+    world.checks.require(not problem, 9 if problem.startswith("left over") else 8, problem)
+    secrets = await world.call("GET", "/secrets")
+    world.checks.require(secrets.ok, 8, f"the secrets cannot be listed: {secrets}")
+    if secrets.ok:
+        world.writers.check({secret["Spec"]["Name"] for secret in secrets.body})
+    world.keeper.check()
+
+
+async def _find_problem(world) -> str:
+    nodes, services = await world.call("GET", "/nodes"), await world.call("GET", "/services")
+    if not (nodes.ok and services.ok and world.leader()) or nodes.is_stale:
+        return f"there is no leader: {nodes.body}"
+    async with world.operator.lock:
+        await world.operator.tidy_up(nodes.body, services.body)
+    return (
+        _node_problem(world, nodes.body)
+        or await _disagreement(world)
+        or _service_problem(world)
+        or _leftover(world)
+    )
+
+
+def _node_problem(world, nodes: list[dict]) -> str:
+    machines, voters = {m.node_id: m for m in world.machines.values()}, world.voters()
+    if machines.keys() != {node["ID"] for node in nodes} or not voters <= machines.keys():
+        return f"the nodes are not the machines: {[(n['ID'], n['Status']) for n in nodes]}"
+    for node in nodes:
+        machine, is_manager = machines[node["ID"]], node["Spec"]["Role"] == "manager"
+        if error := machine.process.node.local_state().error:
+            return f"{machine} says: {error}"
+        if node["Status"]["State"] != "ready" or node["Status"].get("Message"):
+            return f"{machine} is {node['Status']}"
+        reachability = node.get("ManagerStatus", {}).get("Reachability")
+        signs = (node["ID"] in voters, bool(machine.manager), reachability == "reachable")
+        if signs != (is_manager,) * 3:
+            return f"{machine} is a {node['Spec']['Role']}; voter, part, reachable: {signs}"
+        if is_manager and not machine.membership.role_manager._is_in_line():
+            return f"{machine} is not locked as the cluster asks"
+    return (
+        "the CA's rotation does not end"
+        if world.leader().manager.replica.view.cluster.next_ca
+        else ""
+    )
+
+
+async def _disagreement(world) -> str:
+    managers = [machine for machine in world.machines.values() if machine.manager]
+    answers = [(await machine.call("GET", "/nodes")).body for machine in managers]
+    if any(answer != answers[0] for answer in answers):
+        return f"the managers say different things about the nodes: {answers}"
+    stores = [machine.manager.replica._store for machine in managers if machine.manager]
+    if len({snapshot.digest(store)() for store in stores}) > 1 and len(managers) > 2:
+        return "the states of the managers differ"
+    return ""
+
+
+def _service_problem(world) -> str:
+    if not (leader := world.leader()):
+        return "there is no leader"
+    running = [(m, c) for m in world.machines.values() for c in m.engine.running()]
+    for service in leader.manager.replica.view.services():
+        spec, image = service.spec, service.spec.task_template.container.image
+        own = [c["Image"] for _, c in running if service_of(c) == spec.name]
+        replicated = spec.mode.replicated
+        wanted = 0 if spec.is_job else replicated.replicas if replicated else len(world.machines)
+        if own != [image] * wanted:
+            return f"{spec.name} should run {wanted} times {image}, and runs {own}"
+    return ""
+
+
+def _leftover(world) -> str:
+    view = world.leader().manager.replica.view
+    for task in view.tasks():
+        if view.service(task.service_id) is None:
+            return f"left over: task {task.name} of a removed service"
+    for machine in world.machines.values():
+        tasks = {f"/{task.name}" for task in view.tasks_on_node(machine.node_id)}
+        containers = {container["Name"] for container in machine.engine.containers.values()}
+        files = [name for name in machine.disk.image() if name.endswith("unfinished")]
+        files += [] if machine.manager else [*machine.disk.root.glob("raft*")]
+        streams = [s for s in world.network.streams.values() if s.process is machine.process]
+        if containers - tasks or files:
+            return f"left over on {machine}: {[*(containers - tasks), *files]}"
+        if len(streams) > MAX_STREAMS * (1 + len(world.machines)):
+            return f"left over on {machine}: {len(streams)} connections"
+        count = _count_tasks(machine.process.nursery)
+        if count > MAX_TASKS + 2 * len(containers):
+            return f"left over on {machine}: {count} tasks of the event loop"
+    return ""
+
+
+def _count_tasks(nursery: trio.Nursery) -> int:
+    return sum(1 + sum(map(_count_tasks, task.child_nurseries)) for task in nursery.child_tasks)

@@ -1,0 +1,280 @@
+"""One run: a seed picks a cluster, a few things that users do, and a few faults."""
+
+import hashlib
+import random
+import tempfile
+import traceback
+from collections import Counter
+from pathlib import Path
+
+import trio
+import trio._core._run
+from swarmlet.clock import SECOND, Instant
+from swarmlet.consensus.interface import RaftSettings
+
+from tests.sim.cluster.admin import Admin
+from tests.sim.cluster.checks import Checks
+from tests.sim.cluster.clock import VirtualClock
+from tests.sim.cluster.edges import replaced, simulated_edges
+from tests.sim.cluster.faults import Faults
+from tests.sim.cluster.machine import Answer, Machine
+from tests.sim.cluster.network import Network
+from tests.sim.cluster.operator import Operator
+from tests.sim.cluster.outcome import check_outcome
+from tests.sim.cluster.users import Deployer, VolumeKeeper, Writers, service_spec
+from tests.sim.cluster.volumes import Volumes
+
+#: The true time at which each run begins: 2030-01-01.
+BEGINNING = 1_893_456_000 * SECOND
+
+#: A seed picks some of each. What stands together comes together.
+ACTIONS = (
+    ("toggle_role", "change_several_roles"),
+    ("toggle_role", "demote_and_promote", "shrink"),
+    ("lead", "drain"),
+    ("remove",),
+    ("rotate_ca", "rotate_tokens"),
+    ("change_lock",),
+)
+FAULTS = (
+    ("crash", "restart"),
+    ("power_cut", "blackout"),
+    ("long_absence",),
+    ("isolation", "partition"),
+    ("one_way_cut", "closed_port", "bad_network"),
+    ("full_disk", "slow_disk"),
+    ("rollback",),
+    ("rollback", "lost_disk"),
+    ("clock_jump", "boot_with_wrong_clock"),
+    ("boot_with_wrong_clock", "months_off"),
+    ("flipped_bit",),
+    ("older_release",),
+)
+TRAPS = ("crash", "power_cut", "full_disk", "isolation")
+
+#: What needs every node to keep its name: a volume's node must be named by hand afterwards.
+NOT_WITH_VOLUMES = {"remove", "rollback", "lost_disk"}
+
+#: What the seeds of the test suite must reach, or the checks would pass for nothing.
+RARE_STATES = (
+    "manager-stopped",
+    "log-set-aside",
+    "manager-begins-anew",
+    "going-on-alone",
+    "demotion refused",
+    "rollback of a machine",
+    "rollback of all managers",
+    "certificate-renewed",
+    "certificate-not-saved",
+    "clock-not-confirmed",
+    "unlocked",
+    "node-removed",
+    "crash at a chosen step",
+    "power_cut at a chosen step",
+    "full_disk at a chosen step",
+    "job completed",
+    "volume move done",
+    "volume backup done",
+    "volume restore done",
+    "volume failover",
+)
+
+#: Log events that are a defect, unless a full disk is ending the daemon.
+DEFECTS = {"command-dropped", "apply-failed", "message-skipped"}
+
+
+class World:
+    def __init__(self, seed: int, root: Path, *, seconds: float, nodes: int = 0) -> None:
+        self.seed, self.seconds = seed, seconds
+        rng = self.rng = random.Random(seed)
+        self.clock = VirtualClock()
+        self.story: list[str] = []
+        self.counts = Counter[str]()
+        #: Grows whenever the cluster continues from a state that lacks acknowledged writes.
+        self.era = 0
+        self.has_ended = False
+        self.has_lost_state = False
+        self.time_skipped = 0
+        #: Managers that have left Raft by themselves, to join again.
+        self.rejoining: set[str] = set()
+        self.checks, self.volumes = Checks(self), Volumes(self)
+        count = rng.choice((1, 2, 3, 3, 4, 4, 5, 5))
+        self.machines = {
+            f"n{n}": Machine(self, n, root / f"n{n}") for n in range(1, (nodes or count) + 1)
+        }
+        self.network = Network(self.clock, rng, self.machines)
+        self.raft_settings = RaftSettings(
+            snapshot_entries=rng.choice((20, 100, 5000)), retain_entries=rng.choice((2, 500))
+        )
+        self.faults, self.admin, self.operator = Faults(self), Admin(self), Operator(self)
+        self.writers, self.keeper = Writers(self), VolumeKeeper(self)
+        self._has_volumes = rng.random() < 0.2
+        self._actions, self._faults = self._pick(ACTIONS, 0, 2), self._pick(FAULTS, 1, 3)
+        self._pace = rng.choice((0.5, 1.0, 1.0, 2.0))
+        self._awaited_logs: dict = {}
+
+    def _pick(self, groups: tuple, least: int, most: int) -> list[str]:
+        picked = self.rng.sample(groups, self.rng.randint(least, most))
+        unfit = NOT_WITH_VOLUMES if self._has_volumes else ()
+        return [name for group in picked for name in group if name not in unfit]
+
+    # What all parts use.
+
+    def true_time(self) -> Instant:
+        return Instant(BEGINNING + self.time_skipped + round(self.clock.now * 1e6) * 1000)
+
+    async def pause(self, mean: float) -> None:
+        await trio.sleep(self.rng.expovariate(1 / (mean * self._pace)))
+
+    def note(self, machine: Machine | None, event: str, **fields: object) -> None:
+        """Add a line to the story of this run."""
+        self.counts[event] += 1
+        details = " ".join(f"{key}={value}" for key, value in fields.items())
+        self.story.append(f"{self.clock.now:8.3f} {machine or '--'} {event} {details}")
+
+    def on_log(self, machine: Machine, level: str, fields: dict) -> None:
+        event = fields.pop("event")
+        is_defect = event in DEFECTS and not machine.disk.is_full
+        if level == "exception" or "exc_info" in fields or is_defect:
+            self.checks.fail(8, f"{machine} logs {event} {fields}\n{_traceback(fields)}")
+        fields.pop("advice", None)
+        self.note(machine, event, **fields)
+        if event == "manager-begins-anew":
+            self.rejoining.add(machine.node_id)
+        if action := self._awaited_logs.pop((machine, event), None):
+            action(machine)
+        machine.step()
+
+    def on_next_log(self, machine: Machine, event: str, action) -> None:
+        self._awaited_logs[machine, event] = action
+
+    def _trusted_managers(self) -> list[Machine]:
+        return [m for m in self.machines.values() if m.manager and m not in self.checks.doubted]
+
+    def leader(self) -> Machine | None:
+        leaders = [m for m in self._trusted_managers() if m.manager.leader]
+        return max(leaders, key=lambda m: m.manager.member.leadership.term, default=None)
+
+    def voters(self) -> set[str]:
+        """The voters by the leader's log; none while nobody leads."""
+        leader = self.leader()
+        return set(leader.manager.members.roles.voters()) if leader else set()
+
+    def is_settled(self) -> bool:
+        """Whether all nodes follow one leader, in the roles that they should have."""
+        if not (leader := self.leader()) or self.checks.doubted:
+            return False
+        manager, voters = leader.manager, self.voters()
+        return (
+            not manager.replica.view.cluster.next_ca
+            and all(
+                machine.node_id in manager.leader.dispatcher.sessions
+                and (machine.node_id in voters) == bool(machine.manager)
+                and (not machine.manager or machine.process.history() is self.checks.truth)
+                for machine in self.machines.values()
+            )
+            and voters <= {machine.node_id for machine in self.machines.values()}
+        )
+
+    async def call(self, method: str, path: str, body: object = None) -> Answer:
+        """Ask any manager."""
+        if managers := [m for m in self._trusted_managers() if m.is_up]:
+            return await self.rng.choice(managers).call(method, path, body)
+        await trio.sleep(0.1)
+        return Answer(0)
+
+    def begin_era(self, machines: set, *, forgive: bool) -> None:
+        self.era += 1
+        self.has_lost_state = True
+        self.checks.choose(machines, forgive=forgive)
+
+    def stop(self) -> None:
+        self.has_ended = True
+        for machine in self.machines.values():
+            machine.kill()
+        self.nursery.cancel_scope.cancel()
+
+    # The run.
+
+    async def run(self) -> None:
+        try:
+            await self._run()
+        finally:
+            self.has_ended = True
+
+    async def _run(self) -> None:
+        async with trio.open_nursery() as self.nursery:
+            self.note(None, "plan", actions=self._actions, faults=self._faults)
+            for machine in self.machines.values():
+                self.nursery.start_soon(machine.supervise)
+            await self._form_cluster()
+            self.nursery.start_soon(self.operator.run)
+            async with trio.open_nursery() as users:
+                self._start_users(users)
+                await self.faults.run(self._faults, self.clock.now + self.seconds)
+                users.cancel_scope.cancel()
+            self.note(None, "the faults have ended")
+            await check_outcome(self)
+            self.stop()
+
+    async def _form_cluster(self) -> None:
+        await trio.sleep(0.1)
+        first, *others = self.machines.values()
+        self.checks.require((await first.call("POST", "/swarm/init", {})).ok, 8, "init fails")
+        moment = self.rng.randrange(len(others) + 2)
+        for number, machine in enumerate(others):
+            if number == moment:
+                self.faults.take_snapshot()
+            await self.operator.join(machine, "Worker")
+        if moment == len(others):
+            self.faults.take_snapshot()
+        for machine in others[: self.rng.choice((0, 1, 2, 2, 2, 4))]:
+            await self.admin.set_role(machine, "manager")
+        await self.call("POST", "/services/create", service_spec("db", "serves:1"))
+        await trio.sleep(6.0)
+        if moment > len(others):
+            self.faults.take_snapshot()
+
+    def _start_users(self, nursery: trio.Nursery) -> None:
+        self.faults.traps = self.rng.sample(TRAPS, self.rng.choice((0, 1, 2)))
+        for _ in range(3):
+            nursery.start_soon(self.writers.run)
+        if self.rng.random() < 0.5:
+            nursery.start_soon(Deployer(self).run)
+        if self._has_volumes:
+            nursery.start_soon(self.keeper.run)
+        if self._actions:
+            nursery.start_soon(self.admin.run, self._actions)
+
+    def rare_states(self) -> dict[str, int]:
+        """1 for each rare state that this run has reached."""
+        return {state: 1 for state in RARE_STATES if self.counts[state]}
+
+    def digest(self) -> str:
+        """The same for each run of a seed. Certificates and tokens are random, and left out."""
+        lines = (" ".join(line.split()[:3]) for line in self.story)
+        return hashlib.sha256("\n".join(lines).encode()).hexdigest()[:16]
+
+
+def _traceback(fields: dict) -> str:
+    error = fields.get("exc_info")
+    return (
+        "".join(traceback.format_exception(error))
+        if isinstance(error, BaseException)
+        else traceback.format_exc()
+    )
+
+
+def simulate(seed: int, *, seconds: float, nodes: int = 0, without=()) -> World:
+    """Run a seed; ``checks.failure`` of the result is the promise that was broken, if any."""
+    memory = Path("/dev/shm")
+    with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as root:
+        world = World(seed, Path(root), seconds=seconds, nodes=nodes)
+        trio._core._run._r.seed(seed)
+        with (
+            replaced(without),
+            simulated_edges(world),
+            replaced([*world.checks.replacements(), *world.volumes.replacements()]),
+        ):
+            trio.run(world.run, clock=world.clock)
+    return world
