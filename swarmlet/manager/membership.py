@@ -29,7 +29,7 @@ from swarmlet.manager.core.assignments import manager_peers
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.manager.proposer import Proposer, retry_on_conflict
 from swarmlet.manager.replica import Replica
-from swarmlet.manager.role_changes import ROLE_CHANGE_TIMEOUT, RoleChanger, demotion_change
+from swarmlet.manager.role_changes import ROLE_CHANGE_TIMEOUT, RoleChanger
 from swarmlet.model import defaults, ids
 from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeState, NodeStatus
 from swarmlet.model.specs import NodeSpec, Role
@@ -248,7 +248,7 @@ class MembershipServer:
                 await self._become_member(request, caller)
             case RemoveMemberRequest():
                 await self.roles.remove_voter(request.member)
-                await retry_on_conflict(lambda: self._retire(request.member))
+                await self._retire(request.member)
             case LeaveRaftRequest():
                 await self.roles.remove_voter(caller.node_id)
             case CheckRoleRequest():
@@ -303,14 +303,13 @@ class MembershipServer:
 
     async def _retire(self, node_id: str) -> None:
         """Record that a manager that left is none: nobody counts, calls or waits for it now."""
-        node = self._replica.view.node(node_id)
-        if node is None:
-            return
-        spec = replace(node.spec, role=Role.WORKER)
-        await self._proposer.propose(
-            PutNode(node=replace(node, spec=spec), expect=node.version),
-            ChangeNodes(changes=(demotion_change(node_id),)),
-        )
+        await retry_on_conflict(partial(self._demote, node_id))
+        await self.roles.complete_demotion(node_id)  # it may have become a voter again meanwhile
+
+    async def _demote(self, node_id: str) -> None:
+        if node := self._replica.view.node(node_id):
+            demoted = replace(node, spec=replace(node.spec, role=Role.WORKER))
+            await self._proposer.propose(PutNode(node=demoted, expect=node.version))
 
     async def demote_other_managers(self, own_id: str, addr: str) -> None:
         """Record that this is the only manager, and where it is; the others are workers now.
@@ -318,10 +317,10 @@ class MembershipServer:
         One that comes back is told so by its agent's session, and begins anew as a worker.
         """
         await self._proposer.barrier()
+        await retry_on_conflict(partial(self._become_sole_manager, own_id, addr))
         for node in list(self._replica.view.nodes()):
             if node.id != own_id and roles.effective_role(node) is Role.MANAGER:
-                await retry_on_conflict(partial(self._retire, node.id))
-        await retry_on_conflict(partial(self._become_sole_manager, own_id, addr))
+                await self._retire(node.id)
 
     async def _become_sole_manager(self, own_id: str, addr: str) -> None:
         node = self._node(own_id)

@@ -203,7 +203,7 @@ class RoleChanger:
                 errors: dict[str, str] = {}
                 for node_id in roles.to_demote(view, [*changed, *last_errors], self.voters()):
                     try:
-                        await self._complete_demotion(node_id)
+                        await self.complete_demotion(node_id)
                     except SwarmletError as exc:
                         errors[node_id] = exc.message
                         if last_errors.get(node_id) != exc.message:
@@ -212,7 +212,8 @@ class RoleChanger:
                     await trio.sleep(RETRY)
                     watch.wake()
 
-    async def _complete_demotion(self, node_id: str) -> None:
+    async def complete_demotion(self, node_id: str) -> None:
+        """Take a demoted node out of Raft, and record that it is a worker. Raises SwarmletError."""
         with suppress(KeyError):
             self._catching_up[node_id].cancel()
         async with self._lock:
@@ -227,10 +228,6 @@ class RoleChanger:
                 log.warning("demotion-taken-back", node=node_id, reason=roles.LAST_MANAGER)
                 return
             await self._remove_voter(node_id)
-            await self._commit(ChangeNodes(changes=(demotion_change(node_id),)))
+            change = NodeChange(id=node_id, role=Role.WORKER, manager_addr="")
+            await self._commit(ChangeNodes(changes=(change,)))
             log.info("member-removed", node=node_id)
-
-
-def demotion_change(node_id: str) -> NodeChange:
-    """What remains of a manager once Raft has let it go: a worker without an address for others."""
-    return NodeChange(id=node_id, role=Role.WORKER, manager_addr="")

@@ -3,6 +3,7 @@
 import math
 
 import trio
+from swarmlet.model.objects import STATE_DIFFERS
 
 #: Seconds that the operator watches a cluster without a leader, or a lost node, before acting.
 PATIENCE = 25.0
@@ -136,6 +137,9 @@ class Operator:
             if node["ID"] not in present and node["Status"]["State"] == "down":
                 await world.admin.edit_node(node["ID"], Role="worker")
                 await world.call("DELETE", f"/nodes/{node['ID']}")
+            elif self._lasts(node["ID"], node["Status"].get("Message") == STATE_DIFFERS):
+                await world.admin.edit_node(node["ID"], Role="worker")
+                await world.admin.edit_node(node["ID"], Role="manager")
             elif node["Spec"]["Availability"] != "active":
                 await world.admin.edit_node(node["ID"], Availability="active")
         for service in services:

@@ -141,6 +141,8 @@ class World:
         self.note(machine, event, **fields)
         if event == "manager-begins-anew":
             self.rejoining.add(machine.node_id)
+        if event == "manager-stopped" and "has obeyed" in fields["reason"]:
+            self.checks.obeyed.pop(machine, None)  # it has found out that it obeyed its old self
         if action := self._awaited_logs.pop((machine, event), None):
             action(machine)
         machine.step()
