@@ -32,7 +32,8 @@ class Resource(NamedTuple):
 
 MEMORY: Final = Resource("MB of memory", ceiling=250, rise=12)
 DESCRIPTORS: Final = Resource("descriptors", ceiling=400, rise=10)
-DISK: Final = Resource("MB of disk", ceiling=64, rise=8)
+#: A manager may keep a log of 16 MB beyond a snapshot.
+DISK: Final = Resource("MB of disk", ceiling=96, rise=16)
 
 
 class Sample(NamedTuple):
