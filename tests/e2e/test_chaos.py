@@ -27,6 +27,7 @@ from tests.e2e.chaos import (
     launcher,
     ledger,
     load,
+    recovery,
     registers,
     vault,
     wishes,
@@ -126,6 +127,7 @@ def test_the_cluster_survives_random_faults(cluster, packages, tmp_path):
                 failed = traffic.wait_calm()
                 assert not failed, "\n".join([*map(str, failed), monkey.story])
                 check_hosts(cluster, monkey, trends, tmp_path)
+                recovery.delete_logs_set_aside(cluster)
     monkey.say(f"done: {dict(sorted(monkey.done.items()))}")
 
 

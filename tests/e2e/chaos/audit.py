@@ -14,7 +14,6 @@ from swarmlet.engine.core.networks import NETWORK_LABEL
 from tests.e2e.chaos.faults import STEADY
 from tests.e2e.chaos.history import ENDED, SeenTask, note_tasks
 from tests.e2e.chaos.monkey import Monkey
-from tests.e2e.chaos.recovery import is_advice_to_join_again
 from tests.e2e.cluster import PATIENCE, Cluster, eventually
 
 #: Seconds for everything to be as it shall be once all is healed.
@@ -248,7 +247,7 @@ def _is_expected(host: str, line: str, monkey: Monkey) -> bool:
         return f"fill-disk {host}" in culprits
     if "manager-lost-its-log" in line:
         return any(name.startswith("roll-back ") for name in culprits)
-    return is_advice_to_join_again(line) and f"roll-back {host}" in culprits
+    return " manager-stopped " in line and f"roll-back {host}" in culprits
 
 
 def state(cluster: Cluster, host: str) -> str:

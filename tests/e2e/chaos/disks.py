@@ -81,7 +81,9 @@ class Rollbacks:
     def copy_all(self, cluster: Cluster) -> None:
         """Copy the disks of all hosts, as a snapshot of a running VM does."""
         for host in cluster.hosts:
-            self._copy_running(cluster, host)
+            node_id = recovery.node_id_of(cluster, host)
+            with faults.stopped(cluster.playground.host(host).daemon_pid):
+                self._copy(cluster, host, node_id)
 
     def roll_back(self, cluster: Cluster, host: str, rng: random.Random) -> Broken:
         """Cut a host's power and boot it from an earlier copy. An operator mends that."""
@@ -96,24 +98,17 @@ class Rollbacks:
             reason = "the other managers commit nothing" if earlier else "there is no earlier copy"
             return power_cut._replace(what=f"{NOT_DONE}: {reason}, so it is only a power cut")
         copy, state_dir = rng.choice(earlier), cluster.playground.layout.host(host).state_dir
-        recovery.empty(state_dir)
+        _empty(state_dir)
         _copy_files(copy, state_dir)
         operator = recovery.Operator(cluster, host, node_id)
         self._rolled_back = host
         faults.try_to_start(cluster, host)
-        mend = partial(self._mend, cluster, operator)
-        return Broken(f"to {copy.name}", mend, asks=True, starts_daemon=True)
+        return Broken(f"to {copy.name}", partial(self._mend, operator), asks=True)
 
-    def _mend(self, cluster: Cluster, operator: recovery.Operator) -> str:
+    def _mend(self, operator: recovery.Operator) -> str:
         outcome = operator.recover()
-        self._copy_running(cluster, self._rolled_back)  # it may be a new node
         self._rolled_back = ""
         return outcome
-
-    def _copy_running(self, cluster: Cluster, host: str) -> None:
-        node_id = recovery.node_id_of(cluster, host)
-        with faults.stopped(cluster.playground.host(host).daemon_pid):
-            self._copy(cluster, host, node_id)
 
     def _copy(self, cluster: Cluster, host: str, node_id: str) -> None:
         """A manager that knows no other one would lead a cluster of its own: that is not copied."""
@@ -124,6 +119,14 @@ class Rollbacks:
                 copy = self._folder / f"{host}-copy-{sum(map(len, self._copies.values()))}"
                 _copy_files(state_dir, copy)
                 self._copies[node_id].append(copy)
+
+
+def _empty(mount_point: Path) -> None:
+    for path in mount_point.iterdir():
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
 
 
 def _copy_files(source: Path, target: Path) -> None:

@@ -5,8 +5,6 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from swarmlet.client import Client
-
 from tests.e2e.chaos import wishes
 from tests.e2e.chaos.monkey import Broken
 from tests.e2e.cluster import HOST_NETWORK, Cluster
@@ -45,13 +43,6 @@ def move_volume(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     target = rng.choice(cluster.managers)
     wishes.manager_client(cluster, host).post(f"/swarmlet/volumes/{LEDGER}/move", {"Node": target})
     return Broken(f"to {target}")
-
-
-def name_new_node(manager: Client, former_id: str, new_id: str) -> None:
-    """If the volume is on a host that has joined again, say which node that is now."""
-    places = wishes.confirmed(manager, "/swarmlet/volumes")["Volumes"]
-    if any(place["Role"] == "primary" and place["NodeID"] == former_id for place in places):
-        manager.post(f"/swarmlet/volumes/{LEDGER}/move", {"Node": new_id, "Source": new_id})
 
 
 def is_complete(cluster: Cluster, folder: Path) -> bool:

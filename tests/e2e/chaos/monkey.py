@@ -42,7 +42,7 @@ SPARING: Final = frozenset(
 #: Begins the account of a fault that could not be brought about.
 NOT_DONE: Final = "not done"
 
-#: Seconds for all faults to be mended: a manager that is replaced takes several steps.
+#: Seconds for all faults to be mended: a manager that was rolled back takes several steps.
 MENDED_WITHIN: Final = 3 * PATIENCE
 
 #: Mends a fault; text that it returns is told. Raises Refused or SwarmletError to be called again.
@@ -64,8 +64,6 @@ class Broken(NamedTuple):
     silenced: Collection[str] | None = None
     #: Tasks that must outlive it.
     spared: Collection[str] = ()
-    #: Whether the host's daemon must stay stopped until ``undo`` starts it.
-    starts_daemon: bool = False
 
 
 #: Breaks something on a host, by the choices of a generator. Raises Refused or SwarmletError.
@@ -183,8 +181,7 @@ class Monkey:
         for name in [name for name, event in self._broken.items() if not event.broken.asks]:
             self._mend(name)
         playground.heal()
-        left_alone = {event.host for event in self._broken.values() if event.broken.starts_daemon}
-        for host in sorted(set(self._cluster.hosts) - left_alone):
+        for host in self._cluster.hosts:
             with suppress(SwarmletError):  # it runs
                 playground.start(host)
         for name in [name for name, event in self._broken.items() if event.broken.asks]:

@@ -1,18 +1,18 @@
-"""What an operator does for a host that booted from an old copy of its disk (docs/recovery.md)."""
+"""What an operator does after a host booted from an old copy of its disk (docs/recovery.md)."""
 
 import shutil
-from pathlib import Path
+from contextlib import suppress
+from typing import Final
 
-from swarmlet.client import Client, Json
+from swarmlet.client import Client
 
-from tests.e2e.chaos import faults, ledger, wishes
+from tests.e2e.chaos import faults, wishes
 from tests.e2e.chaos.monkey import Refused
 from tests.e2e.cluster import Cluster
 
-
-def is_advice_to_join_again(line: str) -> bool:
-    """Whether a line of a log says that the daemon stops, and that its node must join again."""
-    return " fatal " in line and "join again" in line
+#: What ``docker info`` says on a manager that was rolled back, and the advice that is followed.
+STOPPED: Final = "this manager has stopped"
+ADVICE: Final = "run swarmlet node demote NODE and swarmlet node promote NODE"
 
 
 def node_id_of(cluster: Cluster, host: str) -> str:
@@ -20,67 +20,51 @@ def node_id_of(cluster: Cluster, host: str) -> str:
     return cluster.client(host, timeout=wishes.ANSWER).node_id()
 
 
-def empty(folder: Path) -> None:
-    """Remove all that is in a folder; it is a mount point itself."""
-    for path in folder.iterdir():
-        if path.is_dir():
-            shutil.rmtree(path)
-        else:
-            path.unlink()
+def delete_logs_set_aside(cluster: Cluster) -> None:
+    """Delete the logs of former managers, as is advised for a cluster that is well."""
+    for host in cluster.playground.status():
+        with suppress(FileNotFoundError):
+            shutil.rmtree(host.state_dir / "set-aside")
 
 
 class Operator:
-    """Looks after a host that was the node ``node_id`` and is about to boot from an old copy."""
+    """Looks after a host that is the node ``node_id`` and boots from an old copy."""
 
     def __init__(self, cluster: Cluster, host: str, node_id: str) -> None:
         self._cluster = cluster
         self._host = host
         self._node_id = node_id
-        self._log_start = len(cluster.log(host))
-        self._is_emptied = False
+        self._was_demoted = False
 
     def recover(self) -> str:
-        """Go on as far as possible, and say how it ended. Raises Refused or SwarmletError before.
+        """Go on as far as possible, and say how it ended. Raises SwarmletError before the end.
 
-        A worker catches up, and so may a manager after an election. One that stops is replaced.
+        A worker catches up, and so may a manager under a new leader. A manager that stops is
+        demoted and promoted, once.
         """
-        log = self._cluster.log(self._host)[self._log_start :]
-        if any(map(is_advice_to_join_again, log.splitlines())):
-            self._replace()
-            return "it stopped with advice, and has joined again as a new node"
-        faults.start(self._cluster, self._host)
-        if node_id_of(self._cluster, self._host) == self._node_id:  # else it was told to leave
-            self._require_caught_up()
-        return "it caught up by itself"
-
-    def _require_caught_up(self) -> None:
-        node = self._other_manager().get(f"/nodes/{self._node_id}")
-        if node["Status"]["State"] != "ready":
-            raise Refused(f"its node is {node['Status']['State']}")
-        if node["Spec"]["Role"] == "manager" or node.get("ManagerStatus"):
-            wishes.confirmed(self._cluster.client(self._host, timeout=wishes.ANSWER), "/swarm")
-
-    def _other_manager(self) -> Client:
-        return wishes.manager_client(self._cluster, without=self._host)
-
-    def _replace(self) -> None:
-        """The steps of "A manager without its disk". Those that are done are skipped."""
-        cluster, host, manager = self._cluster, self._host, self._other_manager()
-        if not self._is_emptied:
-            if cluster.playground.host(host).daemon_pid is not None:
-                cluster.playground.stop_daemon(host)
-            self._remove_node(manager)
-            empty(cluster.playground.layout.host(host).state_dir)
-            self._is_emptied = True
+        cluster, host, path = self._cluster, self._host, f"/nodes/{self._node_id}"
         faults.start(cluster, host)
-        if not node_id_of(cluster, host):
-            tokens = manager.get("/swarm")["JoinTokens"]
-            wishes.join(cluster, host, tokens["Manager" if host in cluster.managers else "Worker"])
-        ledger.name_new_node(manager, self._node_id, node_id_of(cluster, host))
-
-    def _remove_node(self, manager: Client) -> None:
-        path = f"/nodes/{self._node_id}"
-        nodes: Json = wishes.confirmed(manager, "/nodes")
-        if any(node["ID"] == self._node_id for node in nodes):
+        client = cluster.client(host, timeout=wishes.ANSWER)
+        info = client.get("/info")["Swarm"]
+        if info["NodeID"] != self._node_id:
+            return "another fault has made it leave"
+        manager = wishes.manager_client(cluster, without=host)
+        if STOPPED in info["Error"] and not self._was_demoted:
+            assert ADVICE in info["Error"], info["Error"]
             wishes.change(manager, path, lambda spec: spec.update(Role="worker"))
-            manager.delete(path)
+            self._was_demoted = True
+        if self._was_demoted and host in cluster.managers:
+            wishes.change(manager, path, lambda spec: spec.update(Role="manager"))
+        _require_caught_up(client, manager, path)
+        return "it had stopped, and was demoted" if self._was_demoted else "it caught up by itself"
+
+
+def _require_caught_up(client: Client, manager: Client, path: str) -> None:
+    node = manager.get(path)
+    if node["Status"]["State"] != "ready":
+        raise Refused(f"its node is {node['Status']['State']}")
+    info = client.get("/info")["Swarm"]
+    if info["Error"]:
+        raise Refused(info["Error"])
+    if node["Spec"]["Role"] == "manager" or node.get("ManagerStatus") or info["ControlAvailable"]:
+        wishes.confirmed(client, "/swarm")

@@ -30,7 +30,7 @@ CLIENTS: Final = 4
 BEAT: Final = 0.5
 
 #: Errors that promise that nothing was changed.
-REFUSALS: Final = frozenset({"conflict", "no-quorum", "not-found"})
+REFUSALS: Final = frozenset({"conflict", "not-found"})
 
 #: Operations that are shown before the first one that no order explains.
 SHOWN: Final = 12
@@ -121,7 +121,7 @@ def violations(history: Sequence[Op]) -> list[str]:
     """For each register whose history is not linearizable, the operations up to where it fails."""
     found = []
     for key in sorted({op.key for op in history}):
-        ops = [op for op in history if op.key == key and op.kind != "refused"]
+        ops = [op for op in history if op.key == key]
         if _is_explained(ops, INFINITY):
             continue
         ends = sorted(op.done for op in ops)
@@ -137,6 +137,7 @@ def _is_explained(ops: Sequence[Op], until: float) -> bool:
     A write without an answer whose value nobody saw is left out: it explains nothing, and each
     one would double the search.
     """
+    ops = [op for op in ops if op.kind != "refused"]
     answered = [op for op in ops if op.done <= until and op.done < INFINITY]
     seen = {op.result for op in answered if op.kind == "read"}
     unanswered = [

@@ -166,9 +166,11 @@ def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     else:
         _left_nothing(cluster, host)
 
-    def come_back() -> None:
+    def join() -> None:
         if client.get("/info")["Swarm"]["LocalNodeState"] != "active":
-            join(cluster, host, token[0])
+            body = {"AdvertiseAddr": cluster.address(host), "JoinToken": token[0]}
+            remotes = [f"{cluster.address(m)}:2377" for m in cluster.managers]
+            client.post("/swarm/join", {**body, "RemoteAddrs": remotes})
         at = manager_client(cluster, via)
         known = {one["ID"] for one in at.get("/nodes")}
         if node in known and client.get("/info")["Swarm"]["NodeID"] != node:
@@ -176,14 +178,7 @@ def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
             change(at, f"/nodes/{node}", lambda spec: spec.update(Role="worker"))
             at.delete(f"/nodes/{node}", {"force": "1"})
 
-    return Broken(said, partial(asked, come_back), asks=True)
-
-
-def join(cluster: Cluster, host: str, token: str) -> None:
-    """Have a host join through any other manager."""
-    remotes = [f"{cluster.address(name)}:2377" for name in cluster.other_managers(host)]
-    body = {"AdvertiseAddr": cluster.address(host), "JoinToken": token, "RemoteAddrs": remotes}
-    cluster.client(host).post("/swarm/join", body)
+    return Broken(said, partial(asked, join), asks=True)
 
 
 def _left_nothing(cluster: Cluster, host: str) -> None:

@@ -5,14 +5,13 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from swarmlet.errors import JOIN_ANEW
 
 from tests.e2e.chaos import audit, ledger, vault
 from tests.e2e.chaos.history import note_tasks
 from tests.e2e.chaos.monkey import Broken, Event, Monkey
 
 FULL = "[error    ] fatal    code=disk-failed reason='No space left on device'"
-BEHIND = f"[error    ] fatal    advice='{JOIN_ANEW}' code=damaged"
+BEHIND = "[error    ] manager-stopped    reason='its log is an older copy'"
 
 
 def monkey_after(kind, host, *, ago=0.0, spared=()):

@@ -107,7 +107,7 @@ def test_two_accepted_changes_of_one_version_fail(clients, store, checks_version
     assert len(violations(clients.history)) == count
 
 
-@pytest.mark.parametrize(("code", "count"), [("outcome-unknown", 0), ("no-quorum", 1)])
+@pytest.mark.parametrize(("code", "count"), [("outcome-unknown", 0), ("conflict", 1)])
 def test_a_change_that_was_refused_must_not_be_read(clients, store, code, count):
     store.error_after_writes = code
     change(clients, store)

@@ -17,7 +17,9 @@ def series(amount, seconds=1500):
     [
         pytest.param(MEMORY, lambda at: 80 + at / 60, id="a megabyte a minute"),
         pytest.param(DESCRIPTORS, lambda at: 30 + at // 60, id="a descriptor a minute"),
-        pytest.param(DISK, lambda at: at % 200 / 25 + at // 200 * 8, id="snapshots that leave files"),
+        pytest.param(
+            DISK, lambda at: at % 200 / 25 + at // 200 * 8, id="snapshots that leave files"
+        ),
         pytest.param(MEMORY, lambda at: 300 if at == 30 else 80, id="once above the ceiling"),
     ],
 )
