@@ -19,9 +19,9 @@ from swarmlet.errors import SwarmletError
 
 from tests.e2e.cluster import PATIENCE, Cluster, eventually
 
-#: The first minute of seed 328 has many kinds of faults.
+#: The short run of seed 192390 has a wrong clock, a full and an old disk, and a change of roles.
 SEED: Final = int(os.environ.get("SWARMLET_CHAOS_SEED", "0")) or (
-    random.randrange(1, 1_000_000) if "SWARMLET_CHAOS_SECONDS" in os.environ else 328
+    random.randrange(1, 1_000_000) if "SWARMLET_CHAOS_SECONDS" in os.environ else 192390
 )
 
 #: Of this share of steps something is mended, if there is something.
