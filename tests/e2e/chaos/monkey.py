@@ -1,7 +1,7 @@
 """Breaks and mends a cluster at random, by a seed, and tells what it did and when.
 
-The choices of each step depend on the seed and the step's number alone, so a seed repeats them;
-what comes of them depends on the timing of the machine.
+The choices of each step depend on the seed, the round and the step's number alone, so a seed repeats
+them; what comes of them depends on the timing of the machine.
 """
 
 import math
@@ -19,9 +19,9 @@ from swarmlet.errors import SwarmletError
 
 from tests.e2e.cluster import PATIENCE, Cluster, eventually
 
-#: The short run of seed 192390 has a wrong clock, a full and an old disk, and a change of roles.
+#: The short run of seed 54120 has a wrong clock, a full and an old disk, and a change of roles.
 SEED: Final = int(os.environ.get("SWARMLET_CHAOS_SEED", "0")) or (
-    random.randrange(1, 1_000_000) if "SWARMLET_CHAOS_SECONDS" in os.environ else 192390
+    random.randrange(1, 1_000_000) if "SWARMLET_CHAOS_SECONDS" in os.environ else 54120
 )
 
 #: Of this share of steps something is mended, if there is something.
@@ -94,7 +94,7 @@ class Monkey:
     def __init__(self, cluster: Cluster, seed: int = SEED) -> None:
         self._cluster = cluster
         self._seed = seed
-        self._step = 0
+        self._round = self._step = 0
         self.began = time.monotonic()
         self._broken: dict[str, Event] = {}
         self.events: list[Event] = []
@@ -123,7 +123,7 @@ class Monkey:
         ``exempt`` has the hosts that a kind of fault leaves alone.
         """
         self._step += 1
-        rng = random.Random(f"{self._seed}/{self._step}")
+        rng = random.Random(f"{self._seed}/{self._round}/{self._step}")
         mends = rng.random() < MENDING
         kind = rng.choice(sorted(faults))
         host = rng.choice(
@@ -170,8 +170,9 @@ class Monkey:
         return True
 
     def mend_all(self) -> None:
-        """Plug in, switch on, then ask managers for the rest."""
+        """Plug in, switch on, then ask managers for the rest. The next round begins."""
         self.say("mend all")
+        self._round, self._step = self._round + 1, 0
         eventually(self._mend_each, "all is mended", within=MENDED_WITHIN, seen=lambda: self.story)
         self._cluster.wait_connected()
 
