@@ -159,11 +159,14 @@ class AlreadyInSwarm(Unavailable):
 
 
 class NoQuorum(Unavailable):
-    """Too few managers answer to commit anything."""
+    """Too few managers answer to commit anything.
+
+    ``proposed``: a leader may have taken the change before that, and a later one may commit it.
+    """
 
     code, exit_status = "no-quorum", 5
 
-    def __init__(self, *, reachable: int, needed: int) -> None:
+    def __init__(self, *, reachable: int, needed: int, proposed: bool = False) -> None:
         if reachable < needed:
             message = f"the swarm has no leader: {reachable} of {needed} needed managers answer"
             advice = (
@@ -173,6 +176,9 @@ class NoQuorum(Unavailable):
         else:
             message = "the swarm has no leader at this moment: the managers are electing one"
             advice = "try again; an election takes about a second"
+        if proposed:
+            message += "; the change may have been made"
+            advice += "; check whether the change was made before you repeat it"
         super().__init__(message, advice=advice)
         self.reachable = reachable
         self.needed = needed

@@ -169,7 +169,7 @@ class Proposer:
         finally:
             del self._open[seq]
         if applied is None:
-            raise self._missing_quorum() or OutcomeUnknown(
+            raise self._missing_quorum(proposed=True) or OutcomeUnknown(
                 "the leader did not answer in time: the change may have been made",
                 advice="check whether the change was made before you repeat it",
             )
@@ -217,12 +217,12 @@ class Proposer:
             return None
         raise LeaderTimeout
 
-    def no_quorum_error(self) -> NoQuorum:
+    def no_quorum_error(self, *, proposed: bool = False) -> NoQuorum:
         """The error that says how many managers are missing."""
         members = self._consensus.members()
         voters = [m for m in members if m.voter]
         reachable = sum(1 for m in voters if m.reachable)
-        return NoQuorum(reachable=reachable, needed=quorum(len(voters)))
+        return NoQuorum(reachable=reachable, needed=quorum(len(voters)), proposed=proposed)
 
     def lag_reason(self) -> str:
         """Why the local replica lags for long; "" when it does not."""
@@ -240,26 +240,26 @@ class Proposer:
             log.warning("replica-behind", applied=applied, known=index)
         self._missed_index = max(self._missed_index, index)
 
-    async def _pause(self, started_at: float) -> None:
+    async def _pause(self, started_at: float, *, proposed: bool = False) -> None:
         """Wait a moment before the next try. Raises NoQuorum when there was time for an election.
 
         Whoever waits for a leader that is lost, or has lost its majority, comes by here: such a
         leader steps down and tells them.
         """
         await trio.sleep(RETRY)
-        missing = self._missing_quorum()
+        missing = self._missing_quorum(proposed=proposed)
         if missing is not None and trio.current_time() >= started_at + NO_QUORUM_AFTER:
             raise missing
 
-    def _missing_quorum(self) -> NoQuorum | None:
+    def _missing_quorum(self, *, proposed: bool = False) -> NoQuorum | None:
         """Why nothing is committed, if it is for want of a leader or of managers."""
-        leadership, error = self._consensus.leadership, self.no_quorum_error()
+        leadership, error = self._consensus.leadership, self.no_quorum_error(proposed=proposed)
         if leadership.leader is None or (leadership.is_leader and error.reachable < error.needed):
             return error
         return None
 
     async def _commit(self, data: bytes, seq: int) -> ApplyResult:
-        started_at = trio.current_time()
+        started_at, proposed = trio.current_time(), False
         while True:
             ident = ProposalId(self._client, seq, next(iter(self._open)))
             leadership = self._consensus.leadership
@@ -268,12 +268,15 @@ class Proposer:
                     return await self._consensus.propose(data, ident=ident)
                 if leadership.leader is not None:
                     return await self._forward(leadership.leader, data, ident)
-            except (NotLeader, OutcomeUnknown, ConnectionLost):
-                pass  # nothing is lost: the identity makes the next try the same proposal
+            except NotLeader:
+                pass
+            except (OutcomeUnknown, ConnectionLost):
+                proposed = True  # the identity makes the next try the same proposal
             except CallRefused as exc:
                 if exc.remote_code == InvalidInput.code:  # too large: no manager will take it
                     raise InvalidInput(exc.message, advice=exc.advice) from exc
-            await self._pause(started_at)
+                proposed |= exc.remote_code != NotLeader.code
+            await self._pause(started_at, proposed=proposed)
 
     async def _forward(self, leader: str, data: bytes, ident: ProposalId) -> ApplyResult:
         answer = await self._call_leader(

@@ -68,6 +68,7 @@ class Replica:
     def apply(self, index: int, command: bytes) -> bytes:
         """Apply one committed batch of commands; returns an outcome for each."""
         batch = commands.decode(command)
+        raises_format = batch.format > self._store.format
         outcomes = fsm.apply(self._store, batch, index)
         if not batch.commands:
             self._digest_checkpoint = index, snapshot.digest(self._store, ThreadPacer().pause)
@@ -75,7 +76,7 @@ class Replica:
         for event in events.entry_events(written, notices, batch.at):
             self.event_log.publish(event)
         change = self._store.take_change()
-        if change:
+        if change or raises_format:
             for watch in self._watches:
                 watch.notify(change)
         return commands.encode_outcomes(outcomes)

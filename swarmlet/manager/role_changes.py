@@ -168,17 +168,17 @@ class RoleChanger:
     async def remove_voter(self, node_id: str) -> None:
         """Take a member out of Raft for certain. Raises FailedPrecondition, or NotLeader."""
         async with self._lock:
-            await self._remove_voter(node_id)
+            await self._require_removable(node_id)
+            await self._consensus.remove_member(node_id)
             await self._commit()
 
-    async def _remove_voter(self, node_id: str) -> None:
+    async def _require_removable(self, node_id: str) -> None:
         self.require_leader()
         voters = self.voters()
         if voters == [node_id]:
             raise FailedPrecondition("attempting to remove the last manager of the swarm")
         if node_id in voters:
             await self._require_quorum([voter for voter in voters if voter != node_id])
-            await self._consensus.remove_member(node_id)
 
     async def _require_quorum(self, voters: list[str]) -> None:
         """Go on once most of these have answered from now on. Raises FailedPrecondition."""
@@ -227,7 +227,10 @@ class RoleChanger:
                 await self._commit(PutNode(node=kept, expect=node.version))
                 log.warning("demotion-taken-back", node=node_id, reason=roles.LAST_MANAGER)
                 return
-            await self._remove_voter(node_id)
+            await self._require_removable(node_id)
+            if roles.is_to_manage(self._replica.view, node_id):
+                return  # promoted again while the others were waited for
+            await self._consensus.remove_member(node_id)
             change = NodeChange(id=node_id, role=Role.WORKER, manager_addr="")
             await self._commit(ChangeNodes(changes=(change,)))
             log.info("member-removed", node=node_id)

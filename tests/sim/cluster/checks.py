@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary
 
 import trio
 from swarmlet.agent.session import AgentSession
+from swarmlet.consensus.core.messages import PreVoteReply, VoteGranted
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.manager.replica import Replica
 from swarmlet.model.volumes import OperationKind
@@ -91,9 +92,10 @@ class Checks:
             self.fail(promise, text)
 
     def replacements(self) -> list[tuple[object, str, object]]:
-        """Listen where the product applies, obeys, and changes its voters."""
+        """Listen where the product applies, obeys, votes, and changes its voters."""
         apply, load, snapshot = Replica.apply, Replica.load, Replica.snapshot
-        handle, change_members = AgentSession._handle_message, RaftCore.change_members
+        handle = AgentSession._handle_message
+        change_members, emit = RaftCore.change_members, RaftCore._emit
 
         def on_apply(replica, index, command):
             answer = apply(replica, index, command)
@@ -122,7 +124,14 @@ class Checks:
             self._on_voters_change(set(core.configuration.members), members)
             return change_members(core, members)
 
+        def on_emit(core, peer, message):
+            is_vote = isinstance(message, VoteGranted | PreVoteReply)
+            if is_vote and getattr(message, "granted", True) and not core.configuration.members:
+                self.fail(2, f"{PROCESS.get().machine} gives a vote without a configuration")
+            emit(core, peer, message)
+
         return [
+            (RaftCore, "_emit", on_emit),
             (Replica, "apply", on_apply),
             (Replica, "load", on_load),
             (Replica, "snapshot", on_snapshot),
@@ -155,10 +164,11 @@ class Checks:
         elif machine in self._chosen:
             return
         elif machine in self.doubted:
-            if history is self.truth and not self._chosen and self._follows_trusted(machine):
+            if history is self.truth and not self._chosen and self._leaders_of(machine) - self.doubted:
                 self.doubted.discard(machine)
         elif history.continues(self.truth):
             self.truth = history
+            self.doubted -= self._leaders_of(machine)  # it has won a true election
         elif not self._chosen:
             is_same = self.truth.continues(history)
             self.require(is_same, 2, f"{machine} commits to a second history of the cluster")
@@ -166,11 +176,9 @@ class Checks:
     def _is_leading(self, machine) -> bool:
         return bool(machine.manager and machine.manager.member.leadership.is_leader)
 
-    def _follows_trusted(self, machine) -> bool:
+    def _leaders_of(self, machine) -> set:
         leader = machine.manager and machine.manager.member.leadership.leader
-        return any(
-            m.node_id == leader and m not in self.doubted for m in self.world.machines.values()
-        )
+        return {other for other in self.world.machines.values() if other.node_id == leader}
 
     def _on_obey(self, stream) -> None:
         machine, history = stream.process.machine, stream.note

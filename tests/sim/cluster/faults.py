@@ -21,6 +21,8 @@ class Faults:
         self.has_lost_manager = False
         self._active = 0
         self._is_exclusive = False
+        self._trap_sprung = trio.Event()
+        self._snapshot_voters: set[str] = set()
         self._snapshot: dict | None = None
 
     def is_calm(self) -> bool:
@@ -62,6 +64,9 @@ class Faults:
     def _spring(self, machine) -> None:
         trap = self.rng.choice(self.traps)
         self.world.counts[f"{trap} at a chosen step"] += 1
+        if self.rng.random() < 0.5:
+            self._trap_sprung.set()
+            self._trap_sprung = trio.Event()
         if trap == "full_disk":
             machine.disk.is_full = True
         elif trap == "power_cut":
@@ -86,7 +91,8 @@ class Faults:
 
     async def long_absence(self, machine) -> None:
         machine.power_off()
-        await trio.sleep(self.rng.uniform(20, 50))
+        with trio.move_on_after(self.rng.uniform(20, 50)):
+            await self._trap_sprung.wait()  # the worst moment to come back
         machine.power_on()
 
     async def restart(self, machine) -> None:
@@ -148,7 +154,9 @@ class Faults:
         await self._drop(self.world.network.cuts, {(machine.name, other)})
 
     async def closed_port(self, machine) -> None:
-        await self._drop(self.world.network.closed_ports, self._pairs([machine], both_ways=False))
+        pairs = sorted(self._pairs([machine], both_ways=False))
+        some = {pair for pair in pairs if self.rng.random() < 0.7}
+        await self._drop(self.world.network.closed_ports, some)
 
     async def bad_network(self, _machine) -> None:
         network = self.world.network
@@ -210,6 +218,8 @@ class Faults:
             return
         snapshot, voters = self._snapshot or {}, world.voters()
         managers = [m for m in world.machines.values() if m.node_id in voters]
+        copied = [m for m in managers if m in snapshot]
+        machine = self.rng.choice(copied) if copied and self.rng.random() < 0.7 else machine
         is_total = managers == [machine] or (machine in managers and self.rng.random() < 0.2)
         victims = managers if is_total else [machine]
         is_possible = all(m in snapshot and snapshot[m][0] == m.node_id for m in victims)
@@ -231,16 +241,19 @@ class Faults:
         world.network.cuts |= cuts
         for victim in victims:
             victim.power_on()
-        for number in range(self.rng.randrange(12) if cuts else 0):  # its terms and indexes grow
-            await trio.sleep(1.0)
+        for number in range(self.rng.choice((0, 10, 100)) if cuts else 0):  # its terms and indexes grow
+            await trio.sleep(0.1 if machine.is_up else 1.0)
             await machine.call("POST", "/configs/create", {"Name": f"lost{number}", "Data": "eA=="})
-            if self.rng.random() < 0.3:
+            if self.rng.random() < 0.04:
                 await self.crash(machine)
         world.network.cuts -= cuts
         world.network.changed()
         if self.rng.random() < 0.5 and (leader := world.leader()):
             await self.restart(leader)
-        await trio.sleep(STOPS_WITHIN)
+        with trio.move_on_after(STOPS_WITHIN):
+            await trio.sleep(3.0)
+            while not machine.is_up or (machine.manager and machine in world.checks.doubted):  # noqa: ASYNC110
+                await trio.sleep(1.0)
         manager = machine.manager
         if not is_total and world.leader() and manager and machine in world.checks.doubted:
             leads = manager.member.leadership.is_leader

@@ -15,7 +15,9 @@ from swarmlet.config import DaemonConfig
 from swarmlet.daemon import STOP_TIMEOUT, start_delay
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import DiskFailed, EngineError, EngineUnavailable, first_of
+from swarmlet.model.specs import Role
 from swarmlet.node.node import LocalNode
+from swarmlet.security import ca
 from swarmlet.state.commands import FORMAT
 from trio.testing import memory_stream_pair
 
@@ -179,12 +181,18 @@ class Machine:
             if process.is_alive:
                 failure = first_of(group, DiskFailed)
                 self.world.note(self, "daemon-ended", reason=failure and "disk")
-                if failure is None:
+                if failure is None or self._is_worker():  # which continues with a full disk
                     reason = "".join(traceback.format_exception(group, limit=-8))
                     self.world.checks.fail(8, f"the daemon of {self} ended:\n{reason}")
         has_failed = process.is_alive
         self.kill()
         return has_failed
+
+    def _is_worker(self) -> bool:
+        identity = self.disk.root.joinpath("identity/node.pem")
+        text = identity.read_text() if identity.exists() else ""
+        certificate = text[text.find("-----BEGIN CERTIFICATE") :]
+        return bool(text) and ca.subject_of_pem(certificate).role is Role.WORKER
 
     def kill(self, image: Image | None = None) -> None:
         """End the daemon at once, as SIGKILL does."""

@@ -27,6 +27,12 @@ def service_spec(name: str, image: str, replicas: int = 1, **more) -> dict:
     }
 
 
+def _is_refusal(error: str) -> bool:
+    """Whether an error says that nothing was changed."""
+    has_no_leader = "has no leader" in error and "may have been made" not in error
+    return has_no_leader or "out of sequence" in error
+
+
 class Writers:
     """Clients that write and read the label of a config, and create secrets."""
 
@@ -67,7 +73,7 @@ class Writers:
         if answer.ok:
             write.done = trio.current_time()
             self.world.counts["write acknowledged"] += 1
-        elif "out of sequence" in str(answer.body):
+        elif _is_refusal(str(answer.body)):
             self.history[key].remove(write)
 
     async def _add_secret(self) -> None:

@@ -52,6 +52,16 @@ FAULTS = (
 )
 TRAPS = ("crash", "power_cut", "full_disk", "isolation")
 
+#: Or it picks a theme, with three nodes or more and a quicker pace: actions, faults and traps.
+THEMES = (
+    (("toggle_role", "demote_and_promote", "shrink"), ("long_absence", "closed_port"), TRAPS[3:]),
+    (("toggle_role", "change_several_roles"), ("power_cut", "older_release"), TRAPS[:3]),
+    ((), ("flipped_bit",), TRAPS[:3]),
+    (("toggle_role",), ("rollback",), ()),
+    (("rotate_ca",), ("clock_jump", "boot_with_wrong_clock", "isolation"), ()),
+    (("rotate_ca", "change_lock", "toggle_role"), ("full_disk",), TRAPS[:3]),
+)
+
 #: What needs every node to keep its name: a volume's node must be named by hand afterwards.
 NOT_WITH_VOLUMES = {"remove", "rollback", "lost_disk"}
 
@@ -98,7 +108,8 @@ class World:
         #: Managers that have left Raft by themselves, to join again.
         self.rejoining: set[str] = set()
         self.checks, self.volumes = Checks(self), Volumes(self)
-        count = rng.choice((1, 2, 3, 3, 4, 4, 5, 5))
+        theme = rng.choice(THEMES) if rng.random() < 0.35 else None
+        count = rng.choice((3, 3, 4) if theme else (1, 2, 3, 3, 4, 4, 5))
         self.machines = {
             f"n{n}": Machine(self, n, root / f"n{n}") for n in range(1, (nodes or count) + 1)
         }
@@ -111,6 +122,12 @@ class World:
         self._has_volumes = rng.random() < 0.2
         self._actions, self._faults = self._pick(ACTIONS, 0, 2), self._pick(FAULTS, 1, 3)
         self._pace = rng.choice((0.5, 1.0, 1.0, 2.0))
+        self._traps = rng.sample(TRAPS, rng.choice((0, 1, 2)))
+        self._promotions = rng.choice((0, 1, 2, 2, 2, 4))
+        if theme:
+            self._actions, self._faults, self._traps = map(list, theme)
+            self._has_volumes, self._pace = False, 0.5
+            self._promotions = rng.choice((0, 2, 2, 2))
         self._awaited_logs: dict = {}
 
     def _pick(self, groups: tuple, least: int, most: int) -> list[str]:
@@ -206,7 +223,7 @@ class World:
 
     async def _run(self) -> None:
         async with trio.open_nursery() as self.nursery:
-            self.note(None, "plan", actions=self._actions, faults=self._faults)
+            self.note(None, "plan", actions=self._actions, faults=self._faults, traps=self._traps)
             for machine in self.machines.values():
                 self.nursery.start_soon(machine.supervise)
             await self._form_cluster()
@@ -230,7 +247,7 @@ class World:
             await self.operator.join(machine, "Worker")
         if moment == len(others):
             self.faults.take_snapshot()
-        for machine in others[: self.rng.choice((0, 1, 2, 2, 2, 4))]:
+        for machine in others[: self._promotions]:
             await self.admin.set_role(machine, "manager")
         await self.call("POST", "/services/create", service_spec("db", "serves:1"))
         await trio.sleep(6.0)
@@ -238,7 +255,7 @@ class World:
             self.faults.take_snapshot()
 
     def _start_users(self, nursery: trio.Nursery) -> None:
-        self.faults.traps = self.rng.sample(TRAPS, self.rng.choice((0, 1, 2)))
+        self.faults.traps = self._traps
         for _ in range(3):
             nursery.start_soon(self.writers.run)
         if self.rng.random() < 0.5:
