@@ -103,6 +103,7 @@ def test_the_cluster_survives_random_faults(cluster, packages, tmp_path):
         with writer:
             rampage(monkey, faults_of_mixed_releases(versions), {}, MIXED)
             versions.upgrade_all()
+            clients.are_upgraded = True
             cluster.wait_connected()
         check_writes(cluster, monkey, writer, clients)
 

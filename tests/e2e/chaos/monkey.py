@@ -1,7 +1,7 @@
 """Breaks and mends a cluster at random, by a seed, and tells what it did and when.
 
-The choices of each step depend on the seed, the round and the step's number alone, so a seed repeats
-them; what comes of them depends on the timing of the machine.
+The choices of each step depend on the seed, the round and the step's number alone, so a seed
+repeats them; what comes of them depends on the timing of the machine.
 """
 
 import math

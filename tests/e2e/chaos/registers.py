@@ -32,6 +32,9 @@ BEAT: Final = 0.5
 #: Errors that promise that nothing was changed.
 REFUSALS: Final = frozenset({"conflict", "not-found"})
 
+#: Without these words, no-quorum promises that too. Releases up to 0.2.0 never say them.
+MAY_BE_MADE: Final = "may have been made"
+
 #: Operations that are shown before the first one that no order explains.
 SHOWN: Final = 12
 
@@ -41,6 +44,8 @@ class Registers(Crowd):
 
     def __init__(self, daemons: Sequence[Client], seed: int) -> None:
         super().__init__()
+        #: Whether all managers run today's code.
+        self.are_upgraded = False
         self._history: list[Op] = []
         #: Writes that have begun and have no answer, by their values.
         self._unanswered: dict[int, Op] = {}
@@ -96,7 +101,7 @@ class Registers(Crowd):
         try:
             daemon.post(f"{key}/update", spec, {"version": str(found["Version"]["Index"])})
         except (RemoteError, DaemonUnreachable) as exc:
-            if not isinstance(exc, RemoteError) or exc.remote_code not in REFUSALS:
+            if not isinstance(exc, RemoteError) or not self._is_refusal(exc):
                 return
             answered = Op(key, "refused", value, begun, time.monotonic())
         else:
@@ -104,6 +109,11 @@ class Registers(Crowd):
         with self._lock:
             del self._unanswered[value]
             self._history.append(answered)
+
+    def _is_refusal(self, error: RemoteError) -> bool:
+        if error.remote_code == "no-quorum":
+            return self.are_upgraded and MAY_BE_MADE not in error.message
+        return error.remote_code in REFUSALS
 
     def _run(self, rng: random.Random) -> None:
         while not self._stop.wait(BEAT - time.monotonic() % BEAT):

@@ -24,8 +24,8 @@ class Store(socketserver.UnixStreamServer):
         self.objects = {}
         self.headers = {}
         self.checks_versions = True
-        #: The code of an error that it answers after it has made a change.
-        self.error_after_writes = ""
+        #: An error that it answers after it has made a change.
+        self.error_after_writes = {}
 
     def answer(self, path, spec):
         path, _, version = path.partition("/update?version=")
@@ -36,7 +36,7 @@ class Store(socketserver.UnixStreamServer):
         if version and self.checks_versions and int(version) != present:
             return 500, {"code": "conflict"}
         self.objects[path] = {"Spec": spec, "Version": {"Index": present + 1}}
-        return (503, {"code": self.error_after_writes}) if self.error_after_writes else (200, {})
+        return (503, self.error_after_writes) if self.error_after_writes else (200, {})
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -107,9 +107,18 @@ def test_two_accepted_changes_of_one_version_fail(clients, store, checks_version
     assert len(violations(clients.history)) == count
 
 
-@pytest.mark.parametrize(("code", "count"), [("outcome-unknown", 0), ("conflict", 1)])
-def test_a_change_that_was_refused_must_not_be_read(clients, store, code, count):
-    store.error_after_writes = code
+@pytest.mark.parametrize(
+    ("code", "message", "count"),
+    [
+        ("outcome-unknown", "", 0),
+        ("no-quorum", "no leader; the change may have been made", 0),
+        ("no-quorum", "no leader", 1),
+        ("conflict", "", 1),
+    ],
+)
+def test_a_change_that_was_refused_must_not_be_read(clients, store, code, message, count):
+    clients.are_upgraded = True
+    store.error_after_writes = {"code": code, "message": message}
     change(clients, store)
     clients.read(store.client, KEY)
     assert len(violations(clients.history)) == count
