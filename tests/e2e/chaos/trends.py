@@ -1,6 +1,6 @@
 """Follows the memory, descriptors and disk of the hosts, and finds what keeps growing."""
 
-import shutil
+import os
 import threading
 import time
 from collections.abc import Sequence
@@ -72,6 +72,16 @@ def measure(pid: int) -> dict[Resource, float]:
     return {MEMORY: int(status["VmRSS"].split()[0]) / 1024, DESCRIPTORS: descriptors}
 
 
+def megabytes_in(folder: Path) -> float:
+    """The space that the files below a folder take, without the one that fills a disk."""
+    blocks = 0
+    for parent, _, names in os.walk(folder):
+        for name in set(names) - {FILLER}:
+            with suppress(FileNotFoundError):
+                blocks += Path(parent, name).lstat().st_blocks
+    return blocks * 512 / 2**20
+
+
 class Trends(Crowd):
     """Samples each daemon and resolver for as long as it lives, and each host's state directory."""
 
@@ -101,10 +111,7 @@ class Trends(Crowd):
 
     def _sample(self, host: str) -> None:
         now, disk = time.monotonic(), self._cluster.playground.layout.host(host).state_dir
-        was_filled = (disk / FILLER).exists()
-        usage = shutil.disk_usage(disk)
-        if not was_filled and not (disk / FILLER).exists():
-            self._add(host, DISK, Sample(now, usage.used / 2**20))
+        self._add(host, DISK, Sample(now, megabytes_in(disk)))
         for program in PROGRAMS:
             for pid in self._cluster.processes(host, program):
                 with suppress(OSError, LookupError):

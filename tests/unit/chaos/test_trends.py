@@ -5,7 +5,8 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.e2e.chaos.trends import DESCRIPTORS, DISK, MEMORY, Sample, is_leak, measure
+from tests.e2e.chaos.disks import FILLER
+from tests.e2e.chaos.trends import DESCRIPTORS, DISK, MEMORY, Sample, is_leak, measure, megabytes_in
 
 
 def series(amount, seconds=1500):
@@ -54,3 +55,12 @@ def test_memory_and_descriptors_of_a_process_are_measured():
         del ballast
     assert after[DESCRIPTORS] - before[DESCRIPTORS] > 25
     assert after[MEMORY] - before[MEMORY] > 32
+
+
+def test_all_files_but_the_filler_count_for_a_disk(tmp_path):
+    (tmp_path / "raft").mkdir()
+    for name in ("raft/wal", "node.json", FILLER):
+        with (tmp_path / name).open("wb") as file:
+            file.write(os.urandom(1 << 20))
+            os.fsync(file)
+    assert megabytes_in(tmp_path) == pytest.approx(2, abs=0.4)
