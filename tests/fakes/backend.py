@@ -10,6 +10,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import asynccontextmanager, contextmanager
+from functools import cache
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -73,6 +74,7 @@ from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role, ServiceSpec
 from swarmlet.node.lifecycle import refuse_manager
 from swarmlet.obs.metrics import MetricSample
+from swarmlet.security import ca
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for
 from swarmlet.state import events, fsm, snapshot
 from swarmlet.state.commands import (
@@ -116,6 +118,12 @@ class FakeUsage:
 
     def current(self, timestamp: Instant) -> UsageSample:
         return replace(self.present, at=timestamp)
+
+
+@cache
+def _root_ca() -> RootCa:
+    """One CA for all fake clusters: a rotation reads its dates."""
+    return ca.create_root(START)
 
 
 class FakeBackend:
@@ -167,7 +175,7 @@ class FakeBackend:
         cluster = Cluster(
             id=self.new_id(),
             spec=replace(request.spec, name="default"),
-            root_ca=RootCa(cert="-----BEGIN CERTIFICATE-----\n", key=""),
+            root_ca=_root_ca(),
             tokens=JoinTokens(worker="SWMTKN-1-a-worker0", manager="SWMTKN-1-a-manager0"),
             address_pools=request.address_pools,
             subnet_size=request.subnet_size,
