@@ -104,6 +104,10 @@ def _no(*_: object) -> bool:
     return False
 
 
+def _any_member_votes(_core: RaftCore) -> bool:
+    return True
+
+
 def _yes(core: RaftCore, _now: float) -> bool:
     return core.may_read
 
@@ -157,6 +161,7 @@ ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
     "log-anew": (wal, "load_segments", _believe),
     "snapshot-before-log": (RaftCore, "round", _log_before_snapshot),
     "loss-noticed": (raft, "has_lost_entries", _no),
+    "empty-no-vote": (RaftCore, "_may_vote", _any_member_votes),
 }
 
 

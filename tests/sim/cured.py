@@ -449,6 +449,25 @@ def loss_papered_over() -> bool:
     return b.applied_index == lab.cores["a"].applied_index
 
 
+def vote_of_an_empty_member() -> bool:
+    """A manager that missed two demotions is not elected by one that was promoted again, empty."""
+    lab = led("abc")
+    lab.isolate("c")
+    for members in ({"a", "b"}, {"a"}):
+        lab.cores["a"].change_members(members)
+        lab.beat(3)
+    lab.put("a", 2)
+    lab.beat(3)
+    lab.join("b")
+    lab.cut.clear()
+    lab.isolate("a")
+    lab.start("c")
+    lab.beat(12)
+    lab.campaign("c")  # as after a transfer, which asks for votes without a pre-vote
+    lab.beat(3)
+    return [name for name, core in lab.cores.items() if core.is_leader] != ["a"]
+
+
 DIRECTED: dict[str, Damage] = {
     "no-conflict-truncation": truncation_without_conflict,
     "one-change": two_membership_changes,
@@ -468,6 +487,7 @@ DIRECTED: dict[str, Damage] = {
     "log-anew": page_cache_believed,
     "snapshot-before-log": power_cut_in_install,
     "loss-noticed": loss_papered_over,
+    "empty-no-vote": vote_of_an_empty_member,
 }
 
 #: Cures whose absence the simulator finds within a few seeds: the checkers themselves work.

@@ -2,7 +2,7 @@
 
 import pytest
 from swarmlet.consensus.core.messages import AppendEntries, AppendResponse
-from swarmlet.errors import JOIN_ANEW, Damaged
+from swarmlet.errors import AFTER_ROLLBACK, RolledBack
 
 from tests.sim.cured import SMALL
 from tests.sim.lab import Lab, led
@@ -33,10 +33,9 @@ def test_a_member_on_an_old_copy_of_its_disk_stops_and_says_what_to_do():
     for _ in range(2):
         restored(lab, "b", {name: bytearray(data) for name, data in files.items()})
         behind = lab.cores["b"].applied_index
-        with pytest.raises(Damaged, match="acknowledged") as caught:
+        with pytest.raises(RolledBack, match="acknowledged") as caught:
             lab.beat(10)
-        assert caught.value.advice.startswith("if this machine is a clone")
-        assert caught.value.advice.endswith(JOIN_ANEW)
+        assert caught.value.advice == AFTER_ROLLBACK
         assert lab.cores["b"].applied_index <= behind + 1
         assert lab.cores["a"].regressed_ids() == ["b"]
     del lab.cores["b"]
@@ -49,7 +48,7 @@ def test_a_member_whose_disk_was_emptied_is_not_fed_again():
     lab = led("abc")
     lab.disks["b"].files.clear()
     b = lab.start("b", bootstrap="abc")
-    with pytest.raises(Damaged, match="acknowledged"):
+    with pytest.raises(RolledBack, match="acknowledged"):
         lab.beat(40)
     assert b.applied_index == 1
     assert lab.cores["a"].regressed_ids() == ["b"]
