@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from swarmlet.clock import SECOND, Instant
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor
+from swarmlet.model.lineage import Epoch
 from swarmlet.model.objects import (
     THE_CLUSTER,
     ApiClient,
@@ -42,6 +43,7 @@ from swarmlet.state.commands import (
     AnnotateTasks,
     AnyCommand,
     AttachContainer,
+    BeginEpoch,
     ChangeImages,
     ChangeNodes,
     ChangeTasks,
@@ -344,6 +346,7 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
     _change_tasks,
     _report_tasks,
     st.builds(PutCluster, cluster=clusters, expect=expects),
+    st.builds(BeginEpoch, epoch=st.builds(Epoch, st.sampled_from("ef"), st.integers(0, 12))),
     st.builds(ChangeNodes, changes=_some(node_changes)),
     st.builds(DeleteNode, id=node_ids, expect=expects),
     st.builds(SetUpdateStatus, id=service_ids, expect=expects, update_status=update_statuses),

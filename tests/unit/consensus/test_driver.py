@@ -31,11 +31,12 @@ from swarmlet.consensus.interface import (
 )
 from swarmlet.consensus.transport import SILENCE
 from swarmlet.errors import (
-    JOIN_ANEW,
+    AFTER_ROLLBACK,
     Damaged,
     DiskFailed,
     FailedPrecondition,
     InvalidInput,
+    RolledBack,
     SwarmletError,
 )
 
@@ -181,9 +182,9 @@ async def test_a_member_on_an_older_copy_of_its_files_stops(three, autojump_cloc
     shutil.rmtree(three.directory / name)
     (three.directory / "copy").rename(three.directory / name)
     older = three.make(name, None)
-    with pytest.raises(Damaged, match="acknowledged") as caught, trio.fail_after(60):
+    with pytest.raises(RolledBack, match="acknowledged") as caught, trio.fail_after(60):
         await older.run()
-    assert caught.value.advice.endswith(JOIN_ANEW)
+    assert caught.value.advice == AFTER_ROLLBACK
     assert leader.regressed_members() == [name]
     assert b"second" not in three.journals[name].items
     assert (await leader.propose(b"next")).value == b"3"

@@ -10,6 +10,7 @@ from swarmlet.manager.dispatcher import Dispatcher
 from swarmlet.manager.membership import MembershipServer
 from swarmlet.manager.proposer import Committer, ManagerConnectionPool, Proposer
 from swarmlet.manager.replica import Replica
+from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import (
     Cluster,
     JoinTokens,
@@ -186,6 +187,7 @@ class Rig:
         runs: tuple[str, ...] = (),
         reads: int = FIRST,
         digests: tuple[tuple[str, bytes], ...] = (),
+        position: LeaderPosition | None = None,
     ) -> "Agent":
         """Connect an agent and let it say hello."""
         ours, theirs = memory_stream_pair()
@@ -201,6 +203,7 @@ class Rig:
                 running=runs,
                 reads=reads,
                 digests=digests,
+                position=position,
             )
         )
         return agent

@@ -19,6 +19,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.state import snapshot
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange
+from swarmlet.state.formats import FIRST
 
 from tests.unit.manager.rig import Rig
 
@@ -149,5 +150,5 @@ async def test_of_two_managers_nobody_knows_which_is_right(others, autojump_cloc
 
 async def test_a_manager_of_an_older_release_is_not_asked(others, autojump_clock):
     """It would close the connection."""
-    await compare(others, reads=FORMAT - 1)
+    await compare(others, reads=FIRST)
     assert others.asked == []

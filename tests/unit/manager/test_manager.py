@@ -93,6 +93,8 @@ class ManagerRig(Rig):
     def __init__(self, *, finds_fit: ReadinessProbe = _silent, now: WallClock = now) -> None:
         super().__init__()
         self.member = Member(self.replica)
+        self.named_managers: set[str] = set()
+        self.read_position = mock.AsyncMock(return_value=None)
         self.manager = Manager(
             "m1",
             replica=self.replica,
@@ -103,8 +105,8 @@ class ManagerRig(Rig):
             has_link=lambda: True,
             read_log=mock.AsyncMock(return_value=""),
             node_dialer=mock.Mock(),
-            read_position=mock.AsyncMock(return_value=None),
-            is_named_manager=lambda _: False,
+            read_position=self.read_position,
+            is_named_manager=lambda node_id: node_id in self.named_managers,
             now=now,
             rng=Random(5),
         )
@@ -166,14 +168,31 @@ async def test_open_stream_of_a_removed_manager_is_cut(autojump_clock):
         nursery.cancel_scope.cancel()
 
 
-async def test_member_that_the_cluster_does_not_list_was_let_go():
-    """Demoted and promoted again before it noticed: it must not wait for ever as it is."""
+@pytest.mark.parametrize(
+    ("named", "leader", "accepted"),
+    [(True, None, True), (True, "w1", True), (False, None, False), (True, "m2", False)],
+)
+async def test_a_follower_accepts_a_leader_that_was_promoted_while_it_was_away(
+    named, leader, accepted, autojump_clock
+):
+    """Its replica still has a worker there; the list that its agent got from a leader decides."""
     rig = ManagerRig()
     await rig.found()
-    assert not rig.manager.is_stranded(["m2"])  # it has not joined yet
-    rig.manager.joined = True
-    assert not rig.manager.is_stranded(["m1", "m2"])
-    assert rig.manager.is_stranded(["m2"])
+    await rig.node("w1")
+    rig.member.lose_leadership(leader)
+    rig.named_managers = {"w1"} if named else set()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(rig.talk, "w1")
+        await trio.testing.wait_all_tasks_blocked()
+        assert rig.member.talking == (["w1"] if accepted else [])
+        nursery.cancel_scope.cancel()
+
+
+async def test_an_empty_member_takes_no_raft_message_while_it_may_still_be_a_voter(autojump_clock):
+    rig = ManagerRig()
+    rig.manager.takes_part = False
+    with pytest.raises(NotAllowed, match="has not joined yet"), trio.fail_after(60):
+        await rig.talk("m2")
 
 
 async def test_lost_leader_gets_no_more_time_than_a_lost_worker(autojump_clock):

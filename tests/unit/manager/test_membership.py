@@ -207,7 +207,7 @@ async def test_removal_waits_for_the_demotion_before_it(rig, nursery, autojump_c
 
     async def reconcile_late():
         await trio.sleep(3)
-        await rig.members.reconcile()
+        await rig.members.roles.reconcile()
 
     nursery.start_soon(reconcile_late)
     await rig.members.remove_node("m2", force=True)
@@ -237,7 +237,7 @@ async def test_demotion_waits_for_the_promotion_before_it(rig, nursery, autojump
 
     async def promote_late():
         await trio.sleep(3)
-        await rig.proposer.propose(ChangeNodes(changes=(NodeChange(id="w1", role=Role.MANAGER),)))
+        await rig.members.roles.add_voter("w1", "10.0.0.9:2377")
 
     nursery.start_soon(promote_late)
     await _set_role(rig, "m1", Role.WORKER)

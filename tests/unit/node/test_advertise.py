@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from random import Random
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -10,15 +9,15 @@ from unittest import mock
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.clock import wall_clock
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck
 from swarmlet.model.specs import Role
 from swarmlet.node import addresses
 from swarmlet.node.addresses import Interface, parse_interfaces, usable_addresses
 from swarmlet.node.advertise import LOOK_EVERY, STABLE_CHECKS, AddressAdvertiser
 from swarmlet.node.agent import Agent
-from swarmlet.node.manager_role import RoleManager
+from swarmlet.node.manager_addresses import ManagerAddresses
 from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
+from swarmlet.rpc.calls import AnnounceAddressResponse
 from swarmlet.rpc.core.messages import Peer
 
 from tests.unit.manager.rig import Rig
@@ -84,11 +83,14 @@ async def test_a_manager_seeks_nodes_that_are_lost_after_a_quiet_time(
 ):
     times, lost = [], []
     port = mock.AsyncMock()
-    port.announce_address.side_effect = lambda *_: times.append(trio.current_time()) or ()
-    other = mock.Mock()
-    roles = RoleManager(other, other, other, port, read_log=other, now=wall_clock, rng=Random(1))
-    manager = roles.manager = mock.Mock(lost_nodes=lost.copy)
-    nursery.start_soon(roles._find_nodes, manager)
+
+    def announce(*_: object) -> AnnounceAddressResponse:
+        times.append(trio.current_time())
+        return AnnounceAddressResponse(managers=())
+
+    port.announce_address.side_effect = announce
+    manager = mock.Mock(lost_nodes=lost.copy, members=mock.AsyncMock())
+    nursery.start_soon(ManagerAddresses(mock.Mock(), port).find_nodes, manager)
     await trio.sleep(60.5)
     lost.append(OTHER)
     manager.member.leadership.leader = leader
@@ -178,21 +180,12 @@ async def test_the_others_are_told_an_address_at_which_one_of_them_reaches_the_m
     passage = Connectivity.WELL if reached else Connectivity.NONE
     check = NodeCheck(peers=(PeerCheck(id="m1", control=passage),))
     port = mock.Mock(request_check=mock.AsyncMock(return_value=check))
-    managing = RoleManager(
-        state,
-        NodeFileStore(state, "m1"),
-        mock.Mock(),
-        port,
-        read_log=mock.AsyncMock(return_value=""),
-        now=wall_clock,
-        rng=Random(1),
-    )
-    managing.manager = manager
+    manager_addresses = ManagerAddresses(NodeFileStore(state, "m1"), port)
     with trio.move_on_after(5):
-        await managing._announce(manager)
+        await manager_addresses.announce(manager)
     known = rig.the_node("m1").manager_addr
     assert known == ("10.0.0.13:2377" if reached else "10.0.0.1:2377")
-    assert ("no other manager can connect" in managing.address_problem) is not reached
+    assert ("no other manager can connect" in manager_addresses.problem) is not reached
 
 
 @pytest.mark.parametrize(

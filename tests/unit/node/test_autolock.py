@@ -1,17 +1,13 @@
 """A manager's files under the lock of its cluster, and a power cut after each write."""
 
-import os
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from random import Random
 from unittest import mock
 
 import msgspec
 import pytest
-import trio
 from swarmlet import durable
-from swarmlet.clock import wall_clock
 from swarmlet.consensus.core.snapshot import RaftSnapshot, SnapshotStore, encode_snapshot
 from swarmlet.consensus.core.storage import reseal
 from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration, Wal
@@ -20,8 +16,7 @@ from swarmlet.errors import Damaged, NoQuorum
 from swarmlet.manager.manager import Manager
 from swarmlet.model.specs import ClusterSpec, EncryptionConfig, Role
 from swarmlet.node.autolock import AutolockManager
-from swarmlet.node.manager_role import RoleManager
-from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
+from swarmlet.node.state_dir import StateDir
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for
@@ -49,25 +44,6 @@ def power_cut(*, after: int) -> Iterator[None]:
         write(path, data, **mode)
 
     with mock.patch.object(durable, "replace_file", replace_file):
-        yield
-
-
-@contextmanager
-def power_cut_before_change(number: int) -> Iterator[None]:
-    """Let so many files be renamed or removed, and no more."""
-    left = iter(range(number))
-
-    def guarded(change: Callable[..., None]) -> Callable[..., None]:
-        def guard(*args: object, **named: object) -> None:
-            if next(left, None) is None:
-                raise PowerCut
-            change(*args, **named)
-
-        return guard
-
-    with ExitStack() as patches:
-        for name in ("rename", "unlink", "rmdir"):
-            patches.enter_context(mock.patch.object(os, name, guarded(getattr(os, name))))
         yield
 
 
@@ -240,78 +216,3 @@ async def test_a_replica_that_catches_up_does_not_bring_old_locks_back(tmp_path,
     with pytest.raises(NoQuorum):
         await member.keeper(manager)._follow()
     assert Member(tmp_path / "m", NEW).opened_by == [NEW]
-
-
-def managing(member: Member, role: Role) -> RoleManager:
-    """The manager part of a node that has just been given a role."""
-    now = msgspec.structs.replace(member.identity, role=role)
-    keeper = mock.Mock(identity=now)
-    notes = NodeFileStore(member.state, now.node_id)
-    return RoleManager(
-        member.state,
-        notes,
-        keeper,
-        mock.Mock(),
-        read_log=mock.Mock(),
-        now=wall_clock,
-        rng=Random(1),
-    )
-
-
-async def locked_member(root: Path) -> Member:
-    """A locked manager that has voted."""
-    member = Member(root)
-    member.state.save_node(NodeFile(listen_addr="h:1", advertise_addr="h:1", voted=True))
-    await member.follow(OLD)
-    return member
-
-
-async def test_a_power_cut_while_a_manager_begins_anew_costs_no_private_key(tmp_path, found):
-    """It was demoted and promoted again before it noticed; its log goes whole, or is there."""
-    terms = []
-    for changes in range(99):
-        root = tmp_path / str(changes)
-        was = found(str(changes))
-        member = await locked_member(root)
-        cut = False
-        with power_cut_before_change(changes):
-            try:
-                managing(member, Role.MANAGER)._forget_raft()
-            except PowerCut:
-                cut = True
-
-        again = StateDir(root)
-        again.prepare()
-        again.keyring.unlock(OLD)
-        assert again.load_identity() == was
-        assert "ENCRYPTED" in again.identity.node.read_text()
-        again.check_raft(again.load_node())
-        disk, key = FileDisk(again.raft), again.keyring.keys.raft
-        terms.append(Wal(disk, key).term)
-        assert (SnapshotStore(disk, key).load() is None) == (terms[-1] == 0)
-        if not cut:
-            break
-    assert set(terms) == {0, 3}
-
-
-async def test_a_demotion_that_was_cut_off_is_finished_at_the_next_start(tmp_path, found):
-    """A keyring that stayed would be in the way of the next promotion."""
-    for changes in range(99):
-        root = tmp_path / str(changes)
-        found(str(changes))
-        member = await locked_member(root)
-        cut = False
-        with power_cut_before_change(changes):
-            try:
-                managing(member, Role.WORKER)._forget_raft()
-            except PowerCut:
-                cut = True
-        async with trio.open_nursery() as nursery:
-            await nursery.start(managing(member, Role.WORKER).run)
-            nursery.cancel_scope.cancel()
-        assert not member.state.keyring.path.exists()
-        assert not member.state.raft.exists()
-        assert not member.state.load_node().voted
-        if not cut:
-            break
-    assert changes > 3

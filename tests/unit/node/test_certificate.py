@@ -12,10 +12,12 @@ import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 from swarmlet import durable
+from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.clock import SECOND, Instant, Nanos, WallClock
 from swarmlet.errors import IdentityInUse, Unavailable
 from swarmlet.model.diagnostics import NodeCheck
+from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import Cluster, Credentials, JoinTokens
 from swarmlet.model.specs import ClusterSpec, Role
 from swarmlet.node import certificate
@@ -91,7 +93,12 @@ async def test_why_a_certificate_is_not_renewed_is_logged_once(tmp_path, autojum
 
 
 def _keeper(
-    folder: Path, role: Role, now: Instant | WallClock, *, answer: object = None
+    folder: Path,
+    role: Role,
+    now: Instant | WallClock,
+    *,
+    answer: object = None,
+    last_leader: LastLeader | None = None,
 ) -> tuple[CertificateRenewer, mock.Mock]:
     port = mock.Mock(call_any=mock.AsyncMock(side_effect=[answer]))
     key = ca.new_key()
@@ -100,7 +107,7 @@ def _keeper(
     keeper = CertificateRenewer(
         Identity("n1", role, "c1", key.decode(), cert, ROOT.cert),
         IdentityFiles(folder),
-        notes=mock.Mock(**{"file.managers": ()}),
+        notes=mock.Mock(last_leader=last_leader or LastLeader(), **{"file.managers": ()}),
         port=port,
         renewed=lambda: None,
         now=now if callable(now) else lambda: now,
@@ -400,3 +407,22 @@ async def test_an_expired_certificate_is_renewed_by_a_leader_that_the_node_does_
     with trio.move_on_after(60):
         await keeper.renew()
     assert keeper.identity.cert == renewed.cert
+
+
+@pytest.mark.parametrize(
+    ("epoch", "compared", "role"),
+    [("e1", False, Role.MANAGER), ("e1", True, Role.WORKER), ("", False, Role.WORKER)],
+)
+async def test_a_node_that_knows_an_epoch_takes_a_certificate_only_from_a_manager_that_compared_it(
+    epoch, compared, role, tmp_path, autojump_clock
+):
+    """A worker's certificate from a manager on an old disk would demote a true manager."""
+    last_leader = LastLeader()
+    last_leader.record(LeaderPosition(epoch=epoch, index=9))
+    keeper, port = _keeper(tmp_path, Role.MANAGER, START, last_leader=last_leader)
+    answer = RenewResponse(cert=_issue(START), role=Role.WORKER, ca=ROOT.cert, compared=compared)
+    port.call_any = mock.AsyncMock(return_value=answer)
+    with trio.move_on_after(60):
+        await keeper.renew()
+    assert keeper.identity.role is role
+    assert port.call_any.await_args.args[1].position == last_leader.position

@@ -8,12 +8,15 @@ from random import Random
 import pytest
 import trio
 from msgspec.structs import replace
+from swarmlet.agent.last_leader import LastLeader
 from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.errors import NotAllowed
+from swarmlet.manager.membership import MembershipServer
+from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Availability, Role
 from swarmlet.node import join
-from swarmlet.rpc.calls import CaRequest, CaResponse, serve_calls
+from swarmlet.rpc.calls import CaRequest, CaResponse, NodeKnownResponse, serve_calls
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode, serve
@@ -66,7 +69,7 @@ async def test_who_was_away_while_the_ca_was_replaced_learns_whether_it_was_remo
     late = identity(node_id, OLD, OLD)
     async with manager(tmp_path, NEXT) as peer:
         gone = Peer("m2", "127.0.0.1:1")
-        assert await join.is_removed(late, [gone, peer]) is removed
+        assert await join.is_removed(late, [gone, peer], LastLeader()) is removed
 
 
 async def test_only_who_proves_to_be_of_its_cluster_can_tell_a_node_to_go(tmp_path):
@@ -74,16 +77,44 @@ async def test_only_who_proves_to_be_of_its_cluster_can_tell_a_node_to_go(tmp_pa
     gone = Peer("m2", "127.0.0.1:1")
     async with manager(tmp_path / "1", PLAIN) as stranger, manager(tmp_path / "2", NEXT) as ours:
         with pytest.raises(PeerUntrusted):
-            await join.is_removed(identity("w9", OLD, OLD), [gone, stranger])
-        assert not await join.is_removed(identity("m1", OLD, OLD), [ours, stranger, gone])
-        assert not await join.is_removed(identity("m1", OLD, OLD), [stranger, ours])
-        assert await join.is_removed(identity("w9", OLD, OLD), [stranger, ours])
+            await join.is_removed(identity("w9", OLD, OLD), [gone, stranger], LastLeader())
+        assert not await join.is_removed(
+            identity("m1", OLD, OLD), [ours, stranger, gone], LastLeader()
+        )
+        assert not await join.is_removed(identity("m1", OLD, OLD), [stranger, ours], LastLeader())
+        assert await join.is_removed(identity("w9", OLD, OLD), [stranger, ours], LastLeader())
+
+
+async def test_a_manager_that_lacks_what_a_node_has_obeyed_cannot_tell_it_to_go(tmp_path):
+    """Its disk may be a copy from before the node joined."""
+    last_leader = LastLeader()
+    async with manager(tmp_path, NEXT) as peer:
+        last_leader.record(LeaderPosition(index=1))
+        assert await join.is_removed(identity("w9", NEXT, NEXT), [peer], last_leader)
+        last_leader.record(LeaderPosition(index=1000))
+        assert not await join.is_removed(identity("w9", NEXT, NEXT), [peer], last_leader)
+
+
+@pytest.mark.parametrize(
+    ("epoch", "compared", "removed"), [("e1", False, False), ("e1", True, True), ("", False, True)]
+)
+async def test_a_node_that_knows_an_epoch_believes_only_a_manager_that_compared_it(
+    epoch, compared, removed, tmp_path, monkeypatch
+):
+    async def answer(*_: object) -> NodeKnownResponse:
+        return NodeKnownResponse(known=False, compared=compared)
+
+    monkeypatch.setattr(MembershipServer, "handle_join_call", answer)
+    last_leader = LastLeader()
+    last_leader.record(LeaderPosition(epoch=epoch, index=1))
+    async with manager(tmp_path, NEXT) as peer:
+        assert await join.is_removed(identity("w9", NEXT, NEXT), [peer], last_leader) is removed
 
 
 async def test_a_wrong_clock_says_nothing_about_a_ca(tmp_path):
     """The certificate that is over, or not valid yet, may still be of this node's cluster."""
     async with manager(tmp_path, OLD, life=Nanos(0)) as late:
-        assert not await join.is_removed(identity("w9", OLD, OLD), [late])
+        assert not await join.is_removed(identity("w9", OLD, OLD), [late], LastLeader())
 
 
 def test_a_certificate_that_does_not_count_now_is_no_admission():
@@ -101,7 +132,7 @@ async def test_a_cluster_made_of_a_backup_cannot_tell_a_node_to_go(tmp_path):
     stranger = replace(identity("w9", NEXT, NEXT), cluster_id="c0")
     async with manager(tmp_path, NEXT) as peer:
         with pytest.raises(PeerUntrusted, match="another cluster"):
-            await join.is_removed(stranger, [peer])
+            await join.is_removed(stranger, [peer], LastLeader())
 
 
 async def test_a_cluster_that_is_alive_is_found_by_its_ca(tmp_path):

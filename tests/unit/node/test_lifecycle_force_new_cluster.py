@@ -1,11 +1,15 @@
 """What a manager must be that goes on alone, and what is refused before anything changes."""
 
+from random import Random
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.api.backend import InitRequest
+from swarmlet.clock import wall_clock
+from swarmlet.config import DaemonConfig
 from swarmlet.errors import FailedPrecondition, InvalidInput, LeaderTimeout, NoQuorum
-from swarmlet.node import lifecycle
+from swarmlet.node.node import LocalNode
 from swarmlet.node.state_dir import NodeFile
 
 FORCE = InitRequest(force_new_cluster=True)
@@ -15,6 +19,7 @@ FORCE = InitRequest(force_new_cluster=True)
 def membership():
     """A manager that hears no other."""
     found = mock.Mock()
+    found.role_manager.halted = ""
     found.agent.listen_port = 2377
     found.file = NodeFile(listen_addr="0.0.0.0:2377", advertise_addr="10.0.0.1:2377")
     found.agent.probe = mock.AsyncMock(return_value=True)
@@ -26,6 +31,14 @@ def membership():
     return found
 
 
+async def force(membership: mock.Mock, request: InitRequest) -> None:
+    """Ask a node with this membership for ``init --force-new-cluster``."""
+    config, engine = DaemonConfig(state_dir="unused"), mock.Mock()
+    node = LocalNode(config, engine=engine, now=wall_clock, rng=Random(1))
+    node._membership_state.membership = membership
+    await node.init(replace(request, force_new_cluster=True))
+
+
 @pytest.mark.parametrize(
     ("asked", "addr"),
     [
@@ -35,7 +48,7 @@ def membership():
 )
 async def test_it_goes_on_where_it_was_or_where_it_is_now(membership, asked, addr):
     """A machine may have got another address since."""
-    await lifecycle.force_new_cluster(membership, membership.role_manager.manager, asked)
+    await force(membership, asked)
     membership.role_manager.force_new_cluster.assert_awaited_once_with(addr)
 
 
@@ -43,7 +56,7 @@ async def test_the_only_manager_may_be_asked_too(membership):
     """As with Docker: it has a quorum, and nobody to lose."""
     membership.role_manager.manager.is_sole_voter.return_value = True
     membership.role_manager.manager.proposer.barrier.side_effect = None
-    await lifecycle.force_new_cluster(membership, membership.role_manager.manager, FORCE)
+    await force(membership, FORCE)
     membership.role_manager.force_new_cluster.assert_awaited_once()
 
 
@@ -59,6 +72,18 @@ def _new(membership: mock.Mock) -> None:
     membership.role_manager.manager.is_ready.return_value = False
 
 
+def _stopped_under_a_leader(membership: mock.Mock) -> None:
+    membership.role_manager.halted = "it was rolled back"
+    membership.agent.session.manager = "10.0.0.2:2377"
+
+
+async def test_a_manager_that_has_stopped_can_be_forced_while_no_other_leads(membership):
+    membership.role_manager.halted, membership.role_manager.manager = "it was rolled back", None
+    membership.agent.session.manager = ""
+    await force(membership, FORCE)
+    membership.role_manager.force_new_cluster.assert_awaited_once()
+
+
 def _astray(membership: mock.Mock) -> None:
     membership.agent.probe.return_value = False
 
@@ -67,7 +92,7 @@ async def test_behind_address_translation_its_address_is_taken_on_trust(membersh
     """As at init: a machine does not find itself there. The operator says that others do."""
     _astray(membership)
     asked = InitRequest(advertise_addr="10.0.0.1")
-    await lifecycle.force_new_cluster(membership, membership.role_manager.manager, asked)
+    await force(membership, asked)
     membership.role_manager.force_new_cluster.assert_awaited_once_with("10.0.0.1:2377")
 
 
@@ -75,6 +100,7 @@ async def test_behind_address_translation_its_address_is_taken_on_trust(membersh
     ("trouble", "asked", "kind", "words"),
     [
         (_quorum, FORCE, FailedPrecondition, "have a quorum"),
+        (_stopped_under_a_leader, FORCE, FailedPrecondition, "10.0.0.2:2377 leads the cluster"),
         (_busy, FORCE, LeaderTimeout, "leader"),
         (_new, FORCE, FailedPrecondition, "had not finished joining"),
         (_astray, FORCE, InvalidInput, "cannot connect to itself"),
@@ -92,5 +118,5 @@ async def test_nothing_changes_where_it_is_refused(membership, trouble, asked, k
     """Two swarms of one are worse than one that waits."""
     trouble(membership)
     with pytest.raises(kind, match=words):
-        await lifecycle.force_new_cluster(membership, membership.role_manager.manager, asked)
+        await force(membership, asked)
     membership.role_manager.force_new_cluster.assert_not_called()

@@ -175,7 +175,7 @@ async def test_a_manager_that_is_demoted_meanwhile_answers_as_the_worker_that_it
     """`node demote m1 m2 m3` on m1 is a manager's command until m1 is none."""
     node = node_in(tmp_path)
     membership = node._membership_state.membership = mock.Mock()
-    membership.identity.role = role
+    membership.identity.role, membership.role_manager.halted = role, ""
     manager = membership.role_manager.manager
     manager.proposer.barrier.side_effect = failure
     manager.proposer.propose.side_effect = failure
@@ -202,6 +202,7 @@ async def test_who_writes_waits_for_a_slow_leader_as_long_as_the_proposer_does(
         return 0
 
     membership = node._membership_state.membership = mock.Mock()
+    membership.role_manager.halted = ""
     membership.role_manager.manager.proposer = rig.proposer
     with mock.patch.object(rig.consensus, "read_index", slow):
         await node.barrier()

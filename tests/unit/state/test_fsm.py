@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import Damaged
+from swarmlet.model.lineage import EPOCH_FORMAT, EPOCHS_KEPT, Epoch
 from swarmlet.model.objects import (
     Cluster,
     ContainerStatus,
@@ -20,6 +21,7 @@ from swarmlet.model.specs import ClusterSpec, NetworkAttachment, PortConfig, Rol
 from swarmlet.state import commands as log
 from swarmlet.state import snapshot
 from swarmlet.state.commands import (
+    BeginEpoch,
     ChangeNodes,
     ChangeTasks,
     CreateTasks,
@@ -103,6 +105,21 @@ def test_the_cluster_is_replaced_by_who_has_read_it(world):
     assert refused(world, PutCluster(cluster=cluster, expect=0)) == "conflict"
     assert world.store.cluster is not None
     assert world.store.cluster.version == world.store.index
+
+
+def test_the_latest_epochs_are_kept_in_order_and_are_in_a_snapshot(world):
+    epochs = tuple(Epoch(f"e{number}", number) for number in range(EPOCHS_KEPT + 2))
+    world.ok(*(BeginEpoch(epoch=epoch) for epoch in epochs))
+    assert world.store.epochs == epochs[2:]
+    assert snapshot.restore_store(snapshot.snapshot_store(world.store)()).epochs == epochs[2:]
+
+
+def test_an_epoch_is_refused_in_a_format_whose_snapshots_have_none():
+    store = Store()
+    batch = log.Batch(EPOCH_FORMAT - 1, START, (BeginEpoch(epoch=Epoch("e", 0)),))
+    [outcome] = apply(store, batch, 1)
+    assert isinstance(outcome, Refusal)
+    assert store.epochs == ()
 
 
 def test_objects_carry_index_and_time(world):

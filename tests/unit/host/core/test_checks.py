@@ -60,7 +60,7 @@ def troubles(facts: HostFacts) -> dict[str, str]:
 
 def test_of_a_machine_that_is_well_each_check_says_what_it_found():
     found = judged(replace(WELL, member=MANAGER))
-    assert set(found) == CHECKS.keys() - {"root"}
+    assert set(found) == CHECKS.keys() - {"root", "roles"}
     assert {one.result for one in found.values()} == {OK}
     assert not [one for one in found.values() if one.fix or not one.detail]
     assert found["certificate"].detail.startswith("it is valid for another 80 days")
@@ -118,6 +118,7 @@ def test_of_a_machine_that_is_well_each_check_says_what_it_found():
         ("managers", WARNING, {"member": replace(MANAGER, managers=1, reachable=1)}),
         ("quorum", WARNING, {"member": replace(MANAGER, reachable=2)}),
         ("quorum", WARNING, {"member": replace(MANAGER, missed=("m3 (10.0.0.3:2377)",))}),
+        ("roles", WARNING, {"member": replace(MANAGER, changing_roles={"w1": "manager"})}),
         ("control-port", PROBLEM, {"member": replace(MANAGER, missed_at="10.0.0.3:2377")}),
         ("quorum", PROBLEM, {"member": replace(MANAGER, reachable=1)}),
         ("quorum", PROBLEM, {"member": replace(MANAGER, has_leader=False)}),
@@ -170,6 +171,20 @@ def test_a_worker_that_reaches_no_leader_is_told_where_it_looks():
     assert found.result == PROBLEM
     assert "10.0.0.1:2377, 10.0.0.2:2377" in found.detail
     assert "managers = " in found.fix
+
+
+def test_each_incomplete_change_of_role_is_named_with_its_direction():
+    member = replace(MANAGER, changing_roles={"w1": "manager", "m3": "worker"})
+    assert judged(replace(WELL, member=member))["roles"].detail == (
+        "m3 was demoted but is still a manager; w1 was promoted but does not vote"
+    )
+
+
+def test_logs_that_were_set_aside_are_named_and_are_no_problem():
+    member = MembershipFacts(state="active", set_aside=("/var/lib/swarmlet/set-aside/1",))
+    found = judged(replace(WELL, member=member))["membership"]
+    assert found.result == OK
+    assert "/var/lib/swarmlet/set-aside/1" in found.detail
 
 
 def test_a_lone_node_needs_no_second_manager():

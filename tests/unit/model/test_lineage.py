@@ -1,0 +1,103 @@
+"""Whether a cluster's state continues the state that a node has obeyed."""
+
+import pytest
+from swarmlet.model.lineage import (
+    EPOCHS_KEPT,
+    Descent,
+    Epoch,
+    LeaderPosition,
+    contains,
+    judge_descent,
+)
+
+#: Leadership "a" wrote the entries 11 to 20, and "b" those from 21 to INDEX.
+EPOCHS = (Epoch("a", 10), Epoch("b", 20))
+INDEX = 30
+THREE = ("m1", "m2", "m3")
+
+
+@pytest.mark.parametrize(
+    ("epoch", "index", "contained"),
+    [
+        ("b", 30, True),
+        ("b", 31, False),
+        ("a", 20, True),
+        pytest.param("a", 21, False, id="the index was used again by a later leadership"),
+        pytest.param("other", 5, False, id="a leadership that this state never had"),
+        ("", 30, True),
+        ("", 31, False),
+    ],
+)
+def test_a_state_contains_a_position_up_to_the_end_of_its_epoch(epoch, index, contained):
+    assert contains(EPOCHS, INDEX, LeaderPosition(epoch=epoch, index=index)) is contained
+
+
+def test_a_state_from_before_the_first_epoch_contains_no_epoch():
+    assert not contains((), INDEX, LeaderPosition(epoch="a", index=1))
+
+
+def test_a_position_older_than_all_kept_epochs_is_checked_by_its_index():
+    epochs = [Epoch(f"e{number}", 100 + number) for number in range(EPOCHS_KEPT)]
+    assert contains(epochs, 1000, LeaderPosition(epoch="forgotten", index=100))
+    assert not contains(epochs, 1000, LeaderPosition(epoch="forgotten", index=101))
+
+
+def judge(
+    position: LeaderPosition,
+    *,
+    generation: int = 0,
+    voters: tuple[str, ...] = THREE,
+    removed: tuple[str, ...] = (),
+) -> Descent:
+    known = [voter for voter in position.voters if voter not in removed]
+    return judge_descent(
+        position,
+        generation=generation,
+        epochs=EPOCHS,
+        index=INDEX,
+        voters=voters,
+        known_voters=known,
+    )
+
+
+def test_a_state_continues_a_position_that_it_contains():
+    assert judge(LeaderPosition(epoch="a", index=15, voters=THREE)) is Descent.CONTINUES
+
+
+def test_a_forced_new_cluster_continues_whatever_nodes_obeyed_before():
+    lost = LeaderPosition(epoch="lost", index=99, voters=THREE)
+    assert judge(lost, generation=1, voters=("m1",)) is Descent.CONTINUES
+
+
+def test_a_state_from_before_a_forced_new_cluster_does_not_continue_it():
+    forced = LeaderPosition(generation=1, index=5, voters=("m1",))
+    assert judge(forced, voters=("m1",)) is Descent.ROLLED_BACK
+
+
+@pytest.mark.parametrize(
+    ("voters", "voters_then", "descent"),
+    [
+        (THREE, THREE, Descent.ROLLED_BACK),
+        (THREE, ("m1", "m2", "m4"), Descent.ROLLED_BACK),
+        (THREE, ("m1", "m4", "m5"), Descent.OTHER_CLUSTER),
+        (("m1", "m2"), ("m1",), Descent.OTHER_CLUSTER),
+        pytest.param(("m1",), ("m2", "m3"), Descent.ROLLED_BACK, id="the only manager"),
+    ],
+)
+def test_managers_were_rolled_back_if_most_of_them_had_the_state_that_they_lack(
+    voters, voters_then, descent
+):
+    position = LeaderPosition(epoch="lost", index=25, voters=voters_then)
+    assert judge(position, voters=voters) is descent
+
+
+def test_a_cluster_that_was_forced_to_split_off_is_given_up_by_removing_its_managers():
+    forced = LeaderPosition(generation=1, epoch="split", index=25, voters=("m3",))
+    assert judge(forced, voters=("m1", "m2")) is Descent.OTHER_CLUSTER
+    assert judge(forced, voters=("m1", "m2"), removed=("m3",)) is Descent.CONTINUES
+
+
+def test_unknown_managers_of_the_same_generation_are_another_cluster():
+    """They may have joined after the copy that this state was started from."""
+    position = LeaderPosition(epoch="later", index=25, voters=("m4",))
+    assert judge(position, removed=("m4",)) is Descent.OTHER_CLUSTER

@@ -1,0 +1,345 @@
+"""A manager's log is set aside, never deleted, whatever step a power cut or a full disk hits."""
+
+import errno
+import itertools
+import os
+import shutil
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from pathlib import Path
+from random import Random
+from unittest import mock
+
+import pytest
+import trio
+from swarmlet.clock import SECOND, Nanos, wall_clock
+from swarmlet.consensus.core.snapshot import SnapshotStore, encode_snapshot
+from swarmlet.consensus.core.wal import Wal
+from swarmlet.consensus.disk import FileDisk
+from swarmlet.errors import RolledBack, Unavailable
+from swarmlet.model.lineage import LeaderPosition
+from swarmlet.model.objects import RootCa
+from swarmlet.model.specs import Role
+from swarmlet.node import manager_role
+from swarmlet.node.certificate import CertificateRenewer
+from swarmlet.node.manager_role import RoleManager
+from swarmlet.node.state_dir import FROM_SET_ASIDE, NodeFile, NodeFileStore, StateDir
+from swarmlet.rpc.calls import JoinRaftRequest, LeaveRaftRequest, RenewRequest, RenewResponse
+from swarmlet.rpc.core.messages import Peer
+from swarmlet.security import ca
+
+from tests.fakes import identity
+from tests.unit.node.test_autolock import OLD, SNAPSHOT, Member, PowerCut
+
+#: Seconds of virtual time in which a node does all that it can.
+SETTLED = 15
+
+SELF, OTHER = Peer("m1", "h:1"), Peer("m2", "h:2")
+FILE = NodeFile(listen_addr="h:1", advertise_addr="h:1", managers=(SELF, OTHER), voted=True)
+
+with_and_without_autolock = pytest.mark.parametrize("unlock_key", ["", OLD], ids=["open", "locked"])
+
+
+def stub_manager(_node_id: str, **parts: object) -> mock.Mock:
+    """A manager that runs until its ``failure`` is set. Its Raft member has opened its files."""
+    manager = mock.Mock(differs=False, joined=False, failure=None, step_down=mock.AsyncMock())
+    manager.replica, manager.member = parts["replica"], parts["member"]
+    manager.lost_nodes.return_value = []
+    manager.is_voter.side_effect = lambda: bool(manager.member.members())
+
+    async def run(*, task_status: trio.TaskStatus[None]) -> None:
+        task_status.started()
+        while manager.failure is None:  # noqa: ASYNC110 - in virtual time
+            await trio.sleep(1)
+        raise manager.failure
+
+    manager.run = run
+    return manager
+
+
+@pytest.fixture(autouse=True)
+def _stubbed(monkeypatch):
+    monkeypatch.setattr(manager_role, "Manager", stub_manager)
+    monkeypatch.setattr(manager_role.Replica, "load", lambda *_: None)  # SNAPSHOT is no real state
+    monkeypatch.setattr(manager_role, "SETTLE_CHECK", 1.0)
+
+
+async def make_manager(root: Path, unlock_key: str = "") -> RootCa:
+    """Write the files of a manager that has voted; returns its cluster's CA."""
+    state = StateDir(root)
+    state.prepare()
+    _, authority = identity.manager(root / "identity")
+    disk, key = FileDisk(state.raft), state.keyring.keys.raft
+    SnapshotStore(disk, key).save(SNAPSHOT.mark, encode_snapshot(SNAPSHOT))
+    wal = Wal(disk, key)
+    wal.setCurrentTerm(3, "m1")
+    wal.pending_write()()
+    state.save_node(FILE)
+    await Member(root).follow(unlock_key)
+    return authority
+
+
+class Daemon:
+    """The parts of a node that follow its role, started from a state directory."""
+
+    def __init__(self, root: Path, authority: RootCa, unlock_key: str = "") -> None:
+        self.state = StateDir(root)
+        self.state.prepare()
+        if self.state.locked_identity() is not None:
+            self.state.keyring.unlock(unlock_key)
+        loaded = self.state.load_identity()
+        self.notes = NodeFileStore(self.state, "m1")
+        self.requests: list[type] = []
+        self.has_leader = True
+        self._authority = authority
+        port = mock.Mock(call_any=self._answer)
+        self.identities = CertificateRenewer(
+            loaded,
+            self.state.identity,
+            notes=self.notes,
+            port=port,
+            renewed=lambda: self.roles.wake(),  # noqa: PLW0108 - it is made below
+            now=wall_clock,
+            rng=Random(1),
+        )
+        self.roles = RoleManager(
+            self.state,
+            self.notes,
+            self.identities,
+            port,
+            read_log=mock.Mock(),
+            now=wall_clock,
+            rng=Random(1),
+        )
+
+    async def _answer(self, _addrs: object, request: object, **_: object) -> RenewResponse | None:
+        await trio.lowlevel.checkpoint()
+        if not self.has_leader:
+            raise Unavailable("no leader")
+        self.requests.append(type(request))
+        if not isinstance(request, RenewRequest):
+            return None
+        role, day = self.identities.desired_role, Nanos(24 * 3600 * SECOND)
+        subject = ca.CertificateSubject("m1", role, "c1")
+        cert = ca.issue(self._authority, request.csr, subject, now=wall_clock(), lifetime=day)
+        return RenewResponse(cert=cert, role=role, ca=self._authority.cert, compared=True)
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self.roles.run)
+            yield
+            nursery.cancel_scope.cancel()
+
+    async def become(self, role: Role) -> None:
+        """Get a role from the leader, and have the time to take it."""
+        self.identities.set_desired(role, None, 2)
+        self.roles.wake()
+        await trio.sleep(SETTLED)
+
+
+@contextmanager
+def failing_from(step: int, error: Exception, *calls: str) -> Iterator[list[str]]:
+    """Let so many of these calls of ``os`` succeed; yields those that have failed since."""
+    left, failed = iter(range(step)), list[str]()
+
+    def guarded(name: str) -> Callable[..., object]:
+        call = getattr(os, name)
+
+        def guard(*args: object, **named: object) -> object:
+            if next(left, None) is None:
+                failed.append(name)
+                raise error
+            return call(*args, **named)
+
+        return guard
+
+    with ExitStack() as patches:
+        for name in calls:
+            patches.enter_context(mock.patch.object(os, name, guarded(name)))
+        yield failed
+
+
+@contextmanager
+def power_cut_at(step: int) -> Iterator[list[str]]:
+    with failing_from(step, PowerCut(), "rename", "mkdir", "unlink", "rmdir") as failed:
+        try:
+            yield failed
+        except* PowerCut:
+            pass
+
+
+def assert_log_is_set_aside(root: Path, unlock_key: str = "") -> None:
+    """Exactly one folder has the log, and a manager's files that open it with the same key."""
+    [folder] = StateDir(root).logs_set_aside()
+    kept = Member(folder, unlock_key)
+    assert kept.opened_by == [unlock_key]
+    assert kept.identity.role is Role.MANAGER
+    assert ("ENCRYPTED" in kept.state.identity.node.read_text()) == bool(unlock_key)
+    assert kept.state.load_node().halted == FROM_SET_ASIDE
+
+
+def assert_is_worker(root: Path) -> None:
+    state = StateDir(root)
+    assert state.load_identity().role is Role.WORKER
+    assert not state.load_node().voted
+    assert not state.keyring.path.exists()
+    assert not state.raft.exists()
+    assert {path.name for path in state.identity.directory.iterdir()} == {"node.pem", "ca.pem"}
+
+
+@pytest.mark.slow
+@with_and_without_autolock
+async def test_a_demotion_that_a_power_cut_interrupts_is_finished_at_the_next_start(
+    tmp_path, unlock_key, autojump_clock
+):
+    for step in itertools.count():
+        root = tmp_path / str(step)
+        authority = await make_manager(root, unlock_key)
+        daemon = Daemon(root, authority, unlock_key)
+        with power_cut_at(step) as failed:
+            async with daemon.running():
+                await daemon.become(Role.WORKER)
+        daemon = Daemon(root, authority, unlock_key)
+        async with daemon.running():
+            await daemon.become(Role.WORKER)
+        assert_is_worker(root)
+        assert_log_is_set_aside(root, unlock_key)
+        if not failed:
+            break
+    assert step > 10
+
+
+@pytest.mark.slow
+@with_and_without_autolock
+async def test_a_demotion_on_a_full_disk_is_finished_when_there_is_room(
+    tmp_path, unlock_key, autojump_clock
+):
+    full = OSError(errno.ENOSPC, "No space left on device")
+    for step in itertools.count():
+        root = tmp_path / str(step)
+        daemon = Daemon(root, await make_manager(root, unlock_key), unlock_key)
+        async with daemon.running():
+            with failing_from(step, full, "rename", "mkdir") as failed:
+                await daemon.become(Role.WORKER)
+            await trio.sleep(SETTLED)
+        assert_is_worker(root)
+        assert_log_is_set_aside(root, unlock_key)
+        if not failed:
+            break
+    assert step > 10
+
+
+@pytest.mark.slow
+@with_and_without_autolock
+async def test_a_power_cut_while_a_manager_begins_anew_costs_neither_log_nor_private_key(
+    tmp_path, unlock_key, autojump_clock
+):
+    for step in itertools.count():
+        root = tmp_path / str(step)
+        authority = await make_manager(root, unlock_key)
+        daemon = Daemon(root, authority, unlock_key)
+        before = daemon.identities.identity
+        daemon.notes.update(resetting=True)
+        with power_cut_at(step) as failed:
+            async with daemon.running():
+                await trio.sleep(SETTLED)
+        daemon = Daemon(root, authority, unlock_key)
+        async with daemon.running():
+            await trio.sleep(SETTLED)
+            assert daemon.roles.manager.member.members() == []
+        assert daemon.identities.identity == before
+        assert ("ENCRYPTED" in daemon.state.identity.node.read_text()) == bool(unlock_key)
+        assert not daemon.state.load_node().resetting
+        assert_log_is_set_aside(root, unlock_key)
+        if not failed:
+            break
+    assert step > 10
+
+
+async def test_a_manager_whose_state_differs_keeps_its_log_until_it_has_left_raft(
+    tmp_path, autojump_clock
+):
+    """An empty disk must not vote in its place. The intention survives a restart."""
+    authority = await make_manager(tmp_path)
+    daemon = Daemon(tmp_path, authority)
+    daemon.has_leader = False
+    async with daemon.running():
+        daemon.roles.manager.differs = True
+        await trio.sleep(SETTLED)
+    assert daemon.state.logs_set_aside() == []
+    daemon = Daemon(tmp_path, authority)
+    async with daemon.running():
+        await trio.sleep(SETTLED)
+    assert daemon.requests == [LeaveRaftRequest, JoinRaftRequest]
+    assert_log_is_set_aside(tmp_path)
+
+
+async def test_a_manager_that_the_leader_no_longer_lists_joins_again(tmp_path, autojump_clock):
+    """It was demoted and promoted again before it noticed."""
+    daemon = Daemon(tmp_path, await make_manager(tmp_path))
+    async with daemon.running():
+        await trio.sleep(SETTLED)
+        assert daemon.requests == []
+        daemon.notes.update(managers=(OTHER,))
+        with trio.fail_after(SETTLED):
+            await daemon.roles.manager_gone.wait()
+        daemon.notes.update(managers=(SELF, OTHER))
+        await trio.sleep(SETTLED)
+    assert daemon.requests == [LeaveRaftRequest, JoinRaftRequest]
+    assert_log_is_set_aside(tmp_path)
+
+
+async def test_a_promoted_node_gives_up_any_earlier_vote_before_it_takes_part(
+    tmp_path, autojump_clock
+):
+    """Its disk may be a copy from before an earlier promotion."""
+    daemon = Daemon(tmp_path, await make_manager(tmp_path))
+    daemon.notes.last_leader.record(LeaderPosition(epoch="e1", index=9))
+    async with daemon.running():
+        await daemon.become(Role.WORKER)
+        await daemon.become(Role.MANAGER)
+        assert daemon.roles.manager.takes_part
+    assert daemon.requests == [RenewRequest, RenewRequest, LeaveRaftRequest, JoinRaftRequest]
+
+
+async def test_a_manager_that_was_rolled_back_stays_stopped_with_its_log_after_a_restart(
+    tmp_path, autojump_clock
+):
+    authority = await make_manager(tmp_path)
+    daemon = Daemon(tmp_path, authority)
+    async with daemon.running():
+        daemon.roles.manager.failure = RolledBack("an older copy")
+        await trio.sleep(SETTLED)
+    daemon = Daemon(tmp_path, authority)
+    async with daemon.running():
+        await daemon.become(Role.MANAGER)
+        assert (daemon.roles.manager, daemon.roles.halted) == (None, "an older copy")
+        Member(tmp_path).read()
+
+        await daemon.become(Role.WORKER)
+        await daemon.become(Role.MANAGER)
+        assert daemon.roles.manager is not None
+        assert daemon.roles.halted == ""
+    assert_log_is_set_aside(tmp_path)
+
+
+async def test_a_log_is_set_aside_from_a_disk_of_its_own(tmp_path, autojump_clock):
+    root, disk = tmp_path / "state", tmp_path / "disk"
+    authority = await make_manager(root)
+    (root / "raft").rename(disk)
+    (root / "raft").symlink_to(disk)
+    daemon = Daemon(root, authority)
+    async with daemon.running():
+        await daemon.become(Role.WORKER)
+    shutil.rmtree(disk)
+    assert_log_is_set_aside(root)
+
+
+async def test_a_log_that_is_set_aside_replaces_no_earlier_one(tmp_path, autojump_clock):
+    await make_manager(tmp_path)
+    earlier = tmp_path / "set-aside" / "2" / "raft" / "log"  # an operator has deleted the first
+    earlier.parent.mkdir(parents=True)
+    earlier.write_bytes(b"precious")
+    assert StateDir(tmp_path).set_raft_aside() == tmp_path / "set-aside" / "3"
+    assert earlier.read_bytes() == b"precious"
