@@ -4,12 +4,11 @@ import json
 import re
 import shutil
 import subprocess
-from contextlib import suppress
 from functools import partial
 
 import pytest
 from swarmlet.client import Json
-from swarmlet.errors import JOIN_ANEW, SwarmletError
+from swarmlet.errors import AFTER_ROLLBACK, SwarmletError
 from swarmlet.playground.images import BUSYBOX
 from swarmlet.playground.playground import PlaygroundOptions
 
@@ -238,7 +237,7 @@ def test_the_leader_itself_leaves_by_force(cluster):
 def test_a_promoted_worker_votes_and_a_demoted_one_does_not(cluster):
     """Five managers: all of them answer, and all of them count."""
     cluster.docker("m1", "node", "promote", "w1", "w2")
-    cluster.wait_voters(*cluster.hosts)
+    assert cluster.voters() == set(cluster.hosts)
     cluster.wait_all_ready()
     wait_role(cluster, "w2", is_manager=True)
     eventually(lambda: len(cluster.nodes("w2")) == 5, "w2 answers")
@@ -246,6 +245,7 @@ def test_a_promoted_worker_votes_and_a_demoted_one_does_not(cluster):
     cluster.wait_running("any", 1, "w1")
     cluster.remove("any", host="w1")
     cluster.docker("m2", "node", "demote", "w1", "w2")
+    assert cluster.voters("m2") == {"m1", "m2", "m3"}
     cluster.wait_voters("m1", "m2", "m3")
     for host in ("w1", "w2"):
         wait_role(cluster, host, is_manager=False)
@@ -372,7 +372,7 @@ def test_a_dead_manager_is_demoted_removed_and_told_so_when_it_boots(cluster):
     cluster.remove("web")
 
 
-def test_a_manager_on_an_old_copy_of_its_directory_stops_until_it_joins_anew(cluster, tmp_path):
+def test_a_manager_on_an_old_copy_of_its_disk_stops_until_demoted_and_promoted(cluster, tmp_path):
     """A backup is no way back: the others count on what was acknowledged after it was made."""
     leader = cluster.wait_leader()
     old = next(host for host in ("m3", "m2") if host != leader)
@@ -388,47 +388,51 @@ def test_a_manager_on_an_old_copy_of_its_directory_stops_until_it_joins_anew(clu
     cluster.playground.stop_daemon(old)
     shutil.rmtree(directory)
     shutil.copytree(tmp_path / "backup", directory)
-    with suppress(SwarmletError):  # it may stop before it was seen to start
-        cluster.playground.start_daemon(old)
-    eventually(lambda: cluster.playground.host(old).daemon_pid is None, f"{old} stops")
-    assert JOIN_ANEW in cluster.log(old)
+    cluster.playground.start_daemon(old)
+    eventually(lambda: AFTER_ROLLBACK in swarm(cluster, old)["Error"], f"{old} stops managing")
+    assert "manager-stopped" in cluster.log(old)
+    assert "this manager has stopped" in cluster.docker(old, "node", "ls", check=False).stderr
     others = cluster.other_managers(old)
     eventually(lambda: "manager-lost-its-log" in "".join(map(cluster.log, others)), "it is known")
-    cluster.wait_state(old, "down", at=leader)
     assert cluster.create("meanwhile", "--replicas=0", host=leader)
+    cluster.create("here", HOST_NETWORK, f"--constraint=node.hostname=={old}", host=leader)
+    cluster.wait_running("here", 1, leader)  # it still runs tasks
+    forced = cluster.docker(old, "swarm", "init", "--force-new-cluster", check=False)
+    assert "there would be two clusters" in forced.stderr
 
     cluster.swarmlet(leader, "node", "demote", old)
-    cluster.swarmlet(leader, "node", "rm", old)
-    shutil.rmtree(directory)
-    cluster.playground.start_daemon(old)
-    join(cluster, old, "manager", via=leader)
+    cluster.swarmlet(leader, "node", "promote", old)
+    assert list(directory.glob("set-aside/*/raft/*"))
     cluster.wait_voters("m1", "m2", "m3", at=old)
     cluster.wait_all_ready(at=old)
     services = cluster.docker(old, "service", "ls", "--format={{.Name}}").stdout.split()
-    assert sorted(services) == ["later", "latest", "meanwhile"]
+    assert sorted(services) == ["here", "later", "latest", "meanwhile"]
     cluster.remove_all()
 
 
-def test_roles_that_changed_while_a_node_was_off_are_taken_at_its_boot(cluster):
-    """A manager that was demoted comes back as a worker, a promoted worker as a manager."""
+def test_a_node_that_is_off_can_be_demoted_but_not_promoted(cluster):
+    """The demoted manager comes back as a worker; the worker can be promoted once it is back."""
     cluster.playground.kill("m3", "w1")
     for host in ("m3", "w1"):
         cluster.wait_state(host, "down")
     cluster.wait_all_ready("m1", "m2")
     cluster.docker("m1", "node", "demote", "m3")
-    cluster.docker("m1", "node", "promote", "w1")
+    refused = cluster.docker("m1", "node", "promote", "w1", check=False)
+    assert "is down and cannot become a manager" in refused.stderr
     read = cluster.nodes()["w1"]
     cluster.wait_voters("m1", "m2")
     cluster.playground.start("m3", "w1")
-    cluster.wait_voters("m1", "m2", "w1")
+    cluster.wait_all_ready()
     cluster.wait_all_ready()
     wait_role(cluster, "m3", is_manager=False)
-    wait_role(cluster, "w1", is_manager=True)
     # What managers noted of w1 since it was read fails nobody's change.
     path = f"/nodes/{read['ID']}/update"
     changed = read["Spec"] | {"Labels": {"zone": "a"}}
     cluster.client("m1").post(path, changed, {"version": str(read["Version"]["Index"])})
     assert cluster.nodes()["w1"]["Spec"] == changed
+    cluster.docker("m1", "node", "promote", "w1")
+    cluster.wait_voters("m1", "m2", "w1")
+    wait_role(cluster, "w1", is_manager=True)
     cluster.create("any", HOST_NETWORK, host="w1")
     cluster.wait_running("any", 1, "w1")
     cluster.remove("any", host="w1")
