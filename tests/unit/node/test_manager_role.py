@@ -16,7 +16,7 @@ from swarmlet.clock import SECOND, Nanos, wall_clock
 from swarmlet.consensus.core.snapshot import SnapshotStore, encode_snapshot
 from swarmlet.consensus.core.wal import Wal
 from swarmlet.consensus.disk import FileDisk
-from swarmlet.errors import RolledBack, Unavailable
+from swarmlet.errors import FailedPrecondition, RolledBack, Unavailable
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Role
@@ -29,6 +29,7 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.security import ca
 
 from tests.fakes import identity
+from tests.unit.manager.rig import Rig
 from tests.unit.node.test_autolock import OLD, SNAPSHOT, Member, PowerCut
 
 #: Seconds of virtual time in which a node does all that it can.
@@ -202,7 +203,8 @@ async def test_a_demotion_that_a_power_cut_interrupts_is_finished_at_the_next_st
                 await daemon.become(Role.WORKER)
         daemon = Daemon(root, authority, unlock_key)
         async with daemon.running():
-            await daemon.become(Role.WORKER)
+            if daemon.identities.identity.role is Role.MANAGER:  # else it needs no leader
+                await daemon.become(Role.WORKER)
         assert_is_worker(root)
         assert_log_is_set_aside(root, unlock_key)
         if not failed:
@@ -343,3 +345,17 @@ async def test_a_log_that_is_set_aside_replaces_no_earlier_one(tmp_path, autojum
     earlier.write_bytes(b"precious")
     assert StateDir(tmp_path).set_raft_aside() == tmp_path / "set-aside" / "3"
     assert earlier.read_bytes() == b"precious"
+
+
+async def test_a_promotion_is_reported_as_done_only_when_the_node_votes(tmp_path, autojump_clock):
+    roles, rig = Daemon(tmp_path, await make_manager(tmp_path)).roles, Rig()
+    roles.manager = rig
+    await rig.found()
+    await rig.node("w1")
+    with pytest.raises(FailedPrecondition, match="another change came between"):
+        await roles.wait_role("w1", Role.MANAGER)
+    await rig.node("m2", role=Role.MANAGER)
+    with pytest.raises(Unavailable, match="m2 has not become a manager"):
+        await roles.wait_role("m2", Role.MANAGER)
+    await rig.members.roles.add_voter("m2", "h:2")
+    await roles.wait_role("m2", Role.MANAGER)
