@@ -2,6 +2,7 @@
 
 import pytest
 from swarmlet.consensus.core.raft import RaftCore
+from swarmlet.consensus.core.replication import FORCED_TERM_GAP
 
 from tests.sim.cured import SMALL
 from tests.sim.lab import Lab, led
@@ -63,7 +64,7 @@ def test_it_can_be_repeated_after_a_power_cut_at_any_moment():
         assert lab.values("b") == {"k": 1}
         again = lab.start("b", alone=True)
         last = again.wal.last
-        assert again.term == b.term, "what is done is not done again"
+        assert again.term == b.term + FORCED_TERM_GAP, "nodes accept an older state by this term"
         lab.beat(4)
         assert leads_alone(again)
         assert again.wal.last == last + 1  # the no-op of its term
@@ -189,4 +190,4 @@ def test_the_survivor_knows_the_others_after_its_log_was_cut():
             lab.beat()
         meet(lab, 30)
         assert rivals(lab)["b"] == ["a", "c"]
-    assert len(lab.cores["b"].wal.forks) == 1
+    assert len(lab.cores["b"].wal.forks) == 2

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from swarmlet.api.backend import InitRequest, LocalState
 from swarmlet.api.core import bodies, messages
 from swarmlet.api.server import Api
+from swarmlet.control.roles import role_change_pending
 from swarmlet.errors import LeaderTimeout, OutOfSequence, ReplicaBehind
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.objects import (
@@ -436,6 +437,21 @@ async def test_a_changed_role_goes_to_the_daemon(api, backend):
     after = await get(api, "/nodes/worker1")
     assert after["Spec"] == body
     assert after["ManagerStatus"]["Reachability"] == "reachable"
+
+
+async def test_an_incomplete_change_of_role_is_an_error_also_when_it_is_repeated(
+    api, backend, monkeypatch
+):
+    async def incomplete(_node_id: str, role: Role) -> None:
+        raise role_change_pending("worker1", role, 20)
+
+    monkeypatch.setattr(backend, "wait_role", incomplete)
+    backend.add_node("worker1")
+    for labels, status in (({}, 503), ({}, 503), ({"only": "labels"}, 200)):
+        version = (await get(api, "/nodes/worker1"))["Version"]["Index"]
+        body = {"Labels": labels, "Role": "manager", "Availability": "active"}
+        reply = await ask(api, "POST", f"/nodes/worker1/update?version={version}", body)
+        assert reply.status == status
 
 
 async def test_another_manager_is_asked_to_lead_and_a_worker_is_not(api, backend):

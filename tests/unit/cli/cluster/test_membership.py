@@ -207,8 +207,15 @@ def test_a_change_that_meets_another_is_repeated(cli, api):
 
 def test_what_is_so_already_is_not_written(cli, api):
     route = _node_routes(api, "wrk-1")
-    assert "already a worker" in cli("node", "demote", "wrk-1").out
+    assert cli("node", "update", "--availability", "active", "wrk-1").status == 0
     assert not api.sent(route)
+
+
+def test_a_role_that_is_set_already_is_sent_again_to_learn_whether_it_is_complete(cli, api):
+    route = _node_routes(api, "wrk-1")
+    assert "already a worker" in cli("node", "demote", "wrk-1").out
+    api.on(route, lambda _: (503, {"message": "node wrk-1 has not become a worker"}))
+    assert "has not become a worker" in cli("node", "demote", "wrk-1").err
 
 
 def test_one_failure_of_several_does_not_stop_the_others(cli, api):
