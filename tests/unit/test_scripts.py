@@ -27,4 +27,4 @@ def test_the_simulator_needs_no_python_on_the_path(tmp_path):
 
 @pytest.mark.parametrize("script", PYTHON)
 def test_every_python_script_runs_with_the_checkout_s_own_python(script):
-    assert shebang(SCRIPTS / script) == shebang(SCRIPTS / "simulate")
+    assert b'exec "$(dirname "$0")/../.venv/bin/python" "$0" "$@"' in shebang(SCRIPTS / script)

@@ -22,16 +22,7 @@ from tests.unit.agent.test_session import MANAGER, Side
 POSITION = LeaderPosition(epoch="e1", index=9, voters=("m",), signature=b"\xffsigned")
 LATER = LeaderPosition(epoch="e2", index=12)
 
-
-@pytest.fixture(autouse=True)
-def _no_threads(monkeypatch):
-    """Virtual time does not wait for a thread."""
-
-    async def run_inline(function, *args):
-        await trio.lowlevel.checkpoint()
-        return function(*args)
-
-    monkeypatch.setattr(trio.to_thread, "run_sync", run_inline)
+pytestmark = pytest.mark.usefixtures("inline_threads")
 
 
 def welcome(position: LeaderPosition | None) -> Welcome:

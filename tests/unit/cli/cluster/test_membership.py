@@ -206,8 +206,11 @@ def test_a_change_that_meets_another_is_repeated(cli, api):
 
 
 def test_what_is_so_already_is_not_written(cli, api):
-    route = _node_routes(api, "wrk-1")
-    assert cli("node", "update", "--availability", "active", "wrk-1").status == 0
+    route, node = _node_routes(api, "wrk-1"), swarm.node("wrk-1")
+    node["Spec"]["Availability"] = "drain"
+    for name in ("wrk-1", node["ID"]):
+        api.on(f"GET /nodes/{name}", node)
+    assert cli("node", "drain", "wrk-1").status == 0
     assert not api.sent(route)
 
 
