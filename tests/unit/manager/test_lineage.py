@@ -254,6 +254,7 @@ async def test_the_first_epoch_begins_when_the_format_is_raised(autojump_clock, 
     await rig.found()
     assert (await lead(rig)).epoch == ""
     nursery.start_soon(rig.members.lineage.await_format)
+    await trio.testing.wait_all_tasks_blocked()
     await rig.proposer.adopt_format(FORMAT)
     await trio.testing.wait_all_tasks_blocked()
     [epoch] = rig.replica.view.epochs
