@@ -1,7 +1,7 @@
 """Breaks and mends a cluster at random, by a seed, and tells what it did and when.
 
-The choices of each step depend on the seed and the step's number alone, so a seed repeats them;
-what comes of them depends on the timing of the machine.
+The choices of each step depend on the seed, the round and the step's number alone, so a seed
+repeats them; what comes of them depends on the timing of the machine.
 """
 
 import math
@@ -9,19 +9,19 @@ import os
 import random
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Final, NamedTuple
 
 from swarmlet.client import DaemonUnreachable, RemoteError
 from swarmlet.errors import SwarmletError
 
-from tests.e2e.cluster import Cluster, eventually
+from tests.e2e.cluster import PATIENCE, Cluster, eventually
 
-#: The first minute of seed 328 has many kinds of faults.
+#: The short run of seed 54120 has a wrong clock, a full and an old disk, and a change of roles.
 SEED: Final = int(os.environ.get("SWARMLET_CHAOS_SEED", "0")) or (
-    random.randrange(1, 1_000_000) if "SWARMLET_CHAOS_SECONDS" in os.environ else 328
+    random.randrange(1, 1_000_000) if "SWARMLET_CHAOS_SECONDS" in os.environ else 54120
 )
 
 #: Of this share of steps something is mended, if there is something.
@@ -35,14 +35,21 @@ SPARING: Final = frozenset(
     {
         *("cut", "split", "deafen", "close", "mute", "freeze", "freeze-daemon"),
         *("kill-daemon", "stop-daemon", "kill-leader", "bounce"),
-        *("kill-resolver", "wreck-rules", "wreck-links"),
+        *("kill-resolver", "wreck-rules", "wreck-links", "shift-clock"),
     }
 )
 
+#: Begins the account of a fault that could not be brought about.
+NOT_DONE: Final = "not done"
+
+#: Seconds for all faults to be mended: a manager that was rolled back takes several steps.
+MENDED_WITHIN: Final = 3 * PATIENCE
+
+#: Mends a fault; text that it returns is told. Raises Refused or SwarmletError to be called again.
 Undo = Callable[[], object]
 
 
-class Refused(Exception):
+class Refused(SwarmletError):
     """A step could not be done now, for the reason given."""
 
 
@@ -84,11 +91,10 @@ class Event(NamedTuple):
 class Monkey:
     """Does one thing after the other."""
 
-    def __init__(self, cluster: Cluster, faults: Mapping[str, Fault], seed: int = SEED) -> None:
+    def __init__(self, cluster: Cluster, seed: int = SEED) -> None:
         self._cluster = cluster
-        self._faults = faults
         self._seed = seed
-        self._step = 0
+        self._round = self._step = 0
         self.began = time.monotonic()
         self._broken: dict[str, Event] = {}
         self.events: list[Event] = []
@@ -106,28 +112,38 @@ class Monkey:
         sys.stdout.write(f"{self.told[-1]}\n")
         sys.stdout.flush()
 
-    def act(self) -> None:
-        """Do one thing; mending is about as likely as breaking."""
+    @property
+    def done(self) -> Counter[str]:
+        """How often each kind of fault was brought about, and mended."""
+        return Counter(e.kind for e in self.events if not e.broken.what.startswith(NOT_DONE))
+
+    def act(self, faults: Mapping[str, Fault], exempt: Mapping[str, Collection[str]]) -> None:
+        """Do one thing; mending is about as likely as breaking.
+
+        ``exempt`` has the hosts that a kind of fault leaves alone.
+        """
         self._step += 1
-        rng = random.Random(f"{self._seed}/{self._step}")
+        rng = random.Random(f"{self._seed}/{self._round}/{self._step}")
         mends = rng.random() < MENDING
-        kind = rng.choice(sorted(self._faults))
-        host = rng.choice(self._cluster.hosts)
+        kind = rng.choice(sorted(faults))
+        host = rng.choice(
+            [name for name in self._cluster.hosts if name not in exempt.get(kind, ())]
+        )
         if mends and self._broken:
             self._mend(rng.choice(sorted(self._broken)))
         else:
-            self._break(kind, host, rng)
+            self._break(kind, faults[kind], host, rng)
         time.sleep(rng.uniform(0.2, 2.5))  # faults that last a while; nothing is concluded from it
 
-    def _break(self, kind: str, host: str, rng: random.Random) -> None:
+    def _break(self, kind: str, fault: Fault, host: str, rng: random.Random) -> None:
         if f"{kind} {host}" in self._broken:
             return
         began = time.monotonic()
         self.say(f"{kind} {host}")
         try:
-            broken = self._faults[kind](self._cluster, host, rng)
-        except (Refused, SwarmletError) as exc:
-            broken = Broken(f"not done: {exc}")
+            broken = fault(self._cluster, host, rng)
+        except (SwarmletError, ProcessLookupError) as exc:  # a daemon may just have ended
+            broken = Broken(f"{NOT_DONE}: {exc}")
         if broken.what:
             self.say(f"  {broken.what}")
         event = Event(kind, host, began, broken)
@@ -142,29 +158,36 @@ class Monkey:
         assert event.broken.undo is not None
         self.say(f"mend {name}")
         try:
-            event.broken.undo()
-        except (Refused, SwarmletError) as exc:
-            self.say(f"  not done: {exc}")
+            outcome = event.broken.undo()
+        except SwarmletError as exc:
+            self.say(f"  {NOT_DONE}: {exc}")
             time.sleep(1.0)  # it is tried again, and said again
             return False
+        if isinstance(outcome, str):
+            self.say(f"  {outcome}")
         del self._broken[name]
         self.events.append(event._replace(ended=time.monotonic()))
         return True
 
     def mend_all(self) -> None:
-        """Plug in, switch on, then ask managers for the rest."""
+        """Plug in, switch on, then ask managers for the rest. The next round begins."""
         self.say("mend all")
-        playground = self._cluster.playground
-        for asks in (False, True):
-            names = [name for name, one in self._broken.items() if one.broken.asks is asks]
-            for name in names:
-                eventually(partial(self._mend, name), f"{name} is mended", seen=lambda: self.story)
-            if not asks:
-                playground.heal()
-                for host in playground.status():
-                    with suppress(SwarmletError):  # it runs
-                        playground.start(host.name)
+        self._round, self._step = self._round + 1, 0
+        eventually(self._mend_each, "all is mended", within=MENDED_WITHIN, seen=lambda: self.story)
         self._cluster.wait_connected()
+
+    def _mend_each(self) -> bool:
+        """Try each fault once, as one may keep another from being mended. Say if none is left."""
+        playground = self._cluster.playground
+        for name in [name for name, event in self._broken.items() if not event.broken.asks]:
+            self._mend(name)
+        playground.heal()
+        for host in self._cluster.hosts:
+            with suppress(SwarmletError):  # it runs
+                playground.start(host)
+        for name in [name for name, event in self._broken.items() if event.broken.asks]:
+            self._mend(name)
+        return not self._broken and all(host.state == "running" for host in playground.status())
 
     def culprits(self, at: float) -> set[str]:
         """What may excuse a failure at a time."""

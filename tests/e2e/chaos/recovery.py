@@ -1,0 +1,70 @@
+"""What an operator does after a host booted from an old copy of its disk (docs/recovery.md)."""
+
+import shutil
+from contextlib import suppress
+from typing import Final
+
+from swarmlet.client import Client
+
+from tests.e2e.chaos import faults, wishes
+from tests.e2e.chaos.monkey import Refused
+from tests.e2e.cluster import Cluster
+
+#: What ``docker info`` says on a manager that was rolled back, and the advice that is followed.
+STOPPED: Final = "this manager has stopped"
+ADVICE: Final = "run swarmlet node demote NODE and swarmlet node promote NODE"
+
+
+def node_id_of(cluster: Cluster, host: str) -> str:
+    """The node that a host is now, "" for none."""
+    return cluster.client(host, timeout=wishes.ANSWER).node_id()
+
+
+def delete_logs_set_aside(cluster: Cluster) -> None:
+    """Delete the logs of former managers, as is advised for a cluster that is well."""
+    for host in cluster.playground.status():
+        with suppress(FileNotFoundError):
+            shutil.rmtree(host.state_dir / "set-aside")
+
+
+class Operator:
+    """Looks after a host that is the node ``node_id`` and boots from an old copy."""
+
+    def __init__(self, cluster: Cluster, host: str, node_id: str) -> None:
+        self._cluster = cluster
+        self._host = host
+        self._node_id = node_id
+        self._was_demoted = False
+
+    def recover(self) -> str:
+        """Go on as far as possible, and say how it ended. Raises SwarmletError before the end.
+
+        A worker catches up, and so may a manager under a new leader. A manager that stops is
+        demoted and promoted, once.
+        """
+        cluster, host, path = self._cluster, self._host, f"/nodes/{self._node_id}"
+        faults.start(cluster, host)
+        client = cluster.client(host, timeout=wishes.ANSWER)
+        info = client.get("/info")["Swarm"]
+        if info["NodeID"] != self._node_id:
+            return "another fault has made it leave"
+        manager = wishes.manager_client(cluster, without=host)
+        if STOPPED in info["Error"] and not self._was_demoted:
+            assert ADVICE in info["Error"], info["Error"]
+            wishes.change(manager, path, lambda spec: spec.update(Role="worker"))
+            self._was_demoted = True
+        if self._was_demoted and host in cluster.managers:
+            wishes.change(manager, path, lambda spec: spec.update(Role="manager"))
+        _require_caught_up(client, manager, path)
+        return "it had stopped, and was demoted" if self._was_demoted else "it caught up by itself"
+
+
+def _require_caught_up(client: Client, manager: Client, path: str) -> None:
+    node = manager.get(path)
+    if node["Status"]["State"] != "ready":
+        raise Refused(f"its node is {node['Status']['State']}")
+    info = client.get("/info")["Swarm"]
+    if info["Error"]:
+        raise Refused(info["Error"])
+    if node["Spec"]["Role"] == "manager" or node.get("ManagerStatus") or info["ControlAvailable"]:
+        wishes.confirmed(client, "/swarm")
