@@ -38,7 +38,7 @@ from swarmlet.manager.manager import Manager
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.node import addresses, bootstrap, join, transport
 from swarmlet.node.bootstrap import ClusterBootstrap
-from swarmlet.node.manager_role import RoleManager, manager_health
+from swarmlet.node.manager_role import NO_STATE, RoleManager, manager_health
 from swarmlet.node.membership import Membership
 from swarmlet.node.membership_state import MembershipState
 from swarmlet.node.state_dir import NodeFile, StateDir
@@ -92,7 +92,7 @@ class MembershipOperations:
                 self._membership_state.require_unlocked()
             if request.force_new_cluster and self._membership_state.membership is not None:
                 if self._membership_state.membership.role_manager.halted:
-                    _require_no_leader(self._membership_state.membership)
+                    _require_may_continue(self._membership_state.membership)
                 else:
                     await _require_quorum_lost(self._membership_state.manager())
                 await force_new_cluster(self._membership_state.membership, request)
@@ -412,8 +412,13 @@ def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
     )
 
 
-def _require_no_leader(membership: Membership) -> None:
-    """Refuse on a manager that has stopped, if other managers lead the cluster."""
+def _require_may_continue(membership: Membership) -> None:
+    """Refuse on a manager that has stopped, if it has no state or others lead the cluster."""
+    if membership.role_manager.halted == NO_STATE:
+        raise FailedPrecondition(
+            f"this manager has stopped: {NO_STATE}",
+            advice="run this command on another manager, or restore a backup",
+        )
     if leader := membership.agent.session.manager:
         raise FailedPrecondition(
             f"the manager at {leader} leads the cluster: if this manager continued alone, there "

@@ -56,6 +56,9 @@ ROLE_COMPLETE_WITHIN: Final = 20.0
 #: Seconds between two looks whether Raft has let this manager go.
 STRANDED_CHECK: Final = 1.0
 
+#: Why a manager has stopped that was a worker when its disk was copied.
+NO_STATE: Final = "its state directory was replaced by a copy without the cluster's state"
+
 
 class RoleManager:
     """Starts and ends the manager part; ``manager`` is the present one."""
@@ -237,6 +240,12 @@ class RoleManager:
         self._nursery.start_soon(self._restart, self._nursery)
         while self._notes.file.alone:  # noqa: ASYNC110 - as in settled()
             await trio.sleep(SETTLE_CHECK)
+        if self.halted:
+            raise FailedPrecondition(
+                f"this manager has stopped again: {self.halted}",
+                advice="that node has followed another forced cluster; repeat the command to "
+                "replace that one too",
+            )
 
     # Its start and its end.
 
@@ -305,21 +314,22 @@ class RoleManager:
                     nursery.start_soon(self.addresses.find_nodes, manager)
                     await manager.run(task_status=task_status)
             except* RolledBack as group:
-                self._halt(first_of(group, RolledBack))
+                self._halt(manager, first_of(group, RolledBack))
             finally:
                 self.manager = self._port.manager = None
                 self.addresses.problem = ""
                 manager.replica.close()
                 self.manager_gone.set()
 
-    def _halt(self, reason: RolledBack | None) -> None:
+    def _halt(self, manager: Manager, reason: RolledBack | None) -> None:
         """Take no part until an operator decides, after a restart too. The log stays as it is."""
         assert reason is not None
         log.error("manager-stopped", reason=reason.message, advice=reason.advice)
         if isinstance(reason, LaterStateKnown):
             self._notes.last_leader.record(reason.position, urgent=True)
+        has_state = manager.replica.view.cluster is not None
         with suppress(DiskFailed):  # then the next start finds it out again
-            self._notes.update(halted=reason.message, alone=False)
+            self._notes.update(halted=reason.message if has_state else NO_STATE, alone=False)
 
     async def _end(self) -> None:
         if self.manager is not None and self._scope is not None:

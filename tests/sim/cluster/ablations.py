@@ -1,6 +1,7 @@
 """Guards of the product, each with what takes it out. The simulation must miss every one."""
 
 import trio
+from msgspec.structs import replace
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.control import lost_nodes, roles
@@ -11,6 +12,8 @@ from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.state_dir import StateDir
 from swarmlet.security import dates
 from swarmlet.security.dates import CertificateDates
+
+_install = CertificateRenewer._install
 
 
 async def _do_nothing(*_, **__) -> None:
@@ -40,10 +43,6 @@ def _install_or_fail(renewer, renewed, *, by: str) -> bool:
     renewer._files.save(renewed)
     return _install(renewer, renewed, by=by)
 
-
-from msgspec.structs import replace
-
-_install = CertificateRenewer._install
 
 ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "obey-any-leader": [(LineageGuard, "require_descent", _do_nothing)],

@@ -151,20 +151,20 @@ class Checks:
     def _advance(self, replica: Replica, history: History) -> None:
         process = PROCESS.get()
         self.histories[replica] = self.last_states[process.machine] = history
-        machine, cluster = process.machine, replica.view.cluster
-        for group in replica.view.volumes.ordered():
-            if group.operation and group.operation.kind is OperationKind.FAILOVER:
-                self.world.counts["volume failover"] += 1
-        if cluster is not None:
-            self.unlock_keys[cluster.unlock_key] = None
-        if not process.is_alive or not history.depth and cluster is None:
+        self._note_contents(replica.view)
+        machine = process.machine
+        if not process.is_alive or replica.view.cluster is None:
             return
         if machine in self._chosen and self._is_leading(machine):
             self.truth, self._chosen = history, set()
         elif machine in self._chosen:
             return
         elif machine in self.doubted:
-            if history is self.truth and not self._chosen and self._leaders_of(machine) - self.doubted:
+            if (
+                history is self.truth
+                and not self._chosen
+                and self._leaders_of(machine) - self.doubted
+            ):
                 self.doubted.discard(machine)
         elif history.continues(self.truth):
             self.truth = history
@@ -172,6 +172,13 @@ class Checks:
         elif not self._chosen:
             is_same = self.truth.continues(history)
             self.require(is_same, 2, f"{machine} commits to a second history of the cluster")
+
+    def _note_contents(self, view) -> None:
+        if view.cluster is not None:
+            self.unlock_keys[view.cluster.unlock_key] = None
+        for group in view.volumes.ordered():
+            if group.operation and group.operation.kind is OperationKind.FAILOVER:
+                self.world.counts["volume failover"] += 1
 
     def _is_leading(self, machine) -> bool:
         return bool(machine.manager and machine.manager.member.leadership.is_leader)

@@ -41,17 +41,22 @@ class Faults:
     async def _inject(self, fault, machine=None) -> None:
         if self._is_exclusive and machine is None:
             return
-        machines, leader = list(self.world.machines.values()), self.world.leader()
-        machine = machine or (leader if leader and self.rng.random() < 0.3 else None)
-        machine = machine or self.rng.choice(machines)
+        machine = machine or self._pick_victim()
         self._active += 1
         self.world.note(machine, f"fault: {fault.__name__}")
         await fault(machine)
         self.world.note(machine, f"end of {fault.__name__}")
         self._active -= 1
 
+    def _pick_victim(self):
+        """The leader, or a machine with data, more often than the others."""
+        machines, leader = list(self.world.machines.values()), self.world.leader()
+        with_data = [m for m in machines if m.engine.running("db") or m.engine.running("store")]
+        group = self.rng.choice((machines, [leader] if leader else [], with_data))
+        return self.rng.choice(group or machines)
+
     async def _last(self) -> None:
-        await trio.sleep(self.rng.uniform(0.5, 1.0) * self.rng.choice((1, 4, 12, 30)))
+        await trio.sleep(self.rng.uniform(0.5, 1.0) * self.rng.choice((1, 4, 12, 20)))
 
     # Crashes at chosen points.
 
@@ -91,7 +96,7 @@ class Faults:
 
     async def long_absence(self, machine) -> None:
         machine.power_off()
-        with trio.move_on_after(self.rng.uniform(20, 50)):
+        with trio.move_on_after(self.rng.uniform(15, 35)):
             await self._trap_sprung.wait()  # the worst moment to come back
         machine.power_on()
 
@@ -112,7 +117,7 @@ class Faults:
                 return
             machine.reads = FORMAT - 1
         await self.restart(machine)
-        await trio.sleep(self.rng.uniform(20, 40))
+        await trio.sleep(self.rng.uniform(10, 25))
         machine.reads = FORMAT
         await self.restart(machine)
 
@@ -241,7 +246,9 @@ class Faults:
         world.network.cuts |= cuts
         for victim in victims:
             victim.power_on()
-        for number in range(self.rng.choice((0, 10, 100)) if cuts else 0):  # its terms and indexes grow
+        for number in range(
+            self.rng.choice((0, 10, 100)) if cuts else 0
+        ):  # its terms and indexes grow
             await trio.sleep(0.1 if machine.is_up else 1.0)
             await machine.call("POST", "/configs/create", {"Name": f"lost{number}", "Data": "eA=="})
             if self.rng.random() < 0.04:
@@ -273,7 +280,7 @@ class Faults:
 
     async def clock_jump(self, machine) -> None:
         machine.clock_error = self._wrong_clock()
-        await self._last()
+        await trio.sleep(self.rng.uniform(1, 25))
         machine.clock_error = 0
 
     async def boot_with_wrong_clock(self, machine) -> None:
@@ -281,7 +288,7 @@ class Faults:
         await trio.sleep(self.rng.uniform(0.5, 3))
         machine.clock_error = self._wrong_clock()
         machine.power_on()
-        await trio.sleep(self.rng.uniform(10, 40))
+        await trio.sleep(self.rng.uniform(5, 25))
         machine.clock_error = 0
 
     async def months_off(self, _machine) -> None:

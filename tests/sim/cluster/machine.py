@@ -177,7 +177,7 @@ class Machine:
                 async with trio.open_nursery() as process.nursery:
                     process.start_soon(process.run)
                     await trio.sleep_forever()
-        except* Exception as group:
+        except* Exception as group:  # noqa: BLE001 - a daemon may end of anything
             if process.is_alive:
                 failure = first_of(group, DiskFailed)
                 self.world.note(self, "daemon-ended", reason=failure and "disk")

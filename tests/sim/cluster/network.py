@@ -74,18 +74,7 @@ class Stream(TlsStream):
 
     async def do_handshake(self) -> None:
         try:
-            if self.is_client:
-                await self.send_all(b"hello")
-            if not await self.receive_some():
-                raise trio.BrokenResourceError("it was closed, or timed out")
-            if not self.is_client:
-                client = self.peer
-                done = self.network.handshake(client._context, self._context, client._server_name)
-                self._handshake = client._handshake = done
-                self.send_nowait(b"done")
-            done = self._handshake
-            if error := done.client_error or (None if self.is_client else done.server_error):
-                raise trio.BrokenResourceError from error
+            done = await self._exchange_hellos()
         except BaseException:
             self.close()
             raise
@@ -93,6 +82,22 @@ class Stream(TlsStream):
         self.peer_certificate = (
             done.server_certificate if self.is_client else done.client_certificate
         )
+
+    async def _exchange_hellos(self) -> Handshake:
+        if self.is_client:
+            await self.send_all(b"hello")
+        if not await self.receive_some():
+            raise trio.BrokenResourceError("it was closed, or timed out")
+        if not self.is_client:
+            client = self.peer
+            done = self.network.handshake(client._context, self._context, client._server_name)
+            self._handshake = client._handshake = done
+            self.send_nowait(b"done")
+        done = self._handshake
+        # In TLS 1.3, a client has finished before the server looks at its certificate.
+        if error := done.client_error or (None if self.is_client else done.server_error):
+            raise trio.BrokenResourceError from error
+        return done
 
     def _passes(self) -> bool:
         return self.network.passes(self.process.machine, self.peer.process.machine, self.is_client)

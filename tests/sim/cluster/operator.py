@@ -1,4 +1,4 @@
-"""Whoever is paged: reads what each machine says, and does what that and docs/recovery.md advise."""
+"""An operator, who reads what each machine says and follows that and docs/recovery.md."""
 
 import math
 

@@ -18,7 +18,7 @@ async def check_outcome(world) -> None:
     with trio.move_on_after(SETTLES_WITHIN):
         well_for = 0
         while well_for < 2:
-            await trio.sleep(3.0)
+            await trio.sleep(2.0)
             problem = await _find_problem(world)
             well_for = 0 if problem else well_for + 1
     world.checks.require(not problem, 9 if problem.startswith("left over") else 8, problem)

@@ -188,7 +188,8 @@ class VolumeKeeper:
         answer = await call("POST", "/services/create", spec)
         assert answer.status != 400, answer
         while True:
-            await self.world.pause(10.0)
+            await self.world.pause(4.0)
+            self.world.faults.maybe_set_trap(rng.choice(list(self.world.machines.values())))
             await rng.choice((self._move, self._move, self._back_up, self._update))()
 
     async def _request(self, action: str, body: dict) -> bool:

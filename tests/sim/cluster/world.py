@@ -52,7 +52,8 @@ FAULTS = (
 )
 TRAPS = ("crash", "power_cut", "full_disk", "isolation")
 
-#: Or it picks a theme, with three nodes or more and a quicker pace: actions, faults and traps.
+#: Or it has a theme, with three nodes or more and a quicker pace: actions, faults and traps. The
+#: last one has a volume.
 THEMES = (
     (("toggle_role", "demote_and_promote", "shrink"), ("long_absence", "closed_port"), TRAPS[3:]),
     (("toggle_role", "change_several_roles"), ("power_cut", "older_release"), TRAPS[:3]),
@@ -60,7 +61,11 @@ THEMES = (
     (("toggle_role",), ("rollback",), ()),
     (("rotate_ca",), ("clock_jump", "boot_with_wrong_clock", "isolation"), ()),
     (("rotate_ca", "change_lock", "toggle_role"), ("full_disk",), TRAPS[:3]),
+    (("drain",), ("long_absence", "isolation", "crash"), TRAPS),
 )
+
+#: The first seeds of so many have the themes, in order.
+CYCLE = 20
 
 #: What needs every node to keep its name: a volume's node must be named by hand afterwards.
 NOT_WITH_VOLUMES = {"remove", "rollback", "lost_disk"}
@@ -108,7 +113,7 @@ class World:
         #: Managers that have left Raft by themselves, to join again.
         self.rejoining: set[str] = set()
         self.checks, self.volumes = Checks(self), Volumes(self)
-        theme = rng.choice(THEMES) if rng.random() < 0.35 else None
+        theme = THEMES[seed % CYCLE] if seed % CYCLE < len(THEMES) else None
         count = rng.choice((3, 3, 4) if theme else (1, 2, 3, 3, 4, 4, 5))
         self.machines = {
             f"n{n}": Machine(self, n, root / f"n{n}") for n in range(1, (nodes or count) + 1)
@@ -119,14 +124,14 @@ class World:
         )
         self.faults, self.admin, self.operator = Faults(self), Admin(self), Operator(self)
         self.writers, self.keeper = Writers(self), VolumeKeeper(self)
-        self._has_volumes = rng.random() < 0.2
+        self._has_volumes = rng.random() < 0.15
         self._actions, self._faults = self._pick(ACTIONS, 0, 2), self._pick(FAULTS, 1, 3)
         self._pace = rng.choice((0.5, 1.0, 1.0, 2.0))
         self._traps = rng.sample(TRAPS, rng.choice((0, 1, 2)))
         self._promotions = rng.choice((0, 1, 2, 2, 2, 4))
         if theme:
             self._actions, self._faults, self._traps = map(list, theme)
-            self._has_volumes, self._pace = False, 0.5
+            self._has_volumes, self._pace = theme is THEMES[-1], 0.5
             self._promotions = rng.choice((0, 2, 2, 2))
         self._awaited_logs: dict = {}
 

@@ -1,0 +1,56 @@
+"""Fixed seeds of the simulated cluster. They run as a program: it fixes Python's hash seed."""
+
+import ast
+import subprocess
+from functools import cache
+
+import pytest
+
+from tests.releases import TODAY
+from tests.sim.cluster.ablations import ABLATIONS
+from tests.sim.cluster.world import CYCLE, RARE_STATES
+
+#: First seeds of as many as take about half a minute each.
+BATCHES = (0, 20, 40, 60)
+BATCH = 20
+
+#: For each guard: where the search begins, and the promises that may break without it.
+MISSED_AT = {}
+
+#: Seeds that a search tries, if a change of the code has moved the one that it began with.
+SEARCHED = 150
+
+
+def simulate(*words: object) -> subprocess.CompletedProcess[str]:
+    argv = [TODAY / "scripts/simulate", "--cluster", *map(str, words)]
+    return subprocess.run(argv, capture_output=True, text=True, check=False)
+
+
+@cache
+def batch(first: int) -> subprocess.CompletedProcess[str]:
+    return simulate(first, BATCH)
+
+
+@pytest.mark.parametrize("first", BATCHES)
+def test_no_promise_is_broken(first):
+    run = batch(first)
+    assert run.returncode == 0, run.stdout + run.stderr
+
+
+def test_the_seeds_reach_every_rare_state():
+    totals = [ast.literal_eval(batch(first).stdout.rpartition("CPU: ")[2]) for first in BATCHES]
+    assert not set(RARE_STATES).difference(*totals)
+
+
+def test_a_run_is_a_function_of_its_seed():
+    """Whatever ran before it in the same process."""
+    alone, after_another = simulate("--story", 4, 1).stdout, simulate("--story", 3, 2).stdout
+    (digest,) = (line for line in alone.splitlines() if line.startswith("digest of seed 4"))
+    assert digest in after_another.splitlines()
+
+
+@pytest.mark.parametrize("guard", ABLATIONS)
+def test_a_promise_breaks_without_the_guard(guard):
+    first, promises = MISSED_AT[guard]
+    run = simulate("--ablate", guard, "--step", CYCLE, first, SEARCHED)
+    assert any(f"\npromise {number}: " in run.stdout for number in promises), run.stdout
