@@ -31,6 +31,11 @@ class LastLeader:
         """Whether all managers run a release that compares positions. That never changes back."""
         return self.position is not None and bool(self.position.epoch)
 
+    @property
+    def generation(self) -> int:
+        """How often the cluster was forced to continue, as far as this node knows."""
+        return self.position.generation if self.position else 0
+
     def may_obey(self, *, compared: bool) -> bool:
         """Whether a manager's word counts, which says whether it has looked at the position.
 

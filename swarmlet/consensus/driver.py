@@ -97,7 +97,8 @@ class SyncObjConsensus:
 
     Made inside trio; blocks while it reads its files; raises Damaged if they are. ``bootstrap``
     names the first members and counts only when the directory is empty; None waits to be added.
-    ``alone`` gives the others up: this is the only member from now on, with all that it holds.
+    ``alone`` gives the others up: this is the only member from now on, with all that it holds,
+    in a later generation than ``known_generation``.
     ``former_key`` is what some files have still if :meth:`rekey` was interrupted.
     """
 
@@ -107,6 +108,7 @@ class SyncObjConsensus:
         *,
         bootstrap: Sequence[str] | None,
         alone: bool = False,
+        known_generation: int = 0,
         directory: Path,
         key: bytes,
         former_key: bytes | None = None,
@@ -126,6 +128,7 @@ class SyncObjConsensus:
             member_id,
             bootstrap=bootstrap,
             alone=alone,
+            known_generation=known_generation,
             disk=self._disk,
             key=key,
             machine=state_machine,

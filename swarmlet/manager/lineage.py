@@ -14,7 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.clock import Rng, WallClock
-from swarmlet.consensus.core.replication import FORCED_TERM_GAP
+from swarmlet.consensus.core.replication import generation_of
 from swarmlet.consensus.interface import Consensus
 from swarmlet.errors import OlderLeader, RolledBack, SwarmletError
 from swarmlet.manager.replica import Replica
@@ -100,7 +100,7 @@ class LineageGuard:
             return self._position
         if view.cluster is not None and self._member.statistics().term == self._led_term:
             position = LeaderPosition(
-                generation=self._led_term // FORCED_TERM_GAP,
+                generation=generation_of(self._led_term),
                 epoch=view.epochs[-1].id if view.epochs else "",
                 index=view.index,
                 voters=self._voters(),
@@ -153,7 +153,7 @@ class LineageGuard:
         view = self._replica.view
         return judge_descent(
             position,
-            generation=self._member.leadership.term // FORCED_TERM_GAP,
+            generation=generation_of(self._member.leadership.term),
             epochs=view.epochs,
             index=view.index,
             voters=self._voters(),

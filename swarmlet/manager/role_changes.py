@@ -196,9 +196,9 @@ class RoleChanger:
             while True:
                 await watch.wait()
                 change, reset = watch.take()
-                if not (reset or change.nodes or last_errors):
-                    continue
                 view = self._replica.view
+                if view.cluster is None or not (reset or change.nodes or last_errors):
+                    continue
                 changed = [node.id for node in view.nodes()] if reset else change.nodes
                 errors: dict[str, str] = {}
                 for node_id in roles.to_demote(view, [*changed, *last_errors], self.voters()):

@@ -235,7 +235,7 @@ class RoleManager:
         other = addr != self._notes.file.advertise_addr
         changes: dict[str, object] = {"asked_addr": addr, "had_addr": False} if other else {}
         changes |= {"alone": True, "halted": "", "resetting": False}
-        self._notes.update(advertise_addr=addr, managers=(own_peer,), **changes)
+        self._notes.commit(advertise_addr=addr, managers=(own_peer,), **changes)
         # Not here: whoever asked for it may hang up meanwhile.
         self._nursery.start_soon(self._restart, self._nursery)
         while self._notes.file.alone:  # noqa: ASYNC110 - as in settled()
@@ -259,6 +259,7 @@ class RoleManager:
             self._notes.node_id,
             bootstrap=[self._notes.node_id] if bootstrap else None,
             alone=self._notes.file.alone,
+            known_generation=self._notes.last_leader.generation,
             directory=self._state.raft,
             key=keyring.keys.raft,
             former_key=keyring.previous_keys.raft if keyring.previous_keys else None,

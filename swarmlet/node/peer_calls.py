@@ -162,8 +162,10 @@ class NodeCalls:
     ) -> AnnounceAddressResponse:
         """A manager says where it is, and each side shows the other its last leader's position."""
         others: tuple[Peer, ...] = ()
-        # A manager that was rolled back knows only the managers of before.
-        if self._notes.is_manager(node_id) or self._manager_role.halted:
+        generation = request.position.generation if request.position else 0
+        # After a rollback, or a forced cluster, this node may know only the managers of before.
+        is_outdated = self._manager_role.halted or generation > self._notes.last_leader.generation
+        if is_outdated or self._notes.is_manager(node_id):
             others = self._session.record_manager_address(Peer(node_id, request.addr))
         if (manager := self._manager_role.manager) and manager.member.leadership.is_leader:
             with suppress(SwarmletError):

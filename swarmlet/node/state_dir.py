@@ -271,9 +271,15 @@ class NodeFileStore:
         self._state = state
 
     def update(self, **changes: object) -> None:
-        """Change fields of :class:`NodeFile`, here first. Raises DiskFailed."""
+        """Change fields of :class:`NodeFile`, in memory even if it raises DiskFailed."""
         self.file = replace(self.file, **changes)
         self._state.save_node(self.file)
+
+    def commit(self, **changes: object) -> None:
+        """As :meth:`update`, but nothing changes if the disk refuses. Raises DiskFailed."""
+        changed = replace(self.file, **changes)
+        self._state.save_node(changed)
+        self.file = changed
 
     def other_managers(self) -> list[Peer]:
         """The managers that were last known, without this node."""

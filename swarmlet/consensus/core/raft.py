@@ -63,6 +63,7 @@ from swarmlet.consensus.core.replication import (
     Progress,
     SnapshotTransfer,
     fork_term,
+    generation_of,
     has_lost_entries,
     has_own_writes,
     match_append,
@@ -178,8 +179,9 @@ class RaftCore(SyncObjAdapter):
         rng: Rng,
         now: float,
         alone: bool = False,
+        known_generation: int = 0,
     ) -> None:
-        """``alone``: be the only member from now on, whoever else was one."""
+        """``alone``: be the only member from now on, in a generation after the known one."""
         self.me = own_id
         self._own_peer = RaftPeer(own_id)
         self._machine = machine
@@ -191,6 +193,8 @@ class RaftCore(SyncObjAdapter):
         wal.anchor(snapshot.mark)
         if alone:
             self._force_single_member(wal)
+            while generation_of(wal.term) <= known_generation:  # this log is from before that one
+                self._force_single_member(wal)
         self._prepare(now)
         super().__init__(own_id, wal=wal, settings=settings, rng=rng, now=now)
         self._restore(snapshot)

@@ -195,6 +195,11 @@ def _conflict(wal: Wal, commit: int, index: int) -> int:
 FORCED_TERM_GAP: Final = 1 << 20
 
 
+def generation_of(term: int) -> int:
+    """How often a member has gone on alone before a term."""
+    return term // FORCED_TERM_GAP
+
+
 def fork_term(forks: Sequence[int], term: int) -> int | None:
     """The last term that one who is in ``term`` shares with a cluster; None if it is of it."""
     return next((fork for fork in forks if term < fork + FORCED_TERM_GAP), None)

@@ -60,12 +60,15 @@ class Admin:
         self.world.faults.maybe_set_trap(machine)
         await self.set_role(machine, "manager")
 
-    async def shrink(self, machine) -> None:
-        """Demote the managers that are off, then the others down to one."""
+    async def shrink_and_grow(self, machine) -> None:
+        """Demote the managers that are off, then the others down to one; then promote again."""
         others = [m for m in self.world.machines.values() if m is not machine]
         for other in sorted(others, key=lambda m: m.is_up):
             if other.last_node_id in self.world.voters():
                 await self.set_role(other, "worker")
+        for other in self.world.rng.sample(others, len(others)):
+            self.world.faults.maybe_set_trap(other)
+            await self.set_role(other, "manager")
 
     async def lead(self, machine) -> None:
         await self.world.call("POST", f"/swarmlet/nodes/{machine.last_node_id or 'none'}/lead")

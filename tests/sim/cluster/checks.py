@@ -232,13 +232,12 @@ class Checks:
 
     def on_container_stop(self, machine, container: dict) -> None:
         """The original ``db`` has the data: a young replacement must not drive it out."""
-        is_original = service_of(container) == "db" and self._starts[container["Name"]] == 1
-        if not is_original or machine in self.emptied or self.world.has_lost_state:
+        if service_of(container) != "db" or machine in self.emptied or self.world.has_lost_state:
             return
         for other in self.world.machines.values():
             for successor in other.engine.running("db"):
                 age = trio.current_time() - successor["CreatedAt"]
-                is_young = container["CreatedAt"] + 5 < successor["CreatedAt"] and age < 240
+                is_young = container["RunsSince"] + 2 < successor["CreatedAt"] and age < 240
                 self.require(not is_young, 4, f"db on {machine} stops for a {age:.0f} s old one")
 
     # 6: changes of roles.

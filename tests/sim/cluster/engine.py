@@ -113,6 +113,7 @@ class MachineEngine(FakeEngine):
     def _start(self, container: dict) -> None:
         if not container["State"]["Running"]:
             super()._start(container)
+            container["RunsSince"] = trio.current_time()
             self.machine.world.checks.on_container_start(self.machine, container)
             self.machine.world.nursery.start_soon(self._work, container)
 

@@ -63,7 +63,7 @@ class Faults:
     def maybe_set_trap(self, machine) -> None:
         """Have one of the next steps of this machine, or of the leader, fail."""
         if self.traps and not self._is_exclusive and self.rng.random() < 0.6:
-            victim = self.rng.choice((machine, machine, self.world.leader() or machine))
+            victim = self.rng.choice((machine, self.world.leader() or machine))
             victim.set_trap(self.rng.randrange(self.rng.choice((6, 20, 60))), self._spring)
 
     def _spring(self, machine) -> None:
@@ -95,6 +95,9 @@ class Faults:
         machine.power_on()
 
     async def long_absence(self, machine) -> None:
+        """One machine at a time, so that the others can change the cluster meanwhile."""
+        if not all(other.has_power for other in self.world.machines.values()):
+            return
         machine.power_off()
         with trio.move_on_after(self.rng.uniform(15, 35)):
             await self._trap_sprung.wait()  # the worst moment to come back
@@ -242,12 +245,15 @@ class Faults:
 
     async def _boot_from_old_disks(self, victims: list, *, is_total: bool) -> None:
         world, (machine, *_) = self.world, victims
-        cuts = self._pairs(victims) if self.rng.random() < 0.4 else set()
+        if self.rng.random() < 0.4:  # all that the others know is on their disks
+            for other in world.machines.values():
+                other.kill()
+        cuts = self._pairs(victims) if self.rng.random() < 0.5 else set()
         world.network.cuts |= cuts
         for victim in victims:
             victim.power_on()
         for number in range(
-            self.rng.choice((0, 10, 100)) if cuts else 0
+            self.rng.choice((10, 100)) if cuts else 0
         ):  # its terms and indexes grow
             await trio.sleep(0.1 if machine.is_up else 1.0)
             await machine.call("POST", "/configs/create", {"Name": f"lost{number}", "Data": "eA=="})

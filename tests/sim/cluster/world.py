@@ -30,7 +30,7 @@ BEGINNING = 1_893_456_000 * SECOND
 #: A seed picks some of each. What stands together comes together.
 ACTIONS = (
     ("toggle_role", "change_several_roles"),
-    ("toggle_role", "demote_and_promote", "shrink"),
+    ("toggle_role", "demote_and_promote", "shrink_and_grow"),
     ("lead", "drain"),
     ("remove",),
     ("rotate_ca", "rotate_tokens"),
@@ -55,7 +55,7 @@ TRAPS = ("crash", "power_cut", "full_disk", "isolation")
 #: Or it has a theme, with three nodes or more and a quicker pace: actions, faults and traps. The
 #: last one has a volume.
 THEMES = (
-    (("toggle_role", "demote_and_promote", "shrink"), ("long_absence", "closed_port"), TRAPS[3:]),
+    (("shrink_and_grow", "demote_and_promote"), ("long_absence",), TRAPS[3:]),
     (("toggle_role", "change_several_roles"), ("power_cut", "older_release"), TRAPS[:3]),
     ((), ("flipped_bit",), TRAPS[:3]),
     (("toggle_role",), ("rollback",), ()),
