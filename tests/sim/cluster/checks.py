@@ -258,7 +258,8 @@ class Checks:
 
 
 def _count_logs(image: Image) -> int:
-    folders = {name.rpartition("/")[0] for name, data in image.items() if data is not None}
+    files = [name for name, data in image.items() if data is not None and name[-4:] != ".tmp"]
+    folders = {name.rpartition("/")[0] for name in files}
     return sum(folder == "raft" or folder.endswith("/raft") for folder in folders)
 
 
