@@ -42,6 +42,7 @@ from swarmlet.node.manager_role import NO_STATE, RoleManager, manager_health
 from swarmlet.node.membership import Membership
 from swarmlet.node.membership_state import MembershipState
 from swarmlet.node.state_dir import NodeFile, StateDir
+from swarmlet.polling import poll_until
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import WrongUnlockKey
@@ -59,6 +60,10 @@ WRONG_KEY_PAUSE: Final = 1.0
 
 #: Seconds until a first manager leads itself.
 INIT_TIMEOUT: Final = 10.0
+
+#: Seconds for which a stopped manager looks for a leader before it is made to continue alone: its
+#: daemon may have started a moment ago.
+LEADER_SEARCH: Final = 10.0
 
 
 class MembershipOperations:
@@ -92,7 +97,7 @@ class MembershipOperations:
                 self._membership_state.require_unlocked()
             if request.force_new_cluster and self._membership_state.membership is not None:
                 if self._membership_state.membership.role_manager.halted:
-                    _require_may_continue(self._membership_state.membership)
+                    await _require_may_continue(self._membership_state.membership)
                 else:
                     await _require_quorum_lost(self._membership_state.manager())
                 await force_new_cluster(self._membership_state.membership, request)
@@ -412,13 +417,15 @@ def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
     )
 
 
-def _require_may_continue(membership: Membership) -> None:
+async def _require_may_continue(membership: Membership) -> None:
     """Refuse on a manager that has stopped, if it has no state or others lead the cluster."""
     if membership.role_manager.halted == NO_STATE:
         raise FailedPrecondition(
             f"this manager has stopped: {NO_STATE}",
             advice="run this command on another manager, or restore a backup",
         )
+    with trio.move_on_after(LEADER_SEARCH):
+        await poll_until(lambda: membership.agent.session.manager, period=0.1)
     if leader := membership.agent.session.manager:
         raise FailedPrecondition(
             f"the manager at {leader} leads the cluster: if this manager continued alone, there "

@@ -4,6 +4,7 @@ from random import Random
 from unittest import mock
 
 import pytest
+import trio
 from msgspec.structs import replace
 from swarmlet.api.backend import InitRequest
 from swarmlet.clock import wall_clock
@@ -77,11 +78,26 @@ def _stopped_under_a_leader(membership: mock.Mock) -> None:
     membership.agent.session.manager = "10.0.0.2:2377"
 
 
-async def test_a_manager_that_has_stopped_can_be_forced_while_no_other_leads(membership):
+async def test_a_manager_that_has_stopped_can_be_forced_while_no_other_leads(
+    membership, autojump_clock
+):
     membership.role_manager.halted, membership.role_manager.manager = "it was rolled back", None
     membership.agent.session.manager = ""
     await force(membership, FORCE)
     membership.role_manager.force_new_cluster.assert_awaited_once()
+
+
+async def test_a_stopped_manager_that_has_just_started_looks_for_a_leader_first(
+    membership, nursery, autojump_clock
+):
+    async def find_leader():
+        await trio.sleep(3)
+        membership.agent.session.manager = "10.0.0.2:2377"
+
+    membership.role_manager.halted, membership.agent.session.manager = "it was rolled back", ""
+    nursery.start_soon(find_leader)
+    with pytest.raises(FailedPrecondition, match="leads the cluster"):
+        await force(membership, FORCE)
 
 
 def _astray(membership: mock.Mock) -> None:
