@@ -456,8 +456,9 @@ def manager_health(manager: Manager) -> dict[str, ManagerHealth]:
     """All managers by node identifier, as one of them sees them."""
     leader, ready = manager.member.leadership.leader, manager.members.reachable()
     voters = [status for status in manager.member.members() if status.voter]
-    # The store knows best while somebody leads; without a leader only the streams tell.
-    answer = {voter.id for voter in voters if (voter.id in ready if leader else voter.reachable)}
+    # A manager that has stopped still has an agent, but no stream. Without a leader the store's
+    # word on agents is old.
+    answer = {voter.id for voter in voters if voter.reachable and (voter.id in ready or not leader)}
     if leader == manager.node_id:
         answer.add(manager.node_id)  # also if its own agent does not get through to it
     missed = {voter.id for voter in voters if not voter.dialable}

@@ -16,6 +16,7 @@ from swarmlet.clock import SECOND, Nanos, wall_clock
 from swarmlet.consensus.core.snapshot import SnapshotStore, encode_snapshot
 from swarmlet.consensus.core.wal import Wal
 from swarmlet.consensus.disk import FileDisk
+from swarmlet.consensus.interface import MemberStatus
 from swarmlet.errors import FailedPrecondition, RolledBack, Unavailable
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import RootCa
@@ -305,18 +306,22 @@ async def test_a_promoted_node_gives_up_any_earlier_vote_before_it_takes_part(
     assert daemon.requests == [RenewRequest, RenewRequest, LeaveRaftRequest, JoinRaftRequest]
 
 
+@pytest.mark.parametrize(
+    ("cluster", "reason"), [(mock.sentinel.cluster, "an older copy"), (None, manager_role.NO_STATE)]
+)
 async def test_a_manager_that_was_rolled_back_stays_stopped_with_its_log_after_a_restart(
-    tmp_path, autojump_clock
+    cluster, reason, tmp_path, autojump_clock
 ):
     authority = await make_manager(tmp_path)
     daemon = Daemon(tmp_path, authority)
     async with daemon.running():
+        daemon.roles.manager.replica = mock.Mock(view=mock.Mock(cluster=cluster))
         daemon.roles.manager.failure = RolledBack("an older copy")
         await trio.sleep(SETTLED)
     daemon = Daemon(tmp_path, authority)
     async with daemon.running():
         await daemon.become(Role.MANAGER)
-        assert (daemon.roles.manager, daemon.roles.halted) == (None, "an older copy")
+        assert (daemon.roles.manager, daemon.roles.halted) == (None, reason)
         Member(tmp_path).read()
 
         await daemon.become(Role.WORKER)
@@ -359,3 +364,17 @@ async def test_a_promotion_is_reported_as_done_only_when_the_node_votes(tmp_path
         await roles.wait_role("m2", Role.MANAGER)
     await rig.members.roles.add_voter("m2", "h:2")
     await roles.wait_role("m2", Role.MANAGER)
+
+
+@pytest.mark.parametrize("viewer", ["m1", "m2"])
+def test_a_manager_that_has_stopped_is_unreachable_though_its_agent_is_ready(viewer):
+    manager = mock.Mock(node_id=viewer)
+    manager.member.leadership.leader = "m1"
+    manager.members.reachable.return_value = {"m1", "m2", "m3"}
+    manager.member.members.return_value = [
+        MemberStatus(id=name, voter=True, reachable=name != "m3", lag=0)
+        for name in ("m1", "m2", "m3")
+    ]
+    manager.reachability.unreachable_address.return_value = ""
+    health = manager_role.manager_health(manager)
+    assert {name for name in health if health[name].reachable} == {"m1", "m2"}
