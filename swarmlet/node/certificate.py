@@ -69,11 +69,16 @@ _CHECK_CLOCKS: Final = "swarmlet doctor --cluster compares the clocks; correct t
 
 
 async def _is_only_node(manager: Manager) -> bool:
-    """Whether the cluster has one node. A replica that catches up may not know the others yet."""
-    if len(manager.replica.view.nodes()) == 1:
+    """Whether no other node has ever connected: one whose join failed has no clock to ask."""
+
+    def is_alone() -> bool:
+        others = (node for node in manager.replica.view.nodes() if node.id != manager.node_id)
+        return not any(node.description for node in others)
+
+    if is_alone():
         with trio.move_on_after(CLOCKS_WITHIN), suppress(SwarmletError):
-            await manager.proposer.barrier()
-            return len(manager.replica.view.nodes()) == 1
+            await manager.proposer.barrier()  # a replica that catches up may not know them yet
+            return is_alone()
     return False
 
 

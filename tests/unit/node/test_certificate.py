@@ -169,7 +169,9 @@ def _manager(port: mock.Mock, others: list[int | None], cluster: Cluster = CLUST
     port.request_check = request_check
     peers = [Peer("n1", "here"), *(Peer(str(i), "there") for i in range(len(others)))]
     manager = mock.Mock(addresses=mock.AsyncMock(return_value=peers), proposer=mock.AsyncMock())
-    manager.replica.view = mock.Mock(cluster=cluster, nodes=lambda: peers)
+    nodes = [mock.Mock(id=peer.id) for peer in peers]
+    manager.node_id = "n1"
+    manager.replica.view = mock.Mock(cluster=cluster, nodes=lambda: nodes)
     return manager
 
 
@@ -211,6 +213,15 @@ async def test_a_manager_dates_its_certificate_by_the_clocks_that_agree(
     await keeper.certify_manager(_manager(port, others))
     assert _days(keeper) == dates
     assert IdentityFiles(tmp_path).load() == (None if dates == KEPT else keeper.identity)
+
+
+async def test_a_node_whose_join_failed_does_not_have_to_confirm_the_time(tmp_path, autojump_clock):
+    """It never answers. Wrong dates of the only manager would refuse every later join."""
+    keeper, port = _keeper(tmp_path, Role.MANAGER, _day(400))
+    manager = _manager(port, [None])
+    manager.replica.view.nodes()[1].description = None
+    await keeper.certify_manager(manager)
+    assert _days(keeper) == (400, 490, False)
 
 
 async def test_a_worker_does_not_sign_for_itself(tmp_path):
