@@ -143,10 +143,13 @@ class Faults:
         pairs = {(other.name, machine.name) for other in others for machine in side}
         return pairs | {(b, a) for a, b in pairs if both_ways}
 
-    async def _drop(self, rules: set, pairs: set) -> None:
+    async def _drop(self, rules: set, pairs: set, *, seconds: float = 0.0) -> None:
         rules |= pairs
         self.world.network.changed()
-        await self._last()
+        if seconds:
+            await trio.sleep(seconds)
+        else:
+            await self._last()
         rules -= pairs
         self.world.network.changed()
 
@@ -288,6 +291,15 @@ class Faults:
         machine.clock_error = self._wrong_clock()
         await trio.sleep(self.rng.uniform(1, 25))
         machine.clock_error = 0
+
+    async def isolation_under_a_slow_clock(self, _machine) -> None:
+        """The replacement of ``db`` is stamped with an earlier time than the original."""
+        leader, machines = self.world.leader(), self.world.machines.values()
+        hosts = [machine for machine in machines if machine.engine.running("db")]
+        if leader and hosts and leader not in hosts:
+            leader.clock_error = -abs(self._wrong_clock())
+            await self._drop(self.world.network.cuts, self._pairs(hosts), seconds=20.0)
+            leader.clock_error = 0
 
     async def boot_with_wrong_clock(self, machine) -> None:
         machine.power_off()

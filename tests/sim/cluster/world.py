@@ -59,7 +59,7 @@ THEMES = (
     (("toggle_role", "change_several_roles"), ("power_cut", "older_release"), TRAPS[:3]),
     ((), ("flipped_bit",), TRAPS[:3]),
     (("toggle_role",), ("rollback",), ()),
-    (("rotate_ca",), ("clock_jump", "boot_with_wrong_clock", "isolation"), ()),
+    (("rotate_ca",), ("clock_jump", "boot_with_wrong_clock", "isolation_under_a_slow_clock"), ()),
     (("rotate_ca", "change_lock", "toggle_role"), ("full_disk",), TRAPS[:3]),
     (("drain",), ("long_absence", "isolation", "crash"), TRAPS),
 )
