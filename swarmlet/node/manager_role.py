@@ -235,7 +235,7 @@ class RoleManager:
         other = addr != self._notes.file.advertise_addr
         changes: dict[str, object] = {"asked_addr": addr, "had_addr": False} if other else {}
         changes |= {"alone": True, "halted": "", "resetting": False}
-        self._notes.update(advertise_addr=addr, managers=(own_peer,), **changes)
+        self._notes.commit(advertise_addr=addr, managers=(own_peer,), **changes)
         # Not here: whoever asked for it may hang up meanwhile.
         self._nursery.start_soon(self._restart, self._nursery)
         while self._notes.file.alone:  # noqa: ASYNC110 - as in settled()
@@ -259,6 +259,7 @@ class RoleManager:
             self._notes.node_id,
             bootstrap=[self._notes.node_id] if bootstrap else None,
             alone=self._notes.file.alone,
+            known_generation=self._notes.last_leader.generation,
             directory=self._state.raft,
             key=keyring.keys.raft,
             former_key=keyring.previous_keys.raft if keyring.previous_keys else None,
@@ -455,8 +456,9 @@ def manager_health(manager: Manager) -> dict[str, ManagerHealth]:
     """All managers by node identifier, as one of them sees them."""
     leader, ready = manager.member.leadership.leader, manager.members.reachable()
     voters = [status for status in manager.member.members() if status.voter]
-    # The store knows best while somebody leads; without a leader only the streams tell.
-    answer = {voter.id for voter in voters if (voter.id in ready if leader else voter.reachable)}
+    # A manager that has stopped still has an agent, but no stream. Without a leader the store's
+    # word on agents is old.
+    answer = {voter.id for voter in voters if voter.reachable and (voter.id in ready or not leader)}
     if leader == manager.node_id:
         answer.add(manager.node_id)  # also if its own agent does not get through to it
     missed = {voter.id for voter in voters if not voter.dialable}
