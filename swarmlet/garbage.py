@@ -33,6 +33,11 @@ YOUNG_INTERVAL: Final = 0.05
 CHECK_INTERVAL: Final = 600.0
 GROWTH: Final = 1.25
 
+#: The same for a small heap. Ended sessions and roles leave cycles of few objects that hold large
+#: buffers, so the memory grows much faster than the heap.
+SMALL_CHECK_INTERVAL: Final = 60.0
+SMALL_GROWTH: Final = 1.01
+
 #: Blocks of a heap whose full collection takes some 30 ms. Smaller heaps need no slices.
 LARGE_HEAP: Final = 400_000
 
@@ -76,12 +81,23 @@ async def run() -> None:
     trio.lowlevel.add_instrument(young)
     try:
         while True:
-            await trio.sleep(CHECK_INTERVAL)
-            if sys.getallocatedblocks() > baseline * GROWTH:
+            await trio.sleep(SMALL_CHECK_INTERVAL)
+            is_small = sys.getallocatedblocks() < LARGE_HEAP
+            if not is_small:
+                await trio.sleep(CHECK_INTERVAL - SMALL_CHECK_INTERVAL)
+            if sys.getallocatedblocks() > baseline * (SMALL_GROWTH if is_small else GROWTH):
                 await collect()
                 baseline = sys.getallocatedblocks()
+            if is_small:
+                release_free_memory()
     finally:
         trio.lowlevel.remove_instrument(young)
+
+
+def release_free_memory() -> None:
+    """Give free pages back to the system. By itself, glibc keeps those between used ones."""
+    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+        trim(ctypes.c_size_t(0))
 
 
 async def collect() -> None:

@@ -1,8 +1,11 @@
 """Old cycles are freed, and nothing else is."""
 
 import gc
+import mmap
+import platform
 import sys
 import weakref
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -77,19 +80,41 @@ async def test_young_cycles_are_freed_after_some_work_and_without_python_s_trigg
     assert alive() is None
 
 
+@pytest.mark.parametrize(
+    ("sizes", "interval", "expected", "releases"),
+    [
+        pytest.param((1000, 1200, 1300, 1600, 1700), garbage.CHECK_INTERVAL, [1300, 1700], 0),
+        pytest.param((300, 302, 304, 306, 308), garbage.SMALL_CHECK_INTERVAL, [304, 308], 4),
+    ],
+    ids=["a large heap", "a small heap"],
+)
 async def test_old_garbage_is_collected_only_after_the_heap_has_grown(
-    autojump_clock, nursery, monkeypatch
+    *, sizes, interval, expected, releases, autojump_clock, nursery, monkeypatch
 ):
-    heap, collected_at = [100], []
+    heap, collected_at, released_at = [sizes[0]], [], []
 
     async def collect():
         collected_at.append(heap[-1])
 
-    monkeypatch.setattr(sys, "getallocatedblocks", lambda: heap[-1])
+    monkeypatch.setattr(sys, "getallocatedblocks", lambda: heap[-1] * 1000)
     monkeypatch.setattr(garbage, "collect", collect)
+    monkeypatch.setattr(garbage, "release_free_memory", lambda: released_at.append(heap[-1]))
     nursery.start_soon(garbage.run)
     await trio.sleep(1)
-    for blocks in (120, 130, 160, 170):
-        heap.append(blocks)
-        await trio.sleep(garbage.CHECK_INTERVAL)
-    assert collected_at == [130, 170]
+    for thousands in sizes[1:]:
+        heap.append(thousands)
+        await trio.sleep(interval)
+    assert collected_at == expected
+    assert len(released_at) == releases
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+def test_free_pages_between_used_ones_return_to_the_system():
+    def resident():
+        return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
+
+    buffers = [b"x" * size for _ in range(1000) for size in (60_000, 1000)]
+    del buffers[::2]
+    before = resident()
+    garbage.release_free_memory()
+    assert before - resident() > 20_000_000
