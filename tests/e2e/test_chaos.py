@@ -130,6 +130,7 @@ def test_the_cluster_survives_random_faults(cluster, packages, tmp_path):
                 check_hosts(cluster, monkey, trends, tmp_path)
                 recovery.delete_logs_set_aside(cluster)
     monkey.say(f"done: {dict(sorted(monkey.done.items()))}")
+    assert not (leaks := trends.leaks()), "\n".join([*leaks, monkey.story])
 
 
 def found_cluster(cluster: Cluster) -> None:
@@ -262,7 +263,7 @@ def check_writes(cluster: Cluster, monkey: Monkey, writer: Writer, clients: Regi
 
 
 def check_hosts(cluster: Cluster, monkey: Monkey, trends: Trends, folder: Path) -> None:
-    """Fail if a secret or the volume is wrong, a log has an error, or something leaks."""
+    """Fail if a secret or the volume is wrong, or a log has an error. Tell the trends so far."""
     wait = partial(eventually, within=audit.CONVERGENCE, seen=lambda: monkey.story)
     wait(partial(vault.is_delivered, cluster), "tasks have their secret")
     wait(partial(ledger.is_complete, cluster, folder), "the volume has all lines")
@@ -271,4 +272,3 @@ def check_hosts(cluster: Cluster, monkey: Monkey, trends: Trends, folder: Path) 
     logs = {host: cluster.log(host) for host in cluster.hosts}
     assert not (errors := audit.fatal(logs, monkey)), "\n".join([*errors, monkey.story])
     monkey.say("\n  ".join(["footprints:", *trends.summary()]))
-    assert not (leaks := trends.leaks()), "\n".join([*leaks, monkey.story])
