@@ -44,7 +44,8 @@ class AppendEntries(_Message, frozen=True, tag="append"):
     """Leader: entries after (prev_index, prev_term). ``sent`` is its clock, echoed in the ack.
 
     ``acked`` is how far the receiver has acknowledged the log in this term, if it votes; ``lost``
-    what its own acknowledgements say of that, if they do.
+    what its own acknowledgements say of that, if they do. ``prev_checksum`` stands for the entry at
+    ``prev_index`` until the receiver's log has matched; 0 is none.
     """
 
     term: int
@@ -55,6 +56,7 @@ class AppendEntries(_Message, frozen=True, tag="append"):
     sent: float
     acked: int = 0
     lost: float = 0.0
+    prev_checksum: int = 0
 
 
 class AppendResponse(_Message, frozen=True, tag="ack"):

@@ -62,6 +62,7 @@ from swarmlet.consensus.core.replication import (
     MESSAGE_BYTES,
     Progress,
     SnapshotTransfer,
+    entry_checksum,
     fork_term,
     generation_of,
     has_lost_entries,
@@ -616,6 +617,7 @@ class RaftCore(SyncObjAdapter):
             self.now,
             acked=self._durable_index(peer),
             lost=self._progress[peer].regressed,
+            prev_checksum=0 if self.match_index[peer] else entry_checksum(self.wal, index),
         )
 
     def _durable_index(self, peer: RaftPeer) -> int:

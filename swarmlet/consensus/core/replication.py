@@ -4,6 +4,7 @@ PySyncObj sends without limit and steps back with each acknowledgement; here a w
 under way, so that neither a slow follower nor a large snapshot fills memory.
 """
 
+import zlib
 from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -157,8 +158,12 @@ def match_append(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
         return AppendMatch(prev, prev_term, [], commit, wal.last + 1)
     if wal.at(prev)[2] != prev_term:
         return AppendMatch(prev, prev_term, [], commit, _conflict(wal, commit, prev))
+    checksum = entry_checksum(wal, prev) if message.prev_checksum else 0
+    _require_same_entry(is_same=checksum in (0, message.prev_checksum))
     matched = 0
     while matched < len(entries) and _has_entry(wal, entries[matched]):
+        command, index, _ = entries[matched]
+        _require_same_entry(is_same=wal.at(index)[0] == command)
         matched += 1
     prev += matched
     entries = entries[matched:]
@@ -167,6 +172,17 @@ def match_append(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     elif prev < commit:
         raise RolledBack(f"the leader would remove entries that are committed here: {_WHOSE_COPY}")
     return AppendMatch(prev, wal.at(prev)[2], entries, max(end, commit), None)
+
+
+def entry_checksum(wal: Wal, index: int) -> int:
+    """What stands for the command of an entry; 0 for the first, whose command may be gone."""
+    return 0 if index == wal.first else zlib.crc32(wal.at(index)[0])
+
+
+def _require_same_entry(*, is_same: bool) -> None:
+    """Index and term name one entry, unless a majority from old copies has used a term again."""
+    if not is_same:
+        raise RolledBack(f"the leader has another entry of the same index and term: {_WHOSE_COPY}")
 
 
 def _has_entry(wal: Wal, entry: LogEntry) -> bool:

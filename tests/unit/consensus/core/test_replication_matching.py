@@ -1,11 +1,13 @@
 """How a leader's entries fit a follower's log."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.consensus.core.entries import LogEntry
 from swarmlet.consensus.core.messages import AppendEntries
-from swarmlet.consensus.core.replication import has_lost_entries, match_append
+from swarmlet.consensus.core.replication import entry_checksum, has_lost_entries, match_append
 from swarmlet.consensus.core.wal import LogPosition, Wal
+from swarmlet.errors import RolledBack
 
 from tests.unit.consensus.faults import KEY, MemoryDisk
 
@@ -113,3 +115,16 @@ def test_acknowledged_entries_that_are_missing_or_others_are_missed():
 def test_a_term_in_which_something_was_acknowledged_is_missed():
     """The log may be whole: what was voted in that term is forgotten all the same."""
     assert has_lost_entries(log([1, 1, 3]), 5, says(4, 3, acked=4))
+
+
+@pytest.mark.parametrize("prev", [1, 2, 3, 4])
+def test_entries_of_a_term_that_was_used_again_are_not_put_behind_the_true_ones(prev):
+    """A majority from old copies has elected a leader in the term that this follower knows."""
+    follower, leader = log([1, 2]), log([1, 2])
+    follower.add(b"\1true", 4, 2)
+    for index in (4, 5):
+        leader.add(b"\1stale", index, 2)
+    part, checksum = entries(leader, prev + 1, 6), entry_checksum(leader, prev)
+    message = AppendEntries(2, 5, prev, leader.at(prev)[2], part, 0.0, prev_checksum=checksum)
+    with pytest.raises(RolledBack, match="same index and term"):
+        match_append(follower, 4, message)
