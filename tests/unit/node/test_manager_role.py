@@ -12,6 +12,7 @@ from unittest import mock
 
 import pytest
 import trio
+from msgspec.structs import replace
 from swarmlet.clock import SECOND, Nanos, wall_clock
 from swarmlet.consensus.core.snapshot import SnapshotStore, encode_snapshot
 from swarmlet.consensus.core.wal import Wal
@@ -32,6 +33,7 @@ from swarmlet.security import ca
 from tests.fakes import identity
 from tests.unit.manager.rig import Rig
 from tests.unit.node.test_autolock import OLD, SNAPSHOT, Member, PowerCut
+from tests.unit.node.test_certificate import CLUSTER
 
 #: Seconds of virtual time in which a node does all that it can.
 SETTLED = 15
@@ -307,15 +309,17 @@ async def test_a_promoted_node_gives_up_any_earlier_vote_before_it_takes_part(
 
 
 @pytest.mark.parametrize(
-    ("cluster", "reason"), [(mock.sentinel.cluster, "an older copy"), (None, manager_role.NO_STATE)]
+    ("has_state", "reason"), [(True, "an older copy"), (False, manager_role.NO_STATE)]
 )
 async def test_a_manager_that_was_rolled_back_stays_stopped_with_its_log_after_a_restart(
-    cluster, reason, tmp_path, autojump_clock
+    has_state, reason, tmp_path, autojump_clock
 ):
     authority = await make_manager(tmp_path)
     daemon = Daemon(tmp_path, authority)
     async with daemon.running():
-        daemon.roles.manager.replica = mock.Mock(view=mock.Mock(cluster=cluster))
+        if has_state:
+            view = mock.Mock(cluster=replace(CLUSTER, root_ca=authority), node=lambda _: None)
+            daemon.roles.manager.replica = mock.Mock(view=view)
         daemon.roles.manager.failure = RolledBack("an older copy")
         await trio.sleep(SETTLED)
     daemon = Daemon(tmp_path, authority)
