@@ -146,7 +146,8 @@ async def require_cluster_lost(store: Store) -> None:
             f"the cluster of this backup still runs: one of its managers answers at {alive}",
             advice="join that cluster (swarmlet join-token manager, on that manager, shows how); "
             "if it has no quorum, run swarmlet init --force-new-cluster on that manager, which "
-            "keeps more than a backup has; to create a second cluster all the same, use --force",
+            "keeps what has changed since the backup; if that manager has an older state, or to "
+            "create a second cluster all the same, use --force",
         )
 
 

@@ -22,7 +22,7 @@ from swarmlet.rpc.calls import (
     call_on,
     call_once,
 )
-from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted
+from swarmlet.rpc.channel import ConnectionLost, PeerExpired, PeerUntrusted
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import dial
@@ -135,6 +135,10 @@ async def join_cluster(
     """
     parsed = tokens.parse(token)
     failures: list[str] = []
+    advice = (
+        "check the address, and check that port 2377/tcp of the manager is open; or give the "
+        "address of another manager"
+    )
     for remote in remotes:
         target = addresses.join_host_port(*addresses.split_host_port(remote))
         try:
@@ -144,6 +148,8 @@ async def join_cluster(
                 )
         except (ConnectionLost, RemoteProtocolError) as exc:
             failures.append(exc.message)
+            if isinstance(exc, PeerExpired):
+                advice = exc.advice
         except trio.TooSlowError:
             failures.append(f"{target} did not answer within {JOIN_TIMEOUT:g} s")
         except CallRefused as exc:
@@ -154,11 +160,7 @@ async def join_cluster(
         else:
             check_clock_skew(admission.identity.cert, now())
             return admission
-    raise JoinUnreachable(
-        f"no manager answers: {'; '.join(failures)}",
-        advice="check the address, and check that port 2377/tcp of the manager is open; or give "
-        "the address of another manager",
-    )
+    raise JoinUnreachable(f"no manager answers: {'; '.join(failures)}", advice=advice)
 
 
 #: Refusals that concern the manager that was asked, not the asker.

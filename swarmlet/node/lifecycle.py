@@ -328,7 +328,10 @@ def refuse_manager(managers: Sequence[ManagerHealth]) -> NoReturn:
     The words are the Engine API's.
     """
     text = messages.LEAVING_MANAGER
-    if len(managers) <= 1:
+    if not managers:
+        text += "Its promotion has not finished. Use `--force` to ignore this message."
+        advice = "demote this node first, on another manager: swarmlet node demote NODE"
+    elif len(managers) == 1:
         text += (
             "Removing the last manager erases all current state of the swarm. "
             "Use `--force` to ignore this message."

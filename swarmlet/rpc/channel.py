@@ -30,6 +30,10 @@ class ConnectionLost(Unavailable):
     code = "connection-lost"
 
 
+class PeerExpired(ConnectionLost):
+    """The other's certificate has expired, by this machine's clock."""
+
+
 class PeerUntrusted(ConnectionLost):
     """Nothing leads from the other's certificate to the CA that this node trusts."""
 

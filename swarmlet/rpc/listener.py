@@ -16,7 +16,7 @@ from swarmlet.clock import Instant
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.specs import Role
 from swarmlet.rpc.admission import HandshakeLimiter, has_hung_up, wait_client_hello
-from swarmlet.rpc.channel import ConnectionLost, PeerUntrusted, stream_errors
+from swarmlet.rpc.channel import ConnectionLost, PeerExpired, PeerUntrusted, stream_errors
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security import dates
 from swarmlet.security.ca import not_after, subject_of
@@ -198,7 +198,7 @@ async def dial(
     remote = _subject(stream, host, context)
     if remote.expired is not None and not accept_expired:
         await trio.aclose_forcefully(stream)
-        raise ConnectionLost(
+        raise PeerExpired(
             f"connection to {addr}: its certificate has expired",
             advice="check the clock of this machine",
         )

@@ -180,7 +180,7 @@ async def test_the_token_goes_only_to_a_manager_of_its_ca(
 
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     nursery.start_soon(serve, listener, lambda: server_context(files), {AlpnProtocol.JOIN: answer})
-    with pytest.raises(join.JoinRefused if token_on else join.JoinUnreachable):
+    with pytest.raises(join.JoinRefused if token_on else join.JoinUnreachable) as caught:
         await join.join_cluster(
             [f"127.0.0.1:{listener.socket.getsockname()[1]}"],
             tokens.new_token(ca.digest(OLD.cert), Random(1)),
@@ -189,3 +189,4 @@ async def test_the_token_goes_only_to_a_manager_of_its_ca(
             now=wall_clock,
         )
     assert carried == token_on
+    assert ("clock" in caught.value.advice) == ("expired" in caught.value.message)

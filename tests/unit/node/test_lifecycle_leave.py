@@ -13,6 +13,7 @@ from swarmlet.node import lifecycle
 @pytest.mark.parametrize(
     ("managers", "words", "advice"),
     [
+        (0, "promotion has not finished", "demote this node first"),
         (1, "last manager erases all current state", "make another node a manager"),
         (3, "leaves 2 managers out of 3", "demote this node first"),
     ],
