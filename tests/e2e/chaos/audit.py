@@ -239,7 +239,7 @@ def fatal(logs: Mapping[str, str], monkey: Monkey) -> list[str]:
 
 
 def _is_expected(host: str, line: str, monkey: Monkey) -> bool:
-    """Whether an error is what docs/recovery.md promises for a fault of that moment."""
+    """Whether an error is the intended answer to a fault of that moment."""
     if line.startswith("Traceback"):
         return False
     culprits = monkey.culprits(_monotonic(line.split(maxsplit=1)[0]))
@@ -247,6 +247,8 @@ def _is_expected(host: str, line: str, monkey: Monkey) -> bool:
         return f"fill-disk {host}" in culprits
     if "manager-lost-its-log" in line:
         return any(name.startswith("roll-back ") for name in culprits)
+    if "no member of Raft any more" in line:  # it was promoted before it knew of its demotion
+        return any(name.startswith(("demote ", "swap-roles ", "roll-back ")) for name in culprits)
     return " manager-stopped " in line and f"roll-back {host}" in culprits
 
 

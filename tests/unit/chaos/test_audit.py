@@ -11,6 +11,7 @@ from tests.e2e.chaos.history import note_tasks
 from tests.e2e.chaos.monkey import Broken, Event, Monkey
 
 FULL = "[error    ] fatal    code=disk-failed reason='No space left on device'"
+ANEW = "[error    ] manager-begins-anew"
 BEHIND = "[error    ] manager-stopped    reason='its log is an older copy'"
 
 
@@ -29,6 +30,9 @@ def monkey_after(kind, host, *, ago=0.0, spared=()):
         (BEHIND, "roll-back", "m1", 0, 0),
         (BEHIND, "roll-back", "m2", 0, 1),
         (BEHIND, "fill-disk", "m1", 0, 1),
+        (f"{ANEW} reason='this manager is no member of Raft any more'", "swap-roles", "m1", 0, 0),
+        (f"{ANEW} reason='this manager is no member of Raft any more'", "cut", "m1", 0, 1),
+        (f"{ANEW} reason='its state differs'", "swap-roles", "m1", 0, 1),
         ("[error    ] handler-failed", "fill-disk", "m1", 0, 1),
     ],
 )
