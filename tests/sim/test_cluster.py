@@ -15,7 +15,20 @@ BATCHES = (0, 20, 40, 60)
 BATCH = 20
 
 #: For each guard: where the search begins, and the promises that may break without it.
-MISSED_AT = {}
+MISSED_AT = {
+    "obey-any-leader": (83, (2,)),
+    "compare-indexes-only": (83, (2,)),
+    "forget-last-leader": (223, (2,)),
+    "rolled-back-manager-continues": (123, (2, 8)),
+    "delete-log": (1, (3,)),
+    "empty-member-votes": (520, (2,)),
+    "demote-without-counting": (421, (6,)),
+    "report-role-at-once": (1, (6,)),
+    "repair-not-written-down": (2, (8,)),
+    "sign-by-own-clock": (4, (3,)),
+    "age-by-clock": (4, (4,)),
+    "renewal-needs-disk": (25, (8,)),
+}
 
 #: Seeds that a search tries, if a change of the code has moved the one that it began with.
 SEARCHED = 150

@@ -132,6 +132,8 @@ class Faults:
             if secrets := store.secrets.ordered():
                 store.secrets.put(replace(secrets[0], created_at=secrets[0].created_at + 1))
                 self.world.on_next_log(machine, "manager-begins-anew", self.maybe_set_trap)
+                if (leader := self.world.leader()) and self.rng.random() < 0.3:  # out of Raft
+                    self.world.on_next_log(leader, "member-removed", lambda _: machine.kill())
 
     def is_only(self) -> bool:
         return self._active == 1
