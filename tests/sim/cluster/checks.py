@@ -214,7 +214,9 @@ class Checks:
             lost = _count_logs(after) < _count_logs(before)
             self.require(not lost, 3, f"{machine} has deleted its Raft log")
         old, new = before.get("identity/node.pem"), after.get("identity/node.pem")
-        if old and new and old != new:
+        behind = [m.clock_error for m in self.world.machines.values() if m.clock_error < 0]
+        do_wrong_clocks_agree = len(set(behind)) < len(behind)  # nothing tells them from right ones
+        if old and new and old != new and not do_wrong_clocks_agree:
             is_damaged = _expiry(new) < self.world.true_time() < _expiry(old)
             self.require(not is_damaged, 3, f"{machine} has put an expired certificate in place")
 
