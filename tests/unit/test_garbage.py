@@ -113,7 +113,7 @@ def test_free_pages_between_used_ones_return_to_the_system():
     def resident():
         return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
-    buffers = [b"x" * size for _ in range(1000) for size in (60_000, 1000)]
+    buffers = [b"x" * size for size in [60_000] * 2000]  # small ones would go into older holes
     del buffers[::2]
     before = resident()
     garbage.release_free_memory()
