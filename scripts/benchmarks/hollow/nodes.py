@@ -24,6 +24,7 @@ import trio
 from msgspec.structs import replace
 from scripts.benchmarks.hollow import remote
 from swarmlet import clock, daemon
+from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.session import AgentSession, StatusReporter
 from swarmlet.model.objects import ContainerStatus, NodeDescription, TaskState, TaskStatus
 from swarmlet.model.specs import Availability, Platform, Resources
@@ -97,7 +98,10 @@ class HollowNode:
         self._renewer = CertificateRenewer(
             identity,
             files,
-            notes=SimpleNamespace(manager_addrs=lambda: [peer.addr for peer in admission.managers]),
+            notes=SimpleNamespace(
+                manager_addrs=lambda: [peer.addr for peer in admission.managers],
+                last_leader=LastLeader(),
+            ),
             port=self._port,
             renewed=self._on_renewed,
             now=clock.wall_clock,
