@@ -51,7 +51,9 @@ class Operator:
         elif local.state == "inactive":
             await self.join(machine, world.rng.choice(("Worker", "Worker", "Manager")))
         elif "has stopped" in local.error:
-            if world.leader() and await world.admin.set_role(machine, "worker"):
+            if (await world.call("GET", f"/nodes/{machine.node_id}")).status == 404:
+                await self.leave(machine)
+            elif world.leader() and await world.admin.set_role(machine, "worker"):
                 await world.admin.set_role(machine, "manager")
         elif "two clusters" in local.error:
             if machine in world.checks.doubted:
