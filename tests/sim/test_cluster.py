@@ -10,9 +10,9 @@ from tests.releases import TODAY
 from tests.sim.cluster.ablations import ABLATIONS
 from tests.sim.cluster.world import CYCLE, RARE_STATES
 
-#: First seeds of as many as take about half a minute each.
-BATCHES = (0, 20, 40, 60)
-BATCH = 20
+#: Seeds that take about half a minute each: the first, the step and how many. The last ones have
+#: volumes, of which few fail over.
+BATCHES = ((0, 1, 20), (20, 1, 20), (40, 1, 20), (60, 1, 20), (86, CYCLE, 14))
 
 #: For each guard: where the search begins, and the promises that may break without it.
 MISSED_AT = {
@@ -40,18 +40,18 @@ def simulate(*words: object) -> subprocess.CompletedProcess[str]:
 
 
 @cache
-def batch(first: int) -> subprocess.CompletedProcess[str]:
-    return simulate(first, BATCH)
+def batch(first: int, step: int, count: int) -> subprocess.CompletedProcess[str]:
+    return simulate("--step", step, first, count)
 
 
-@pytest.mark.parametrize("first", BATCHES)
-def test_no_promise_is_broken(first):
-    run = batch(first)
+@pytest.mark.parametrize("seeds", BATCHES, ids=str)
+def test_no_promise_is_broken(seeds):
+    run = batch(*seeds)
     assert run.returncode == 0, run.stdout + run.stderr
 
 
 def test_the_seeds_reach_every_rare_state():
-    totals = [ast.literal_eval(batch(first).stdout.rpartition("CPU: ")[2]) for first in BATCHES]
+    totals = [ast.literal_eval(batch(*seeds).stdout.rpartition("CPU: ")[2]) for seeds in BATCHES]
     assert not set(RARE_STATES).difference(*totals)
 
 

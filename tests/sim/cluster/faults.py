@@ -103,6 +103,16 @@ class Faults:
             await self._trap_sprung.wait()  # the worst moment to come back
         machine.power_on()
 
+    async def absence_of_a_primary(self, _machine) -> None:
+        """The node of a volume that has a copy stays off for long enough that it takes over."""
+        leader, machines = self.world.leader(), self.world.machines.values()
+        if leader and all(machine.has_power for machine in machines):
+            copied = {g.primary for g in leader.manager.replica.view.volumes.ordered() if g.copies}
+            for machine in [m for m in machines if m.node_id in copied][:1]:
+                machine.power_off()
+                await trio.sleep(25.0)
+                machine.power_on()
+
     async def restart(self, machine) -> None:
         await machine.stop_daemon()
         await trio.sleep(self.rng.random())

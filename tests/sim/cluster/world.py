@@ -61,7 +61,7 @@ THEMES = (
     (("toggle_role",), ("rollback",), ()),
     (("rotate_ca",), ("clock_jump", "boot_with_wrong_clock", "isolation_under_a_slow_clock"), ()),
     (("rotate_ca", "change_lock", "toggle_role"), ("full_disk",), TRAPS[:3]),
-    (("drain",), ("long_absence", "isolation", "crash"), TRAPS),
+    (("drain",), ("long_absence", "absence_of_a_primary", "isolation", "crash"), TRAPS),
 )
 
 #: The first seeds of so many have the themes, in order.
