@@ -51,10 +51,7 @@ class Operator:
         elif local.state == "inactive":
             await self.join(machine, world.rng.choice(("Worker", "Worker", "Manager")))
         elif "has stopped" in local.error:
-            if (await world.call("GET", f"/nodes/{machine.node_id}")).status == 404:
-                await self.leave(machine)
-            elif world.leader() and await world.admin.set_role(machine, "worker"):
-                await world.admin.set_role(machine, "manager")
+            await self._bring_back(machine)
         elif "two clusters" in local.error:
             if machine in world.checks.doubted:
                 await self.leave(machine)
@@ -75,6 +72,14 @@ class Operator:
             machine.managers_setting = ",".join(m.address for m in world.machines.values())
             await machine.stop_daemon()
             machine.power_on()
+
+    async def _bring_back(self, machine) -> None:
+        """For a manager that has stopped, while others may have the later state."""
+        world = self.world
+        if (await world.call("GET", f"/nodes/{machine.node_id}")).status == 404:
+            await self.leave(machine)
+        elif world.leader() and await world.admin.set_role(machine, "worker"):
+            await world.admin.set_role(machine, "manager")
 
     def _knows_no_manager(self, machine) -> bool:
         known = {peer.id for peer in machine.membership.file.managers} - {machine.node_id}
