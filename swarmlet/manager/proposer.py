@@ -74,7 +74,10 @@ class ManagerConnectionPool:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
-            await trio.sleep_forever()
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._nursery = None
 
     async def call(self, member: str, body: RpcRequest) -> RpcResponse:
         """Call a manager. Raises ConnectionLost or CallRefused."""
@@ -84,8 +87,11 @@ class ManagerConnectionPool:
         async with self._locks.setdefault(member, trio.Lock()):
             caller = self._callers.get(member)
             if caller is None or caller.lost:
-                assert self._nursery is not None
-                caller = RpcClient(await self._dial(member), peer=member)
+                stream = await self._dial(member)
+                if self._nursery is None:  # a request may outlive a demotion
+                    await trio.aclose_forcefully(stream)
+                    raise ConnectionLost("this node is no longer a manager")
+                caller = RpcClient(stream, peer=member)
                 self._callers[member] = caller
                 self._nursery.start_soon(self._read, caller)
             return caller
