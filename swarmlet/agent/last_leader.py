@@ -37,9 +37,9 @@ class LastLeader:
         return self.position.generation if self.position else 0
 
     def may_obey(self, *, compared: bool) -> bool:
-        """Whether a manager's word counts, which says whether it has looked at the position.
+        """Whether to obey an answer. ``compared``: its manager has checked this node's position.
 
-        Once there is an epoch, one that has not runs an older release, from a disk of that time.
+        Once there is an epoch, a manager that does not check runs an old release from an old disk.
         """
         return compared or not self.has_epoch
 

@@ -139,7 +139,7 @@ class RoleManager:
                 log.info("role-changed", role=self._identities.identity.role)
 
     async def _match_role(self, nursery: trio.Nursery) -> None:
-        """Start or end the manager part, as the certificate says."""
+        """Start or stop being a manager, to match the role in this node's certificate."""
         async with self._switch_lock:
             if self._identities.identity.role is Role.WORKER:
                 await self._end()

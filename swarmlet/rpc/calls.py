@@ -54,7 +54,7 @@ class NodeKnownRequest(PositionedRequest, frozen=True, kw_only=True, tag="AskKno
 
 
 class NodeKnownResponse(RpcBody, frozen=True, kw_only=True, tag="KnownIs"):
-    """Whether it is, by what a quorum knows. ``compared``: the position was looked at."""
+    """Whether the cluster has the node. ``compared``: the manager checked the node's position."""
 
     known: bool
     compared: bool = False

@@ -73,7 +73,7 @@ def measure(pid: int) -> dict[Resource, float]:
 
 
 def megabytes_in(folder: Path) -> float:
-    """The space that the files below a folder take, without the one that fills a disk."""
+    """The size of the files below a folder, apart from the full-disk fault's filler file."""
     blocks = 0
     for parent, _, names in os.walk(folder):
         for name in set(names) - {FILLER}:

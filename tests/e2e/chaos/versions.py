@@ -37,7 +37,7 @@ class Versions:
         return Broken(self._name(host))
 
     def downgrade(self, cluster: Cluster, host: str, rng: random.Random) -> Broken:
-        """Run a release on a worker of a cluster that is upgraded."""
+        """Put a worker back on an earlier release while the managers run the present code."""
         faults.require(cluster, host, "running")
         if not self._today:
             raise Refused("there is no release")

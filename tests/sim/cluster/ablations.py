@@ -27,7 +27,7 @@ async def _wait_for_divergence(_roles, manager) -> str:
 
 
 def _without_note(update):
-    """Keep the intention to repair in memory only."""
+    """Save node.json without ``resetting``, so that a restart forgets an unfinished repair."""
 
     def save(state, node):
         update(state, replace(node, resetting=False) if node.voted else node)

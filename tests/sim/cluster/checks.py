@@ -36,7 +36,7 @@ class BrokenPromise(Exception):
 
 
 class History:
-    """A state of the cluster: the command that made it, after the state before."""
+    """One state of the cluster, identified by the state before it and the command applied."""
 
     __slots__ = ("children", "depth", "parent")
 

@@ -41,7 +41,7 @@ async def ask_for_role(rig: Rig, node_id: str, role: Role) -> None:
 
 
 async def store_role(rig: Rig, node_id: str, role: Role) -> None:
-    """Commit a change of role that has passed its check earlier."""
+    """Write a node's desired role into the state, without the check of a request."""
     node = rig.the_node(node_id)
     changed = replace(node, spec=replace(node.spec, role=role))
     await rig.proposer.propose(PutNode(node=changed, expect=node.version))
