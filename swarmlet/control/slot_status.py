@@ -353,6 +353,9 @@ class SlotEvaluator:
                 yield SlotCondition.WAITING
             if starting.spec_version != self._service.spec_version:
                 attempts = [*attempts, starting]
+        if not outdated and not down:
+            # An attempt that was stopped before it ran proves nothing, and no other will follow.
+            attempts = [t for t in attempts if t.is_active or updater.decided_at(t, self._now)]
         yield from self._progress(slot, attempts, required=outdated, down=down, skipped=skipped)
         if outdated:
             yield from self._update_conditions(slot, task)

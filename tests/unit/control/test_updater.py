@@ -652,6 +652,20 @@ def test_going_back_by_hand_leaves_alone_what_was_not_replaced(world):
     assert (after[2], after[3]) == (before[2], before[3])
 
 
+def test_a_successor_that_was_never_needed_holds_up_no_rollback(world):
+    """The node of an untouched task is down for a moment, and back before its successor runs."""
+    deployed(world)
+    world.update(a_service(image=NEW, update=UpdateConfig(parallelism=1, delay=600 * SECOND)))
+    world.run()
+    world.roll_back()
+    untouched = world.wanted()[-1]
+    for state in (NodeState.DOWN, NodeState.READY):
+        world.node_state(untouched.node_id, state)
+        world.settle()
+    assert world.finish().state is UpdateState.ROLLBACK_COMPLETED
+    assert world.wanted()[-1].id == untouched.id
+
+
 # --- what restarts nothing ------------------------------------------------------------------------
 
 
