@@ -168,6 +168,10 @@ class Manager:
         """Whether this member takes part in Raft's decisions."""
         return any(m.voter and m.id == self.node_id for m in self.member.members())
 
+    def has_committed_vote(self) -> bool:
+        """Whether this member knows that the entry which made it a voter is committed."""
+        return any(m.voter and m.committed and m.id == self.node_id for m in self.member.members())
+
     def is_sole_voter(self) -> bool:
         """Whether there is no other voter."""
         return not any(m.voter and m.id != self.node_id for m in self.member.members())

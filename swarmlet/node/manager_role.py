@@ -424,6 +424,12 @@ class RoleManager:
         if not manager.is_voter():
             await self._call_until_done(self._join_request, "not-a-member-yet")
         manager.joined = True
+        # The entry that gave it its vote may have been lost with the leader that wrote it.
+        while not (manager.has_committed_vote() or manager.member.removed):
+            await trio.sleep(VERDICT)
+            if not (manager.has_committed_vote() or manager.member.removed):
+                with suppress(SwarmletError):
+                    await self._port.call_any(self.addresses.of_others(), self._join_request())
 
     def _join_request(self) -> JoinRaftRequest:
         position = self._notes.last_leader.position

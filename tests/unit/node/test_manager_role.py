@@ -48,6 +48,7 @@ def stub_manager(_node_id: str, **parts: object) -> mock.Mock:
     """A manager that runs until its ``failure`` is set. Its Raft member has opened its files."""
     manager = mock.Mock(differs=False, joined=False, failure=None, step_down=mock.AsyncMock())
     manager.replica, manager.member = parts["replica"], parts["member"]
+    manager.has_committed_vote = parts.get("has_committed_vote", lambda: True)
     manager.lost_nodes.return_value = []
     manager.is_voter.side_effect = lambda: bool(manager.member.members())
 
@@ -293,6 +294,23 @@ async def test_a_manager_that_the_leader_no_longer_lists_joins_again(tmp_path, a
         await trio.sleep(SETTLED)
     assert daemon.requests == [LeaveRaftRequest, JoinRaftRequest]
     assert_log_is_set_aside(tmp_path)
+
+
+async def test_a_manager_whose_vote_no_leader_confirms_asks_for_it_again(tmp_path, autojump_clock):
+    """The leader sent it the entry with its vote, and lost that entry in a power cut."""
+    daemon = Daemon(tmp_path, await make_manager(tmp_path))
+    manager_is_confirmed = mock.Mock(return_value=False)
+    with mock.patch.object(manager_role, "Manager") as create:
+        create.side_effect = lambda *ident, **parts: stub_manager(
+            *ident, has_committed_vote=manager_is_confirmed, **parts
+        )
+        async with daemon.running():
+            await trio.sleep(SETTLED)
+            assert set(daemon.requests) == {JoinRaftRequest}
+            manager_is_confirmed.return_value = True
+            daemon.requests.clear()
+            await trio.sleep(SETTLED)
+    assert daemon.requests == []
 
 
 async def test_a_promoted_node_gives_up_any_earlier_vote_before_it_takes_part(
