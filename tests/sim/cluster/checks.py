@@ -236,11 +236,13 @@ class Checks:
         """The original ``db`` has the data: a young replacement must not drive it out."""
         if service_of(container) != "db" or machine in self.emptied or self.world.has_lost_state:
             return
-        for other in self.world.machines.values():
-            for successor in other.engine.running("db"):
-                age = trio.current_time() - successor["CreatedAt"]
-                is_young = container["RunsSince"] + 2 < successor["CreatedAt"] and age < 240
-                self.require(not is_young, 4, f"db on {machine} stops for a {age:.0f} s old one")
+        others = [c for m in self.world.machines.values() for c in m.engine.running("db")]
+        if any(other["CreatedAt"] < container["CreatedAt"] for other in others):
+            return  # it is a replacement itself, and gives way to the original
+        for successor in others:
+            age = trio.current_time() - successor["CreatedAt"]
+            is_young = container["RunsSince"] + 2 < successor["CreatedAt"] and age < 240
+            self.require(not is_young, 4, f"db on {machine} stops for a {age:.0f} s old one")
 
     # 6: changes of roles.
 

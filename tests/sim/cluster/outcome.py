@@ -32,7 +32,7 @@ async def check_outcome(world) -> None:
 async def _find_problem(world) -> str:
     nodes, services = await world.call("GET", "/nodes"), await world.call("GET", "/services")
     if not (nodes.ok and services.ok and world.leader()) or nodes.is_stale:
-        return f"there is no leader: {nodes.body}"
+        return f"there is no leader, or a manager does not hear it: {str(nodes.body)[:200]}"
     async with world.operator.lock:
         await world.operator.tidy_up(nodes.body, services.body)
     return (
@@ -88,6 +88,8 @@ def _service_problem(world) -> str:
         wanted = 0 if spec.is_job else replicated.replicas if replicated else len(world.machines)
         if own != [image] * wanted:
             return f"{spec.name} should run {wanted} times {image}, and runs {own}"
+        if (status := service.update_status) and status.state.in_progress:
+            return f"the update of {spec.name} does not end: {status}"
     return ""
 
 

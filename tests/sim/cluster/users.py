@@ -132,6 +132,12 @@ class Deployer:
             template={"Networks": [{"Target": "net"}] * rng.randint(0, 1)},
             UpdateConfig=update | {"Order": rng.choice(("stop-first", "start-first"))},
         )
+        if rng.random() < 0.3:
+            spec["Labels"] = {
+                "swarmlet.update.steps": rng.choice(("50%:2s,100%", "100%:2s")),
+                "swarmlet.update.max-errors": "100%",  # no connections are simulated
+            }
+            spec["TaskTemplate"]["Networks"] = [{"Target": "net"}]
         return spec | {"Mode": {"Global": {}}} if rng.random() < 0.2 else spec
 
     async def _change(self, service: dict) -> None:
