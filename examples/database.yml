@@ -18,7 +18,8 @@ services:
           to: ${BACKUPS:-/mnt/backups/app}
           secret: backup
           schedule: "0 3 * * *"
-          keep: 14
+          keep: 7d,4w,12m
+          verify: true
 
 volumes:
   data:

@@ -186,6 +186,8 @@ ROOT: Final[CommandTree] = {
             "inspect": _entry("volume:inspect", "Show details of volumes"),
             "move": _entry("volume:move", "Move a volume and its tasks to another node"),
             "backup": _entry("volume:backup", "Back up a volume"),
+            "backups": _entry("volume:backups", "List the backups of a volume"),
+            "verify": _entry("volume:verify", "Check that a service starts on its backup"),
             "restore": _entry("volume:restore", "Restore a volume from a backup"),
             "cancel": _entry("volume:cancel", "Cancel a move, a backup or a restore"),
             "rm": _entry("volume:rm", "Remove volumes with their data"),

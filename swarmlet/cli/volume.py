@@ -1,5 +1,6 @@
 """``volume``: the volumes of all nodes."""
 
+from collections.abc import Mapping
 from contextlib import closing
 from typing import Any, Final
 
@@ -35,8 +36,21 @@ COLUMNS: Final = (
     Column("CREATED", "CreatedAt", 4),
     Column("UPDATED", "UpdatedAt", 2),
     Column("SERVICES", "Services", 3),
+    Column("COPIED", "CopiedAt", 2),
+    Column("BACKED UP", "BackedUpAt", 2),
+    Column("VERIFIED", "VerifiedAt", 2),
     Column("STATUS", "Status", 5),
 )
+
+BACKUP_COLUMNS: Final = (
+    Column("ID", "ID"),
+    Column("TIME", "Time"),
+    Column("CREATED", "CreatedAt", 2),
+    Column("VOLUMES", "Volumes", 1),
+    Column("VERIFIED", "VerifiedAt", 1),
+)
+
+_PROTECTION_TIMES: Final = ("CopiedAt", "BackedUpAt", "VerifiedAt")
 
 #: Seconds for all nodes to answer, and between two looks at an operation.
 _CALL_TIMEOUT: Final = 180.0
@@ -53,6 +67,7 @@ _SECRET: Final = click.option(
     help="The secret with RESTIC_PASSWORD and the keys of the store.",
 )
 _PLACE: Final = "A folder or .tar file on the volume's node, or an s3: address."
+_FROM: Final = click.option("--from", "repository", default="", metavar="PLACE", help=_PLACE)
 
 
 def _path(volume: str) -> str:
@@ -74,19 +89,39 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
     """List the volumes of all nodes, and their copies."""
     quiet = quiet or app.quiet
     volumes = _call(app, "GET", "/swarmlet/volumes", size=str(not quiet))["Volumes"]
-    rows = [
-        {
-            **{field: volume[field] for field in ("Name", "Node", "Role", "Status")},
-            "Size": "" if volume["Size"] is None else format_bytes(volume["Size"]),
-            "CreatedAt": ago.format_age(volume["CreatedAt"]),
-            "UpdatedAt": ago.format_age(volume["UpdatedAt"]),
-            "Services": ", ".join(volume["Services"]),
-        }
-        for volume in sorted(volumes, key=lambda v: (v["Name"], v["Role"] != "primary", v["Node"]))
-        if _matches(volume, wanted)
-    ]
+    volumes = [volume for volume in volumes if _matches(volume, wanted)]
+    volumes.sort(key=lambda v: (v["Name"], v["Role"] != "primary", v["Node"]))
+    rows = list(map(_row, volumes))
     names = list(dict.fromkeys(row["Name"] for row in rows)) if quiet else None
-    print_table(app, COLUMNS, rows, style=style, ids=names, no_trunc=no_trunc)
+    # These columns are of use only where the cluster manages volumes.
+    is_managed = any(volume.get("Protection") for volume in volumes)
+    columns = [c for c in COLUMNS if is_managed or c.field not in _PROTECTION_TIMES]
+    print_table(app, columns, rows, style=style, ids=names, no_trunc=no_trunc)
+    problems = (f"volume {v['Name']}: {text}" for v in volumes for text in _problems(v))
+    for line in () if quiet else dict.fromkeys(problems):
+        app.warn(line)
+
+
+def _problems(volume: Json) -> list[str]:
+    found = (volume.get("Protection") or {}).get("Problems", ())
+    return ["; ".join(filter(None, (p["Message"], p["Advice"]))) for p in found]
+
+
+def _row(volume: Json) -> dict[str, str]:
+    protection, problems = volume.get("Protection"), _problems(volume)
+    return {
+        **{field: volume[field] for field in ("Name", "Node", "Role")},
+        "Status": volume["Status"] or ("at risk" if problems else ""),
+        "Size": "" if volume["Size"] is None else format_bytes(volume["Size"]),
+        "CreatedAt": ago.format_age(volume["CreatedAt"]),
+        "UpdatedAt": ago.format_age(volume["UpdatedAt"]),
+        "Services": ", ".join(volume["Services"]),
+        **{
+            field: (ago.format_age(protection[field]) or "never") if protection else ""
+            for field in _PROTECTION_TIMES
+        },
+        "Problems": "; ".join(problems),
+    }
 
 
 def _matches(volume: Json, wanted: FilterValues) -> bool:
@@ -130,14 +165,15 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
     "source",
     default="",
     type=NODE,
-    help="Take the data of this node: one of several, or a copy.",
+    help="Take the data of this node: a copy, or its own volume of that name.",
 )
+@click.option("-f", "--force", is_flag=True, help="With --from: although there is newer data.")
 @DETACH
 @TIMEOUT
 @pass_app
-def move(app: App, volume: str, node: str, source: str, timeout: str, *, detach: bool) -> None:
+def move(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
     """Move a volume and its tasks to NODE. They stop only for the last changes."""
-    _run(app, volume, "move", {"Node": node, "Source": source}, timeout, detach=detach)
+    _run(app, volume, "move", options, timeout, detach=detach)
 
 
 @click.command(epilog=example("swarmlet volume backup --to /mnt/backups --secret restic shop_data"))
@@ -146,18 +182,71 @@ def move(app: App, volume: str, node: str, source: str, timeout: str, *, detach:
 @_SECRET
 @click.option("--command", metavar="COMMAND", help="Run this shell command in a task first.")
 @click.option("--pause/--no-pause", default=None, help="Pause tasks at the end (default).")
+@click.option("--new-repository", is_flag=True, help="Begin anew if the earlier one is gone.")
 @DETACH
 @TIMEOUT
 @pass_app
 def backup(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
     """Back up a volume. The labels of its service give the defaults."""
-    body = {name.title(): value for name, value in options.items()}
-    _run(app, volume, "backup", body, timeout, detach=detach)
+    _run(app, volume, "backup", options, timeout, detach=detach)
 
 
-@click.command(epilog=example("swarmlet volume restore --backup 4f2a91c7 shop_data"))
+@click.command(epilog=example("swarmlet volume backups shop_data"))
 @_NAME
-@click.option("--from", "repository", default="", metavar="PLACE", help=_PLACE)
+@_FROM
+@_SECRET
+@click.option("--node", default="", type=NODE, help="Read the repository on this node.")
+@list_options()
+@pass_app
+def backups(
+    app: App, /, volume: str, style: str, *, quiet: bool, no_trunc: bool, **options: str
+) -> None:
+    """List the complete backups of a volume, the latest last."""
+    found = _call(app, "GET", f"{_path(volume)}/backups", **options)["Backups"]
+    rows = [
+        {
+            "ID": backup["ID"] if no_trunc else backup["ID"][:8],
+            "Time": f"{backup['CreatedAt'][:19].replace('T', ' ')} UTC",
+            "CreatedAt": ago.format_age(backup["CreatedAt"]),
+            "Volumes": ", ".join(backup["Volumes"]),
+            "VerifiedAt": ago.format_age(backup["VerifiedAt"]),
+        }
+        for backup in found
+    ]
+    ids = [row["ID"] for row in rows] if quiet or app.quiet else None
+    print_table(app, BACKUP_COLUMNS, rows, style=style, ids=ids, no_trunc=no_trunc)
+
+
+@click.command(epilog=example("swarmlet volume verify shop_data"))
+@_NAME
+@_FROM
+@_SECRET
+@click.option("--backup", default="", metavar="ID", help="Verify this backup, not the latest.")
+@click.option("--command", metavar="COMMAND", help="Run this shell command after the health check.")
+@click.option("--node", default="", type=NODE, help="Verify it on this node.")
+@DETACH
+@TIMEOUT
+@pass_app
+def verify(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
+    """Start the service on a restored backup, without a network, and check that it works."""
+    _run(app, volume, "verify", options, timeout, detach=detach)
+
+
+@click.command(
+    epilog=example(
+        "swarmlet volume restore --backup 4f2a91c7 shop_data",
+        "swarmlet volume restore --as shop_yesterday shop_data",
+    )
+)
+@_NAME
+@click.option(
+    "--from",
+    "repository",
+    default="",
+    metavar="PLACE",
+    help="A folder, a .tar file, an s3: address, or another volume, such as one set aside.",
+)
+@click.option("--as", "name", default="", metavar="NAME", help="Make a new volume; tasks run on.")
 @_SECRET
 @click.option("--backup", default="", metavar="ID", help="Restore this backup, not the latest.")
 @click.option("--node", default="", type=NODE, help="Restore on this node; tasks follow.")
@@ -169,24 +258,32 @@ def restore(
     app: App, /, volume: str, timeout: str, *, yes: bool, detach: bool, **options: object
 ) -> None:
     """Restore a volume and restart its tasks. Its present data is set aside."""
-    app.confirm(f"Restart the tasks of {volume} with the data of a backup?", assume_yes=yes)
-    body = {name.title(): value for name, value in options.items()}
-    _run(app, volume, "restore", body, timeout, detach=detach)
+    if options["name"]:
+        # An older manager would overlook the new name, and replace the volume itself.
+        if app.client.find("/swarmlet/volume-protection") is None:
+            raise CliError("this manager's release has no --as", advice="upgrade it first")
+    else:
+        app.confirm(f"Restart the tasks of {volume} with the data of a backup?", assume_yes=yes)
+    _run(app, volume, "restore", options, timeout, detach=detach)
 
 
 @click.command(epilog=example("swarmlet volume cancel shop_data"))
 @_NAME
 @pass_app
 def cancel(app: App, volume: str) -> None:
-    """Cancel a move, a backup or a restore. The volume stays as it is."""
+    """Cancel a move, a backup, a verification or a restore. The volume stays as it is."""
     _call(app, "POST", f"{_path(volume)}/cancel")
     app.out(volume)
 
 
-def _run(app: App, volume: str, verb: str, body: Json, timeout: str, *, detach: bool) -> None:
+def _run(
+    app: App, volume: str, verb: str, options: Mapping[str, object], timeout: str, *, detach: bool
+) -> None:
     """Ask for an operation, and wait for its end."""
     limit, start = parse_timeout(timeout), app.monotonic()
+    body = {name.title().replace("_", ""): value for name, value in options.items()}
     ident = _call(app, "POST", f"{_path(volume)}/{verb}", body)["ID"]
+    volume = str(options.get("name") or volume)
     if detach or not ident:
         app.out(volume)
         return

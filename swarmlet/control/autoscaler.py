@@ -30,6 +30,7 @@ from swarmlet.model.sizes import format_bytes
 from swarmlet.model.volumes import OperationKind
 from swarmlet.state.commands import ScaleService
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import related_groups
 
 #: A problem, or its end, is recorded after so many decisions in a row. The next problem of the
 #: service is recorded so many seconds later at the earliest.
@@ -288,8 +289,8 @@ def affinity_reason(view: StoreView, policies: PolicyIndex, service_id: str) -> 
 
 def backup_reason(view: StoreView, service_id: str) -> str:
     """Which backup keeps a service awake, or "". Sleep would end its command half way."""
-    for group in filter(None, map(view.volumes.get, view.volumes.related(service_id))):
-        if group.operation and group.operation.kind is OperationKind.BACKUP:
+    for group in related_groups(view, service_id):
+        if any(op.kind is OperationKind.BACKUP for op in group.operations):
             return f"{group.title} is being backed up"
     return ""
 

@@ -22,6 +22,7 @@ from swarmlet.control.updater import fits_instead
 from swarmlet.model.objects import Service, Task
 from swarmlet.state.commands import AnyCommand, PutService
 from swarmlet.state.store import SlotKey, StoreView
+from swarmlet.state.volumes import must_stop_first
 
 #: A wide update takes several tasks of a node together, because a message to a node costs the
 #: leader more than a task in it. It takes at most so many, and only if its parallelism is enough
@@ -60,8 +61,7 @@ class ServiceReconciler(BaseReconciler):
 
     def keeps_running(self, task: Task) -> bool:
         """Whether a replacement can start while this task still runs."""
-        del task
-        return True
+        return not must_stop_first(self.view, self.service, task)
 
     def reconcile(self) -> None:
         """Decide. An update waits until all that must stop anyway is asked to."""

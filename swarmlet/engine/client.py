@@ -42,6 +42,10 @@ class ContainerEvent(NamedTuple):
     attributes: Mapping[str, str]
 
 
+#: Seconds between two looks whether a command in a container has ended.
+_EXEC_CHECK: Final = 0.25
+
+
 class Engine:
     """The engine behind one unix socket.
 
@@ -254,6 +258,15 @@ class Engine:
         """How a command ended; None while it runs."""
         details = await self.inspect_exec(ident)
         return None if details["Running"] else int(details["ExitCode"])
+
+    async def wait_exit_code(self, ident: str, seconds: float) -> int | None:
+        """How a command ended; None if it still runs after so many seconds."""
+        with trio.move_on_after(seconds):
+            while True:
+                await trio.sleep(_EXEC_CHECK)
+                if (status := await self.exit_code(ident)) is not None:
+                    return status
+        return None
 
     async def remove(self, container: str) -> None:
         """Remove a container and its anonymous volumes, by force. One that is gone is fine."""

@@ -115,7 +115,7 @@ class Leader:
             volume_client,
             now=now,
             new_id=lambda: ids.new_id(rng),
-            is_capable=self._handles_volumes,
+            format_of=self._format_of,
         )
         pacer = Pacer()
         self.loops = [
@@ -135,9 +135,9 @@ class Leader:
             replica, self._committer, self.dispatcher.usage, self.dispatcher.traffic, now=now
         )
 
-    def _handles_volumes(self, node_id: str) -> bool:
+    def _format_of(self, node_id: str) -> int:
         session = self.dispatcher.sessions.get(node_id)
-        return session is not None and session.hello.reads > formats.FIRST
+        return session.hello.reads if session else 0
 
     async def _shorten_grace(self, previous: str) -> None:
         """Give the previous leader no more time than any node that falls silent.

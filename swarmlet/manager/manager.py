@@ -34,6 +34,7 @@ from swarmlet.rpc.calls import (
     AddressesResponse,
     AttachmentRpcRequest,
     CallRefused,
+    CheckLeaveRequest,
     DigestRequest,
     DigestResponse,
     EmptyResponse,
@@ -409,6 +410,8 @@ class Manager:
             if isinstance(request, AddressesRequest):
                 return self._leader_address(caller.node_id)
             await self._require_renewal(request, caller.node_id, caller.expired)
+        if isinstance(request, CheckLeaveRequest):
+            return await self.members.check_leave(caller.node_id)
         return await self._route(request, caller)
 
     async def _route(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:

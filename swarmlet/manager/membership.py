@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from swarmlet.clock import Rng, WallClock
 from swarmlet.consensus.interface import Consensus, ProposalId, ReadRequester
 from swarmlet.control import roles
+from swarmlet.control.volumes.protection import require_dispensable
 from swarmlet.errors import (
     Damaged,
     FailedPrecondition,
@@ -260,6 +261,12 @@ class MembershipServer:
                 raise NotAllowed("this request belongs to another protocol")
         return EmptyResponse()
 
+    async def check_leave(self, node_id: str) -> EmptyResponse:
+        """Refuse to let a node leave with the only data of a volume. Raises FailedPrecondition."""
+        await self._proposer.barrier()
+        require_dispensable(self._replica.view, node_id)
+        return EmptyResponse()
+
     def require_manager(self, caller: RemoteNode) -> None:
         """Refuse whoever is not a manager, by its certificate and by the store's word."""
         node = self._replica.view.node(caller.node_id)
@@ -380,6 +387,8 @@ class MembershipServer:
                 await self._wait_while(lambda: self._node(node_id).status.state is NodeState.READY)
         node = self._node(node_id)
         roles.check_removal(node, force=force)
+        if not force:
+            require_dispensable(self._replica.view, node_id)
         await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
 
     def _cluster(self) -> Cluster:

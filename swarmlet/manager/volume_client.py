@@ -11,10 +11,10 @@ import trio
 from swarmlet.engine.core.volumes import parse_volume
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import SwarmletError, Unavailable
-from swarmlet.model.volume_requests import FencedRequest, ListVolumes, NodeVolume, VolumeReply
+from swarmlet.model.volume_requests import ListVolumes, NodeVolume, VolumeReply
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
-from swarmlet.rpc.volumes import PURPOSE, PrefetchImages, exchange
+from swarmlet.rpc.volumes import PURPOSE, exchange
 
 #: Seconds for a node to measure its volumes, and to list them.
 MEASURE_TIMEOUT: Final = 20.0
@@ -54,9 +54,7 @@ class VolumeClient:
         """The addresses of the nodes, by identifier."""
         return {peer.id: peer.addr for peer in await self._peers()}
 
-    async def call(
-        self, node_id: str, addr: str, request: FencedRequest | ListVolumes | PrefetchImages
-    ) -> VolumeReply:
+    async def call(self, node_id: str, addr: str, request: msgspec.Struct) -> VolumeReply:
         """Ask one node, for as long as it takes. Raises SwarmletError."""
         if not addr:
             raise Unavailable("the node is down")

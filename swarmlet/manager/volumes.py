@@ -1,7 +1,7 @@
 """Runs the operations on volumes while this manager leads: a task for each group that has work."""
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -10,20 +10,28 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, WallClock
-from swarmlet.control.volumes import operations, planner
-from swarmlet.errors import SwarmletError
-from swarmlet.manager.core.assignments import build_assignment
+from swarmlet.clock import SECOND, Instant, WallClock
+from swarmlet.control.volumes import grouping, node_requests, operations, planner, protection
+from swarmlet.control.volumes.settings import is_lost
+from swarmlet.errors import NotFound, SwarmletError
+from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.volume_client import VolumeClient
-from swarmlet.model.volume_requests import VolumeReply
-from swarmlet.model.volumes import OperationKind, OperationPhase, VolumeGroup, VolumeOperation
+from swarmlet.model.volume_requests import FencedRequest, FetchVolumes, VolumeReply
+from swarmlet.model.volumes import (
+    STAMP_FORMAT,
+    OperationKind,
+    OperationPhase,
+    VolumeGroup,
+    VolumeOperation,
+)
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.pacing import Pacer
-from swarmlet.rpc.volumes import PrefetchImages
-from swarmlet.state.commands import AnyCommand, ReplaceVolumeGroups
+from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.rpc.volumes import PrefetchImages, VerifyBackup, VolumeOutdated
+from swarmlet.state.commands import AnyCommand
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import ChangeSet, StoreView
 from swarmlet.state.volumes import tasks_of
@@ -37,14 +45,17 @@ _SURVEY_RETRY: Final = 2.0
 #: The longest sleep towards a time of day, since the clock may jump.
 _MAX_SLEEP: Final = 60.0
 
-#: Characters of a node's answer that are stored.
+#: Characters of a node's answer that are stored, and how many of its warnings.
 _MAX_MESSAGE: Final = 1000
+_MAX_WARNINGS: Final = 5
+
+_NEED_IMAGES: Final = frozenset({OperationKind.MOVE, OperationKind.FAILOVER})
 
 
 class _Attempt:
     """One try of a phase. ``reply`` is set when it has ended."""
 
-    def __init__(self, operation: VolumeOperation | None) -> None:
+    def __init__(self, operation: VolumeOperation) -> None:
         self.operation = operation
         self.scope = trio.CancelScope()
         self.reply: VolumeReply | None = None
@@ -61,29 +72,36 @@ class VolumeController:
         *,
         now: WallClock,
         new_id: Callable[[], str],
-        is_capable: Callable[[str], bool],
+        format_of: Callable[[str], int],
     ) -> None:
         self._replica = replica
         self._proposer = proposer
         self._client = client
         self._now = now
         self._new_id = new_id
-        self._is_capable = is_capable
+        self._format_of = format_of
         self._pacer = Pacer()
         self._dirty: set[str] = set()
         self._has_dirty = trio.Event()
         self._wakeups: dict[str, trio.Event] = {}
         self._unlocated: set[str] = set()
         self._lost_since: dict[str, float] = {}
+        #: By group and node of a copy: the copy and images that were last asked about, and
+        #: the questions that are open.
+        self._images_checked: dict[str, dict[str, object]] = {}
+        self._image_checks: set[tuple[str, str]] = set()
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
         """Follow a change of the state."""
         for node_id in change.nodes if self._lost_since else ():
-            if not planner.is_lost(view, node_id):
+            if not is_lost(view, node_id):
                 self._lost_since.pop(node_id, None)
-        if view.format >= 6 and (names := planner.dirty_volumes(view, change)):
-            self._dirty |= names
-            self._has_dirty.set()
+        if view.format >= 6 and (names := grouping.dirty_volumes(view, change)):
+            self._mark_dirty(names)
+
+    def _mark_dirty(self, names: Iterable[str]) -> None:
+        self._dirty.update(names)
+        self._has_dirty.set()
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -102,7 +120,7 @@ class VolumeController:
         elif self._group(name):
             self._wakeups[name] = trio.Event()
             nursery.start_soon(self._reconcile, nursery, name)
-        if view.volumes.get(name) is None and planner.needs_group(view, name):
+        if view.volumes.get(name) is None and grouping.needs_group(view, name):
             if not self._unlocated:
                 nursery.start_soon(self._locate)
             self._unlocated.add(name)
@@ -128,85 +146,167 @@ class VolumeController:
                 await trio.sleep(_SURVEY_RETRY)
             for name in names:
                 view = self._replica.view
-                if view.volumes.get(name) or not planner.needs_group(view, name):
+                if view.volumes.get(name) or not grouping.needs_group(view, name):
                     self._unlocated.remove(name)
                 elif not survey.errors:
-                    group = planner.locate(view, name, survey.listings)
+                    group = grouping.locate(view, name, survey.listings)
                     if await self._propose(operations.write(group)):
                         self._unlocated.remove(name)
 
-    def _plan(self, ident: str, attempt: _Attempt) -> planner.VolumePlan:
+    def _plan(self, ident: str, attempts: list[_Attempt]) -> planner.VolumePlan:
+        """As the planner, but ``runnable`` is the one operation that the commands claim."""
         view, group, now = self._replica.view, self._group(ident), self._now()
-        if group is None or group.operation != attempt.operation:
-            attempt.scope.cancel()
-        elif (reply := attempt.reply) and reply.error:
-            return planner.VolumePlan((operations.fail(view, group, reply.error, now),))
-        elif reply:
-            return planner.VolumePlan((operations.succeed(view, group, reply, now),))
+        for attempt in list(attempts):
+            if group is None or attempt.operation not in group.operations:
+                attempt.scope.cancel()
+                attempts.remove(attempt)
+            elif reply := attempt.reply:
+                command = operations.conclude(view, group, attempt.operation, reply, now)
+                return planner.VolumePlan((command,))
         if group is None:
+            self._images_checked.pop(ident, None)
             return planner.VolumePlan()
         lost_for = 0.0
-        if planner.is_lost(view, group.primary):
+        if is_lost(view, group.primary):
             clock = trio.current_time()
             lost_for = clock - self._lost_since.setdefault(group.primary, clock)
-        given = planner.PlannerInput(now, int(lost_for * SECOND), self._is_capable, self._new_id)
+        given = planner.PlannerInput(now, int(lost_for * SECOND), self._format_of, self._new_id)
         plan = planner.plan(view, group, given)
-        if plan.runnable and group.operation != attempt.operation:
-            return plan._replace(commands=(operations.write(operations.claim(view, group, now)),))
-        return plan._replace(runnable=False)
+        begun = [attempt.operation for attempt in attempts]
+        if op := next((op for op in plan.runnable if op not in begun), None):
+            op = operations.claim(view, op, now)
+            return planner.VolumePlan(
+                (operations.write(operations.with_operation(group, op)),), (op,)
+            )
+        return plan._replace(runnable=())
 
     async def _reconcile(self, nursery: trio.Nursery, ident: str) -> None:
-        attempt = _Attempt(None)
+        attempts: list[_Attempt] = []
         while True:
             wakeup = self._wakeups[ident] = trio.Event()
-            plan = await self._pacer.call(partial(self._plan, ident, attempt))
+            plan = await self._pacer.call(partial(self._plan, ident, attempts))
             if plan.commands:
                 if await self._propose(*plan.commands) and plan.runnable:
-                    claim = plan.commands[0]
-                    assert isinstance(claim, ReplaceVolumeGroups)
-                    attempt = _Attempt(claim.groups[0].operation)
-                    nursery.start_soon(self._execute, claim.groups[0], attempt)
+                    attempts.append(_Attempt(*plan.runnable))
+                    nursery.start_soon(self._execute, ident, attempts[-1])
                 continue
-            is_running = attempt.operation is not None and not attempt.scope.cancel_called
-            if plan.delay is None and not is_running and not wakeup.is_set():
+            self._start_image_checks(nursery, ident)
+            if plan.delay is None and not attempts and not wakeup.is_set():
                 del self._wakeups[ident]
                 return
             seconds = math.inf if plan.delay is None else min(plan.delay / SECOND, _MAX_SLEEP)
             with trio.move_on_after(seconds):
                 await wakeup.wait()
 
-    async def _prefetch_images(self, group: VolumeGroup, addrs: dict[str, str]) -> None:
-        """A move stops no task whose image the target cannot get, and no pull adds to the stop."""
-        view, op = self._replica.view, group.operation
-        if op and (op.kind, op.phase) == (OperationKind.MOVE, OperationPhase.PREPARE):
-            running = (t for t in tasks_of(view, *group.names) if t.is_active and t.running_at)
-            tasks = {task.spec.container.image: task for task in running}.values()
-            request = PrefetchImages(tuple(build_assignment(view, task) for task in tasks))
-            await self._client.call(op.target, addrs.get(op.target, ""), request)
-
-    async def _execute(self, group: VolumeGroup, attempt: _Attempt) -> None:
+    async def _execute(self, ident: str, attempt: _Attempt) -> None:
         with attempt.scope:
-            reply = VolumeReply()
             try:
-                addrs = await self._client.addresses()
-                await self._prefetch_images(group, addrs)
-                for node_id, request in operations.requests(self._replica.view, group, addrs):
-                    reply = await self._client.call(node_id, addrs.get(node_id, ""), request)
+                reply = await self._ask_nodes(ident, attempt.operation)
             except SwarmletError as exc:
-                reply = VolumeReply(error=exc.message[:_MAX_MESSAGE])
-                log.warning("volume-operation-failed", volume=group.id, reason=reply.error)
-            attempt.reply = replace(reply, message=reply.message[:_MAX_MESSAGE])
-            self._dirty.add(group.id)
-            self._has_dirty.set()
+                outdated = isinstance(exc, VolumeOutdated)
+                reply = VolumeReply(error=exc.message[:_MAX_MESSAGE], outdated=outdated)
+                log.warning("volume-operation-failed", volume=ident, reason=reply.error)
+            warnings = tuple(text[:_MAX_MESSAGE] for text in reply.warnings[:_MAX_WARNINGS])
+            attempt.reply = replace(reply, message=reply.message[:_MAX_MESSAGE], warnings=warnings)
+            self._mark_dirty([ident])
+
+    async def _ask_nodes(self, ident: str, op: VolumeOperation) -> VolumeReply:
+        reply, addrs = VolumeReply(), await self._client.addresses()
+        view, group = self._replica.view, self._group(ident)
+        if group is None or op not in group.operations:
+            return reply  # nobody waits for it any more
+        calls = node_requests.requests(view, group, op, addrs)
+        # No task is stopped, and no data given up, for a node that cannot get the images.
+        if op.phase is OperationPhase.PREPARE and op.kind in _NEED_IMAGES:
+            images = _images_of(view, group, in_use=op.kind is OperationKind.MOVE)
+            await self._client.call(op.target, addrs.get(op.target, ""), images)
+        for node_id, request in calls:
+            is_verification = op.kind is OperationKind.VERIFY
+            message = _verification(view, group, request, node_id) if is_verification else request
+            reply = await self._client.call(node_id, addrs.get(node_id, ""), message)
+        return reply
+
+    def _start_image_checks(self, nursery: trio.Nursery, ident: str) -> None:
+        """After each copy and each update, its node pulls the images. Copies do not wait for it."""
+        view, group = self._replica.view, self._group(ident)
+        if group is None or not group.copies or view.format < STAMP_FORMAT:
+            return
+        request = _images_of(view, group, in_use=False)
+        images = {task.spec.container.image for task in request.tasks}
+        checked = self._images_checked.setdefault(ident, {})
+        for node_id, snapshot in {copy.node_id: copy.snapshot for copy in group.copies}.items():
+            is_new = images and checked.get(node_id) != (snapshot, images)
+            if is_new and (ident, node_id) not in self._image_checks:
+                checked[node_id] = (snapshot, images)
+                self._image_checks.add((ident, node_id))
+                nursery.start_soon(self._check_images, ident, node_id, request)
+
+    async def _check_images(self, ident: str, node_id: str, request: PrefetchImages) -> None:
+        error: str | None = None
+        if addr := (await self._client.addresses()).get(node_id):
+            try:
+                await self._client.call(node_id, addr, request)
+                error = ""
+            except ConnectionLost:
+                pass  # that says nothing of the images; the next copy asks again
+            except SwarmletError as exc:
+                error = exc.message[:_MAX_MESSAGE]
+        while error is not None and (group := self._group(ident)):
+            command = operations.note_images(self._replica.view, group, node_id, error)
+            if command is None or await self._propose(command):
+                break
+        self._image_checks.remove((ident, node_id))
+        self._mark_dirty([ident])
 
 
-def volume_metrics(view: StoreView) -> Iterator[MetricSample]:
+def _images_of(view: StoreView, group: VolumeGroup, *, in_use: bool) -> PrefetchImages:
+    """A request for the images of the wanted tasks; with ``in_use``, only of those that run."""
+    wanted = [task for task in tasks_of(view, *group.names) if task.is_active]
+    if in_use:
+        wanted = [task for task in wanted if task.running_at]
+    elif successors := [t for t in wanted if not (t.node_id and is_lost(view, t.node_id))]:
+        wanted = successors
+    tasks = {task.spec.container.image: task for task in wanted}.values()
+    return PrefetchImages(tuple(build_assignment(view, task) for task in tasks))
+
+
+def _verification(
+    view: StoreView, group: VolumeGroup, fetch: FencedRequest, node_id: str
+) -> VerifyBackup:
+    """Add what a node needs to start the service. Raises NotFound."""
+    assert isinstance(fetch, FetchVolumes)
+    service = view.service(fetch.backup.service_id)
+    if service is None:
+        raise NotFound("its service was removed")
+    tasks = [task for task in tasks_of(view, *group.names) if task.service_id == service.id]
+    slot = dict(group.owners).get(service.id) or next((task.number for task in tasks), 1)
+    task = service_assignment(view, service, slot, node_id)
+    # The image store serves a cached image only for a task that it knows.
+    known = (t.id for t in tasks if t.spec.container.image == task.spec.container.image)
+    task = replace(task, task_id=next(known, ""))
+    return VerifyBackup(fetch, task, all_payloads(view, task.spec))
+
+
+def volume_metrics(view: StoreView, now: Instant) -> Iterator[MetricSample]:
     """How old copies and backups are, and what fails."""
     for group in view.volumes.ordered():
+        name, copies = (group.id,), protection.complete_copies(group)
         times = {node_name(view, copy.node_id): copy.data_at for copy in group.copies}
         for node, data_at in times.items():
             yield MetricSample(metrics.VOLUME_COPY_TIME, data_at / SECOND, (group.id, node))
         if group.backed_up_at:
-            yield MetricSample(metrics.VOLUME_BACKUP_TIME, group.backed_up_at / SECOND, (group.id,))
+            yield MetricSample(metrics.VOLUME_BACKUP_TIME, group.backed_up_at / SECOND, name)
+        if group.verified_at:
+            yield MetricSample(metrics.VOLUME_VERIFIED_TIME, group.verified_at / SECOND, name)
         for result in group.results:
             yield MetricSample(metrics.VOLUME_FAILURES, result.failures, (group.id, result.kind))
+        if group.primary:
+            ages = {
+                "copy": protection.lacking_time(group, copies[0], now) if copies else math.inf,
+                "backup": now - group.backed_up_at if group.backed_up_at else math.inf,
+            }
+            for kind, age in ages.items():
+                yield MetricSample(metrics.VOLUME_AT_RISK, max(age, 0) / SECOND, (group.id, kind))
+        yield MetricSample(
+            metrics.VOLUME_PROBLEMS, len(protection.all_problems(view, group, now)), name
+        )

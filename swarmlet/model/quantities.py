@@ -110,6 +110,11 @@ def format_duration(nanos: int) -> str:
     return "".join(parts)
 
 
+def format_age(nanos: int) -> str:
+    """``4m12s``: whole seconds, none if a clock has made the age negative."""
+    return format_duration(max(nanos // NANOS, 0) * NANOS)
+
+
 def format_size(number: int) -> str:
     """``64MiB`` of bytes."""
     amount = float(number)

@@ -2,11 +2,13 @@
 
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from swarmlet.model.cron import parse_cron
+from swarmlet.model.cron import CronSchedule, parse_cron
 from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
 from swarmlet.model.quantities import parse_bool, parse_count, parse_duration
+from swarmlet.model.retention import parse_retention
 
 if TYPE_CHECKING:
     from swarmlet.model.specs import Mount, ServiceSpec, TaskSpec
@@ -16,6 +18,9 @@ DEFAULT_EVERY: Final = 600 * _SECOND
 DEFAULT_FAILOVER_AFTER: Final = 300 * _SECOND
 DEFAULT_MAX_PAUSE: Final = 60 * _SECOND
 MAX_COPIES: Final = 5
+
+#: What the default of ``max-age`` allows beyond three times ``every``.
+_AGE_SLACK: Final = 30 * _SECOND
 
 #: The names that engines accept, with room for the suffix of data that is set aside.
 VOLUME_NAME: Final = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,219}"
@@ -43,6 +48,17 @@ def _parse_period(text: str) -> int:
     if not _SECOND <= (period := parse_duration(text)) <= 365 * 86_400 * _SECOND:
         raise ValueError("a duration from 1s to 8760h is wanted")
     return period
+
+
+def _parse_verify(text: str) -> CronSchedule | bool:
+    with suppress(ValueError):
+        return parse_bool(text)
+    try:
+        return parse_cron(text)
+    except ValueError as exc:
+        raise ValueError(
+            f"true, false or a cron expression such as @weekly is wanted; {exc}"
+        ) from exc
 
 
 def parse_repository(text: str) -> str:
@@ -103,6 +119,13 @@ FAILOVER_AFTER: Final = ServiceLabel(
     "DURATION",
     "Start from a copy when the node has been down for so long (default 5m).",
 )
+MAX_AGE: Final = ServiceLabel(
+    "swarmlet.volumes.max-age",
+    _parse_period,
+    "--volume-max-age",
+    "DURATION",
+    "Start from a copy only if it lacks at most so much (default: three rounds and 30s).",
+)
 MAX_PAUSE: Final = ServiceLabel(
     "swarmlet.volumes.max-pause",
     _parse_period,
@@ -141,16 +164,42 @@ PAUSE: Final = ServiceLabel(
     help="Pause tasks at the end of a backup (default).",
 )
 KEEP: Final = ServiceLabel(
-    "swarmlet.backup.keep", parse_count, "--backup-keep", "N", "Keep only the last N backups."
+    "swarmlet.backup.keep",
+    parse_retention,
+    "--backup-keep",
+    "N",
+    "Keep only the last N backups, or one for each day, week and month: 7d,4w,12m.",
+)
+VERIFY: Final = ServiceLabel(
+    "swarmlet.backup.verify",
+    _parse_verify,
+    "--backup-verify",
+    "WHEN",
+    "Start the service on its latest backup: after each (true), or by a cron expression.",
+)
+VERIFY_COMMAND: Final = ServiceLabel(
+    "swarmlet.backup.verify-command",
+    str,
+    "--backup-verify-command",
+    "COMMAND",
+    "Run this shell command on the restored backup, after the health check.",
 )
 
 #: Labels that have no effect without another one.
 _REQUIRES: Final = (
     (EVERY, COPIES),
     (FAILOVER_AFTER, COPIES),
+    (MAX_AGE, COPIES),
     (SCHEDULE, REPOSITORY),
     (KEEP, REPOSITORY),
+    (VERIFY, REPOSITORY),
+    (VERIFY_COMMAND, REPOSITORY),
 )
+
+
+def max_age(labels: Mapping[str, str]) -> int:
+    """How much time of writes a copy may lack and still take over by itself."""
+    return MAX_AGE.get(labels, 3 * EVERY.get(labels, DEFAULT_EVERY) + _AGE_SLACK)
 
 
 def is_opted_out(labels: Mapping[str, str]) -> bool:
@@ -190,6 +239,17 @@ def _local_sources(spec: "ServiceSpec") -> list[str]:
     return [m.source for m in spec.task_template.container.mounts if is_local_volume(m)]
 
 
+def exclusive_sources(spec: "ServiceSpec") -> list[str]:
+    """The local volumes that one task alone writes: replicas do not share them."""
+    return [
+        mount.source
+        for mount in spec.task_template.container.mounts
+        if is_local_volume(mount)
+        and not mount.read_only
+        and (spec.replicas <= 1 or "Task.Slot" in mount.source)
+    ]
+
+
 def _is_stable(source: str) -> bool:
     return bool(re.fullmatch(VOLUME_NAME, re.sub(STABLE_TEMPLATE, "x", source)))
 
@@ -221,6 +281,8 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     for label, required in _REQUIRES:
         if label.name in labels and required.name not in labels:
             yield label.name, f"needs {required.name}"
+    if max_age(labels) < EVERY.get(labels, DEFAULT_EVERY):
+        yield MAX_AGE.name, f"must not be less than {EVERY.name}, the time between two copies"
     repository = REPOSITORY.get(labels, "")
     if is_archive(repository):
         yield REPOSITORY.name, "a tar file holds one backup; name a folder or an s3: address"
@@ -235,13 +297,16 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     if not _local_sources(spec):
         yield first, "has no effect: the service has no named local volume"
     elif spec.update_config and spec.update_config.order == "start-first":
-        yield first, "start-first runs two tasks on one volume, which damages a database"
+        if exclusive_sources(spec):
+            yield first, "updates stop first: start-first would run two tasks on one volume"
+        else:
+            yield first, "start-first runs two tasks on one volume, which damages a database"
 
 
 GROUP: Final = LabelGroup(
     (
-        *(POLICY, COPIES, EVERY, FAILOVER_AFTER, MAX_PAUSE),
-        *(REPOSITORY, SCHEDULE, SECRET, COMMAND, PAUSE, KEEP),
+        *(POLICY, COPIES, EVERY, FAILOVER_AFTER, MAX_AGE, MAX_PAUSE),
+        *(REPOSITORY, SCHEDULE, SECRET, COMMAND, PAUSE, KEEP, VERIFY, VERIFY_COMMAND),
     ),
     _problems,
     _warnings,

@@ -6,10 +6,13 @@ import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.model.volume_labels import VOLUME_NAME
-from swarmlet.model.volumes import BackupSpec
+from swarmlet.model.volumes import BackupRecord, BackupSpec
 
 #: On a volume that was set aside: the name that it had.
 ASIDE_LABEL: Final = "swarmlet.set-aside-from"
+
+#: On the container and the volumes with which a backup is verified.
+VERIFY_LABEL: Final = "swarmlet.verifies"
 
 #: The folder of snapshots. An engine takes it for a volume if it lies among its volumes.
 SNAPSHOTS: Final = "swarmlet-snapshots"
@@ -25,11 +28,24 @@ class ListVolumes(msgspec.Struct, frozen=True, tag=True):
     sizes: bool = False
 
 
+class ListBackups(msgspec.Struct, frozen=True, tag=True):
+    """List the complete backups of a volume."""
+
+    name: VolumeName
+    backup: BackupSpec
+    secret: bytes
+
+
 class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Ends all requests of earlier attempts at these volumes, and refuses them from now on."""
+    """Ends all requests of earlier attempts at these volumes, and refuses them from now on.
+
+    Background requests are counted apart. The primary refuses to work on volumes below ``stamp``.
+    """
 
     names: tuple[VolumeName, ...]
     attempt: int
+    is_background: bool = False
+    stamp: int = 0
 
 
 class ProtectVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -79,12 +95,19 @@ class RemoveVolumes(FencedRequest, frozen=True, kw_only=True):
 
 
 class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Make a backup. Its command runs in ``container``."""
+    """Make a backup. Its command runs in ``container``.
+
+    ``last`` is the backup before it. ``inherits``: without one, those in the repository are still
+    of these volumes.
+    """
 
     backup: BackupSpec
     secret: bytes
     container: str
     max_pause: float
+    last: BackupRecord | None = None
+    inherits: bool = True
+    is_scheduled: bool = False
 
 
 class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -96,6 +119,7 @@ class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
 
 VolumeRequest = (
     ListVolumes
+    | ListBackups
     | ProtectVolumes
     | ReceiveVolumes
     | SendVolumes
@@ -119,8 +143,17 @@ class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_snapshot: bool = False
     #: The complete snapshots, and when each was completed.
     snapshots: dict[int, Instant] = {}
+    stamp: int = 0
     size: int | None = None
     modified_at: Instant = Instant(0)
+
+
+class ListedBackup(msgspec.Struct, frozen=True):
+    """A complete backup. That of a tar file has no identifier."""
+
+    id: str
+    data_at: Instant
+    names: tuple[str, ...]
 
 
 class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -128,8 +161,15 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     error: str = ""
     message: str = ""
+    warnings: tuple[str, ...] = ()
     volumes: tuple[NodeVolume, ...] = ()
     names: tuple[str, ...] = ()
     data_at: Instant = Instant(0)
     #: Between two nodes: names the state of the receiver's files.
     token: str = ""
+    #: The stamp that the volumes have now, or with an error: theirs is too low.
+    stamp: int = 0
+    outdated: bool = False
+    #: The backup that was made or verified, and those that were asked for.
+    record: BackupRecord | None = None
+    backups: tuple[ListedBackup, ...] = ()

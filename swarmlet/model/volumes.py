@@ -1,14 +1,20 @@
 """What the cluster stores of local volumes (docs/design/volumes.md)."""
 
 import enum
+import posixpath
 import re
+from typing import Final
 
 import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.model.objects import Task
+from swarmlet.model.retention import Retention
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volume_labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
+
+#: From this format on, groups have stamps and a background operation; nodes that read it too.
+STAMP_FORMAT: Final = 7
 
 
 class OperationKind(enum.StrEnum):
@@ -19,7 +25,9 @@ class OperationKind(enum.StrEnum):
     FAILOVER = "failover"
     BACKUP = "backup"
     RESTORE = "restore"
-    #: Tells the primary that prunes must spare the volumes.
+    #: Restores the latest backup beside production, and checks that the service starts on it.
+    VERIFY = "verify"
+    #: Tells the primary that prunes must spare the volumes, and stamps them.
     PROTECT = "protect"
     #: Removes or sets aside what a node no longer needs.
     CLEANUP = "cleanup"
@@ -37,7 +45,10 @@ class OperationPhase(enum.StrEnum):
 
 
 class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Where a backup is and how it is made. ``command`` runs in a task of ``service_id``."""
+    """Where a backup is and how it is made. ``command`` runs in a task of ``service_id``.
+
+    Without a ``repository``, a restore takes the ``sources`` from the volumes of its node.
+    """
 
     repository: str
     secret_id: str = ""
@@ -47,6 +58,29 @@ class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     keep: int = 0
     #: The backup to restore; "" is the latest.
     backup_id: str = ""
+    #: In place of ``keep``, if that is more than a number: an older node then forgets nothing.
+    retention: Retention | None = None
+    #: For a restore: the name in the backup, for each volume that has another one.
+    sources: dict[str, str] = {}
+    #: A user has said that the repository may be another one than last time.
+    is_new: bool = False
+
+
+class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The latest backup of a group in one repository of restic."""
+
+    repository: str
+    #: What restic calls the repository; "" if a release made the backup that did not record it.
+    repository_id: str = ""
+    backup_id: str = ""
+    #: Backups before this time are of another volume with the same name, and never expire.
+    since: Instant = Instant(0)
+
+
+def repository_key(repository: str) -> str:
+    """The same text for all usual spellings of one place for backups."""
+    place = re.sub("^s3:(https?://|//)?", "s3:", repository)
+    return f"repository {posixpath.normpath(re.sub('/+', '/', place))}"
 
 
 class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -65,6 +99,16 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     snapshot: int = 0
     data_at: Instant = Instant(0)
     backup: BackupSpec | None = None
+    #: It is the group's ``background`` operation.
+    is_background: bool = False
+    #: What an earlier phase has to say in the result.
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def repository(self) -> str:
+        """The :func:`repository_key` of what it needs for itself; "" for nothing."""
+        backup = self.backup if self.phase is OperationPhase.PREPARE else None
+        return repository_key(backup.repository) if backup and backup.repository else ""
 
     @property
     def blocks_tasks(self) -> bool:
@@ -84,13 +128,15 @@ class OperationResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     failures: int = 0
 
 
-class VolumeCopy(msgspec.Struct, frozen=True):
+class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
     """A complete snapshot that is on the disk of another node."""
 
     node_id: str
     names: tuple[str, ...]
     snapshot: int
     data_at: Instant
+    #: Why that node cannot get the images of the tasks; "" if it can.
+    image_error: str = ""
 
 
 class StaleData(msgspec.Struct, frozen=True):
@@ -129,6 +175,22 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     backed_up_at: Instant = Instant(0)
     #: The next scheduled backup is the first one after this time.
     scheduled_at: Instant = Instant(0)
+    #: Work on a repository. It runs beside ``operation``, so that it cannot hold up copies.
+    background: VolumeOperation | None = None
+    #: The primary's volumes carry at least this number. Others of their names have a lower one.
+    stamp: int = 0
+    #: The primary has found its volumes missing, or with a lower stamp.
+    outdated: bool = False
+    #: No node had these volumes, and no task has had a container yet.
+    empty: bool = False
+    #: The index since which no task was placed, or 0. A later copy has all writes.
+    idle_since: int = 0
+    #: When the primary was last heard, if it is lost.
+    lost_at: Instant = Instant(0)
+    backups: tuple[BackupRecord, ...] = ()
+    #: The last backup that the service has started on, and when that was.
+    verified_id: str = ""
+    verified_at: Instant = Instant(0)
 
     @property
     def id(self) -> str:
@@ -139,6 +201,16 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     def title(self) -> str:
         """What messages call it."""
         return f"volume {' + '.join(self.names)}"
+
+    @property
+    def operations(self) -> list[VolumeOperation]:
+        """What is under way."""
+        return [op for op in (self.operation, self.background) if op]
+
+    def backup_record(self, repository: str) -> BackupRecord | None:
+        """The latest backup in a repository."""
+        key = repository_key(repository)
+        return next((r for r in self.backups if repository_key(r.repository) == key), None)
 
     def result(self, kind: OperationKind) -> OperationResult | None:
         """How the last operation of a kind ended."""

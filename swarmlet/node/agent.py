@@ -18,13 +18,21 @@ from swarmlet.agent.session import AgentSession
 from swarmlet.agent.tasks.executor import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import TaskStorage
+from swarmlet.agent.tasks.verification import VerificationRunner
 from swarmlet.agent.tasks.worker import Worker
 from swarmlet.agent.usage import UsageCollector
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.server import VolumeServer
 from swarmlet.clock import Rng, WallClock
 from swarmlet.engine.client import Engine
-from swarmlet.errors import REFUSALS, EngineError, EngineUnavailable, Unavailable
+from swarmlet.errors import (
+    REFUSALS,
+    EngineError,
+    EngineUnavailable,
+    FailedPrecondition,
+    SwarmletError,
+    Unavailable,
+)
 from swarmlet.model.objects import NodeDescription, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.net.dns.supervisor import ResolverSupervisor
@@ -34,7 +42,7 @@ from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.images import NodeImages
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
-from swarmlet.rpc.calls import AttachmentRpcRequest, CallRefused, RpcResponse
+from swarmlet.rpc.calls import AttachmentRpcRequest, CallRefused, CheckLeaveRequest, RpcResponse
 from swarmlet.rpc.core.messages import (
     Assignments,
     ForwardingUpdate,
@@ -125,9 +133,14 @@ class Agent:
             leader_addr=lambda: self.session.manager,
             rng=rng,
         )
-        pull = ImagePuller(engine, self.images.service).fetch
+        puller = ImagePuller(engine, self.images.service)
         self._volumes = VolumeServer(
-            engine, self.volume_ledger, port.dial_bulk, notes.is_manager, pull
+            engine,
+            self.volume_ledger,
+            port.dial_bulk,
+            is_manager=notes.is_manager,
+            pull=puller.fetch,
+            try_service=VerificationRunner(engine, puller, files).run,
         )
         port.bulk_handlers.update(self._volumes.handlers)
         self._worker = Worker(
@@ -163,6 +176,7 @@ class Agent:
             await nursery.start(self.images.run)
             await nursery.start(self._worker.run)
             nursery.start_soon(self._notes.last_leader.run)
+            nursery.start_soon(self._volumes.remove_leftovers)
             nursery.start_soon(self.attachments.run)
             nursery.start_soon(self._peer_monitor.run)
             nursery.start_soon(self._traffic.run)
@@ -197,7 +211,22 @@ class Agent:
             await self.tear_down(notify_managers=False)
             nursery.cancel_scope.cancel()
 
-    async def _call_managers(self, request: AttachmentRpcRequest) -> RpcResponse:
+    async def require_dispensable(self) -> None:
+        """Raise FailedPrecondition if managers say that data would leave with this node.
+
+        Without an answer it may leave: nothing is deleted, and nobody could take a last copy.
+        """
+        if self.volume_ledger.protected:
+            try:
+                await self._call_managers(CheckLeaveRequest())
+            except FailedPrecondition:
+                raise
+            except SwarmletError as exc:
+                log.warning("volumes-not-checked", reason=exc.message)
+
+    async def _call_managers(
+        self, request: AttachmentRpcRequest | CheckLeaveRequest
+    ) -> RpcResponse:
         """Make a call to a manager, the leader first. Raises what it refused with, Unavailable."""
         leader = self.session.manager
         others = [addr for addr in self._notes.manager_addrs() if addr != leader]

@@ -231,6 +231,7 @@ class MembershipOperations:
                 await wait_for_demotion(membership.role_manager)
                 if (manager := membership.role_manager.manager) is not None:
                     refuse_manager(list(manager_health(manager).values()))
+                await membership.agent.require_dispensable()
             await leave_cluster(membership, notify_managers=not self._membership_state.error)
             await self._membership_state.end()
             log.info("left-cluster")

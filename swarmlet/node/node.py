@@ -221,7 +221,7 @@ class LocalNode:
 
     async def metric_samples(self) -> Sequence[MetricSample]:
         """What this node counts."""
-        return await node_metrics(self._membership_state.membership)
+        return await node_metrics(self._membership_state.membership, self._clock())
 
     async def host_facts(self) -> HostFacts:
         """How this machine is, and its part in its cluster."""
@@ -443,7 +443,7 @@ def _with_manager_facts(facts: MembershipFacts, manager: Manager) -> MembershipF
 # Each part of the node is read when somebody collects the metrics.
 
 
-async def node_metrics(membership: Membership | None) -> list[MetricSample]:
+async def node_metrics(membership: Membership | None, now: Instant) -> list[MetricSample]:
     """All of a node; None: it is in no cluster."""
     samples = [
         MetricSample(metrics.BUILD, 1, (__version__,)),
@@ -456,7 +456,7 @@ async def node_metrics(membership: Membership | None) -> list[MetricSample]:
         samples += _raft_metrics(manager)
         if manager.leader is not None:
             samples += _leader_metrics(manager.leader)
-            samples += await Pacer().collect(cluster_metrics(manager.replica.view))
+            samples += await Pacer().collect(cluster_metrics(manager.replica.view, now))
     return samples
 
 
@@ -518,7 +518,7 @@ def _job_metrics(name: str, status: ScheduleStatus) -> Iterator[MetricSample]:
     yield MetricSample(metrics.JOB_LAST_SUCCESS, last.ended_at / SECOND if last else 0, (name,))
 
 
-def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
+def cluster_metrics(view: StoreView, now: Instant) -> Iterator[MetricSample | None]:
     """Only the leader tells, so that sums over all managers are right. None is a step of work."""
     nodes = Counter(node.status.state.value for node in view.nodes())
     tasks = Counter[TaskState]()
@@ -533,7 +533,7 @@ def cluster_metrics(view: StoreView) -> Iterator[MetricSample | None]:
     yield MetricSample(
         metrics.TASKS_PREEMPTING, sum(bool(task.nominated_node) for task in view.unassigned())
     )
-    yield from volume_metrics(view)
+    yield from volume_metrics(view, now)
     if view.images:
         yield MetricSample(metrics.IMAGES_SHORT, count_short_of_copies(view))
     for service in list(view.services()):

@@ -144,6 +144,21 @@ VOLUME_BACKUP_TIME: Final = Metric(
     "Time of the last good backup (leader only).",
     ("volume",),
 )
+VOLUME_VERIFIED_TIME: Final = Metric(
+    "swarmlet_volume_verified_timestamp_seconds",
+    "When the service last started on a restored backup (leader only).",
+    ("volume",),
+)
+VOLUME_AT_RISK: Final = Metric(
+    "swarmlet_volume_at_risk_seconds",
+    "Time of writes that the newest copy or backup lacks; +Inf without one (leader only).",
+    ("volume", "protection"),
+)
+VOLUME_PROBLEMS: Final = Metric(
+    "swarmlet_volume_problems",
+    "Things that keep a volume from being protected as its settings ask (leader only).",
+    ("volume",),
+)
 VOLUME_FAILURES: Final = Metric(
     "swarmlet_volume_failures", "Failures in a row (leader only).", ("volume", "operation")
 )

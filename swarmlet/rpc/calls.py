@@ -245,6 +245,10 @@ class CheckRoleRequest(RpcBody, frozen=True, kw_only=True, tag="CheckRole"):
     role: Role
 
 
+class CheckLeaveRequest(RpcBody, frozen=True, kw_only=True, tag="CheckLeave"):
+    """Refuse if data of volumes would leave the cluster with the caller."""
+
+
 class TransferLeadershipRequest(RpcBody, frozen=True, kw_only=True, tag="HandOver"):
     """Let this member lead in your place (managers)."""
 
@@ -334,6 +338,7 @@ RpcRequest = (
     | JoinRaftRequest
     | RemoveMemberRequest
     | CheckRoleRequest
+    | CheckLeaveRequest
     | TransferLeadershipRequest
     | CheckRequest
     | ConnectionsRequest

@@ -7,9 +7,9 @@ import msgspec
 import trio
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.volume_requests import VolumeReply
+from swarmlet.model.volume_requests import FetchVolumes, VolumeReply
 from swarmlet.rpc.channel import Channel
-from swarmlet.rpc.core.messages import Assignment
+from swarmlet.rpc.core.messages import Assignment, Payloads
 from swarmlet.rpc.tls_stream import TlsStream
 
 #: Of the streams from managers, and of those between two nodes.
@@ -26,11 +26,23 @@ class PrefetchImages(msgspec.Struct, frozen=True, tag=True):
     tasks: tuple[Assignment, ...]
 
 
+class VerifyBackup(msgspec.Struct, frozen=True, tag=True):
+    """Restore a backup into volumes of its own, start ``task`` on them, and remove it all."""
+
+    fetch: FetchVolumes
+    task: Assignment
+    payloads: Payloads
+
+
+class VolumeOutdated(FailedPrecondition):
+    """A primary's volume is missing, or is not the one that the cluster has stamped."""
+
+
 async def exchange(stream: trio.abc.Stream, request: msgspec.Struct, *, peer: str) -> VolumeReply:
     """Ask and wait for the answer. Raises ConnectionLost, or FailedPrecondition for a refusal."""
     channel: Channel[VolumeReply] = Channel(stream, VolumeReply, peer=peer)
     await channel.send(request)
     reply = await channel.receive()
     if reply.error:
-        raise FailedPrecondition(reply.error)
+        raise (VolumeOutdated if reply.outdated else FailedPrecondition)(reply.error)
     return reply

@@ -46,7 +46,8 @@ from swarmlet.state import formats
 #: and by whom. This is the format of the first release. 6: published ports have more networks than
 #: one; any update of a job runs it again; names that differ only in letter case are the same;
 #: a removed service leaves its labels while it has tasks, and many tasks to the reaper. 7: each
-#: leadership begins an epoch.
+#: leadership begins an epoch; groups of volumes have stamps and a background operation, and one of
+#: them at a time works on a repository.
 FORMAT: Final = 7
 
 

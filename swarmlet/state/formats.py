@@ -13,6 +13,7 @@ import msgspec
 from swarmlet.model.objects import Node, Revision, Service, Task, UpdateStatus
 from swarmlet.model.problems import api_name
 from swarmlet.model.specs import ResourceRequirements, Role
+from swarmlet.model.volumes import BackupSpec, VolumeCopy, VolumeGroup, VolumeOperation
 
 #: Format of the first release: that of an empty log, and what a manager reads that says nothing.
 FIRST: Final = 5
@@ -24,6 +25,16 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     UpdateStatus: {"release": 6, "aborted": 6},
     ResourceRequirements: {"swap_bytes": 6, "memory_swappiness": 6},
     Task: {"eviction": 6, "nominated_node": 6, "usage": 6},
+    BackupSpec: {"retention": 7, "sources": 7, "is_new": 7},
+    VolumeCopy: {"image_error": 7},
+    VolumeOperation: {"is_background": 7, "warnings": 7},
+    VolumeGroup: dict.fromkeys(
+        (
+            *("background", "stamp", "outdated", "empty", "idle_since", "lost_at"),
+            *("backups", "verified_id", "verified_at"),
+        ),
+        7,
+    ),
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

@@ -26,7 +26,7 @@ class VolumeTable:
         return [group for name, group in sorted(self._groups.items()) if name == group.id]
 
     def related(self, ident: str) -> Collection[str]:
-        """Identifiers of the groups that name a node or a service."""
+        """Identifiers of the groups that name a node, a service or the key of a repository."""
         return self._related.get(ident, ())
 
     def task_ids(self, name: str) -> Collection[str]:
@@ -62,7 +62,8 @@ def _references(group: VolumeGroup) -> Iterator[str]:
     yield from (service_id for service_id, _ in group.owners)
     yield from (copy.node_id for copy in group.copies)
     yield from (stale.node_id for stale in group.stale)
-    yield from (op.target for op in (group.requested, group.operation) if op)
+    for op in filter(None, (group.requested, *group.operations)):
+        yield from (op.target, op.repository) if op.repository else (op.target,)
 
 
 def _discard(index: dict[str, set[str]], key: str, ident: str) -> None:

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from swarmlet.clock import Instant
 from swarmlet.errors import OutOfSequence
 from swarmlet.model import volume_labels
-from swarmlet.model.objects import NodeState, Task, TaskState
+from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes import VolumeGroup, task_volumes
+from swarmlet.model.volumes import STAMP_FORMAT, VolumeGroup, slot_volumes, task_volumes
 from swarmlet.state.commands import Outcome, Refusal, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import Store, StoreView
@@ -45,6 +45,29 @@ def tasks_of(view: StoreView, *names: str) -> list[Task]:
     return [task for task in map(view.task, idents) if task and follows_volumes(view, task)]
 
 
+def related_groups(view: StoreView, ident: str) -> list[VolumeGroup]:
+    """The groups that name a node, a service or the key of a repository."""
+    return list(filter(None, map(view.volumes.get, sorted(view.volumes.related(ident)))))
+
+
+def repository_user(view: StoreView, repository: str) -> VolumeGroup | None:
+    """The group that works on a repository now."""
+    groups = related_groups(view, repository)
+    return next(
+        (g for g in groups if any(op.repository == repository for op in g.operations)), None
+    )
+
+
+def must_stop_first(view: StoreView, service: Service, task: Task) -> bool:
+    """Whether the replacement of a task would write a managed volume that this one has open."""
+    spec = service.spec
+    if not task.spec.container.mounts or not volume_labels.exclusive_sources(spec):
+        return False
+    names = slot_volumes(spec.task_template, service.id, spec.name, task.number)
+    managed = {name for group in groups_of(view, task) for name in group.names}
+    return not managed.union(unlocated(view, task)).isdisjoint(names)
+
+
 def group_labels(view: StoreView, group: VolumeGroup) -> dict[str, str]:
     """The labels of a group's owners. If they differ, the first service by name counts."""
     services = filter(None, (view.service(service_id) for service_id, _ in group.owners))
@@ -69,8 +92,10 @@ def awaits_move(view: StoreView, task: Task) -> bool:
 
 
 def destinations(view: StoreView, task: Task) -> set[str]:
-    """The node of a task, and those that its volumes are being sent to."""
-    return {task.node_id, *(g.operation.target for g in groups_of(view, task) if g.operation)}
+    """The node of a task, and those that have its volumes or are getting them."""
+    groups = groups_of(view, task)
+    targets = (op.target for group in groups for op in group.operations)
+    return {task.node_id, *targets, *(copy.node_id for group in groups for copy in group.copies)}
 
 
 def unlocated(view: StoreView, task: Task) -> list[str]:
@@ -97,7 +122,9 @@ def affinity(view: StoreView, task: Task) -> VolumeAffinity:
     bound = {group.primary: group for group in groups if group.primary}
     if len(bound) > 1:
         places = " and ".join(f"{g.title} is on {node_name(view, n)}" for n, g in bound.items())
-        return VolumeAffinity(wait=f"{places}; bring them together with swarmlet volume move")
+        first, *_, last = bound.values()
+        command = f"swarmlet volume move {last.id} {node_name(view, first.primary)}"
+        return VolumeAffinity(wait=f"{places}; bring them together with {command}")
     if bound and any(_is_original(other, task) for other in view.tasks_in_slot(task.slot_key)):
         return VolumeAffinity(wait=f"another task of the slot still uses {groups[0].title}")
     return VolumeAffinity(next(iter(bound), ""))
@@ -143,10 +170,20 @@ def placement_refusal(view: StoreView, task: Task, node_id: str) -> str:
 
 
 def bind(store: Store, task: Task, node_id: str) -> None:
-    """A task is placed: its new volumes belong to that node."""
+    """A task is placed: its new volumes belong to that node, and no copy has all writes."""
     for group in groups_of(store, task):
-        if not group.primary:
-            store.replace_volumes([group], [replace(group, primary=node_id, version=store.index)])
+        if not group.primary or group.idle_since:
+            primary = group.primary or node_id
+            bound = replace(group, primary=primary, idle_since=0, version=store.index)
+            store.replace_volumes([group], [bound])
+
+
+def _takes_used_repository(
+    store: Store, old: list[VolumeGroup], new: tuple[VolumeGroup, ...]
+) -> bool:
+    held = {op.repository for group in old for op in group.operations}
+    taken = {op.repository for group in new for op in group.operations} - held - {""}
+    return store.effective_format >= STAMP_FORMAT and any(repository_user(store, r) for r in taken)
 
 
 def replace_groups(store: Store, command: ReplaceVolumeGroups, now: Instant) -> Outcome:
@@ -159,6 +196,7 @@ def replace_groups(store: Store, command: ReplaceVolumeGroups, now: Instant) -> 
         or not all(group.names for group in command.groups)
         or len(set(names)) != len(names)
         or any(store.volumes.get(name) not in (None, *old) for name in names)
+        or _takes_used_repository(store, old, command.groups)
     ):
         return Refusal(OutOfSequence.code, OutOfSequence().message)
     store.replace_volumes(old, [replace(group, version=store.index) for group in command.groups])

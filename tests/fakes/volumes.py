@@ -4,15 +4,20 @@ The content of a volume is the tuple of its writes.
 """
 
 from collections import defaultdict
+from collections.abc import Generator
 from itertools import count
+from typing import NamedTuple
 
 from msgspec.structs import replace
-from swarmlet.control.volumes import operations, planner
+from swarmlet.control.volumes import grouping, node_requests, operations, planner
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import Mount
-from swarmlet.model.volumes import task_volumes
+from swarmlet.model.volumes import BackupRecord, OperationKind, VolumeOperation, task_volumes
+from swarmlet.rpc.volumes import VolumeOutdated
+from swarmlet.state import formats
+from swarmlet.state.commands import FORMAT
 
 from tests.fakes.world import World, a_node, a_service
 
@@ -27,18 +32,32 @@ def with_volumes(ident, *sources, replicas=1, **settings):
     return replace(service, spec=replace(service.spec, task_template=template))
 
 
+class Call(NamedTuple):
+    op: VolumeOperation
+    steps: Generator
+
+
 class Disk:
     def __init__(self):
         self.volumes = {}
         self.snapshots = {}  # by name and attempt; None once it is installed
         self.aside = []
         self.attempts = defaultdict(int)
+        self.stamps = {}
         self.moved = {}
         self.running = {}  # the volumes of each task that has a process
 
     def require_unused(self, names):
         if any(set(names) & set(mounted) for mounted in self.running.values()):
             raise FailedPrecondition("in use")
+
+    def stamp(self, request):
+        for name in request.names:
+            self.stamps[name] = max(self.stamps.get(name, 0), request.attempt)
+        return rpc.VolumeReply(stamp=min(self.stamps[name] for name in request.names))
+
+    def listed(self):
+        return [rpc.NodeVolume(name=name, stamp=self.stamps.get(name, 0)) for name in self.volumes]
 
     def prune(self, names, keep):
         kept = [key for key in self.snapshots if key[0] not in names or key[1] in keep]
@@ -51,9 +70,11 @@ class VolumeWorld(World):
         self.disks = {name: Disk() for name in ("n1", "n2", "n3")}
         self.nodes(*map(a_node, self.disks))
         self.old_nodes = set()
+        self.hanging = set()  # kinds of operations that nodes never answer
+        self.failing = set()  # kinds that they refuse
         self.backups = []
         self.writes = set()
-        self.claims = {}  # of the present leader
+        self.claims = []  # of the present leader
         self.calls = []  # also those of former leaders
         self._numbers = count()
 
@@ -90,86 +111,114 @@ class VolumeWorld(World):
     def plan(self):
         view = self.store
         for name in sorted({name for task in view.tasks() for name in task_volumes(task)}):
-            if planner.needs_group(view, name):
+            if grouping.needs_group(view, name):
                 self.ok(operations.write(self.locate(name)))
         for ident in [group.id for group in view.volumes.ordered()]:
-            group = self.group(ident)
+            if (group := self.group(ident)) is None or group.id != ident:
+                continue
             node = view.node(group.primary)
             lost_for = max(self.now - node.status.since, 0) if node else 0
-            given = planner.PlannerInput(
-                self.now, lost_for, lambda n: n not in self.old_nodes, self.new_id
-            )
+            given = planner.PlannerInput(self.now, lost_for, self.format_of, self.new_id)
             plan = planner.plan(view, group, given)
             if plan.commands:
                 self.ok(*plan.commands)
-            elif plan.runnable and self.claims.get(group.id) != group.operation:
-                claimed = operations.claim(view, group, self.now)
-                self.ok(operations.write(claimed))
-                self.claims[group.id] = claimed.operation
-                self.calls.append((claimed, self._call(operations.requests(view, claimed, {}))))
+            elif waiting := [op for op in plan.runnable if op not in self.claims]:
+                op = operations.claim(view, waiting[0], self.now)
+                self.ok(operations.write(group := operations.with_operation(group, op)))
+                self.claims.append(op)
+                self.calls.append(
+                    Call(op, self._call(op, node_requests.requests(view, group, op, {})))
+                )
+
+    def format_of(self, node_id):
+        return formats.FIRST if node_id in self.old_nodes else FORMAT
 
     def locate(self, name):
         listings = {
-            node_id: [rpc.NodeVolume(name=name) for name in disk.volumes]
+            node_id: disk.listed()
             for node_id, disk in self.disks.items()
             if node_id not in self.store.down_nodes()
         }
-        return planner.locate(self.store, name, listings)
+        return grouping.locate(self.store, name, listings)
 
     def advance(self, call):
         """One step of a call."""
         try:
-            next(call[1])
+            next(call.steps)
         except StopIteration as stop:
             self.calls.remove(call)
-            self.answer(call, operations.succeed, stop.value or rpc.VolumeReply())
+            self.answer(call, stop.value or rpc.VolumeReply())
         except FailedPrecondition as exc:
             self.calls.remove(call)
-            self.answer(call, operations.fail, exc.message)
+            outdated = isinstance(exc, VolumeOutdated)
+            self.answer(call, rpc.VolumeReply(error=exc.message, outdated=outdated))
 
-    def answer(self, call, record, reply):
-        group = self.group(call[0].id)
-        if group and group.operation == call[0].operation == self.claims.get(group.id):
-            self.ok(record(self.store, group, reply, self.now))
+    def answer(self, call, reply):
+        group = next((g for g in self.store.volumes.ordered() if call.op in g.operations), None)
+        if group and call.op in self.claims:
+            self.ok(operations.conclude(self.store, group, call.op, reply, self.now))
 
     def rest(self):
         for _ in range(200):
             before = self.store.index
             self.run()
             self.plan()
-            while self.calls:
-                self.advance(self.calls[0])
+            while call := next((c for c in self.calls if c.op.kind not in self.hanging), None):
+                self.advance(call)
             if self.store.index == before:
                 return
         raise AssertionError(f"no rest: {self.store.volumes.ordered()}")
 
-    def _call(self, requests):
+    def _call(self, op, requests):
+        if op.kind in self.failing:
+            raise FailedPrecondition("refused")
         reply = None
         for node_id, request in requests:
             disk = yield from self._reach(node_id, request)
             match request:
                 case rpc.ReceiveVolumes():
-                    disk.prune(request.names, request.keep)
-                case rpc.SendVolumes(final=True):
-                    yield from self._send(disk, request)
+                    fetched = disk.attempts[request.names[0], True]
+                    disk.prune(request.names, (*request.keep, fetched))
                 case rpc.InstallVolumes():
                     yield from self._install(node_id, request)
+                    reply = disk.stamp(request)
                 case rpc.CleanVolumes():
                     self._clean(disk, request)
-                case rpc.BackUpVolumes():
-                    self.backups.append({name: disk.volumes[name] for name in request.names})
                 case rpc.FetchVolumes():
-                    disk.snapshots |= {(n, request.attempt): c for n, c in self.backups[-1].items()}
-                    reply = rpc.VolumeReply(names=tuple(self.backups[-1]))
+                    reply = self._fetch(disk, op, request)
+                case _:
+                    reply = yield from self._on_primary(disk, request)
         yield
         return reply
 
+    def _on_primary(self, disk, request):
+        for name in request.names:
+            if name not in disk.volumes or disk.stamps.get(name, 0) < request.stamp:
+                raise (VolumeOutdated if request.stamp else FailedPrecondition)(f"no {name}")
+        reply = disk.stamp(request)
+        if isinstance(request, rpc.BackUpVolumes):
+            self.backups.append({name: disk.volumes[name] for name in request.names})
+            return replace(reply, record=self._latest_record(request))
+        if isinstance(request, rpc.SendVolumes) and request.final:
+            yield from self._send(disk, request)
+        return reply
+
+    def _latest_record(self, request):
+        return BackupRecord(repository=request.backup.repository, backup_id=str(len(self.backups)))
+
+    def _fetch(self, disk, op, request):
+        if op.kind is OperationKind.VERIFY:
+            return rpc.VolumeReply(message="verified", record=self._latest_record(request))
+        held = {name: c for name, c in self.backups[-1].items() if name in request.names}
+        disk.snapshots |= {(name, request.attempt): content for name, content in held.items()}
+        return rpc.VolumeReply(names=tuple(held))
+
     def _reach(self, node_id, request):
         yield
-        disk = self.disks[node_id]
-        if any(disk.attempts[name] > request.attempt for name in request.names):
+        disk, fences = self.disks[node_id], [(n, request.is_background) for n in request.names]
+        if any(disk.attempts[fence] > request.attempt for fence in fences):
             raise FailedPrecondition("superseded")
-        disk.attempts.update(dict.fromkeys(request.names, request.attempt))
+        disk.attempts.update(dict.fromkeys(fences, request.attempt))
         return disk
 
     def _send(self, disk, request):
@@ -191,6 +240,8 @@ class VolumeWorld(World):
         disk.require_unused(request.volumes)
         for name in request.volumes:
             content = disk.volumes.pop(name, ())
+            disk.stamps.pop(name, None)
             if content and content != disk.moved.get((name, request.moved_as)):
                 disk.aside.append(content)
-        disk.prune(request.names, request.keep)
+        later = [number for _, number in disk.snapshots if number > request.attempt]
+        disk.prune(request.names, (*request.keep, *later))

@@ -7,9 +7,11 @@ from random import Random
 
 import pytest
 from swarmlet.control.volumes import operations, user_requests
+from swarmlet.control.volumes.user_requests import DataChoice
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability
+from swarmlet.model.volume_requests import VolumeReply
 from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeOperation
 from swarmlet.state import snapshot
 
@@ -40,12 +42,12 @@ class Trial(VolumeWorld):
         other.store = snapshot.restore_store(snapshot.snapshot_store(self.store)())
         other.store.take_change()
         other.disks, other.writes = deepcopy(self.disks), set(self.writes)
-        other.claims, other.calls, other.late = {}, [], []
+        other.claims, other.calls, other.late = [], [], []
         return other
 
-    def answer(self, call, record, reply):
+    def answer(self, call, reply):
         before = self.group()
-        super().answer(call, record, reply)
+        super().answer(call, reply)
         after = self.group()
         if after.primary != before.primary and before.operation.kind is OperationKind.MOVE:
             assert self.disks[after.primary].volumes == self.disks[before.primary].volumes
@@ -69,8 +71,11 @@ class Trial(VolumeWorld):
             self.ok(operations.write(change(self.group())))
 
     def move(self, node_id, source=""):
-        node = self.store.node(node_id)
-        self.ask(lambda g: user_requests.move(self.store, g, node, source, self.new_id()))
+        view, node, ident = self.store, self.store.node(node_id), self.new_id()
+        if source:
+            self.ask(lambda g: user_requests.move_from(view, g, node, DataChoice(source), ident))
+        else:
+            self.ask(lambda group: user_requests.move(view, group, node, ident))
 
     def restore(self, node_id):
         operation = VolumeOperation(
@@ -94,7 +99,7 @@ class Trial(VolumeWorld):
     def break_calls(self):
         """The leader hears of a failure, and the nodes get the rest of the calls much later."""
         for call in self.calls:
-            self.answer(call, operations.fail, "connection lost")
+            self.answer(call, VolumeReply(error="connection lost"))
         self.change_leader()
 
     def step(self):
@@ -134,7 +139,7 @@ class Trial(VolumeWorld):
         self.calls += self.late
         self.finish_all()
         group = self.group()
-        assert (group.operation, group.requested, group.stale) == (None, None, ())
+        assert (group.operations, group.requested, group.stale) == ([], None, ())
         assert len(group.copies) == 1
         running = {node_id: len(d.running) for node_id, d in self.disks.items() if d.running}
         assert running == {group.primary: 2}
@@ -150,9 +155,9 @@ OPERATIONS = {
 
 
 def lose_target(trial):
-    operation = trial.group().operation
+    targets = [operation.target for operation in trial.group().operations]
     trial.break_calls()
-    trial.lose(operation.target if operation else "n3")
+    trial.lose(next(iter(targets), "n3"))
 
 
 def toggle_source(trial):
@@ -175,7 +180,9 @@ def test_an_interruption_at_any_step_harms_no_data(operation, fault):
     for steps in range(1, 100):
         trial = start.clone()
         OPERATIONS[operation](trial)
-        if not all(trial.step() for _ in range(steps)) or not trial.group().operation:
+        if operation == "failover":
+            trial.plan()  # it first notes when the node was lost
+        if not all(trial.step() for _ in range(steps)) or not trial.group().operations:
             break
         fault(trial)
         trial.recover()

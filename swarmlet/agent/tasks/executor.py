@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext
+from pathlib import Path
 from typing import Any, Final, Protocol, assert_never
 
 import structlog
@@ -14,12 +15,13 @@ from swarmlet.agent.tasks.monitor import EngineWatcher
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import TaskHandle, TaskPersister
 from swarmlet.agent.volumes.pause import ContainerPauser
+from swarmlet.agent.volumes.stamps import read_stamp, wrong_volume
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.core.versions import parse_version
-from swarmlet.engine.core.volumes import mask_passwords
+from swarmlet.engine.core.volumes import hidden_data_warnings, mask_passwords
 from swarmlet.errors import (
     EngineError,
     EngineUnavailable,
@@ -169,7 +171,7 @@ class TaskExecutor:
             if unsupported := convert.too_new(unit.task, parse_version(self._engine.api_version)):
                 raise PreparationFailed(unsupported)
             self._will_run(unit)  # so that it is on disk when the container is made
-            task = await self._expand_templates(unit.task)
+            task = await self._facts.expand(unit.task)
             await require_volumes(self._engine, task, self._protected_volumes)
             endpoints = await self._endpoints.prepare(task)
             mounted = await self._files.prepare(unit.task, self._facts.for_task)
@@ -178,19 +180,17 @@ class TaskExecutor:
             body["Image"] = await self._pulls.engine_name(task)
             container_id = await self._engine.create(unit.task.name, body)
         task_id = unit.task.task_id
-        self._watch.observe(unit, Container(id=container_id, task_id=task_id, state="created"))
-        unit.observe(remark=await volume_mismatch_warning(self._engine, task.spec.container.mounts))
+        volumes = frozenset(m.source for m in task.spec.container.mounts if m.type == "volume")
+        created = Container(id=container_id, task_id=task_id, state="created", volumes=volumes)
+        self._watch.observe(unit, created)
+        unit.observe(remark=await self._remark(task, container_id))
 
-    async def _expand_templates(self, task: Assignment) -> Assignment:
-        """A task with the templates of its spec filled in. Raises PreparationFailed."""
-        container = task.spec.container
-        if not has_templates(container):
-            return task
-        try:
-            container = expand_spec(container, await self._facts.for_task(task))
-        except BadTemplate as exc:
-            raise PreparationFailed(str(exc)) from exc
-        return replace(task, spec=replace(task.spec, container_spec=container))
+    async def _remark(self, task: Assignment, container_id: str) -> str:
+        """What a user should know of the volumes of a task."""
+        remarks = [await volume_mismatch_warning(self._engine, task.spec.container.mounts)]
+        if task.volumes:
+            remarks += hidden_data_warnings(await self._engine.inspect(container_id), task.volumes)
+        return "; ".join(filter(None, remarks))
 
     def _will_run(self, unit: TaskHandle) -> None:
         """Note under which engine a container is about to run: one that dies with it says no more.
@@ -294,6 +294,17 @@ class TemplateContextProvider:
             job=task.job,
         )
 
+    async def expand(self, task: Assignment) -> Assignment:
+        """A task with the templates of its spec filled in. Raises PreparationFailed."""
+        container = task.spec.container
+        if not has_templates(container):
+            return task
+        try:
+            container = expand_spec(container, await self.for_task(task))
+        except BadTemplate as exc:
+            raise PreparationFailed(str(exc)) from exc
+        return replace(task, spec=replace(task.spec, container_spec=container))
+
 
 # --- image pulls --------------------------------------------------------------------------------
 # Pulls of images: few at once, and each image once, however many tasks wait for it.
@@ -378,15 +389,25 @@ VOLUME_INSPECT_TIMEOUT: Final = 2.0
 
 
 async def require_volumes(engine: Engine, task: Assignment, protected: Collection[str]) -> None:
-    """Raise PreparationFailed if the engine would replace a protected volume by an empty one."""
-    for name in (mount.source for mount in task.spec.container.mounts if mount.source in protected):
+    """Raise PreparationFailed if a task would start on other data than the cluster has for it."""
+    for name in (mount.source for mount in task.spec.container.mounts):
+        stamp = task.volumes.get(name, 0)
+        if not stamp and name not in protected:
+            continue
         try:
-            await engine.volume(name)
+            folder = Path((await engine.volume(name))["Mountpoint"])
+            found = await read_stamp(folder) if stamp else 0
+            reason = wrong_volume(name, found) if found < stamp else ""
         except NotFound:
+            reason = f"volume {name} was removed, but not by swarmlet"
+        except OSError as exc:
+            reason = f"volume {name} cannot be read: {exc.strerror}"
+        if reason:
             raise PreparationFailed(
-                f"volume {name} was removed, but not by swarmlet; start from a copy (swarmlet "
-                "volume move --from), from a backup (volume restore), or empty (volume rm -f)"
-            ) from None
+                f"{reason}; start from a copy (swarmlet volume move {name} NODE --from NODE), "
+                f"from a backup (swarmlet volume restore {name}), "
+                f"or empty (swarmlet volume rm -f {name})"
+            )
 
 
 async def volume_mismatch_warning(engine: Engine, mounts: Iterable[Mount]) -> str:

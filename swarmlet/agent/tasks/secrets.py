@@ -66,6 +66,12 @@ class PayloadStore:
         for ident in payloads.gone:
             self._data.pop(ident, None)
 
+    def with_payloads(self, payloads: Payloads) -> "PayloadStore":
+        """A store in the same directory with only this data, for a container that is no task."""
+        store = PayloadStore(self._directory)
+        store.update(payloads)
+        return store
+
     def retain(self, idents: Collection[str]) -> None:
         """These are all that this node may have."""
         self._data = {ident: data for ident, data in self._data.items() if ident in idents}

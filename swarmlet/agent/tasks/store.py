@@ -131,6 +131,13 @@ class TaskHandle:
         return self.task.desired > TaskState.RUNNING and container is not None and container.running
 
     @property
+    def is_leaving_volumes(self) -> bool:
+        """Whether it must stop, and has a process or is just getting one."""
+        container = self.known.container
+        is_unwanted = self.task.desired > TaskState.RUNNING or self.known.state(self.task).ended
+        return is_unwanted and container is not None and (container.running or self.acting)
+
+    @property
     def container_ref(self) -> str:
         """What the engine finds its container by: the identifier, or until that is known a name."""
         container = self.known.container
@@ -198,16 +205,29 @@ class TaskHandles:
         self.orphans[task_id] = TaskHandle(task, ObservedTask())
 
     def slot_busy(self, unit: TaskHandle) -> bool:
-        """Whether another task must stop first: of its slot, or with a resource that it was given.
+        """Whether another task must stop first: of its slot, or with its resources or volumes.
 
         Managers give a resource away while it is in use only when the node was lost to them.
         """
-        return any(other.is_stopping for other in self._conflicting(unit))
+        return any(other.is_stopping for other in self._conflicting(unit)) or any(
+            other.is_leaving_volumes for other in self._sharing_volumes(unit)
+        )
 
     def wake_slot(self, unit: TaskHandle) -> None:
         """Let those look again that may have waited for a task to stop."""
         for other in self._conflicting(unit):
             other.wake()
+        if unit.task.spec.container_spec is None or unit.task.spec.container.mounts:
+            for other in filter(lambda other: other.task.volumes, self):
+                other.wake()
+
+    def _sharing_volumes(self, unit: TaskHandle) -> Iterator[TaskHandle]:
+        own = unit.known.container
+        managed = own.volumes.intersection(unit.task.volumes) if own and not own.running else ()
+        for other in self if managed else ():
+            container = other.known.container
+            if other is not unit and container and not container.volumes.isdisjoint(managed):
+                yield other
 
     def _conflicting(self, unit: TaskHandle) -> Iterator[TaskHandle]:
         claimed = named_resources(unit.task.generic_resources)

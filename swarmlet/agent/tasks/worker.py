@@ -398,5 +398,9 @@ class TaskSupervisor:
         if step.status is not None:
             self._publish(unit, step.status)
         if step.action is not TaskAction.WAIT:
-            await self._actions.execute(unit, step.action)
+            try:
+                await self._actions.execute(unit, step.action)
+            finally:
+                if unit.task.desired > TaskState.RUNNING or unit.known.state(unit.task).ended:
+                    self._units.wake_slot(unit)
         return step.status is not None or step.action is not TaskAction.WAIT

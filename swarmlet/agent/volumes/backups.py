@@ -1,270 +1,250 @@
-"""Backs up volumes with restic or tar, and fetches backups as snapshots.
+"""Backs up volumes with restic or tar.
 
 A backup has a folder ``NAME/_data`` for each volume, as the engine has.
 """
 
-import datetime as dt
-import os
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, NamedTuple
 
-import msgspec
 import trio
+from msgspec.structs import replace
 
-from swarmlet import clock, durable
+from swarmlet import durable
 from swarmlet.agent.volumes import files
 from swarmlet.agent.volumes.pause import ContainerPauser
+from swarmlet.agent.volumes.restic import INCOMPLETE, Backup, Repository, RepositoryMissing
+from swarmlet.agent.volumes.still import StillVolumes
 from swarmlet.agent.volumes.storage import VolumeStorage
 from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.client import Engine
-from swarmlet.engine.core.convert import parse_instant
+from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition, NotFound
-from swarmlet.model.volume_labels import is_archive, parse_backup_secret
-from swarmlet.model.volume_requests import BackUpVolumes, FetchVolumes, VolumeReply
+from swarmlet.model.retention import Retention
+from swarmlet.model.volume_labels import is_archive
+from swarmlet.model.volume_requests import BackUpVolumes, VolumeReply
+from swarmlet.model.volumes import BackupRecord
 
-#: Seconds for the command before a backup, and between two looks whether it has ended.
+#: Seconds for the command before a backup.
 COMMAND_TIMEOUT: Final = 3600.0
-_COMMAND_CHECK: Final = 0.25
 
-_TAR: Final = ("tar", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
+TAR: Final = ("tar", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
 
-#: restic's status if it could not read some files.
-_INCOMPLETE: Final = 3
+#: Without a pause, files vanish under restic. So many passes may find that.
+_LIVE_PASSES: Final = 3
 
 
-class _ResticSnapshot(msgspec.Struct):
+class _Saved(NamedTuple):
+    """A snapshot that has all files. Only one with the time of reading can be a parent."""
+
     id: str
-    time: str
-    tags: list[str] = []
-
-
-class _ResticSummary(msgspec.Struct):
-    snapshot_id: str
-
-
-def time_options(latest: Instant, now: Instant) -> tuple[str, ...]:
-    """Options of restic that date a backup after the latest one, also if a clock was wrong.
-
-    Their times say which backups are forgotten, and which one is restored.
-    """
-    if latest < now:
-        return ()
-    local = dt.datetime.fromtimestamp(latest // SECOND + 1, dt.UTC).astimezone()
-    return (f"--time={local:%Y-%m-%d %H:%M:%S}",)
-
-
-class _Repository:
-    """A repository of restic. The tags of a snapshot are ``volume:NAME`` or ``warm-up:NAME``."""
-
-    def __init__(self, location: str, secret: bytes, cache: Path) -> None:
-        files.require_program("restic")
-        try:
-            credentials = parse_backup_secret(secret, location)
-        except ValueError as exc:
-            raise FailedPrecondition(str(exc)) from None
-        settings = {"RESTIC_REPOSITORY": location, "RESTIC_CACHE_DIR": str(cache)}
-        self._env = {**os.environ, **credentials, **settings}
-        self._latest = Instant(0)
-
-    async def run(self, *argv: str | Path, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
-        return await files.run("restic", *argv, env=self._env, **options)
-
-    async def snapshots(self, *tags: str) -> list[_ResticSnapshot]:
-        """Those with one of the tags, the oldest first."""
-        output = await self.run("snapshots", "--json", "--no-lock", *(f"--tag={t}" for t in tags))
-        found = msgspec.json.decode(output, type=list[_ResticSnapshot] | None) or []
-        return sorted(found, key=lambda snapshot: parse_instant(snapshot.time))
-
-    async def open(self, *tags: str) -> list[_ResticSnapshot]:
-        """The same, for a writer: make the repository, or remove the locks of dead processes."""
-        try:
-            await self.run("unlock")
-        except FailedPrecondition as exc:
-            if "unable to open config file" not in exc.message:
-                raise
-            await self.run("init")
-            return []
-        earlier = await self.snapshots(*tags)
-        self._latest = parse_instant(earlier[-1].time) if earlier else Instant(0)
-        return earlier
-
-    async def back_up(self, kind: str, folders: Sequence[Path], parent: str, **options: Any) -> str:  # noqa: ANN401
-        """Make a snapshot; returns its identifier."""
-        output = await self.run(
-            *("backup", "--json", "--quiet"),
-            f"--parent={parent}" if parent else "--force",
-            *time_options(self._latest, clock.wall_clock()),
-            *(f"--tag={kind}:{folder.parent.name}" for folder in folders),
-            *_relative(folders),
-            cwd=folders[0].parents[1],
-            **options,
-        )
-        summary = output.strip().rpartition(b"\n")[2]
-        return msgspec.json.decode(summary, type=_ResticSummary).snapshot_id
-
-    async def restore(self, ident: str, folder: Path) -> None:
-        """Write the files of a snapshot into a folder."""
-        argv = ("restic", "restore", "--verify", "--no-lock", ident, f"--target={folder}")
-        await files.run_with_reserve(folder, *argv, env=self._env)
+    read: tuple[int, int] | None = None
 
 
 class VolumeBackups:
     """The backups of one node. Methods raise SwarmletError or OSError."""
 
-    def __init__(self, engine: Engine, storage: VolumeStorage, pauser: ContainerPauser) -> None:
+    def __init__(
+        self, engine: Engine, storage: VolumeStorage, pauser: ContainerPauser, still: StillVolumes
+    ) -> None:
         self._engine = engine
         self._storage = storage
         self._pauser = pauser
+        self._still = still
 
     async def back_up(self, request: BackUpVolumes) -> VolumeReply:
         """Run the command, if a task runs, and make a backup."""
-        folders = [await self._storage.folder(name) for name in request.names]
-        if request.backup.command and request.container:
-            await self._run_command(request.container, request.backup.command)
-        write = self._to_archive if is_archive(request.backup.repository) else self._to_repository
-        message = await write(request, folders)
-        if request.backup.command and not request.container:
-            message += ", without the command: no task runs"
-        return VolumeReply(message=message)
+        spec = request.backup
+        if request.is_scheduled and spec.pause:
+            await self._still.refuse_futile_pause(request.names, request.max_pause, "backup")
+        write = self._to_archive if is_archive(spec.repository) else self._to_repository
+        reply = await write(request)
+        if spec.command and not request.container:
+            reply = replace(reply, message=f"{reply.message}, without the command: no task runs")
+        hidden: set[str] = set()
+        for container in await self._storage.running_users(request.names):
+            with suppress(NotFound):
+                details = await self._engine.inspect(container["Id"])
+                hidden.update(hidden_data_warnings(details, request.names))
+        return replace(reply, warnings=(*reply.warnings, *sorted(hidden)))
 
-    async def _run_command(self, container: str, command: str) -> None:
-        ident = await self._engine.execute(container, ["sh", "-c", command])
-        status = None
-        with trio.move_on_after(COMMAND_TIMEOUT):
-            while status is None:
-                await trio.sleep(_COMMAND_CHECK)
-                details = await self._engine.inspect_exec(ident)
-                status = None if details["Running"] else details["ExitCode"]
+    async def _run_command(self, request: BackUpVolumes) -> None:
+        if not (request.backup.command and request.container):
+            return
+        async with self._pauser.between_pauses():  # the engine cannot enter a frozen container
+            argv = ["sh", "-c", request.backup.command]
+            ident = await self._engine.execute(request.container, argv)
+        status = await self._engine.wait_exit_code(ident, COMMAND_TIMEOUT)
         if status != 0:
             end = f"ended with status {status}" if status else "did not end within an hour"
             raise FailedPrecondition(f"the command before the backup {end}")
 
-    async def _to_archive(self, request: BackUpVolumes, folders: list[Path]) -> str:
+    # --- tar --------------------------------------------------------------------------------------
+
+    async def _to_archive(self, request: BackUpVolumes) -> VolumeReply:
         path = trio.Path(request.backup.repository)
         if await path.exists():
             raise FailedPrecondition(f"{path} exists already")
+        await self._run_command(request)
         partial = path.with_name(path.name + durable.TEMPORARY)
         await partial.unlink(missing_ok=True)
         await partial.touch(durable.OWNER_ONLY, exist_ok=False)
-        argv = (*_TAR, "--create", "--sparse", f"--file={partial}", *_relative(folders))
-        target, cwd = Path(path.parent), folders[0].parents[1]
+
+        async def write(folders: Collection[Path], allowed: Collection[int] = ()) -> None:
+            argv = (*TAR, "--create", "--sparse", f"--file={partial}")
+            async with files.keeping_reserve(Path(path.parent)):
+                cwd = next(iter(folders)).parents[1]
+                await files.run(*argv, *files.relative_folders(folders), cwd=cwd, allowed=allowed)
+
         try:
             if request.backup.pause:
-                async with self._pauser.paused(request.names, request.max_pause):
-                    scans = {folder: await files.scan(folder) for folder in folders}
-                    await files.run_with_reserve(target, *argv, cwd=cwd)
-                    for folder, scan in scans.items():
-                        await files.require_unchanged(folder, scan)
-            else:
-                await files.run_with_reserve(target, *argv, cwd=cwd, allowed=[1])  # files changed
+                clone = await self._still.can_clone(request.names)
+                async with self._still.held(
+                    request.names, request.max_pause, purpose="backup", clone=clone
+                ) as still:
+                    await write(still.folders.values())
+            else:  # tar ends with 1 if files changed, and with 2 if it could not read some
+                await write([await self._storage.folder(name) for name in request.names], [1])
             await files.run("sync", str(partial))
             await partial.rename(path)
             await files.run("sync", str(path.parent))
         finally:
             with trio.CancelScope(shield=True):
                 await partial.unlink(missing_ok=True)
-        return f"backed up to {path}"
+        return VolumeReply(message=f"backed up to {path}")
 
-    async def _repository(self, request: BackUpVolumes | FetchVolumes) -> _Repository:
-        cache = await self._storage.root() / ".restic-cache"
-        return _Repository(request.backup.repository, request.secret, cache)
+    # --- restic -----------------------------------------------------------------------------------
 
-    async def _to_repository(self, request: BackUpVolumes, folders: list[Path]) -> str:
-        spec, repository = request.backup, await self._repository(request)
-        tag = f"volume:{request.names[0]}"
-        earlier = await repository.open(tag, f"warm-up:{request.names[0]}")
-        complete = [snapshot.id for snapshot in earlier if tag in snapshot.tags]
-        warm_ups = [snapshot.id for snapshot in earlier if tag not in snapshot.tags]
-        parent = complete[-1] if complete else ""
-        if spec.pause:
-            warm_up, ident = await self._in_two_passes(request, repository, folders, parent)
-            warm_ups.append(warm_up)
-        else:
-            await files.flush(folders[0])
-            ident = await repository.back_up("volume", folders, parent, allowed=[_INCOMPLETE])
-        expired = [*complete, ident][: -spec.keep] if spec.keep else []
-        remark = ""
-        prune = ["--prune"] if expired else []
+    async def _to_repository(self, request: BackUpVolumes) -> VolumeReply:
+        spec, names = request.backup, request.names
+        repository = Repository(spec.repository, request.secret, await self._storage.restic_cache())
+        repository_id = await _open_as_before(repository, request)
+        earlier = [b for b in await repository.backups() if not set(names).isdisjoint(b.names)]
+        await self._run_command(request)
+        saved = await self._save(request, repository, earlier)
+        backups = await repository.confirm(saved.id, names, saved.read)
+        since, warnings = request.last.since if request.last else Instant(0), list[str]()
+        if earlier and not (request.last or request.inherits):
+            since = Instant(earlier[-1].data_at + 1)
+            warnings.append(
+                f"the repository has {len(earlier)} earlier backups of another volume with this "
+                "name; they are kept, and swarmlet volume backups lists them"
+            )
+        retention = spec.retention or Retention(last=spec.keep)
         try:
-            if warm_ups or expired:
-                await repository.run("forget", *prune, *warm_ups, *expired)
+            await repository.forget(names, backups, expired(backups, names, retention, since))
         except FailedPrecondition as exc:  # it needs the repository for itself
-            remark = f" (older ones stay until the next backup: {exc.message})"
-        return f"backed up as {ident[:8]}{remark} to {spec.repository}"
+            warnings.append(f"older ones stay until the next backup: {exc.message}")
+        ident = backups[-1].id
+        return VolumeReply(
+            message=f"backed up as {ident[:8]} to {spec.repository}",
+            warnings=tuple(warnings),
+            record=BackupRecord(
+                repository=spec.repository,
+                repository_id=repository_id,
+                backup_id=ident,
+                since=since,
+            ),
+        )
 
-    async def _in_two_passes(
-        self, request: BackUpVolumes, repository: _Repository, folders: list[Path], parent: str
-    ) -> tuple[str, str]:
-        """The first pass runs beside the tasks, so the pause covers only what changed since."""
-        scans = {folder: await files.scan(folder) for folder in folders}
+    async def _save(
+        self, request: BackUpVolumes, repository: Repository, earlier: Sequence[Backup]
+    ) -> _Saved:
+        names, seconds = request.names, request.max_pause
+        after = earlier[-1].data_at if earlier else Instant(0)
+        if request.backup.pause and await self._still.can_clone(names):
+            async with self._still.held(names, seconds, purpose="backup", clone=True) as still:
+                clones = still.folders.values()
+                return _Saved(await repository.save("unchecked", clones, parent="", after=after))
+        folders = [await self._storage.folder(name) for name in names]
+        parent = await self._trusted_parent(folders, earlier)
+        began_at = files.file_clock()
+        before = {name: await files.scan(f) for name, f in zip(names, folders, strict=True)}
         await files.flush(folders[0])
-        warm_up = await repository.back_up("warm-up", folders, parent, allowed=[_INCOMPLETE])
-        async with self._pauser.paused(request.names, request.max_pause) as group:
-            changed = {f: (await files.scan(f, scans[f].settled)).changed for f in folders}
-            await trio.to_thread.run_sync(_touch, changed)
-            scans = {folder: await files.scan(folder) for folder in folders}
-            ident = await repository.back_up("volume", folders, warm_up, process_group=group)
-            intact = [(await files.scan(f)).fingerprint == scans[f].fingerprint for f in folders]
-        if not all(intact):
-            await repository.run("forget", ident)
-            raise FailedPrecondition("files changed during the pause")
-        return warm_up, ident
+        if not request.backup.pause:
+            ident = await _save_live(repository, folders, parent, after)
+            return _Saved(ident, (began_at, files.file_clock()))
+        # The first pass runs beside the tasks, so the pause covers only what changed since.
+        parent = await repository.save(
+            "warm-up", folders, parent=parent, after=after, allowed=[INCOMPLETE]
+        )
+        settled = {name: scan.settled for name, scan in before.items()}
+        async with self._still.held(
+            names, seconds, purpose="backup", clone=False, signatures=settled
+        ) as still:
+            for name, folder in still.folders.items():
+                await files.renew_ctimes(folder, still.scans[name].changed)
+                still.scans[name] = await files.scan(folder)
+            ident = await repository.save(
+                "unchecked", folders, parent=parent, after=after, process_group=still.process_group
+            )
+        return _Saved(ident, (began_at, files.file_clock()))
 
-    async def fetch(self, request: FetchVolumes) -> VolumeReply:
-        """Unpack a backup into a snapshot of each volume that it holds."""
-        storage, first = self._storage, request.names[0]
-        await storage.discard(first)
-        await storage.begin(first)
-        unpacked = (await storage.data(first)).parent.with_name("unpacked")
-        await files.remove(unpacked)
-        await trio.Path(unpacked).mkdir()
+    async def _trusted_parent(self, folders: Sequence[Path], earlier: Sequence[Backup]) -> str:
+        """The backup whose files restic need not read again, if their ctimes are the same.
+
+        A write to a mapped page that is dirty already sets no ctime. So the files that changed
+        while that backup was read get a new one.
+        """
+        parent = earlier[-1] if earlier else None
+        if parent is None or parent.read is None:
+            return ""
+        began_at, ended_at = parent.read
+        changed = {f: await files.changed_between(f, began_at, ended_at) for f in folders}
+        if any(changed.values()):
+            async with self._pauser.between_pauses():  # a copy would take it for a write
+                for folder, paths in changed.items():
+                    await files.renew_ctimes(folder, paths)
+            await trio.sleep(files.SETTLE_TIME / SECOND)  # else they are read in the pause
+        return parent.id
+
+
+async def _open_as_before(repository: Repository, request: BackUpVolumes) -> str:
+    """Make a repository only for the first backup. Returns its identifier."""
+    last = None if request.backup.is_new else request.last
+    advice = (
+        "mount or restore its storage, or begin anew: "
+        f"swarmlet volume backup --new-repository {request.names[0]}"
+    )
+    try:
+        ident = await repository.open(create=last is None)
+    except RepositoryMissing as exc:
+        if last is None:
+            raise
+        raise FailedPrecondition(
+            f"the repository with the earlier backups is not there; {advice} ({exc.message})"
+        ) from exc
+    if last and last.repository_id not in {"", ident}:
+        raise FailedPrecondition(
+            f"another repository has replaced the one with the earlier backups; {advice}"
+        )
+    return ident
+
+
+async def _save_live(
+    repository: Repository, folders: Sequence[Path], parent: str, after: Instant
+) -> str:
+    """Without a pause: only a pass that could read every file that it found counts."""
+    for _ in range(_LIVE_PASSES - 1):
         try:
-            data_at = await self._unpack(request, unpacked)
-            names = [name for name in request.names if await _is_folder(unpacked, name)]
-            if first not in names:
-                raise NotFound(f"the backup does not hold volume {first}")
-            for name in names:
-                await storage.discard(name)
-                await storage.begin(name)
-                await trio.Path(unpacked, name, "_data").rename(await storage.data(name))
-                await storage.seal(name, request.attempt, {})
-        finally:
-            with trio.CancelScope(shield=True):  # it may have filled the disk
-                await files.remove(unpacked)
-                await storage.discard(first)
-        return VolumeReply(names=tuple(names), data_at=data_at)
-
-    async def _unpack(self, request: FetchVolumes, folder: Path) -> Instant:
-        """Returns the time of the backup."""
-        spec, name = request.backup, request.names[0]
-        if is_archive(spec.repository):
-            argv = (*_TAR, "--extract", f"--file={spec.repository}")
-            await files.run_with_reserve(folder, *argv, cwd=folder)
-            return Instant((await trio.Path(spec.repository).stat()).st_mtime_ns)
-        repository = await self._repository(request)
-        snapshots = await repository.snapshots(f"volume:{name}")
-        matches = [snapshot for snapshot in snapshots if snapshot.id.startswith(spec.backup_id)]
-        if not matches:
-            known = ", ".join(f"{s.id[:8]} ({s.time[:16]})" for s in snapshots[-10:]) or "none"
-            raise NotFound(f"there is no such backup of volume {name}; the latest are: {known}")
-        await repository.restore(matches[-1].id, folder)
-        return parse_instant(matches[-1].time)
+            return await repository.save("unchecked", folders, parent=parent, after=after)
+        except files.ProgramFailed as exc:
+            if exc.status != INCOMPLETE:
+                raise
+    return await repository.save("unchecked", folders, parent=parent, after=after)
 
 
-def _relative(folders: Sequence[Path]) -> list[str]:
-    return [f"{folder.parent.name}/{folder.name}" for folder in folders]
+def expired(
+    backups: Sequence[Backup], names: Collection[str], retention: Retention, since: Instant
+) -> set[str]:
+    """The backups of these volumes that ``retention`` does not keep.
 
-
-async def _is_folder(root: Path, name: str) -> bool:
-    """Whether a backup holds a volume. A link would lead out of it."""
-    path = await trio.Path(root).resolve() / name / "_data"
-    return await path.resolve() == path and await path.is_dir()
-
-
-def _touch(changed: dict[Path, list[bytes]]) -> None:
-    """Give files a new ctime, so that restic reads them again."""
-    for folder, paths in changed.items():
-        for path in (folder / os.fsdecode(relative) for relative in paths):
-            status = path.lstat()
-            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=False)
+    The newest one of each volume stays, also of one that is no longer saved with them.
+    """
+    own = [b for b in backups if b.data_at >= since and not set(names).isdisjoint(b.names)]
+    kept = set({name: backup.id for backup in backups for name in backup.names}.values())
+    for name in names:
+        series = [backup for backup in own if name in backup.names]
+        kept.update(series[i].id for i in retention.kept([backup.data_at for backup in series]))
+    return {backup.id for backup in own} - kept

@@ -1,14 +1,16 @@
 """Finds the files of a volume that changed, and runs the programs that work on them."""
 
+import math
 import os
 import shutil
 import stat
 import time
 from array import array
-from collections.abc import Collection, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Iterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import trio
 
@@ -25,7 +27,17 @@ RESERVE: Final = 256 << 20
 #: Seconds between two looks at a disk that is being filled.
 _SPACE_CHECK: Final = 0.05
 
+#: Bytes that count as progress. An idle program's runtime reads and writes a few.
+_LEAST_PROGRESS: Final = 16 << 10
+
 _MAX_ERROR: Final = 400
+
+_T = TypeVar("_T")
+
+
+def file_clock() -> int:
+    """The time by the clock that the kernel stamps files with."""
+    return time.time_ns()
 
 
 class FileScan:
@@ -44,18 +56,20 @@ class FileScan:
         self.settled = array("q")
         self.fingerprint = 0
         self.modified_at = 0
+        self.has_files = False
         known = {signature for signature in signatures}  # noqa: C416 - set() would hold the GIL
         for path, status in _walk(os.fsencode(root)):
             signature = hash((path, status.st_ino, status.st_size, status.st_ctime_ns))
             self.fingerprint += signature
             self.modified_at = max(self.modified_at, status.st_mtime_ns)
+            self.has_files = self.has_files or not stat.S_ISDIR(status.st_mode)
             if signature in known:
                 self.unchanged.append(signature)
                 continue
             self.changed.append(path)
             links = 1 if stat.S_ISDIR(status.st_mode) else max(status.st_nlink, 1)
             self.changed_size += status.st_blocks * 512 // links
-            if abs(time.time_ns() - status.st_ctime_ns) > SETTLE_TIME:
+            if abs(file_clock() - status.st_ctime_ns) > SETTLE_TIME:
                 self.settled.append(signature)
 
 
@@ -75,10 +89,58 @@ def _walk(root: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
                     folders.append(entry.path)
 
 
+async def _in_own_thread(work: Callable[[], _T]) -> _T:
+    """Raft's writes to disk must not queue behind a walk."""
+    return await trio.to_thread.run_sync(work, limiter=trio.CapacityLimiter(1))
+
+
 async def scan(root: Path, signatures: Iterable[int] = ()) -> FileScan:
-    """Walk a folder in a thread. Raft's writes to disk must not queue behind it."""
-    limiter = trio.CapacityLimiter(1)
-    return await trio.to_thread.run_sync(FileScan, root, signatures, limiter=limiter)
+    """Walk a folder in a thread."""
+    return await _in_own_thread(lambda: FileScan(root, signatures))
+
+
+async def changed_between(root: Path, start: int, end: int) -> list[bytes]:
+    """The regular files whose last change was about within a time of :func:`file_clock`."""
+    times = range(start - SETTLE_TIME, end + SETTLE_TIME)
+    found = _walk(os.fsencode(root))
+    return await _in_own_thread(
+        lambda: [path for path, s in found if stat.S_ISREG(s.st_mode) and s.st_ctime_ns in times]
+    )
+
+
+async def renew_ctimes(root: Path, paths: Collection[bytes]) -> None:
+    """Give files a new ctime, so that restic reads them again. Only their atime changes with it."""
+    argv = (
+        "xargs",
+        "--null",
+        "--no-run-if-empty",
+        "touch",
+        "-a",
+        "--no-create",
+        "--no-dereference",
+    )
+    await run(*argv, stdin=b"\0".join(paths), cwd=root)
+
+
+async def dig_holes(root: Path, from_size: int) -> None:
+    """Make the zeros of large files holes. Programs are left alone: it drops their capabilities."""
+    found = _walk(os.fsencode(root))
+    large = await _in_own_thread(
+        lambda: [
+            (root / os.fsdecode(path), s)
+            for path, s in found
+            if stat.S_ISREG(s.st_mode) and s.st_size >= from_size and not s.st_mode & 0o111
+        ]
+    )
+    for path, status in large:
+        await run("fallocate", "--dig-holes", path, allowed=[1])  # not every file system has holes
+        times = (status.st_atime_ns, status.st_mtime_ns)
+        await trio.to_thread.run_sync(partial(os.utime, path, ns=times))
+
+
+def relative_folders(folders: Iterable[Path]) -> list[str]:
+    """``NAME/_data`` of each: what a backup calls the folder of a volume."""
+    return [f"{folder.parent.name}/{folder.name}" for folder in folders]
 
 
 async def require_unchanged(root: Path, before: FileScan) -> None:
@@ -94,15 +156,88 @@ def require_program(name: str) -> None:
         raise FailedPrecondition(f"{name} is not installed on {os.uname().nodename} ({command})")
 
 
-async def run(*argv: str | Path, allowed: Collection[int] = (), **options: Any) -> bytes:  # noqa: ANN401 - those of Popen
-    """Run a program and return its output. Raises FailedPrecondition with what it said."""
-    done = await trio.run_process(
-        argv, capture_stdout="stdout" not in options, capture_stderr=True, check=False, **options
-    )
+class ProgramFailed(FailedPrecondition):
+    """A program has ended with an error."""
+
+    def __init__(self, message: str, status: int) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class _Watchdog:
+    """Kills a program that neither reads nor writes for ``silence`` seconds."""
+
+    def __init__(self, silence: float) -> None:
+        self.has_killed = False
+        self._silence = silence
+        self._process: trio.Process | None = None
+
+    def started(self, value: trio.Process | None = None) -> None:
+        """Called by :func:`trio.run_process`."""
+        self._process = value
+
+    async def run(self) -> None:
+        moved = 0
+        while not self.has_killed:
+            await trio.sleep(self._silence)
+            assert self._process is not None
+            before, moved = moved, await _bytes_moved(self._process.pid)
+            self.has_killed = 0 <= moved < before + _LEAST_PROGRESS
+        assert self._process is not None
+        self._process.kill()
+
+
+async def _bytes_moved(pid: int) -> int:
+    """What a process has read and written, in files and sockets; -1 if the kernel does not say."""
+    try:
+        words = (await trio.Path(f"/proc/{pid}/io").read_text()).split()
+    except OSError:
+        return -1
+    return int(words[1]) + int(words[3])
+
+
+async def run(
+    *argv: str | Path,
+    allowed: Collection[int] = (),
+    silence: float = math.inf,
+    **options: Any,  # noqa: ANN401 - those of Popen
+) -> bytes:
+    """Run a program and return its output. Raises ProgramFailed with what it said.
+
+    It is ended if it makes no progress for ``silence`` seconds, at the latest after twice that.
+    """
+    watchdog = _Watchdog(silence)
+    async with _beside(watchdog.run):
+        done = await trio.run_process(
+            argv,
+            capture_stdout="stdout" not in options,
+            capture_stderr=True,
+            check=False,
+            task_status=watchdog,
+            **options,
+        )
     if done.returncode and done.returncode not in allowed:
         said = " ".join(done.stderr.decode(errors="replace").split())[:_MAX_ERROR]
-        raise FailedPrecondition(f"{argv[0]} ended with status {done.returncode}: {said}")
+        end = f"ended with status {done.returncode}"
+        if watchdog.has_killed:
+            end = f"made no progress for {silence:g} s"
+        raise ProgramFailed(f"{argv[0]} {end}{said and ': '}{said}", done.returncode)
     return done.stdout
+
+
+@asynccontextmanager
+async def _beside(watch: Callable[[], Awaitable[None]]) -> AsyncGenerator[None]:
+    """Run a watcher while the body runs. The body's error is raised as it is, not in a group."""
+    failure: Exception | None = None
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        try:
+            yield
+        except Exception as exc:  # noqa: BLE001 - raised below
+            failure = exc
+        nursery.cancel_scope.cancel()
+    if failure:
+        raise failure
 
 
 async def free_space(folder: Path) -> int:
@@ -110,28 +245,26 @@ async def free_space(folder: Path) -> int:
     return (await trio.to_thread.run_sync(shutil.disk_usage, folder)).free
 
 
-async def run_with_reserve(folder: Path, *argv: str | Path, **options: Any) -> None:  # noqa: ANN401 - those of run
-    """Run a program that writes to a folder, and end it before the disk is full."""
-    failure: Exception | None = FailedPrecondition(
+@asynccontextmanager
+async def keeping_reserve(folder: Path) -> AsyncGenerator[None]:
+    """End the body with FailedPrecondition before the disk of a folder is full."""
+    failure = FailedPrecondition(
         f"it would leave less than {format_bytes(RESERVE)} free in {folder}"
     )
+    scope = trio.CancelScope()
 
-    async def watch(scope: trio.CancelScope) -> None:
-        with suppress(OSError):  # the program reports it
+    async def watch() -> None:
+        with suppress(OSError):  # the body reports it
             while await free_space(folder) >= RESERVE:  # noqa: ASYNC110 - the kernel has no event
                 await trio.sleep(_SPACE_CHECK)
             scope.cancel()
 
-    if await free_space(folder) >= RESERVE:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(watch, nursery.cancel_scope)
-            try:
-                await run(*argv, **options)
-                failure = None
-            except (FailedPrecondition, OSError) as exc:
-                failure = exc
-            nursery.cancel_scope.cancel()
-    if failure:
+    if await free_space(folder) < RESERVE:
+        raise failure
+    async with _beside(watch):
+        with scope:
+            yield
+    if scope.cancelled_caught:
         raise failure
 
 

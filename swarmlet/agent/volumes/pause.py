@@ -30,6 +30,10 @@ _HISTORY: Final = 16
 _STOPPING: Final = "a task on the volume is stopping, so it cannot be paused"
 
 
+class PauseExpired(FailedPrecondition):
+    """The work in a pause took longer than the pause may last."""
+
+
 class ContainerPauser:
     """A guard process freezes and thaws. The daemon thaws too, in case the guard was killed."""
 
@@ -56,6 +60,10 @@ class ContainerPauser:
             yield
         finally:
             self._stopping.discard(container)
+
+    def between_pauses(self) -> trio.Lock:
+        """While this is held, no container of the node is paused."""
+        return self._lock
 
     async def recover(self) -> None:
         """End the pause that the previous daemon left open."""
@@ -143,7 +151,7 @@ async def _guard(freezers: Collection[str], seconds: float) -> AsyncGenerator[in
             await guard.stdio.aclose()
             await guard.wait()
     if limit.cancelled_caught or guard.returncode == pause_guard.EXPIRED:
-        raise FailedPrecondition(
+        raise PauseExpired(
             f"the pause did not end within {seconds:g} s; {MAX_PAUSE.name} sets the limit"
         )
     if guard.returncode != 0 or output != b"!":

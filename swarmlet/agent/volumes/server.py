@@ -1,19 +1,24 @@
 """Serves the requests of managers about volumes, and the transfers of other nodes."""
 
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import Final
 
 import msgspec
 import structlog
 import trio
+from msgspec.structs import replace
 
+from swarmlet import clock
 from swarmlet.agent.volumes.backups import VolumeBackups
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.pause import ContainerPauser
+from swarmlet.agent.volumes.restores import TryService, VolumeRestores
+from swarmlet.agent.volumes.still import StillVolumes
 from swarmlet.agent.volumes.storage import VolumeStorage
 from swarmlet.agent.volumes.transfer import TransferStep, VolumeReceiver, VolumeSender
+from swarmlet.clock import Instant
 from swarmlet.engine.client import Engine
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError
 from swarmlet.model import volume_requests as rpc
@@ -23,14 +28,24 @@ from swarmlet.rpc.channel import Channel, stream_errors
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.rpc.listener import HANDSHAKE_TIMEOUT, RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
-from swarmlet.rpc.volumes import DATA_PURPOSE, PURPOSE, BulkDialer, PrefetchImages
+from swarmlet.rpc.volumes import (
+    DATA_PURPOSE,
+    PURPOSE,
+    BulkDialer,
+    PrefetchImages,
+    VerifyBackup,
+    VolumeOutdated,
+)
 
 log = structlog.get_logger(__name__)
 
-#: Transfers and backups that a node does at once; a drain may ask for dozens.
+#: Transfers, and backups, that a node does at once; a drain may ask for dozens.
 PARALLEL: Final = 4
 
-_Request = rpc.VolumeRequest | PrefetchImages
+_Request = rpc.VolumeRequest | PrefetchImages | VerifyBackup
+
+#: Seconds between two tries to remove leftovers, while the engine is away.
+_SWEEP_RETRY: Final = 10.0
 
 _SUPERSEDED: Final = "a later attempt has taken over"
 
@@ -43,8 +58,10 @@ class VolumeServer:
         engine: Engine,
         ledger: VolumeLedger,
         dial: BulkDialer,
+        *,
         is_manager: Callable[[str], bool],
         pull: Callable[[Assignment], Awaitable[None]],
+        try_service: TryService,
     ) -> None:
         self._engine = engine
         self._ledger = ledger
@@ -53,12 +70,23 @@ class VolumeServer:
         self.pauser = ContainerPauser(engine, ledger)
         self._storage = VolumeStorage(engine, ledger)
         self._receiver = VolumeReceiver(self._storage)
-        self._sender = VolumeSender(self._storage, self.pauser, dial)
-        self._backups = VolumeBackups(engine, self._storage, self.pauser)
+        still = StillVolumes(self._storage, self.pauser)
+        self._sender = VolumeSender(self._storage, still, dial)
+        self._backups = VolumeBackups(engine, self._storage, self.pauser, still)
+        self._restores = VolumeRestores(self._storage, try_service)
         self._locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._running: dict[trio.CancelScope, Sequence[str]] = {}
-        self._limit = trio.CapacityLimiter(PARALLEL)
+        self._transfers = trio.CapacityLimiter(PARALLEL)
+        self._backup_slots = trio.CapacityLimiter(PARALLEL)
         self.handlers = {PURPOSE: self._serve_manager, DATA_PURPOSE: self._serve_sender}
+
+    async def remove_leftovers(self) -> None:
+        """Remove the unfinished work of the last daemon, if this node has worked on volumes."""
+        while self._ledger.attempts:
+            with suppress(SwarmletError, OSError):
+                return await self._storage.sweep()
+            await trio.sleep(_SWEEP_RETRY)
+        return None
 
     async def _serve_manager(self, stream: TlsStream, caller: RemoteNode) -> None:
         """Answer one request. It is given up if the manager hangs up."""
@@ -98,6 +126,11 @@ class VolumeServer:
         except (SwarmletError, OSError) as exc:
             await channel.send(_refusal(exc))
 
+    def _cancel(self, fences: Collection[str]) -> None:
+        for scope, held in self._running.items():
+            if any(fence in fences for fence in held):
+                scope.cancel()
+
     @asynccontextmanager
     async def _fenced(self, names: Sequence[str], attempt: int) -> AsyncGenerator[None]:
         """Inside, nothing else works on these volumes. A later attempt ends this one."""
@@ -106,9 +139,7 @@ class VolumeServer:
             raise FailedPrecondition(_SUPERSEDED)
         raised = {name for name in names if attempts.get(name, 0) < attempt}
         attempts.update(dict.fromkeys(names, attempt))
-        for other, held in self._running.items():
-            if not raised.isdisjoint(held):
-                other.cancel()
+        self._cancel(raised)
         with trio.CancelScope() as scope:
             self._running[scope] = names
             try:
@@ -128,58 +159,80 @@ class VolumeServer:
         if isinstance(request, rpc.ListVolumes):
             volumes = await self._storage.describe(request.name, sizes=request.sizes)
             return VolumeReply(volumes=tuple(volumes))
+        if isinstance(request, rpc.ListBackups):
+            return await self._restores.list_backups(request)
         if isinstance(request, PrefetchImages):
             for task in request.tasks:
                 await self._pull(task)
             return VolumeReply()
-        return await self._handle_fenced(request)
+        fenced = request.fetch if isinstance(request, VerifyBackup) else request
+        async with self._fenced(_fences(fenced), fenced.attempt):
+            reply = await self._handle_fenced(request)
+        return reply  # noqa: RET504 - a cancelled body raises, and does not get here
 
-    async def _handle_fenced(self, request: rpc.FencedRequest) -> VolumeReply:
-        async with self._fenced(request.names, request.attempt):
-            if isinstance(request, rpc.ReceiveVolumes):
-                self._ledger.protected.add(rpc.SNAPSHOTS)
-                await self._receiver.expect(request)
-                return VolumeReply()
-            self._receiver.forget_incoming(request.names)
-            match request:
-                case rpc.SendVolumes():
-                    async with nullcontext() if request.final else self._limit:
-                        await self._sender.send(request)
-                    return VolumeReply()
-                case rpc.BackUpVolumes():
-                    async with self._limit:
-                        return await self._backups.back_up(request)
-                case rpc.FetchVolumes():
-                    return await self._backups.fetch(request)
-                case _:
-                    asides = await self._change(request)
-            await self._ledger.save()
-        if asides:
-            log.warning("volume-data-set-aside", volumes=asides)
-        message = f"earlier data was set aside as volume {', '.join(asides)}" if asides else ""
-        return VolumeReply(message=message)
-
-    async def _change(self, request: rpc.FencedRequest) -> list[str]:
-        """Returns the names of what was set aside."""
-        asides: list[str] = []
+    async def _handle_fenced(self, request: rpc.FencedRequest | VerifyBackup) -> VolumeReply:
         match request:
-            case rpc.InstallVolumes():
-                asides = await self._storage.install(
-                    request.names, request.snapshot, request.labels
+            case VerifyBackup():
+                return await self._restores.verify(request)
+            case rpc.FetchVolumes():
+                return await self._restores.fetch(request)
+            case rpc.ReceiveVolumes():
+                self._ledger.protected.add(rpc.SNAPSHOTS)
+                fences = _background_fences(request.names, "fetch")
+                await self._receiver.expect(
+                    request, [self._ledger.attempts.get(f, 0) for f in fences]
                 )
-                self._ledger.protected.update(request.names)
-            case rpc.CleanVolumes():
-                asides = [await self._release(name, request.moved_as) for name in request.volumes]
-                for name in request.names:
-                    await self._storage.prune(name, request.keep)
-            case rpc.RemoveVolumes():
-                for name in request.names:
-                    await self._remove(name, snapshots_only=request.snapshots_only)
+                return VolumeReply()
+            case rpc.SendVolumes() | rpc.BackUpVolumes() | rpc.ProtectVolumes():
+                return await self._on_primary(request)
             case _:
-                for name in request.names:
-                    await self._storage.folder(name)
-                    self._ledger.protected.add(name)
-        return list(filter(None, asides))
+                return await self._change(request)
+
+    async def _on_primary(
+        self, request: rpc.SendVolumes | rpc.BackUpVolumes | rpc.ProtectVolumes
+    ) -> VolumeReply:
+        """Only the data that the cluster has stamped may replace a copy, or become a backup."""
+        await self._storage.require_stamp(request.names, request.stamp)
+        stamp = await self._storage.stamp(request.names, request.attempt)
+        reply = VolumeReply()
+        if isinstance(request, rpc.BackUpVolumes):
+            async with self._backup_slots:
+                reply = await self._backups.back_up(request)
+        elif isinstance(request, rpc.SendVolumes):
+            self._receiver.forget_incoming(request.names)
+            async with nullcontext() if request.final else self._transfers:
+                await self._sender.send(request)
+        else:
+            self._ledger.protected.update(request.names)
+            await self._ledger.save()
+            if not stamp:
+                raise FailedPrecondition("the disk does not take the volume's stamp; is it full?")
+        return replace(reply, stamp=stamp)
+
+    async def _change(self, request: rpc.FencedRequest) -> VolumeReply:
+        """Install, clean up or remove."""
+        self._receiver.forget_incoming(request.names)
+        replaced = request.volumes if isinstance(request, rpc.CleanVolumes) else request.names
+        self._cancel(_background_fences(replaced, "backup"))
+        asides, stamp = list[str](), 0
+        if isinstance(request, rpc.InstallVolumes):
+            asides = await self._storage.install(request.names, request.snapshot, request.labels)
+            stamp = await self._storage.stamp(request.names, max(request.attempt, request.stamp))
+            self._ledger.protected.update(request.names)
+        elif isinstance(request, rpc.CleanVolumes):
+            now = clock.wall_clock()
+            asides = [await self._release(name, request.moved_as, now) for name in request.volumes]
+            for name in request.names:
+                await self._storage.prune(name, request.keep, before=request.attempt)
+        elif isinstance(request, rpc.RemoveVolumes):
+            for name in request.names:
+                await self._remove(name, snapshots_only=request.snapshots_only)
+        await self._ledger.save()
+        if not (asides := list(filter(None, asides))):
+            return VolumeReply(stamp=stamp)
+        log.warning("volume-data-set-aside", volumes=asides)
+        message = f"earlier data was set aside as volume {', '.join(asides)}"
+        return VolumeReply(message=message, stamp=stamp)
 
     async def _remove(self, name: str, *, snapshots_only: bool) -> None:
         if not snapshots_only:
@@ -188,18 +241,29 @@ class VolumeServer:
         await self._storage.prune(name)
         self._ledger.protected.discard(name)
 
-    async def _release(self, name: str, moved_as: int) -> str:
+    async def _release(self, name: str, moved_as: int, now: Instant) -> str:
         """Remove a volume whose primary is another node. Data that did not move is set aside."""
         aside = ""
         if folder := await self._storage.find(name):
             await self._storage.remove_containers(name)
             await trio.Path(folder).mkdir(exist_ok=True)  # a crash may have come after the rename
             if not await self._sender.has_moved(name, moved_as):
-                aside = await self._storage.set_aside(name)
+                aside = await self._storage.set_aside(name, now)
             await self._engine.remove_volume(name)
         self._ledger.protected.discard(name)
         return aside
 
 
+def _background_fences(names: Sequence[str], work: str) -> list[str]:
+    return [f"{name}/{work}" for name in names]
+
+
+def _fences(request: rpc.FencedRequest) -> Sequence[str]:
+    """What the attempts of a request are counted by. Background work does not end other work."""
+    work = "backup" if isinstance(request, rpc.BackUpVolumes) else "fetch"
+    return _background_fences(request.names, work) if request.is_background else request.names
+
+
 def _refusal(exc: Exception) -> VolumeReply:
-    return VolumeReply(error=exc.message if isinstance(exc, SwarmletError) else str(exc))
+    error = exc.message if isinstance(exc, SwarmletError) else str(exc)
+    return VolumeReply(error=error, outdated=isinstance(exc, VolumeOutdated))

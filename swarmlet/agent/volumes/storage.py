@@ -6,8 +6,9 @@ it, and a rename of ``data`` installs it. Each method can be repeated after a cr
 
 import datetime as dt
 import json
-from collections.abc import Collection, Mapping
-from contextlib import suppress
+import math
+from collections.abc import AsyncGenerator, Collection, Mapping
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
@@ -18,16 +19,24 @@ from msgspec.structs import replace
 from swarmlet import clock, durable
 from swarmlet.agent.volumes import files
 from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.agent.volumes.stamps import raise_stamp, read_stamp, wrong_volume
 from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.volumes import parse_volume
 from swarmlet.errors import FailedPrecondition, NotFound
-from swarmlet.model.volume_requests import ASIDE_LABEL, SNAPSHOTS, NodeVolume
+from swarmlet.model.volume_requests import ASIDE_LABEL, SNAPSHOTS, VERIFY_LABEL, NodeVolume
+from swarmlet.rpc.volumes import VolumeOutdated
 
 Json = Any
 
 INCOMING: Final = "incoming"
+
+#: Below the folder of snapshots: clones, and backups that are being unpacked.
+_WORK: Final = ".work"
+
+#: Seconds for the engine to remove what a verification has left.
+_REMOVAL_TIMEOUT: Final = 600.0
 
 _STOPPED: Final = frozenset({"created", "exited", "dead", "stopped"})
 _LAST_INSTANT: Final = 2**63 - 1
@@ -40,6 +49,10 @@ class VolumeStorage:
         self._ledger = ledger
         self._engine = engine
         self._root: Path | None = None
+        self._stamp_lock = trio.Lock()
+        self._sweep_lock = trio.Lock()
+        self._is_swept = False
+        self._work_numbers = count()
 
     # --- volumes --------------------------------------------------------------------------------
 
@@ -60,15 +73,37 @@ class VolumeStorage:
             raise NotFound(f"volume {name} is missing on its node")
         return folder
 
+    async def require_stamp(self, names: Collection[str], stamp: int) -> None:
+        """Raise VolumeOutdated unless the volumes are those that the cluster has stamped."""
+        for name in names:
+            try:
+                found = await read_stamp(await self.folder(name))
+            except NotFound as exc:
+                raise VolumeOutdated(exc.message) if stamp else exc from None
+            if found < stamp:
+                raise VolumeOutdated(wrong_volume(name, found))
+
+    async def stamp(self, names: Collection[str], stamp: int) -> int:
+        """Raise the stamps, if the disk takes that; returns the lowest one that they have now."""
+        folders = [await self.folder(name) for name in names]
+        async with self._stamp_lock:
+            with suppress(OSError):  # a full disk must prevent neither a copy nor a backup
+                for folder in folders:
+                    await raise_stamp(folder, stamp)
+        return min([await read_stamp(folder) for folder in folders])
+
     async def labels(self, name: str) -> dict[str, str]:
         """The labels of a volume."""
         return parse_volume(await self._engine.volume(name)).labels
 
+    async def running_users(self, names: Collection[str]) -> list[Json]:
+        """The containers that run on one of the volumes."""
+        return [c for c in await self._engine.volume_users(names) if c["State"] not in _STOPPED]
+
     async def require_unused(self, names: Collection[str]) -> None:
         """Raise FailedPrecondition if a container runs on one of the volumes."""
-        for container in await self._engine.volume_users(names):
-            if container["State"] not in _STOPPED:
-                raise _in_use(container)
+        if containers := await self.running_users(names):
+            raise _in_use(containers[0])
 
     async def require_only_tasks(self, names: Collection[str]) -> None:
         """Raise FailedPrecondition if a plain container uses a volume: it would stay behind."""
@@ -85,12 +120,15 @@ class VolumeStorage:
         for container in containers:
             await self._engine.remove(container["Id"])
 
-    async def set_aside(self, name: str) -> str:
-        """Move the files of a volume into a new one; returns its name, or "" if there are none."""
+    async def set_aside(self, name: str, at: Instant) -> str:
+        """Move the files of a volume into a new one; returns its name, or "" if there are none.
+
+        Volumes that are set aside together get the same time ``at`` in their names.
+        """
         folder = await self.find(name)
         if folder is None or not await _entries(folder):
             return ""
-        now = dt.datetime.fromtimestamp(clock.wall_clock() // SECOND, dt.UTC)
+        now = dt.datetime.fromtimestamp(at // SECOND, dt.UTC)
         stem = f"{name}-aside-{now:%Y%m%d-%H%M%S}"
         aside, numbers = stem, count(2)
         while await self.find(aside):
@@ -115,7 +153,10 @@ class VolumeStorage:
         for volume, folder in found:
             if name in {"", volume.name} and volume.name != SNAPSHOTS:
                 is_measured = sizes and not volume.storage
-                volumes.append(await _measure(volume, folder) if is_measured else volume)
+                listed = await _measure(volume, folder) if is_measured else volume
+                if not (volume.is_snapshot or volume.storage):
+                    listed = replace(listed, stamp=await read_stamp(folder))
+                volumes.append(listed)
         return volumes
 
     # --- snapshots ------------------------------------------------------------------------------
@@ -132,10 +173,17 @@ class VolumeStorage:
         """Where the files of a snapshot are."""
         return await self.root() / name / str(snapshot) / "data"
 
-    async def prune(self, name: str, keep: Collection[int | str] = ()) -> None:
-        """Remove all other snapshots of a volume."""
+    async def restic_cache(self) -> Path:
+        """Where restic keeps the indexes of repositories."""
+        return await self.root() / ".restic-cache"
+
+    async def prune(
+        self, name: str, keep: Collection[int | str] = (), *, before: float = math.inf
+    ) -> None:
+        """Remove the other snapshots of a volume, but none of an attempt from ``before`` on."""
         folder, kept = await self.root() / name, set(map(str, keep))
-        await files.remove(*(path for path in await _entries(folder) if path.name not in kept))
+        paths = (path for path in await _entries(folder) if path.name not in kept)
+        await files.remove(*(p for p in paths if not p.name.isdecimal() or int(p.name) < before))
         with suppress(OSError):
             await trio.Path(folder).rmdir()
 
@@ -162,10 +210,21 @@ class VolumeStorage:
 
     async def seal(self, name: str, snapshot: int, labels: Mapping[str, str]) -> None:
         """Complete the incoming snapshot. It is on the disk when this returns."""
-        incoming = (await self.data(name)).parent
-        await trio.Path(incoming, "labels.json").write_text(json.dumps(labels))
-        await files.flush(incoming)
-        await _rename(incoming, incoming.with_name(str(snapshot)))
+        await self._seal((await self.data(name)).parent, name, snapshot, labels)
+
+    async def adopt_snapshot(self, name: str, snapshot: int, folder: Path) -> None:
+        """Make a complete snapshot of a folder, which is alone in a part of a work folder."""
+        await trio.Path(folder).rename(folder.with_name("data"))
+        await self._seal(folder.parent, name, snapshot, {})
+
+    async def _seal(
+        self, source: Path, name: str, snapshot: int, labels: Mapping[str, str]
+    ) -> None:
+        await trio.Path(source, "labels.json").write_text(json.dumps(labels))
+        await files.flush(source)
+        target = (await self.data(name, snapshot)).parent
+        await trio.Path(target.parent).mkdir(exist_ok=True)
+        await _rename(source, target)
 
     async def install(
         self, names: Collection[str], snapshot: int, labels: Mapping[str, dict[str, str]]
@@ -178,9 +237,10 @@ class VolumeStorage:
             if not await trio.Path(source).exists() and not await done.exists():
                 raise NotFound(f"the snapshot of volume {name} is missing")
         asides: list[str] = []
+        now = clock.wall_clock()
         for name, source in sources.items():
             if await trio.Path(source).exists():
-                asides.append(await self.set_aside(name))
+                asides.append(await self.set_aside(name, now))
                 own = json.loads(await trio.Path(source.with_name("labels.json")).read_text())
                 if await self.find(name) is None:
                     await self._engine.create_volume(name, own or labels.get(name, {}))
@@ -189,6 +249,51 @@ class VolumeStorage:
             await self.folder(name)
             await self.prune(name, [snapshot])  # the others share files with the volume
         return list(filter(None, asides))
+
+    # --- what lasts only for one request ----------------------------------------------------------
+
+    async def sweep(self) -> None:
+        """Remove, once, the work folders and verifications that an earlier daemon has left."""
+        async with self._sweep_lock:
+            if not self._is_swept:
+                volumes = map(parse_volume, await self._engine.volumes())
+                await self._remove_temporary([v.name for v in volumes if VERIFY_LABEL in v.labels])
+                await files.remove(*await _entries(await self.root() / _WORK))
+                self._is_swept = True
+
+    @asynccontextmanager
+    async def work_folder(self) -> AsyncGenerator[Path]:
+        """An empty folder on the file system of the volumes."""
+        await self.sweep()
+        await trio.Path(await self.root()).mkdir(mode=0o700, exist_ok=True)
+        folder = await self.root() / _WORK / str(next(self._work_numbers))
+        try:
+            await trio.Path(folder).mkdir(parents=True)
+            yield folder
+        finally:
+            with trio.CancelScope(shield=True):  # it may have filled the disk
+                await files.remove(folder)
+
+    @asynccontextmanager
+    async def temporary_volumes(
+        self, folders: Mapping[str, Path], attempt: int
+    ) -> AsyncGenerator[dict[str, str]]:
+        """Make a volume of each folder; gives their names. Their containers go with them."""
+        names = {name: f"swarmlet-verify-{attempt}-{name}" for name in folders}
+        try:
+            for name, temporary in names.items():
+                await self._engine.create_volume(temporary, {VERIFY_LABEL: name})
+                await _rename(folders[name], await self.folder(temporary))
+            yield names
+        finally:
+            with trio.move_on_after(_REMOVAL_TIMEOUT, shield=True):
+                await self._remove_temporary(names.values())
+
+    async def _remove_temporary(self, names: Collection[str]) -> None:
+        for name in names:
+            for container in await self._engine.volume_users([name]):
+                await self._engine.remove(container["Id"])
+            await self._engine.remove_volume(name)
 
 
 def _in_use(container: Json) -> FailedPrecondition:

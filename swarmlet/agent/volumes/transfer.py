@@ -8,8 +8,9 @@ leaves the last complete snapshot as it is.
 import os
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
 import msgspec
@@ -17,7 +18,7 @@ import trio
 
 from swarmlet.agent.volumes import files
 from swarmlet.agent.volumes.files import FileScan
-from swarmlet.agent.volumes.pause import ContainerPauser
+from swarmlet.agent.volumes.still import PAUSE_ADVICE, StillVolumes
 from swarmlet.agent.volumes.storage import INCOMING, VolumeStorage
 from swarmlet.errors import FailedPrecondition, NotAllowed
 from swarmlet.model.sizes import format_bytes
@@ -29,6 +30,9 @@ from swarmlet.rpc.volumes import DATA_PURPOSE, BulkDialer, exchange
 #: Passes beside running tasks: at most so many, until one takes less than so many seconds.
 _LIVE_PASSES: Final = 3
 _SHORT_PASS: Final = 2.0
+
+#: Seconds after which a transfer that stands still fails. The target may be rewriting a huge file.
+_SILENCE: Final = 600.0
 
 _RSYNC: Final = (
     *("rsync", "--archive", "--hard-links", "--acls", "--xattrs", "--sparse", "--numeric-ids"),
@@ -81,15 +85,18 @@ class VolumeReceiver:
         self._grants: dict[str, tuple[str, int]] = {}
         self._lineages: dict[str, _Lineage] = {}
 
-    async def expect(self, request: ReceiveVolumes) -> None:
-        """Prepare the incoming snapshots, and let the source write them."""
+    async def expect(self, request: ReceiveVolumes, fetched: Collection[int]) -> None:
+        """Prepare the incoming snapshots, and let the source write them.
+
+        ``fetched`` are the snapshots that a restore may be about to install.
+        """
         files.require_program("rsync")
         if request.installs:  # found out now, before tasks are stopped in vain
             await self._storage.require_unused(request.names)
         for name in request.names:
             await self._storage.find(name)
             old = self._lineages.pop(name, None)
-            await self._storage.prune(name, [INCOMING, *request.keep])
+            await self._storage.prune(name, [INCOMING, *request.keep, *fetched])
             origin = (request.source, await self._storage.begin(name, request.keep))
             token = old.token if old and old[:2] == origin else secrets.token_hex(16)
             self._lineages[name] = _Lineage(request.source, INCOMING, token)
@@ -147,9 +154,9 @@ class VolumeReceiver:
 class VolumeSender:
     """The primary's side."""
 
-    def __init__(self, storage: VolumeStorage, pauser: ContainerPauser, dial: BulkDialer) -> None:
+    def __init__(self, storage: VolumeStorage, still: StillVolumes, dial: BulkDialer) -> None:
         self._storage = storage
-        self._pauser = pauser
+        self._still = still
         self._dial = dial
         #: By volume and target: the receiver's token, and the signatures of the files that it has.
         self._sent: dict[str, dict[str, tuple[str, Sequence[int]]]] = {}
@@ -159,6 +166,7 @@ class VolumeSender:
     async def send(self, request: SendVolumes) -> None:
         """Bring the incoming snapshots of the target up to date."""
         files.require_program("rsync")
+        await self._still.refuse_futile_pause(request.names, request.max_pause, "copy")
         for name in request.names:
             token = (await self._ask(request, TransferStep("token", name, request.attempt))).token
             sent = self._sent.setdefault(name, {})
@@ -175,63 +183,85 @@ class VolumeSender:
         return (await files.scan(await self._storage.folder(name))).fingerprint == fingerprint
 
     async def _send_live(self, request: SendVolumes) -> None:
-        if not request.max_pause:
-            await self._storage.require_only_tasks(request.names)
-        for _ in range(_LIVE_PASSES):
-            started_at = trio.current_time()
-            for name in request.names:
-                await self._send_changes(request, name)
+        names, limit = request.names, request.max_pause
+        if not limit:
+            await self._storage.require_only_tasks(names)
+        is_pause_short = bool(limit) and await self._still.can_clone(names)
+        sending = 0.0
+        for _ in range(1 if is_pause_short else _LIVE_PASSES):
+            started_at, sending = trio.current_time(), 0.0
+            for name in names:
+                sending += await self._send_beside_tasks(request, name)
                 await self._ask(request, TransferStep("flush", name, request.attempt))
-            if trio.current_time() - started_at < _SHORT_PASS:
+            if trio.current_time() - started_at < min(_SHORT_PASS, limit / 2 or _SHORT_PASS):
                 break
+        if limit and not is_pause_short and sending > limit:  # the final pass would take as long
+            raise FailedPrecondition(
+                f"the files that keep changing take more than the {limit:g} s of a pause to send, "
+                f"so the tasks were not paused; {PAUSE_ADVICE}"
+            )
+
+    async def _send_beside_tasks(self, request: SendVolumes, name: str) -> float:
+        """Returns the seconds that the changed files took."""
+        folder = await self._storage.folder(name)
+        token, signatures = self._sent[name][request.target]
+        scan = await files.scan(folder, signatures)
+        # A write to a mapped page that is dirty already sets no ctime. So a signature counts only
+        # after a flush, for which the final pass has no time.
+        if scan.changed:
+            await files.flush(folder)
+        started_at = trio.current_time()
+        await self._send_changes(request, name, folder, scan)
+        self._sent[name][request.target] = (token, scan.unchanged + scan.settled)
+        return trio.current_time() - started_at
 
     async def _send_final(self, request: SendVolumes) -> None:
         names, seconds = request.names, request.max_pause
         if not seconds:
             await self._storage.require_unused(names)
-        async with self._pauser.paused(names, seconds) if seconds else nullcontext():
-            scans = {name: await self._send_changes(request, name) for name in names}
-            for name in names:
-                await self._rsync(request, name, 0, "--delete")
-            for name, scan in scans.items():
-                await files.require_unchanged(await self._storage.folder(name), scan)
-        for name, scan in scans.items():
+        async with self._still.held(
+            names,
+            seconds,
+            purpose="copy",
+            clone=bool(seconds) and await self._still.can_clone(names),
+            signatures={name: self._sent[name][request.target][1] for name in names},
+        ) as still:
+            for name, folder in still.folders.items():
+                await self._send_changes(request, name, folder, still.scans[name])
+                await self._rsync(request, name, folder, 0, "--delete")
+        for name, scan in still.scans.items():
             labels = await self._storage.labels(name)
             await self._ask(request, TransferStep("seal", name, request.attempt, labels=labels))
             self._moved[name] = (request.attempt, scan.fingerprint)
 
-    async def _send_changes(self, request: SendVolumes, name: str) -> FileScan:
-        folder, sent = await self._storage.folder(name), self._sent[name]
-        token, signatures = sent[request.target]
-        scan = await files.scan(folder, signatures)
-        sent[request.target] = (token, scan.unchanged)
-        if not scan.changed:
-            return scan
-        # A write to a mapped page that is dirty already sets no ctime. So a signature counts only
-        # after a flush, for which the final pass has no time.
-        if not request.final:
-            await files.flush(folder)
-        listed = b"\0".join(scan.changed)
-        await self._rsync(request, name, scan.changed_size, *_LISTED, listed=listed)
-        if not request.final:
-            sent[request.target] = (token, scan.unchanged + scan.settled)
-        return scan
+    async def _send_changes(
+        self, request: SendVolumes, name: str, folder: Path, scan: FileScan
+    ) -> None:
+        sent = self._sent[name]
+        sent[request.target] = (sent[request.target][0], scan.unchanged)
+        if listed := b"\0".join(scan.changed):
+            await self._rsync(request, name, folder, scan.changed_size, *_LISTED, listed=listed)
 
     async def _ask(self, request: SendVolumes, step: TransferStep) -> VolumeReply:
         async with await self._dial(request.target, request.addr, DATA_PURPOSE) as stream:
             return await exchange(stream, step, peer=request.addr)
 
     async def _rsync(
-        self, request: SendVolumes, name: str, size: int, *options: str, listed: bytes = b""
+        self,
+        request: SendVolumes,
+        name: str,
+        folder: Path,
+        size: int,
+        *options: str,
+        listed: bytes = b"",
     ) -> None:
-        folder = await self._storage.folder(name)
-
         async def client(fd: int) -> None:
             shell = f"--rsh=bash --norc -c 'exec 2>&-; cat <&0 >&{fd} & exec cat <&{fd}'"
             await files.run(
                 *(*_RSYNC, *options, shell, f"{folder}/", "target::volume"),
                 stdin=listed,
                 pass_fds=[fd],
+                silence=_SILENCE,
                 allowed=() if request.final else _FILES_CHANGED,
             )
 

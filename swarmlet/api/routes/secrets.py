@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from swarmlet.api import streaming
 from swarmlet.api.core import bodies, filters, json_stream, messages, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.control.volumes.user_requests import require_secret_unneeded
 from swarmlet.errors import InvalidInput, OutOfSequence
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.problems import FieldProblem
@@ -110,7 +111,9 @@ class FileObjectRoutes(Generic[_F]):
 
     async def remove(self, call: ApiCall) -> ApiResponse:
         """Remove one."""
-        stored = self._find(await fresh_view(call), call.params["id"])
+        stored = self._find(view := await fresh_view(call), call.params["id"])
+        if isinstance(stored, Secret):
+            require_secret_unneeded(view, stored)
         await call.backend.propose(self._delete(stored.id))
         return ApiResponse(status=204)
 

@@ -30,7 +30,7 @@ from swarmlet.control.updater import (
     with_new_spec,
     with_previous_spec,
 )
-from swarmlet.control.volumes.notes import volume_warnings
+from swarmlet.control.volumes.notes import service_risks, volume_warnings
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence, Unavailable
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import constraints, host_access, service_labels
@@ -107,12 +107,18 @@ async def inspect_service(call: ApiCall) -> ApiResponse:
     )
     if call.flag("health"):
         detailed = call.query["health"] == "why"
-        notes = await _scaling_figures(call, service) if detailed else ()
+        notes = await _live_notes(call, service) if detailed else ()
         response["Health"] = service_status.health_to_json(
             service, call.backend.view(), detailed=detailed, live_notes=notes
         )
         return await streaming.respond_json(call, json_stream.json_object(response))
     return ApiResponse(response)
+
+
+async def _live_notes(call: ApiCall, service: Service) -> tuple[tuple[str, str], ...]:
+    """The notes that do not follow from the state alone."""
+    risks = list(service_risks(call.backend.view(), service, call.backend.now()))
+    return (*(("volume", line) for line in risks), *await _scaling_figures(call, service))
 
 
 async def _scaling_figures(call: ApiCall, service: Service) -> tuple[tuple[str, str], ...]:

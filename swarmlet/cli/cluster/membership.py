@@ -3,6 +3,7 @@
 import errno
 import json
 import socket
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,7 +15,8 @@ from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, initial_cluster_spec
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
-from swarmlet.client import quote_segment
+from swarmlet.cli.node.change import volume_losses
+from swarmlet.client import RemoteError, quote_segment
 from swarmlet.clock import Instant
 from swarmlet.errors import SwarmletError
 
@@ -247,13 +249,19 @@ def _with_port(address: str) -> str:
 
 
 @click.command(epilog=example("sudo swarmlet leave", "sudo swarmlet leave --force --yes"))
-@click.option("-f", "--force", is_flag=True, help="Leave even if this node is a manager.")
+@click.option(
+    "-f", "--force", is_flag=True, help="Also as a manager, or with the only data of a volume."
+)
 @YES
 @pass_app
 def leave(app: App, *, force: bool, yes: bool) -> None:
     """Leave the cluster. The tasks of this node move to others."""
     swarm_info = (app.client.get("/info").get("Swarm") or {}) if force else {}
     if swarm_info.get("ControlAvailable"):
+        if int(swarm_info.get("Managers") or 0) > 1:
+            with suppress(RemoteError):  # it may have no quorum
+                for loss in volume_losses(app, swarm_info["NodeID"]):
+                    app.warn(f"{loss['Message']}; that data leaves the cluster with it")
         app.confirm(_effect(swarm_info), assume_yes=yes)
     with app.note_if_slow("waiting until the tasks of this node have stopped …"):
         app.client_with_timeout(timeout=FORMING).post(

@@ -146,9 +146,26 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
         edit_node(app, name, _set("Availability", "drain"))
         if wait:
             _wait_empty(app, name, limit)
+            _require_last_copies(app, name)
         app.out(f"Node {name} is {'empty' if wait else 'draining'}.")
 
     for_each_name(app, node, drain_node)
+
+
+def volume_losses(app: App, node_id: str) -> list[Json]:
+    """The data that only one node has. An older manager does not say."""
+    return list(app.client.find(f"/swarmlet/nodes/{quote_segment(node_id)}/volume-losses") or ())
+
+
+def _require_last_copies(app: App, name: str) -> None:
+    for loss in volume_losses(app, resolve_node(app, name)["ID"]):
+        if loss["LastCopyFailed"]:
+            raise DidNotConverge(
+                f"{name} runs no tasks, but {loss['Message']}; "
+                f"there is no last copy: {loss['LastCopyFailed']}",
+                advice=f"keep the disk of {name}: the tasks wait for it, and no copy takes over",
+            )
+        app.warn(f"{loss['Message']}; it stays there")
 
 
 def _has_shut_down(node: Json) -> bool:
@@ -223,15 +240,17 @@ def activate(app: App, node: tuple[str, ...]) -> None:
 
 @click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --force wrk-2"))
 @NODES
-@click.option("-f", "--force", is_flag=True, help="Also remove a node that is not down.")
+@click.option("-f", "--force", is_flag=True, help="Also if it is not down, or has the only data.")
 @pass_app
 def rm(app: App, node: tuple[str, ...], *, force: bool) -> None:
     """Remove nodes from the cluster that have left or are down."""
 
     def remove(name: str) -> None:
-        app.client.delete(
-            f"/nodes/{quote_segment(resolve_node(app, name)['ID'])}", {"force": str(int(force))}
-        )
+        node_id = resolve_node(app, name)["ID"]
+        losses = volume_losses(app, node_id) if force else []
+        app.client.delete(f"/nodes/{quote_segment(node_id)}", {"force": str(int(force))})
+        for loss in losses:
+            app.warn(f"{loss['Message']}; that data is no longer in the cluster")
         app.out(name)
 
     for_each_name(app, node, remove)

@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -111,6 +112,9 @@ def doctor(
             "--fix NAME",
         )
     findings = _cluster(app, only) if cluster else _check_local(app, mend, _validate_checks(only))
+    if not (cluster or only or mend):
+        with suppress(SwarmletError):  # only a manager knows, and a quorum is not waited for
+            findings += _protection_findings(_volume_groups(app, ALIVE_WITHIN))
     _print_findings(app, findings, style=style or app.style, changed=bool(mend))
 
 
@@ -253,8 +257,26 @@ def _node_findings(
                 yield CheckResult(node.name, verdict.check, verdict.result, verdict.detail, fix)
 
 
+def _volume_groups(app: App, seconds: float) -> Sequence[Json]:
+    with closing(app.client_with_timeout(timeout=seconds)) as client:
+        return client.find("/swarmlet/volume-protection") or ()
+
+
+def _protection_findings(groups: Sequence[Json]) -> Iterator[CheckResult]:
+    for group in groups:
+        where, title = group["Node"] or "cluster", " + ".join(group["Names"])
+        if group["Node"] and not group["Problems"]:
+            yield CheckResult(where, "volumes", OK, f"{title}: {group['AtRisk']}")
+        for problem in group["Problems"]:
+            detail = f"{title}: {problem['Message']} ({group['AtRisk']})"
+            fix = problem["Advice"] or f"see swarmlet volume inspect {group['Names'][0]}"
+            yield CheckResult(where, "volumes", WARNING, detail, fix)
+
+
 def _volume_findings(app: App) -> Iterator[CheckResult]:
-    """What agents said of volumes when they started tasks."""
+    """How the cluster's volumes are protected, and what agents said of others."""
+    yield from _protection_findings(groups := _volume_groups(app, NODE_CHECK_TIMEOUT))
+    named = {problem["Message"] for group in groups for problem in group["Problems"]}
     running = [
         t for t in fetch_tasks(app, encode_filters(**{"desired-state": ["running"]})) if error_of(t)
     ]
@@ -262,7 +284,7 @@ def _volume_findings(app: App) -> Iterator[CheckResult]:
     warnings = {
         (names.node(task), error_of(task))
         for task in running
-        if names and task["Status"]["State"] == "running"
+        if names and task["Status"]["State"] == "running" and error_of(task) not in named
     }
     for node, message in sorted(warnings):
         fix = (

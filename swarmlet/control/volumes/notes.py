@@ -4,17 +4,18 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from swarmlet.clock import format_time
-from swarmlet.control.volumes.planner import is_lost
-from swarmlet.control.volumes.settings import has_partners
+from swarmlet.clock import Instant, format_time
+from swarmlet.control.volumes import protection
+from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.cron import NEVER
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volumes import OperationKind, OperationPhase, VolumeGroup
+from swarmlet.model.volumes import OperationKind, OperationPhase, VolumeGroup, VolumeOperation
 from swarmlet.state import volumes
 from swarmlet.state.lookup import node_name
+from swarmlet.state.placement import may_run
 from swarmlet.state.store import StoreView
 
 #: A service with a volume for each slot may have thousands.
@@ -29,48 +30,76 @@ _PHASES: Final = {
 }
 
 
+#: What these kinds do in place of their first phase's word.
+_PREPARATIONS: Final = {
+    OperationKind.FAILOVER: "pulling images",
+    OperationKind.VERIFY: "restoring the backup, and starting the service on it",
+}
+
+
 def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Why the data of a service is less safe in this cluster than its owner may think."""
     if labels.is_managed(spec) and view.format < 6:
         yield NEEDS_UPGRADE
-    secret = labels.SECRET.get(spec.labels, "")
-    if secret and not (view.secrets.by_name(secret) or view.secrets.get(secret)):
-        yield f"backups fail until the secret that {labels.SECRET.name} names is created"
+    if missing := protection.missing_secret(view, spec.labels):
+        yield missing
     mounts = spec.task_template.container.mounts
     if len(view.nodes()) > 1 and not any(view.volumes.get(mount.source) for mount in mounts):
         yield from labels.unmanaged_warnings(spec)
+    for source in () if labels.is_opted_out(spec.labels) else labels.exclusive_sources(spec):
+        tasks = volumes.tasks_of(view, source) if view.volumes.get(source) else ()
+        others = {t.service_name for t in tasks if t.is_active and t.service_name != spec.name}
+        if others:
+            yield f"service {min(others)} also has volume {source} open; a database allows only one"
+
+
+def _groups_of(view: StoreView, service: Service) -> list[VolumeGroup]:
+    """One more than are shown, if there are so many."""
+    idents = set(view.volumes.related(service.id))
+    for task in islice(view.active_tasks(service.id), MAX_GROUPS):
+        idents.update(group.id for group in volumes.groups_of(view, task))
+    return list(filter(None, map(view.volumes.get, sorted(idents)[: MAX_GROUPS + 1])))
 
 
 def service_lines(view: StoreView, service: Service) -> Iterator[str]:
     """Where the data of a service is."""
     if not service.spec.task_template.container.mounts:
         return
-    yield from volume_warnings(view, service.spec)
-    idents = set(view.volumes.related(service.id))
-    for task in islice(view.active_tasks(service.id), MAX_GROUPS):
-        idents.update(group.id for group in volumes.groups_of(view, task))
-    for group in filter(None, map(view.volumes.get, sorted(idents)[:MAX_GROUPS])):
-        yield from (f"{' + '.join(group.names)}: {line}" for line in group_lines(view, group))
-    if len(idents) > MAX_GROUPS:
+    yield from (warnings := list(volume_warnings(view, service.spec)))
+    groups = _groups_of(view, service)
+    for group in groups[:MAX_GROUPS]:
+        lines = (line for line in group_lines(view, group) if line not in warnings)
+        yield from (f"{' + '.join(group.names)}: {line}" for line in lines)
+    if len(groups) > MAX_GROUPS:
         yield "swarmlet volume ls shows the others"
 
 
+def service_risks(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
+    """The lines of a service that change with time."""
+    for group in _groups_of(view, service)[:MAX_GROUPS] if view.volumes else ():
+        yield from (f"{' + '.join(group.names)}: {line}" for line in risk_lines(view, group, now))
+
+
+def risk_lines(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[str]:
+    """How old the copies and backups of a group are."""
+    if group.primary:
+        yield protection.writes_at_risk(group, now)
+    yield from map(str, protection.overdue(view, group, now))
+
+
 def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
-    """The state of a group, and how its last operations ended."""
+    """The state of a group, how its last operations ended, and its problems."""
     if group.shared:
         yield "has a driver or mount options, so it is not moved, copied or backed up"
-        return
-    place = f"on node {node_name(view, group.primary)}" if group.primary else "no data yet"
-    yield volumes.unavailable_reason(view, group).removeprefix(f"{group.title} ") or place
-    if group.primary and view.node(group.primary) is None:
-        yield (
-            "to use data that swarmlet volume ls shows: "
-            f"swarmlet volume move {group.id} NODE --from NODE"
-        )
-    if line := progress(view, group):
-        yield line
+    elif not (group.candidates or group.incomplete):  # these are problems
+        place = f"on node {node_name(view, group.primary)}" if group.primary else "no data yet"
+        yield volumes.unavailable_reason(view, group).removeprefix(f"{group.title} ") or place
+    yield from progress(view, group)
+    yield from _waiting_lines(view, group)
     yield from _copy_lines(view, group)
-    yield from (f"{r.message} ({format_time(r.at)})" for r in group.results if r.message)
+    done = (result for result in group.results if result.message and not result.failures)
+    yield from (f"{result.message} ({format_time(result.at)})" for result in done)
+    yield from map(str, protection.problems(view, group))
     schedule = labels.SCHEDULE.read(volumes.group_labels(view, group))
     if schedule and group.scheduled_at:
         due = schedule.next_after(group.scheduled_at)
@@ -80,38 +109,57 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
             yield f"next backup at {schedule.format_time(due)}"
 
 
-def progress(view: StoreView, group: VolumeGroup) -> str:
-    """What is being done with a group; "" for nothing."""
-    op = group.operation
-    if op and op.kind not in {OperationKind.PROTECT, OperationKind.CLEANUP}:
-        return f"{op.kind}, node {node_name(view, op.target)}: {_PHASES[op.phase]}"
-    if op := group.requested:
-        return f"{op.kind}, node {node_name(view, op.target)}: waiting"
-    if not volumes.moves_with_drain(view, group):
-        return ""
+def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> str:
+    """How far an operation is, or what a request waits for."""
+    where = f"{op.kind}, node {node_name(view, op.target)}" if op.target else str(op.kind)
+    if op in group.operations:
+        preparation = _PREPARATIONS.get(op.kind) if op.phase is OperationPhase.PREPARE else None
+        return f"{where}: {preparation or _PHASES[op.phase]}"
+    user = volumes.repository_user(view, op.repository) if op.repository else None
+    return f"{where}: waiting" + (f" for {user.title} to leave the repository" if user else "")
+
+
+def progress(view: StoreView, group: VolumeGroup) -> list[str]:
+    """What is being done with a group, what users wait for first."""
+    silent = {OperationKind.PROTECT, OperationKind.CLEANUP}
+    shown = [op for op in group.operations if op.kind not in silent]
+    if group.requested and all(op.request_id != group.requested.request_id for op in shown):
+        shown.append(group.requested)
+    if shown or not volumes.moves_with_drain(view, group):
+        shown.sort(key=lambda op: not op.request_id)
+        return [operation_line(view, group, op) for op in shown]
     last = group.result(OperationKind.MOVE)
-    return last.message if last and last.failures else "waiting for a node that suits its tasks"
+    return [last.message if last and last.failures else "waiting for a node that suits its tasks"]
 
 
 def drain_lines(view: StoreView, node_id: str) -> Iterator[str]:
-    """The groups that have yet to leave a drained node."""
-    for group in filter(None, map(view.volumes.get, sorted(view.volumes.related(node_id)))):
-        if group.primary == node_id and volumes.moves_with_drain(view, group):
-            yield f"{group.title}: {progress(view, group)}"
+    """The groups that have yet to leave a drained node, or to get their last copy."""
+    for group in volumes.related_groups(view, node_id):
+        if group.primary != node_id:
+            continue
+        if volumes.moves_with_drain(view, group):
+            yield f"{group.title}: {progress(view, group)[0]}"
+        elif protection.awaits_last_copy(view, group) and not protection.last_copy_failure(
+            view, group
+        ):
+            yield f"{group.title}: making a last copy"
+
+
+def _waiting_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
+    tasks = [task for task in volumes.tasks_of(view, *group.names) if may_run(view, task)]
+    ending = next((task for task in tasks if not task.is_active), None)
+    if ending and any(task.is_active and task.status.state is TaskState.READY for task in tasks):
+        yield f"new tasks start when {ending.name} has stopped"
 
 
 def _copy_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     settings = volumes.group_labels(view, group)
-    wanted = labels.COPIES.get(settings, 1) - 1
-    copies = [copy for copy in group.copies if copy.names == group.names]
+    copies = protection.complete_copies(group)
     for copy in copies:
         node = node_name(view, copy.node_id)
         state = " (down)" if is_lost(view, copy.node_id) else ""
         yield f"copy on node {node}{state} with the data of {format_time(copy.data_at)}"
-    if len(copies) < wanted:
-        yield f"{len(copies) + 1} of {wanted + 1} copies; each needs a node that suits the service"
-    if wanted and copies and is_lost(view, group.primary):
+    may_take_over = any(not protection.needs_decision(view, group, c, c.data_at) for c in copies)
+    if labels.COPIES.get(settings, 1) > 1 and may_take_over and is_lost(view, group.primary):
         after = labels.FAILOVER_AFTER.get(settings, labels.DEFAULT_FAILOVER_AFTER)
         yield f"a copy on an active node takes over after {format_duration(after)}"
-        if not any(has_partners(view, group, copy.node_id) for copy in copies):
-            yield "the failover also waits for a node that meets the affinities of the service"

@@ -1,32 +1,34 @@
-"""The phases of an operation: what nodes are asked in each, and what follows from the answer.
+"""The phases of an operation, and what follows from a node's answer in each.
 
 A target becomes the primary only after it has installed a complete snapshot. Until then nothing
 changes on the old primary.
 """
 
-from collections.abc import Mapping
+from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant, format_time
-from swarmlet.control.volumes.settings import is_pending_since_failover, services_of
-from swarmlet.model import volume_labels as labels
-from swarmlet.model import volume_requests as rpc
-from swarmlet.model.objects import TaskState
-from swarmlet.model.quantities import format_duration
-from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.clock import Instant, format_time
+from swarmlet.control.volumes.settings import is_lost, is_pending_since_failover
+from swarmlet.model.quantities import format_age
+from swarmlet.model.volume_labels import is_archive
+from swarmlet.model.volume_requests import VolumeReply
 from swarmlet.model.volumes import (
+    BackupRecord,
     OperationResult,
     StaleData,
     VolumeCopy,
     VolumeGroup,
     VolumeOperation,
 )
+from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import group_labels, tasks_of
+
+#: A group remembers its latest backup in so many repositories.
+MAX_REPOSITORIES: Final = 8
 
 
 def write(group: VolumeGroup, event: str = "", *, warning: bool = False) -> ReplaceVolumeGroups:
@@ -39,22 +41,32 @@ def write(group: VolumeGroup, event: str = "", *, warning: bool = False) -> Repl
     )
 
 
-def failover_to(copy: VolumeCopy, group: VolumeGroup) -> VolumeOperation:
+def failover_to(copy: VolumeCopy, phase: Phase = Phase.INSTALL) -> VolumeOperation:
     """The operation that makes a copy the primary."""
     return VolumeOperation(
         kind=Kind.FAILOVER,
         target=copy.node_id,
-        names=group.names,
-        phase=Phase.INSTALL,
+        names=copy.names,
+        phase=phase,
         snapshot=copy.snapshot,
         data_at=copy.data_at,
     )
 
 
+def with_operation(group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
+    """Store an operation, in place of the one that ran in the foreground or background."""
+    return replace(group, background=op) if op.is_background else replace(group, operation=op)
+
+
+def without_operation(group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
+    """Give an operation up. What a user has asked for stays requested."""
+    return replace(group, background=None) if op.is_background else replace(group, operation=None)
+
+
 def enter(group: VolumeGroup, operation: VolumeOperation) -> VolumeGroup:
     """Begin a phase. What it may leave on the target is noted first, in case it never ends."""
     target = operation.target
-    group = replace(group, operation=replace(operation, attempt=0))
+    group = with_operation(group, replace(operation, attempt=0))
     if operation.phase is not Phase.INSTALL:
         leaves_files = operation.kind in {Kind.MOVE, Kind.COPY, Kind.RESTORE}
         return with_stale(group, StaleData(target)) if leaves_files else group
@@ -63,11 +75,10 @@ def enter(group: VolumeGroup, operation: VolumeOperation) -> VolumeGroup:
     return with_stale(without_copy(group, target), StaleData(target, operation.names))
 
 
-def claim(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
+def claim(view: StoreView, op: VolumeOperation, now: Instant) -> VolumeOperation:
     """Begin a try of the present phase. No node is asked before this is committed."""
-    assert group.operation is not None
-    data_at = group.operation.data_at if group.operation.phase is Phase.INSTALL else now
-    return replace(group, operation=replace(group.operation, attempt=view.index, data_at=data_at))
+    has_snapshot = op.phase is Phase.INSTALL or op.kind is Kind.FAILOVER
+    return replace(op, attempt=view.index, data_at=op.data_at if has_snapshot else now)
 
 
 def with_stale(group: VolumeGroup, stale: StaleData) -> VolumeGroup:
@@ -90,158 +101,162 @@ def without_copy(group: VolumeGroup, node_id: str) -> VolumeGroup:
     return replace(group, copies=tuple(c for c in group.copies if c.node_id != node_id))
 
 
-# --- requests -----------------------------------------------------------------------------------
-
-
-def requests(
-    view: StoreView, group: VolumeGroup, addrs: Mapping[str, str]
-) -> list[tuple[str, rpc.FencedRequest]]:
-    """Which nodes are asked what in the present phase, one after the other."""
-    op = group.operation
-    assert op is not None
-    keep = tuple(copy.snapshot for copy in group.copies if copy.node_id == op.target)
-    max_pause = labels.MAX_PAUSE.get(group_labels(view, group), labels.DEFAULT_MAX_PAUSE) / SECOND
-    if op.phase is Phase.INSTALL or op.kind not in {Kind.MOVE, Kind.COPY}:
-        return [(op.target, _single_request(view, group, op, keep, max_pause))]
-    is_move = op.kind is Kind.MOVE
-    receive = rpc.ReceiveVolumes(
-        names=op.names, attempt=op.attempt, source=group.primary, keep=keep, installs=is_move
-    )
-    send = rpc.SendVolumes(
-        names=op.names,
-        attempt=op.attempt,
-        target=op.target,
-        addr=addrs.get(op.target, ""),
-        final=op.phase is Phase.SNAPSHOT,
-        max_pause=0 if is_move else max_pause,
-    )
-    return [(op.target, receive), (group.primary, send)]
-
-
-def _single_request(
-    view: StoreView, group: VolumeGroup, op: VolumeOperation, keep: tuple[int, ...], pause: float
-) -> rpc.FencedRequest:
-    names, attempt = op.names, op.attempt
-    if op.phase is Phase.INSTALL:
-        by_name = {name: _volume_labels(view, group, name) for name in names}
-        return rpc.InstallVolumes(
-            names=names, attempt=attempt, snapshot=op.snapshot, labels=by_name
-        )
-    if op.kind is Kind.CLEANUP:
-        stale = next(s for s in group.stale if s.node_id == op.target)
-        return rpc.CleanVolumes(
-            names=names, attempt=attempt, volumes=stale.volumes, moved_as=stale.moved_as, keep=keep
-        )
-    if op.backup is None:
-        return rpc.ProtectVolumes(names=names, attempt=attempt)
-    stored = view.secrets.get(op.backup.secret_id)
-    secret = stored.data if stored else b""
-    if op.kind is Kind.RESTORE:
-        return rpc.FetchVolumes(names=names, attempt=attempt, backup=op.backup, secret=secret)
-    containers = (
-        task.container_id
-        for task in tasks_of(view, *names)
-        if task.status.state is TaskState.RUNNING
-        and task.node_id == op.target
-        and op.backup.service_id in {"", task.service_id}
-    )
-    container = next(containers, "")
-    return rpc.BackUpVolumes(
-        names=names,
-        attempt=attempt,
-        # A task may start meanwhile. Without the command, only the pause gives consistent data.
-        backup=replace(op.backup, pause=True) if op.backup.command and not container else op.backup,
-        secret=secret,
-        container=container,
-        max_pause=pause,
-    )
-
-
-def _volume_labels(view: StoreView, group: VolumeGroup, name: str) -> dict[str, str]:
-    """The labels for a volume whose snapshot brings none: a backup holds only files."""
-    for service in services_of(view, group):
-        for mount in service.spec.task_template.container.mounts:
-            if mount.source == name and mount.volume_options:
-                return mount.volume_options.labels
-    return {}
+def note_images(
+    view: StoreView, group: VolumeGroup, node_id: str, error: str
+) -> ReplaceVolumeGroups | None:
+    """Record why the node of a copy cannot get the images of the tasks, if that is news."""
+    own = [copy for copy in group.copies if copy.node_id == node_id]
+    if all(bool(copy.image_error) == bool(error) for copy in own):
+        return None
+    copies = tuple(replace(c, image_error=error) if c in own else c for c in group.copies)
+    event = error and f"no task could start from the copy on {node_name(view, node_id)}: {error}"
+    return write(replace(group, copies=copies), event, warning=True)
 
 
 # --- results ------------------------------------------------------------------------------------
 
 
-def succeed(
-    view: StoreView, group: VolumeGroup, reply: rpc.VolumeReply, now: Instant
+def conclude(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> ReplaceVolumeGroups:
-    """All nodes did what the present phase asks."""
-    op = group.operation
-    assert op is not None
+    """The nodes have done what the present phase asks, or one has answered with an error."""
+    if reply.error:
+        group = replace(group, outdated=group.outdated or reply.outdated)
+        return fail(view, group, op, reply.error, now)
     if op.phase is Phase.INSTALL:
-        return _promote(view, group, op, reply.message, now)
+        return _promote(view, group, op, reply, now)
+    if op.kind is Kind.RESTORE:
+        return _install_backup(view, group, op, reply, now)
     if op.phase is Phase.PREPARE and op.kind in {Kind.MOVE, Kind.COPY}:
         return write(enter(group, replace(op, phase=Phase.SNAPSHOT)))
-    if op.kind is Kind.RESTORE:
-        if op.target != group.primary and (missing := set(group.names) - set(reply.names)):
-            return fail(view, group, f"the backup lacks volume {min(missing)}", now)
-        fetched = tuple(name for name in group.names if name in reply.names)
-        op = replace(op, names=fetched, data_at=reply.data_at)
-    if op.kind in {Kind.MOVE, Kind.RESTORE}:
-        return write(enter(group, replace(op, phase=Phase.INSTALL, snapshot=op.attempt)))
+    if op.kind in {Kind.MOVE, Kind.FAILOVER}:
+        snapshot = op.snapshot or op.attempt
+        return write(enter(group, replace(op, phase=Phase.INSTALL, snapshot=snapshot)))
     message = reply.message and f"{reply.message} on node {node_name(view, op.target)}"
-    group = _record(_completed(group, op, now), op, message, now)
-    return write(group, message, warning=op.kind is Kind.CLEANUP)
+    message = "; ".join(filter(None, (message, *reply.warnings)))
+    group = _record(_completed(group, op, reply, now), op, message, now)
+    return write(group, message, warning=op.kind is Kind.CLEANUP or bool(reply.warnings))
 
 
-def _completed(group: VolumeGroup, op: VolumeOperation, now: Instant) -> VolumeGroup:
-    match op.kind:
-        case Kind.COPY:
-            # The target stays stale, so that the snapshot before this one is removed.
-            copy = VolumeCopy(op.target, op.names, op.attempt, op.data_at)
-            return replace(group, copies=(*without_copy(group, op.target).copies, copy))
-        case Kind.CLEANUP:
-            return without_stale(group, op.target)
-        case Kind.PROTECT:
-            return replace(group, protected=True)
-        case _:
-            group = replace(group, backed_up_at=now)
-            return group if op.request_id else replace(group, scheduled_at=now)
+def _install_backup(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
+) -> ReplaceVolumeGroups:
+    missing = set(group.names) - set(reply.names)
+    if missing and op.target != group.primary and not is_lost(view, group.primary):
+        primary = node_name(view, group.primary)
+        reason = (
+            f"the backup lacks volume {min(missing)}; restore it on node {primary}, which has that"
+        )
+        return fail(view, group, op, reason, now)
+    install = replace(
+        op,
+        names=tuple(sorted(reply.names)),
+        phase=Phase.INSTALL,
+        snapshot=op.attempt,
+        data_at=reply.data_at,
+        is_background=False,
+        warnings=reply.warnings,
+    )
+    return write(enter(without_operation(group, op), install))
+
+
+def _completed(
+    group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
+) -> VolumeGroup:
+    if op.kind is Kind.CLEANUP:
+        return without_stale(group, op.target)
+    if op.kind is Kind.VERIFY:
+        verified_id = reply.record.backup_id if reply.record else ""
+        return replace(group, verified_id=verified_id, verified_at=now)
+    # A node with an older release answers without a stamp, and may have replaced the volumes.
+    group = replace(group, stamp=reply.stamp and max(group.stamp, reply.stamp), outdated=False)
+    if op.kind is Kind.COPY:
+        # The target stays stale, so that the snapshot before this one is removed.
+        image_error = next((c.image_error for c in group.copies if c.node_id == op.target), "")
+        copy = VolumeCopy(op.target, op.names, op.attempt, op.data_at, image_error)
+        return replace(group, copies=(*without_copy(group, op.target).copies, copy))
+    if op.backup is None:
+        return replace(group, protected=True)
+    if not is_archive(op.backup.repository):
+        earlier = group.backup_record(op.backup.repository)
+        record = reply.record or earlier or BackupRecord(repository=op.backup.repository)
+        records = (*(r for r in group.backups if r != earlier), record)
+        group = replace(group, backups=records[-MAX_REPOSITORIES:])
+    group = replace(group, backed_up_at=op.data_at)
+    return group if op.request_id else replace(group, scheduled_at=now)
+
+
+def _promotion_message(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
+) -> str:
+    source, target = node_name(view, group.primary), node_name(view, op.target)
+    data = f"with the data of {format_time(op.data_at)}, then {format_age(now - op.data_at)} old"
+    parts = [
+        {
+            Kind.MOVE: f"moved from node {source} to {target}",
+            Kind.FAILOVER: f"the copy on node {target} took over from {source} {data}",
+            Kind.RESTORE: f"restored on node {target} {data}",
+        }[op.kind]
+    ]
+    if op.kind is Kind.RESTORE and len(op.names) > 1:
+        parts.append(f"volumes {' and '.join(op.names)} came back together")
+    if missing := ", ".join(name for name in group.names if name not in op.names):
+        effect = "stays as it is" if op.target == group.primary else "starts empty"
+        parts.append(f"volume {missing} was not in that data, and {effect}")
+    return "; ".join(
+        filter(None, (*parts, *op.warnings, reply.message and f"{reply.message} there"))
+    )
 
 
 def _promote(
-    view: StoreView, group: VolumeGroup, op: VolumeOperation, remark: str, now: Instant
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> ReplaceVolumeGroups:
-    source, target = node_name(view, group.primary), node_name(view, op.target)
-    age = format_duration(max((now - op.data_at) // SECOND, 0) * SECOND)
-    data = f"with the data of {format_time(op.data_at)}, then {age} old"
-    message = {
-        Kind.MOVE: f"moved from node {source} to {target}",
-        Kind.FAILOVER: f"the copy on node {target} took over from {source} {data}",
-        Kind.RESTORE: f"restored on node {target} {data}",
-    }[op.kind] + (remark and f"; {remark} there")
-    kept = {Kind.BACKUP}
+    message = _promotion_message(view, group, op, reply, now)
+    kept = {Kind.BACKUP, Kind.VERIFY}
     if op.kind is Kind.MOVE and is_pending_since_failover(view, group):
         kept.add(Kind.FAILOVER)  # it says how old the data is
+    expect = {group.id: group.version}
     if group.primary:
         moved_as = op.snapshot if op.kind is Kind.MOVE else 0
         group = with_stale(group, StaleData(group.primary, group.names, moved_as))
+    for name in sorted(set(op.names) - set(group.names)):  # the backup has brought it along
+        other = view.volumes.get(name)
+        if other is None or is_vacant(other):
+            expect |= {other.id: other.version} if other else {}
+            group = replace(group, names=tuple(sorted((*group.names, name))))
+    is_whole = set(op.names) >= set(group.names)
     group = replace(
         without_stale(group, op.target),
         primary=op.target,
         candidates=(),
         incomplete=False,
-        protected=op.names == group.names,
+        protected=is_whole,
+        stamp=reply.stamp if is_whole else 0,
+        outdated=False,
+        empty=False,
+        idle_since=0,
+        lost_at=Instant(0),
         restored_as=op.snapshot if op.kind is Kind.RESTORE else group.restored_as,
         results=tuple(r for r in group.results if r.kind in kept),
     )
-    return write(_record(group, op, message, now), message, warning=op.kind is Kind.FAILOVER)
+    command = write(_record(group, op, message, now), message, warning=op.kind is Kind.FAILOVER)
+    return replace(command, expect=expect)
 
 
-def fail(view: StoreView, group: VolumeGroup, reason: str, now: Instant) -> ReplaceVolumeGroups:
+def is_vacant(group: VolumeGroup) -> bool:
+    """Whether a group is only a name: it has no data, and none is on its way."""
+    has_data = group.primary or group.candidates or group.shared
+    return len(group.names) == 1 and not (has_data or group.requested or group.operations)
+
+
+def fail(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reason: str, now: Instant
+) -> ReplaceVolumeGroups:
     """The present phase failed. An install stays: its snapshot may be the only data left."""
-    op = group.operation
-    assert op is not None
     last = group.result(op.kind)
     where = "to" if op.kind in {Kind.MOVE, Kind.COPY, Kind.FAILOVER} else "on"
-    message = f"{op.kind} {where} node {node_name(view, op.target)} failed: {reason}"
+    node = f" {where} node {node_name(view, op.target)}" if op.target else ""
+    message = f"{op.kind}{node} failed: {reason}"
     group = _record(group, op, message, now, failures=1 + (last.failures if last else 0))
     if op.phase is Phase.INSTALL:
         group = replace(group, operation=replace(op, attempt=0, failed=True))
@@ -268,4 +283,4 @@ def _record(
     if last and not (message or last.failures):
         result = last  # it may name data that was set aside
     others = (r for r in group.results if r.kind is not op.kind)
-    return replace(group, operation=None, requested=requested, results=(*others, result))
+    return replace(without_operation(group, op), requested=requested, results=(*others, result))

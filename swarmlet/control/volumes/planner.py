@@ -1,25 +1,33 @@
-"""What a group of volumes needs next. It has one operation at a time."""
+"""What a group of volumes needs next. It has one operation at a time, and one in the background."""
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control.decision import change_commands, shut_down
-from swarmlet.control.volumes import operations, settings
-from swarmlet.control.volumes.operations import write
-from swarmlet.errors import SwarmletError
+from swarmlet.control.volumes import grouping, operations, protection, settings
+from swarmlet.control.volumes.operations import without_operation, write
+from swarmlet.control.volumes.settings import is_lost, is_placed, is_ready
+from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model import volume_labels as labels
-from swarmlet.model.objects import NodeState, Task, TaskState
-from swarmlet.model.volume_requests import NodeVolume
+from swarmlet.model.objects import Task, TaskState
+from swarmlet.model.volumes import (
+    STAMP_FORMAT,
+    OperationResult,
+    StaleData,
+    VolumeCopy,
+    VolumeGroup,
+    VolumeOperation,
+    repository_key,
+)
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
-from swarmlet.model.volumes import StaleData, VolumeCopy, VolumeGroup, VolumeOperation
-from swarmlet.state import volumes
+from swarmlet.state import formats, volumes
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
-from swarmlet.state.store import ChangeSet, StoreView
+from swarmlet.state.store import StoreView
 
 #: The wait after a failure triples from the first to the second: a try may pause tasks.
 FIRST_RETRY: Final = 2 * SECOND
@@ -31,6 +39,13 @@ KEEP_FAILURE: Final = 2 * MAX_RETRY
 #: Between two searches for a target, while no node suits.
 TARGET_RECHECK: Final = 10 * SECOND
 
+#: Between two looks at a repository that another group works on.
+REPOSITORY_RECHECK: Final = SECOND
+
+#: Each try of a verification restores the whole backup. After so many, it is rarely repeated.
+VERIFY_TRIES: Final = 3
+VERIFY_RETRY: Final = 6 * 3600 * SECOND
+
 
 class PlannerInput(NamedTuple):
     """What the leader knows beside the replicated state."""
@@ -38,64 +53,17 @@ class PlannerInput(NamedTuple):
     now: Instant
     #: For how long this leader has seen the primary lost, by a clock that does not jump.
     lost_for: int
-    #: Whether a node runs a release that handles volumes.
-    is_capable: Callable[[str], bool]
+    #: The newest format that a node's release reads; 0 if it is not connected.
+    format_of: Callable[[str], int]
     new_id: Callable[[], str]
 
 
 class VolumePlan(NamedTuple):
-    """Commands to commit first; else whether the present phase may run, and when to look again."""
+    """Commands to commit first; else the operations that may run, and when to look again."""
 
     commands: tuple[AnyCommand, ...] = ()
-    runnable: bool = False
+    runnable: tuple[VolumeOperation, ...] = ()
     delay: int | None = None
-
-
-def is_lost(view: StoreView, node_id: str) -> bool:
-    """Whether a node is down or was removed."""
-    return view.node(node_id) is None or node_id in view.down_nodes()
-
-
-def is_placed(task: Task) -> bool:
-    """Whether a task has a node and has not ended."""
-    return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
-
-
-def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
-    """The groups that a change concerns, and the volumes that need a group."""
-    names = set(change.volumes)
-    for ident in change.nodes | change.services if view.volumes else ():
-        names.update(view.volumes.related(ident))
-    tasks = [task for task in change.tasks.values() if task.spec.container.mounts]
-    for service in filter(None, map(view.service, change.services)):
-        if labels.is_managed(service.spec):
-            tasks += view.active_tasks(service.id)
-    for task in tasks + volumes.tasks_of(view, *change.volumes):
-        names.update(volumes.unlocated(view, task))
-        names.update(group.id for group in volumes.groups_of(view, task))
-    return change.volumes | {g.id if (g := view.volumes.get(name)) else name for name in names}
-
-
-def needs_group(view: StoreView, name: str) -> bool:
-    """Whether a volume without a group must be looked for."""
-    tasks = volumes.tasks_of(view, name)
-    return any(task.is_active and name in volumes.unlocated(view, task) for task in tasks)
-
-
-def locate(
-    view: StoreView, name: str, listings: Mapping[str, Collection[NodeVolume]]
-) -> VolumeGroup:
-    """A new group, by the volumes of all nodes that are not down. The data in use counts first."""
-    found = {node: v for node, listed in listings.items() for v in listed if v.name == name}
-    tasks = [task for task in volumes.tasks_of(view, name) if view.node(task.node_id)]
-    if any(volume.storage for volume in found.values()):
-        return VolumeGroup(names=(name,), shared=True)
-    in_use = {task.node_id for task in tasks if task.is_active}
-    unreachable = {task.node_id for task in tasks if task.running_at} - listings.keys()
-    holders = sorted(in_use or unreachable.union(n for n, v in found.items() if not v.is_snapshot))
-    if len(holders) > 1:
-        return VolumeGroup(names=(name,), candidates=tuple(holders))
-    return VolumeGroup(names=(name,), primary=holders[0] if holders else "")
 
 
 def stop_tasks(view: StoreView, tasks: list[Task], new_id: Callable[[], str]) -> list[AnyCommand]:
@@ -126,15 +94,20 @@ class _Planner:
         self._labels = volumes.group_labels(view, group)
         self._tasks = volumes.tasks_of(view, *group.names)
         self._wanted_copies = labels.COPIES.get(self._labels, 1) - 1
+        self._every = labels.EVERY.get(self._labels, labels.DEFAULT_EVERY)
         self._delays: list[int] = []
 
     def plan(self) -> VolumePlan:
-        op = self._group.operation
-        command = self._update_settings() or (
-            self._interrupt(op) if op else self._merge() or self._forget() or self._start()
+        group = self._group
+        refreshed = grouping.refresh(self._view, group, self._now)
+        command = (
+            (write(refreshed) if refreshed != group else None)
+            or next(filter(None, map(self._interrupt, group.operations)), None)
+            or (None if group.operation else self._regroup())
+            or self._start()
         )
         commands = (command,) if command else tuple(self._stop_tasks())
-        runnable = not commands and op is not None and self._is_runnable(op)
+        runnable = () if commands else tuple(filter(self._is_runnable, group.operations))
         return VolumePlan(commands, runnable, min(self._delays, default=None))
 
     def _has_passed(self, since: int, period: int) -> bool:
@@ -151,84 +124,50 @@ class _Planner:
         wait = min(FIRST_RETRY * 3 ** min(last.failures - 1, 10), MAX_RETRY)
         return self._has_passed(last.at, wait)
 
-    def _is_ready(self, node_id: str) -> bool:
-        node = self._view.node(node_id)
-        return node is not None and node.status.state is NodeState.READY
-
     def _has_primary(self) -> bool:
-        return self._is_ready(self._group.primary) and not self._group.incomplete
+        return is_ready(self._view, self._group.primary) and not self._group.incomplete
+
+    def _has_stamps(self, node_id: str) -> bool:
+        """Whether the managers and a node know stamps and background operations."""
+        return min(self._view.format, self._given.format_of(node_id)) >= STAMP_FORMAT
 
     def _is_in_use(self, node_id: str) -> bool:
         return any(is_placed(task) and task.node_id == node_id for task in self._tasks)
 
-    def _is_starting(self) -> bool:
-        """Such a task may have no volume yet, and a pause would use up its start period."""
-        return any(
+    def _awaits_start(self) -> bool:
+        """A task that starts may have no volume yet, and a pause would use up its start period.
+
+        Copies that have missed a round wait no longer.
+        """
+        is_starting = any(
             task.desired is TaskState.RUNNING
             and TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING
             and not self._has_passed(task.status.at, MAX_RETRY)
             for task in self._tasks
         )
+        copies = self._group.copies if self._wanted_copies else ()
+        return is_starting and not (copies and all(map(self._has_missed_round, copies)))
+
+    def _has_missed_round(self, copy: VolumeCopy) -> bool:
+        return self._has_passed(copy.data_at, 2 * self._every)
 
     def _is_usable(self, copy: VolumeCopy) -> bool:
-        node = self._view.node(copy.node_id)
-        return node is not None and not settings.unsuitable_reason(self._view, self._group, node)
+        return settings.is_usable(self._view, self._group, copy.node_id)
 
     # --- the group itself -----------------------------------------------------------------------
 
-    def _update_settings(self) -> ReplaceVolumeGroups | None:
-        group = self._group
-        scheduled_at = group.scheduled_at
-        if labels.SCHEDULE.read(self._labels) is None:
-            scheduled_at = Instant(0)
-        elif not 0 < scheduled_at <= self._now + MAX_RETRY:
-            scheduled_at = self._now
-        owners = settings.current_owners(self._view, group)
-        updated = replace(group, owners=owners, scheduled_at=scheduled_at)
-        if owners and not group.owners:
-            updated = self._with_other_data(updated)
-        return None if updated == group else write(updated)
+    def _regroup(self) -> ReplaceVolumeGroups | None:
+        view, group = self._view, self._group
+        return grouping.split(view, group) or grouping.merge(view, group) or self._forget()
 
-    def _with_other_data(self, group: VolumeGroup) -> VolumeGroup:
-        """Tasks may have written on other nodes while their policy was ``none``."""
-        known = {group.primary, *(stale.node_id for stale in group.stale if stale.volumes)}
-        others = {
-            task.node_id for task in self._tasks if task.is_active and is_placed(task)
-        } - known
-        if not others or not group.primary or group.operation:
-            return group
-        candidates = tuple(sorted({group.primary, *others}))
-        for copy in group.copies:
-            group = operations.with_stale(group, StaleData(copy.node_id))
-        return replace(group, primary="", candidates=candidates, copies=(), protected=False)
-
-    def _neighbours(self) -> Iterator[VolumeGroup]:
-        """Other groups on the same node that a task mounts beside this one."""
-        group = self._group
-        for task in self._tasks if group.primary else ():
-            for other in volumes.groups_of(self._view, task) if task.is_active else ():
-                if other.id != group.id and other.primary == group.primary:
-                    yield other
-
-    def _merge(self) -> ReplaceVolumeGroups | None:
-        group = self._group
-        others = (g for g in self._neighbours() if not (g.requested and group.requested))
-        other = next((g for g in others if g.operation is None), None)
-        if other is None:
-            return None
-        merged = replace(
-            group,
-            names=tuple(sorted(group.names + other.names)),
-            owners=group.owners + other.owners,
-            copies=group.copies + other.copies,
-            requested=group.requested or other.requested,
-            incomplete=group.incomplete or other.incomplete,
-            protected=group.protected and other.protected,
+    def _is_old_failure(self, result: OperationResult) -> bool:
+        """A failure that is still tried again is younger. A bad backup stays bad."""
+        is_lasting = result.kind is Kind.VERIFY and (
+            bool(labels.VERIFY.read(self._labels)) or self._group.backed_up_at <= result.at
         )
-        for stale in other.stale:
-            merged = operations.with_stale(merged, stale)
-        expect = {group.id: group.version, other.id: other.version}
-        return ReplaceVolumeGroups(expect=expect, groups=(merged,))
+        return (
+            bool(result.failures) and not is_lasting and self._has_passed(result.at, KEEP_FAILURE)
+        )
 
     def _forget(self) -> ReplaceVolumeGroups | None:
         """Drop what is not needed: a group without data, removed nodes, old failures, copies."""
@@ -240,15 +179,10 @@ class _Planner:
             group,
             copies=tuple(copy for copy in group.copies if view.node(copy.node_id)),
             stale=tuple(stale for stale in group.stale if view.node(stale.node_id)),
-            # A failure that is still tried again is younger.
-            results=tuple(
-                r
-                for r in group.results
-                if not (r.failures and self._has_passed(r.at, KEEP_FAILURE))
-            ),
+            results=tuple(r for r in group.results if not self._is_old_failure(r)),
         )
         if (asked := group.requested) and (
-            view.node(asked.target) is None
+            (asked.target and view.node(asked.target) is None)
             or (asked.kind is Kind.MOVE and asked.target == group.primary)
         ):
             kept = replace(kept, requested=None)
@@ -286,23 +220,32 @@ class _Planner:
         view, group = self._view, self._group
         if op.phase is Phase.INSTALL:
             return self._interrupt_install(op)
-        needed = [op.target] if op.kind is Kind.RESTORE else [op.target, group.primary]
+        reads_primary = op.kind not in {Kind.RESTORE, Kind.VERIFY, Kind.FAILOVER}
+        needed = [op.target, group.primary] if reads_primary else [op.target]
         if lost := [node_id for node_id in needed if is_lost(view, node_id)]:
             reason = f"node {node_name(view, lost[0])} is down"
-            return operations.fail(view, group, reason, self._now)
+            return operations.fail(view, group, op, reason, self._now)
+        return None if self._is_still_wanted(op) else write(without_operation(group, op))
+
+    def _is_still_wanted(self, op: VolumeOperation) -> bool:
+        group = self._group
+        if op.kind is Kind.BACKUP and (
+            op.target != group.primary or (group.operation and group.operation.blocks_tasks)
+        ):
+            return False  # it begins anew when the volumes have arrived
         if op.request_id:
-            is_wanted = group.requested is not None and group.requested.request_id == op.request_id
-        elif op.kind is Kind.MOVE:
-            is_wanted = self._must_move()
-        else:
-            is_wanted = bool(op.attempt) or not self._is_starting()
-        return None if is_wanted else write(replace(group, operation=None))
+            return group.requested is not None and group.requested.request_id == op.request_id
+        if op.kind is Kind.MOVE:
+            return self._must_move()
+        if op.kind is Kind.FAILOVER:
+            return is_lost(self._view, group.primary)
+        return bool(op.attempt) or not self._awaits_start()
 
     def _interrupt_install(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
         """An install is given up only for other data, or when its node was removed."""
         view, group = self._view, self._group
         if is_lost(view, op.target) and not op.failed:
-            return operations.fail(view, group, "the node is down", self._now)
+            return operations.fail(view, group, op, "the node is down", self._now)
         if op.kind is Kind.FAILOVER and not op.request_id and self._has_primary():
             event = f"node {node_name(view, group.primary)} is back; no failover"
             return write(replace(group, operation=None), event)
@@ -318,47 +261,97 @@ class _Planner:
 
     def _start(self) -> ReplaceVolumeGroups | None:
         view, group = self._view, self._group
-        try:
-            op = next(filter(None, self._candidates()), None)
-        except SwarmletError as exc:  # the settings of the scheduled backup
-            failed = replace(group, operation=self._operation(Kind.BACKUP, group.primary))
-            return operations.fail(view, failed, exc.message, self._now)
-        if op is None:
+        if group.operation and (group.operation.kind is not Kind.COPY or group.background):
             return None
-        event = f"moving to node {node_name(view, op.target)}"
-        return write(operations.enter(group, op), event if op.kind is Kind.MOVE else "")
+        for candidate in filter(None, self._candidates()):
+            op = replace(candidate, is_background=self._suits_background(candidate))
+            if (group.background if op.is_background else group.operation) or self._must_queue(op):
+                continue
+            try:
+                op = self._with_settings(op)
+            except SwarmletError as exc:
+                return operations.fail(view, group, op, exc.message, self._now)
+            event = f"moving to node {node_name(view, op.target)}" if op.kind is Kind.MOVE else ""
+            return write(operations.enter(group, op), event)
+        return None
+
+    def _suits_background(self, op: VolumeOperation) -> bool:
+        if op.kind is Kind.VERIFY:
+            return True
+        return op.kind in {Kind.BACKUP, Kind.RESTORE} and self._has_stamps(op.target)
+
+    def _must_queue(self, op: VolumeOperation) -> bool:
+        """Whether another group has the repository. What users ask for goes first."""
+        is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY} and not op.request_id
+        place = labels.REPOSITORY.get(self._labels, "") if is_scheduled else ""
+        key = repository_key(place) if place else op.repository
+        users = volumes.related_groups(self._view, key) if key else []
+        is_taken = any(other.repository == key for user in users for other in user.operations)
+        if is_taken or (is_scheduled and users):
+            self._delays.append(REPOSITORY_RECHECK)
+            return True
+        return False
+
+    def _with_settings(self, op: VolumeOperation) -> VolumeOperation:
+        """Complete a backup or a verification. Raises SwarmletError if it cannot work."""
+        view, group = self._view, self._group
+        if op.kind is Kind.BACKUP and op.backup is None:
+            return replace(op, backup=settings.backup_spec(view, group, {}))
+        if op.kind is not Kind.VERIFY:
+            return op
+        backup = op.backup
+        if backup is None:
+            backup = settings.verify_spec(view, group, settings.backup_spec(view, group, {}))
+            record = group.backup_record(backup.repository)
+            backup = replace(backup, backup_id=record.backup_id if record else "")
+        service = view.service(backup.service_id)
+        if service is None:
+            raise NotFound("its service was removed")
+        target = op.target or settings.choose_verifier(view, group, service, self._has_stamps)
+        if not target:
+            raise FailedPrecondition(f"no node has room for one more task of {service.spec.name}")
+        return replace(op, target=target, backup=backup)
 
     def _operation(self, kind: Kind, target: str) -> VolumeOperation:
         return VolumeOperation(kind=kind, target=target, names=self._group.names)
 
     def _candidates(self) -> Iterator[VolumeOperation | None]:
         """What is due, the most urgent first."""
-        if any(other.operation for other in self._neighbours()):
+        view, group = self._view, self._group
+        if any(other.operation for other in grouping.neighbours(view, group)):
             return  # that one merges both when its operation ends
-        if any(task.is_active and volumes.unlocated(self._view, task) for task in self._tasks):
-            return
         yield self._requested()
-        yield self._failover()
-        if not self._has_primary():
+        is_restoring = group.background is not None and group.background.kind is Kind.RESTORE
+        if not is_restoring:
+            yield self._failover()
+        if not self._has_primary() or group.empty:
             return
-        yield self._move()
-        if self._is_starting():
+        if not is_restoring:
+            yield self._move()
+        if self._awaits_start():
             return
         yield self._protect()
-        if not self._group.copies:
+        if not group.copies:
             yield self._copy()  # before the old primary's data goes
         yield self._cleanup()
         yield self._backup()
+        yield self._verify()
         yield self._copy()
 
     def _is_move_requested(self) -> bool:
         return self._group.requested is not None and self._group.requested.kind is Kind.MOVE
 
+    def _is_complete(self) -> bool:
+        """Whether all volumes that the tasks mount are known, so that none would stay behind."""
+        return not any(t.is_active and volumes.unlocated(self._view, t) for t in self._tasks)
+
     def _requested(self) -> VolumeOperation | None:
         group, op = self._group, self._group.requested
-        if op is None:
+        if op is None or not self._is_complete():
             return None
-        if op.kind is Kind.MOVE and not (self._has_primary() and self._is_ready(op.target)):
+        if any(other.request_id == op.request_id for other in group.operations):
+            return None
+        if op.kind is Kind.MOVE and not (self._has_primary() and is_ready(self._view, op.target)):
             return None
         if op.kind is Kind.BACKUP:
             op = replace(op, target=group.primary)
@@ -367,16 +360,28 @@ class _Planner:
         return op if self._may_retry(op.kind, op.request_id) else None
 
     def _failover(self) -> VolumeOperation | None:
-        group = self._group
-        if not self._wanted_copies or not is_lost(self._view, group.primary):
+        view, group = self._view, self._group
+        if not self._wanted_copies or not is_lost(view, group.primary):
             return None
+        if view.node(group.primary) and not any(task.is_active for task in self._tasks):
+            return None  # nobody needs the data, so its node may still return
         after = labels.FAILOVER_AFTER.get(self._labels, labels.DEFAULT_FAILOVER_AFTER)
-        usable = [c for c in group.copies if c.names == group.names and self._is_usable(c)]
+        usable = [
+            copy
+            for copy in group.copies
+            if self._is_usable(copy) and not protection.needs_decision(view, group, copy, self._now)
+        ]
         if not usable or not self._has_passed(self._now - self._given.lost_for, after):
             return None
-        usable.sort(key=lambda copy: copy.snapshot, reverse=True)
+        last = group.result(Kind.FAILOVER)
+        failing = last.target if last and last.failures else ""
+        usable.sort(key=lambda c: (bool(c.image_error), c.node_id == failing, -c.snapshot))
         copy = next(self._useful_copies(usable), None)
-        return operations.failover_to(copy, group) if copy else None
+        if copy is None or (copy.node_id == failing and not self._may_retry(Kind.FAILOVER)):
+            return None
+        # It begins with the images: without them, no task would start on the copy.
+        phase = Phase.PREPARE if view.format >= STAMP_FORMAT else Phase.INSTALL
+        return operations.failover_to(copy, phase)
 
     def _useful_copies(self, copies: list[VolumeCopy]) -> Iterator[VolumeCopy]:
         """A failover costs the latest writes, so it waits until the tasks may start after it."""
@@ -387,7 +392,9 @@ class _Planner:
         yield from (copy for copy in copies if settings.has_partners(view, group, copy.node_id))
 
     def _to_best_node(self, kind: Kind) -> VolumeOperation | None:
-        target = settings.choose_target(self._view, self._group, kind, self._given.is_capable)
+        target = settings.choose_target(
+            self._view, self._group, kind, lambda node: self._given.format_of(node) > formats.FIRST
+        )
         if not target:
             self._delays.append(TARGET_RECHECK)
         return self._operation(kind, target) if target else None
@@ -403,13 +410,16 @@ class _Planner:
         )
 
     def _move(self) -> VolumeOperation | None:
-        is_due = self._must_move() and self._may_retry(Kind.MOVE)
+        is_due = self._must_move() and self._is_complete() and self._may_retry(Kind.MOVE)
         return self._to_best_node(Kind.MOVE) if is_due else None
 
     def _protect(self) -> VolumeOperation | None:
         group = self._group
-        has_run = any(task.running_at for task in self._tasks)
-        if group.protected or not has_run or not self._may_retry(Kind.PROTECT):
+        if group.protected:
+            is_due = not group.stamp and self._has_stamps(group.primary)
+        else:
+            is_due = any(task.running_at for task in self._tasks)
+        if not is_due or not self._may_retry(Kind.PROTECT):
             return None
         return self._operation(Kind.PROTECT, group.primary)
 
@@ -422,7 +432,12 @@ class _Planner:
             else:
                 transfers = map(group.result, (Kind.MOVE, Kind.COPY))
                 is_needed = any(r and r.failures and r.target == stale.node_id for r in transfers)
-            if self._is_ready(stale.node_id) and not is_needed and self._may_retry(Kind.CLEANUP):
+            is_needed |= group.background is not None and group.background.target == stale.node_id
+            if (
+                is_ready(self._view, stale.node_id)
+                and not is_needed
+                and self._may_retry(Kind.CLEANUP)
+            ):
                 return self._operation(Kind.CLEANUP, stale.node_id)
         return None
 
@@ -433,29 +448,54 @@ class _Planner:
         remaining = schedule.next_after(group.scheduled_at) - self._now
         if not self._has_passed(self._now, remaining) or not self._may_retry(Kind.BACKUP):
             return None
-        backup = settings.backup_spec(self._view, group, {})
-        return replace(self._operation(Kind.BACKUP, group.primary), backup=backup)
+        return self._operation(Kind.BACKUP, group.primary)
+
+    def _verify(self) -> VolumeOperation | None:
+        group, when = self._group, labels.VERIFY.read(self._labels)
+        record = group.backup_record(labels.REPOSITORY.get(self._labels, ""))
+        if not when or record is None or self._view.format < STAMP_FORMAT:
+            return None
+        last = group.result(Kind.VERIFY)
+        if last and last.failures:
+            is_settled = last.failures >= VERIFY_TRIES and group.backed_up_at <= last.at
+            is_due = not is_settled or self._has_passed(last.at, VERIFY_RETRY)
+        elif not group.verified_at:
+            is_due = True
+        elif isinstance(when, bool):
+            is_due = record.backup_id not in {"", group.verified_id}
+        else:
+            period = when.next_after(group.verified_at) - group.verified_at
+            is_due = self._has_passed(group.verified_at, period)
+        return self._operation(Kind.VERIFY, "") if is_due and self._may_retry(Kind.VERIFY) else None
+
+    def _is_due(self, copy: VolumeCopy) -> bool:
+        group = self._group
+        return (
+            copy.names != group.names
+            or copy.snapshot < max(group.restored_as, group.idle_since)
+            or self._has_passed(copy.data_at, self._every)
+        )
 
     def _copy(self) -> VolumeOperation | None:
         group, last = self._group, self._group.result(Kind.COPY)
-        if not self._wanted_copies or not self._may_retry(Kind.COPY):
+        if group.operation or not self._wanted_copies or not self._may_retry(Kind.COPY):
             return None
-        every = labels.EVERY.get(self._labels, labels.DEFAULT_EVERY)
         failing = last.target if last and last.failures > 1 else ""
         usable = list(filter(self._is_usable, group.copies))
-        # A holder that is away or fails is replaced when it has missed a round.
+        # A holder that is away or fails is replaced when it has missed a round, or at once if the
+        # last copy is waited for.
         holders = {
             copy.node_id
             for copy in group.copies
             if (copy in usable and copy.node_id != failing)
-            or not self._has_passed(copy.data_at, 2 * every)
+            or not (self._has_missed_round(copy) or copy.snapshot < group.idle_since)
         }
+        # A fresh copy on a drained node is better than none.
+        fresh = usable or [copy for copy in group.copies if is_ready(self._view, copy.node_id)]
         due = [
             self._operation(Kind.COPY, copy.node_id)
-            for copy in sorted(usable, key=lambda copy: copy.snapshot)
-            if copy.names != group.names
-            or copy.snapshot < group.restored_as
-            or self._has_passed(copy.data_at, every)
+            for copy in sorted(fresh, key=lambda copy: copy.snapshot)
+            if self._is_due(copy)
         ]
         if len(holders) < self._wanted_copies and (new := self._to_best_node(Kind.COPY)):
             due.insert(0, new)

@@ -4,12 +4,15 @@ from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmlet.control.filters import TaskRequirements, explain, is_eligible
 from swarmlet.control.nodeset import host_ports, load_of
 from swarmlet.control.policies import PolicyIndex
 from swarmlet.errors import InvalidInput
 from swarmlet.model import volume_labels as labels
-from swarmlet.model.objects import Node, Service
+from swarmlet.model.objects import Node, NodeState, Service, Task, TaskState
+from swarmlet.model.retention import Retention
 from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import Resources
 from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, slot_volumes
@@ -19,6 +22,22 @@ from swarmlet.state.volumes import group_labels, tasks_of
 
 #: So many nodes are tried for a copy that the tasks could start from at once.
 _COPY_TRIALS: Final = 16
+
+
+def is_lost(view: StoreView, node_id: str) -> bool:
+    """Whether a node is down or was removed."""
+    return view.node(node_id) is None or node_id in view.down_nodes()
+
+
+def is_ready(view: StoreView, node_id: str) -> bool:
+    """Whether a node answers, whatever its availability."""
+    node = view.node(node_id)
+    return node is not None and node.status.state is NodeState.READY
+
+
+def is_placed(task: Task) -> bool:
+    """Whether a task has a node and has not ended."""
+    return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
 
 
 def current_owners(view: StoreView, group: VolumeGroup) -> tuple[tuple[str, int], ...]:
@@ -48,6 +67,12 @@ def unsuitable_reason(view: StoreView, group: VolumeGroup, node: Node) -> str:
         if not is_eligible(service.spec.task_template, node):
             return f"does not meet the constraints of service {service.spec.name}"
     return ""
+
+
+def is_usable(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
+    """Whether the tasks of a group could run on a node, if it were empty."""
+    node = view.node(node_id)
+    return node is not None and not unsuitable_reason(view, group, node)
 
 
 def has_room(view: StoreView, group: VolumeGroup, node: Node) -> bool:
@@ -160,6 +185,48 @@ def choose_target(
     return nodes[0].id if is_copy and nodes else ""
 
 
+def verifying_service(view: StoreView, group: VolumeGroup) -> Service | None:
+    """The service that is started on a backup: one that asks for it, or else any of the group."""
+    asking = {labels.VERIFY.name, labels.VERIFY_COMMAND.name, labels.REPOSITORY.name}
+    services = services_of(view, group)
+    return max(services, key=lambda s: len(asking & s.spec.labels.keys()), default=None)
+
+
+def choose_verifier(
+    view: StoreView, group: VolumeGroup, service: Service, is_capable: Callable[[str], bool]
+) -> str:
+    """A node with room for one more task of a service; "" if there is none.
+
+    Production's own node comes last. After a failure, the next one gets its turn.
+    """
+    spec, holders = service.stable.spec.task_template, {copy.node_id for copy in group.copies}
+    nodes = [
+        node.id
+        for node in view.nodes()
+        if node.schedulable
+        and is_capable(node.id)
+        and is_eligible(spec, node)
+        and load_of(view, node).has_capacity(spec.reservations)
+    ]
+    nodes.sort(key=lambda ident: (ident == group.primary, ident not in holders, ident))
+    last = group.result(OperationKind.VERIFY)
+    if last is None or last.target not in nodes:
+        return next(iter(nodes), "")
+    return nodes[(nodes.index(last.target) + bool(last.failures)) % len(nodes)]
+
+
+def verify_spec(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> BackupSpec:
+    """What verifies a backup: its service, and that one's command. Raises InvalidInput."""
+    service = verifying_service(view, group)
+    if service is None:
+        raise InvalidInput(
+            f"no service with settings for volumes mounts {group.title}",
+            advice="deploy it first; volume restore --as restores a backup without a service",
+        )
+    command = labels.VERIFY_COMMAND.get(service.spec.labels, "")
+    return replace(backup, service_id=service.id, command=command)
+
+
 def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str]) -> BackupSpec:
     """A backup by the owners' labels, and by ``overrides``. Raises InvalidInput or NotFound."""
     settings = {**group_labels(view, group), **overrides}
@@ -175,11 +242,18 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
             advice="create a secret with a line RESTIC_PASSWORD=…, and name it with --secret",
         )
     services = services_of(view, group)
+    keep = (
+        Retention()
+        if labels.REPOSITORY.name in overrides
+        else labels.KEEP.get(settings, Retention())
+    )
+    is_number = keep == Retention(last=keep.last)
     return BackupSpec(
         repository=repository,
         secret_id="" if labels.is_archive(repository) else find_secret(view, secret).id,
         service_id=next((s.id for s in services if labels.COMMAND.name in s.spec.labels), ""),
         command=labels.COMMAND.get(settings, ""),
         pause=labels.PAUSE.get(settings, default=True),
-        keep=0 if labels.REPOSITORY.name in overrides else labels.KEEP.get(settings, 0),
+        keep=keep.last if is_number else 0,
+        retention=None if is_number else keep,
     )

@@ -1,14 +1,16 @@
 """Checks what users ask of a group of volumes, and records it for the planner."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant
-from swarmlet.control.volumes import operations, planner, settings
+from swarmlet.control.volumes import grouping, operations, planner, protection, settings
+from swarmlet.control.volumes.settings import is_lost, is_placed
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.objects import Node, TaskState
-from swarmlet.model.volume_labels import COPIES
+from swarmlet.model import volume_labels as labels
+from swarmlet.model.objects import Node, Secret, TaskState
 from swarmlet.model.volume_requests import NodeVolume
 from swarmlet.model.volumes import (
     BackupSpec,
@@ -26,20 +28,9 @@ from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import tasks_of, unavailable_reason
 
 
-def move(
-    view: StoreView, group: VolumeGroup, target: Node, source: str, request_id: str
-) -> VolumeGroup:
-    """Ask for a move. Raises FailedPrecondition.
-
-    ``source`` picks one of several volumes of that name, or a copy.
-    """
+def move(view: StoreView, group: VolumeGroup, target: Node, request_id: str) -> VolumeGroup:
+    """Ask for a move. Raises FailedPrecondition."""
     _require_idle(group, replaces=Kind.MOVE)
-    if source in group.candidates:
-        for other in sorted(set(group.candidates) - {source}):
-            group = operations.with_stale(group, StaleData(other, group.names))
-        group = replace(group, primary=source, candidates=())
-    if source not in {"", group.primary}:
-        return _fail_over(view, group, target, source, request_id)
     if target.id == group.primary:
         return replace(group, requested=None)
     _require_data(view, group)
@@ -55,47 +46,113 @@ def move(
     return replace(group, requested=op)
 
 
-def with_found_data(
-    view: StoreView, group: VolumeGroup, node_id: str, listed: Iterable[NodeVolume]
+class DataChoice(NamedTuple):
+    """The node whose data shall count, with the volumes that it lists.
+
+    ``force``: although tasks run on other data, or newer copies would be replaced.
+    """
+
+    node_id: str
+    listed: Collection[NodeVolume] = ()
+    force: bool = False
+
+
+def move_from(
+    view: StoreView, group: VolumeGroup, target: Node, choice: DataChoice, request_id: str
 ) -> VolumeGroup:
-    """Let a node's own data stand in for a lost primary: that machine may have joined anew."""
-    holders = group.candidates or (group.primary,)
-    if group.operation or not all(ident and planner.is_lost(view, ident) for ident in holders):
+    """Take the data of a node, and move it to the target. Raises FailedPrecondition."""
+    _require_idle(group, replaces=Kind.MOVE)
+    source = choice.node_id
+    if source == group.primary:
+        return move(view, _accept_primary(view, group, choice), target, request_id)
+    if source not in group.candidates:
+        copy = _copy_on(group, choice)
+        if copy is None and not _has_own_volumes(group, choice):
+            raise FailedPrecondition(
+                f"node {node_name(view, source)} has no data of {group.title}",
+                advice="swarmlet volume ls shows the nodes that have some",
+            )
+        _require_no_newer_data(view, group, choice)
+        if copy is not None:
+            return _fail_over(view, group, target, copy, request_id)
+    for other in sorted({group.primary, *group.candidates} - {source, ""}):
+        group = operations.with_stale(group, StaleData(other, group.names))
+    group = operations.without_copy(operations.without_stale(group, source), source)
+    group = replace(_as_new_data(view, group), primary=source, candidates=(), incomplete=False)
+    return move(view, group, target, request_id)
+
+
+def _as_new_data(view: StoreView, group: VolumeGroup) -> VolumeGroup:
+    """Other data counts from now on: it is stamped and copied at once."""
+    return replace(
+        group,
+        operation=None,
+        background=None,
+        protected=False,
+        stamp=0,
+        outdated=False,
+        empty=False,
+        idle_since=0,
+        lost_at=Instant(0),
+        restored_as=view.index,
+        results=tuple(r for r in group.results if r.kind in {Kind.BACKUP, Kind.VERIFY}),
+    )
+
+
+def _accept_primary(view: StoreView, group: VolumeGroup, choice: DataChoice) -> VolumeGroup:
+    """Let the primary's volumes count, if they are not the ones that the cluster has stamped."""
+    own = [v for v in choice.listed if v.name in group.names and not v.is_snapshot]
+    if len(own) < len(group.names) or all(volume.stamp >= group.stamp for volume in own):
         return group
-    if any(copy.node_id == node_id for copy in group.copies):
-        return group
-    own = [volume for volume in listed if volume.name in group.names and not volume.storage]
-    # Stale volumes may be half installed, or about to be set aside.
-    is_stale = any(stale.node_id == node_id and stale.volumes for stale in group.stale)
-    if not is_stale and sum(not volume.is_snapshot for volume in own) == len(group.names):
-        return replace(group, candidates=(*holders, node_id), incomplete=False, protected=False)
-    copies = [
-        VolumeCopy(node_id, group.names, number, completed_at)
+    if group.copies and not choice.force:
+        raise FailedPrecondition(
+            f"the copies of {group.title} are newer than that data, and would be replaced by it",
+            advice=f"add --force if you want that; {protection.recovery_advice(view, group)}",
+        )
+    return _as_new_data(view, group)
+
+
+def _has_own_volumes(group: VolumeGroup, choice: DataChoice) -> bool:
+    own = {v.name for v in choice.listed if not (v.storage or v.is_snapshot)}
+    return own.issuperset(group.names)
+
+
+def _copy_on(group: VolumeGroup, choice: DataChoice) -> VolumeCopy | None:
+    """The best copy on a node. It may be one of a cluster from before a restore or a new join."""
+    if known := [copy for copy in group.copies if copy.node_id == choice.node_id]:
+        return max(known, key=lambda copy: (len(copy.names), copy.snapshot))
+    is_stale = any(stale.node_id == choice.node_id and stale.volumes for stale in group.stale)
+    if _has_own_volumes(group, choice) and not is_stale:  # else they may be half installed
+        return None
+    own = [volume for volume in choice.listed if volume.name in group.names]
+    found = [
+        VolumeCopy(choice.node_id, group.names, number, completed_at)
         for volume in own
         for number, completed_at in volume.snapshots.items()
         if sum(number in other.snapshots for other in own) == len(group.names)
     ]
-    if not copies:
-        return group
-    return replace(group, copies=(*group.copies, max(copies, key=lambda copy: copy.snapshot)))
+    return max(found, key=lambda copy: copy.snapshot, default=None)
+
+
+def _require_no_newer_data(view: StoreView, group: VolumeGroup, choice: DataChoice) -> None:
+    is_running = any(t.status.state is TaskState.RUNNING for t in tasks_of(view, *group.names))
+    if is_running and not (choice.force or group.outdated or is_lost(view, group.primary)):
+        raise FailedPrecondition(
+            f"tasks run on newer data of {group.title}",
+            advice="leave out --from to move that data, or add --force to set it aside",
+        )
 
 
 def _fail_over(
-    view: StoreView, group: VolumeGroup, target: Node, source: str, request_id: str
+    view: StoreView, group: VolumeGroup, target: Node, copy: VolumeCopy, request_id: str
 ) -> VolumeGroup:
-    copy = next((c for c in group.copies if (c.node_id, c.names) == (source, group.names)), None)
-    if copy is None:
-        raise FailedPrecondition(f"node {node_name(view, source)} has no data of {group.title}")
-    if source != target.id:
-        raise FailedPrecondition("a copy can take over only on its own node")
-    is_running = any(t.status.state is TaskState.RUNNING for t in tasks_of(view, *group.names))
-    if is_running and not planner.is_lost(view, group.primary):
+    if copy.node_id != target.id:
         raise FailedPrecondition(
-            f"tasks run on newer data of {group.title}",
-            advice="leave out --from to move that data, or stop the tasks first",
+            "a copy can take over only on its own node",
+            advice=f"run {protection.takeover_command(view, group, copy.node_id)}, then move it",
         )
     _require_suitable(view, group, target)
-    op = replace(operations.failover_to(copy, group), request_id=request_id)
+    op = replace(operations.failover_to(copy), request_id=request_id)
     return operations.enter(replace(group, requested=None), op)
 
 
@@ -109,13 +166,30 @@ def back_up(
     return replace(group, requested=replace(op, request_id=request_id))
 
 
+def verify(group: VolumeGroup, backup: BackupSpec, node_id: str, request_id: str) -> VolumeGroup:
+    """Ask for a backup to be verified, on any node if none is named. Raises FailedPrecondition."""
+    _require_idle(group)
+    op = VolumeOperation(kind=Kind.VERIFY, target=node_id, names=group.names, backup=backup)
+    return replace(group, requested=replace(op, request_id=request_id))
+
+
+def restorable_with(view: StoreView, saved: Iterable[str]) -> list[str]:
+    """Of the volumes in a backup, those that come back with any other: no data would give way."""
+    return [
+        name
+        for name in sorted(saved)
+        if ((group := view.volumes.get(name)) is None or operations.is_vacant(group))
+        and not any(task.is_active and is_placed(task) for task in tasks_of(view, name))
+    ]
+
+
 def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
     """Ask for a restore; without a target, on the primary. Raises FailedPrecondition."""
     _require_idle(group, replaces=Kind.MOVE)
     if any(map(view.node, group.candidates)):
         raise FailedPrecondition(unavailable_reason(view, group))
     target = view.node(op.target or group.primary)
-    if target is None or planner.is_lost(view, target.id):
+    if target is None or is_lost(view, target.id):
         raise FailedPrecondition(
             f"{group.title} has no node that is up", advice="name a node with --node"
         )
@@ -129,9 +203,9 @@ def cancel(group: VolumeGroup) -> VolumeGroup:
     op = group.operation
     if op and op.phase is OperationPhase.INSTALL:
         raise FailedPrecondition(f"the {op.kind} of {group.title} is in its last step")
-    if op and op.kind is Kind.BACKUP and not op.request_id:
-        return replace(group, operation=None, scheduled_at=Instant(0))
     if group.requested is None:
+        if op := next((op for op in group.operations if op.kind is Kind.BACKUP), None):
+            return replace(operations.without_operation(group, op), scheduled_at=Instant(0))
         raise FailedPrecondition(f"{group.title} has no move, backup or restore to cancel")
     results = tuple(r for r in group.results if r.request_id != group.requested.request_id)
     return replace(group, requested=None, results=results)
@@ -145,7 +219,7 @@ def require_unused(view: StoreView, name: str, *, force: bool) -> None:
     if (group := view.volumes.get(name)) and not group.shared:
         _require_idle(group, replaces=Kind.MOVE)
     for task in tasks_of(view, name):
-        if planner.is_placed(task) and not planner.is_lost(view, task.node_id):
+        if is_placed(task) and not is_lost(view, task.node_id):
             raise FailedPrecondition(
                 f"volume {name} is in use by service {task.service_name}",
                 advice="remove the service or scale it to 0, and wait until its tasks have stopped",
@@ -166,8 +240,19 @@ def require_unrelated(view: StoreView, name: str, node_id: str) -> None:
     if group and group.id in view.volumes.related(node_id):
         raise FailedPrecondition(
             f"node {node_name(view, node_id)} holds a copy of volume {name}, or awaits a cleanup",
-            advice=f"lower the label {COPIES.name}, or remove the volume without --node",
+            advice=f"lower the label {labels.COPIES.name}, or remove the volume without --node",
         )
+
+
+def require_secret_unneeded(view: StoreView, secret: Secret) -> None:
+    """Refuse to remove the password of a service's backups. Raises FailedPrecondition."""
+    for service in view.services():
+        if labels.SECRET.read(service.spec.labels) in {secret.id, secret.spec.name}:
+            name = service.spec.name
+            raise FailedPrecondition(
+                f"secret '{secret.spec.name}' opens the backups of service {name}",
+                advice=f"name another first: swarmlet service update --backup-secret NEW {name}",
+            )
 
 
 def forget(view: StoreView, name: str, new_id: Callable[[], str]) -> list[AnyCommand]:
@@ -175,20 +260,9 @@ def forget(view: StoreView, name: str, new_id: Callable[[], str]) -> list[AnyCom
     group = view.volumes.get(name)
     if group is None:
         return []
-
-    def others(names: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(other for other in names if other != name)
-
-    rest = replace(
-        group,
-        names=others(group.names),
-        requested=None,
-        operation=None,
-        copies=tuple(replace(copy, names=others(copy.names)) for copy in group.copies),
-        stale=tuple(replace(stale, volumes=others(stale.volumes)) for stale in group.stale),
-    )
+    rest = grouping.part_of(group, set(group.names) - {name})
     groups = (VolumeGroup(names=(name,)), *([rest] if rest.names else []))
-    lost = [task for task in tasks_of(view, name) if task.is_active and planner.is_placed(task)]
+    lost = [task for task in tasks_of(view, name) if task.is_active and is_placed(task)]
     return [
         ReplaceVolumeGroups(expect={group.id: group.version}, groups=groups),
         *planner.stop_tasks(view, lost, new_id),
@@ -212,11 +286,8 @@ def _require_idle(group: VolumeGroup, replaces: Kind | None = None) -> None:
 
 
 def _require_data(view: StoreView, group: VolumeGroup) -> None:
-    if group.incomplete or planner.is_lost(view, group.primary):
-        advice = ""
-        if group.copies:
-            node = node_name(view, group.copies[-1].node_id)
-            advice = f"to start from a copy: swarmlet volume move {group.id} {node} --from {node}"
+    if group.incomplete or is_lost(view, group.primary):
+        advice = protection.recovery_advice(view, group) if group.copies else ""
         reason = unavailable_reason(view, group) or f"no node has {group.title}"
         raise FailedPrecondition(reason, advice=advice)
 

@@ -389,6 +389,8 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     started_at: Instant = Instant(0)
     finished_at: Instant = Instant(0)
     memory_limit: int = 0
+    #: The names of the volumes that it mounts.
+    volumes: frozenset[str] = frozenset()
 
     @property
     def running(self) -> bool:
@@ -437,6 +439,7 @@ def parse_container(details: Json) -> Container:
         started_at=parse_instant(state.get("StartedAt", "")),
         finished_at=parse_instant(state.get("FinishedAt", "")),
         memory_limit=(details.get("HostConfig") or {}).get("Memory", 0),
+        volumes=frozenset(filter(None, (m.get("Name") for m in details.get("Mounts") or ()))),
     )
 
 

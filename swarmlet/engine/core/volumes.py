@@ -1,6 +1,8 @@
 """Reads what an engine says of a volume."""
 
 import re
+from collections.abc import Collection, Iterator
+from pathlib import PurePosixPath
 
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.engine.core.dialect import Json
@@ -18,6 +20,24 @@ def parse_volume(volume: Json) -> NodeVolume:
         labels=volume.get("Labels") or {},
         created_at=parse_instant(volume.get("CreatedAt") or ""),
     )
+
+
+def hidden_data_warnings(container: Json, managed: Collection[str]) -> Iterator[str]:
+    """Name each path below a managed volume at which the image has put an anonymous one."""
+    asked = (container.get("HostConfig") or {}).get("Mounts") or ()
+    chosen = {PurePosixPath(mount.get("Target") or "") for mount in asked}
+    mounts = {
+        PurePosixPath(mount["Destination"]): mount["Name"]
+        for mount in container.get("Mounts") or ()
+        if mount.get("Name") and mount.get("Destination")
+    }
+    for path, name in sorted(mounts.items()):
+        outer = next((mounts[parent] for parent in path.parents if parent in mounts), "")
+        if outer in managed and path not in chosen and re.fullmatch("[0-9a-f]{64}", name):
+            yield (
+                f"the image keeps {path} in an anonymous volume, which goes with the task and is "
+                f"in no copy or backup; save its files, then mount {outer} or another volume there"
+            )
 
 
 def mask_passwords(message: str) -> str:

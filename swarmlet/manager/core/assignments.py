@@ -14,6 +14,7 @@ from swarmlet.model.specs import ClusterSpec, Role, TaskSpec
 from swarmlet.rpc.core.messages import Assignment, Payloads, Peer, SessionSettings
 from swarmlet.security import ca_rotation
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import groups_of
 
 # --- assignments --------------------------------------------------------------------------------
 
@@ -70,6 +71,31 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         image_source=image_source(view, spec.container.image),
         service_labels=service.spec.labels if service else {},
         job=task.job_iteration is not None,
+        volumes=_managed_volumes(view, task),
+    )
+
+
+def _managed_volumes(view: StoreView, task: Task) -> dict[str, int]:
+    groups = groups_of(view, task) if task.spec.container.mounts else ()
+    return {name: group.stamp for group in groups for name in group.names}
+
+
+def service_assignment(view: StoreView, service: Service, slot: int, node_id: str) -> Assignment:
+    """What a node needs to start a container of a service that is no task."""
+    service = service.stable
+    spec = service.spec.template
+    return Assignment(
+        task_id="",
+        service_id=service.id,
+        service_name=service.spec.name,
+        slot=slot,
+        node_id=node_id,
+        spec=spec,
+        desired=TaskState.RUNNING,
+        state=TaskState.ASSIGNED,
+        registry_auth=service.registry_auth,
+        image_source=image_source(view, spec.container.image),
+        service_labels=service.spec.labels,
     )
 
 
@@ -149,6 +175,14 @@ class PayloadSync:
             users.discard(task_id)
             if not users:
                 del self._users[ident]
+
+
+def all_payloads(view: StoreView, spec: TaskSpec) -> Payloads:
+    """The secrets and configs of a spec, in one message."""
+    found = (
+        view.secrets.get(i) or view.configs.get(i) for i in sorted(payloads_of(spec.container))
+    )
+    return _message([payload for payload in found if payload])
 
 
 def _payload_ids(task: Task | None) -> frozenset[str]:

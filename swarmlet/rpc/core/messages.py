@@ -210,6 +210,8 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     image_source: ImageSource | None = None
     service_labels: dict[str, str] = {}
     job: bool = False
+    #: Its managed volumes, each with the stamp that it must have at least.
+    volumes: dict[str, int] = {}
 
     @property
     def name(self) -> str:

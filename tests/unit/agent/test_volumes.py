@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 import trio
 from swarmlet.agent.core.healthcheck import is_unhealthy_from_pause
-from swarmlet.agent.volumes import backups, files, pause, storage
+from swarmlet.agent.volumes import files, pause, restic, storage
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.server import VolumeServer
 from swarmlet.clock import SECOND, wall_clock
@@ -46,6 +46,9 @@ class FolderEngine:
             raise NotFound(name)
         return {"Name": name, "Mountpoint": str(self.folder(name)), "Labels": self.labels[name]}
 
+    async def volumes(self):
+        return [await self.volume(name) for name in self.labels]
+
     async def create_volume(self, name, labels):
         self.folder(name).mkdir(parents=True)
         self.labels[name] = labels
@@ -61,8 +64,9 @@ class FolderEngine:
         return {"State": {"Pid": 7}}
 
 
-def server_of(engine, dial=None):
-    return VolumeServer(engine, VolumeLedger(engine.root / "volumes.json"), dial, bool, None)
+def server_of(engine, dial=None, try_service=None):
+    ledger = VolumeLedger(engine.root / "volumes.json")
+    return VolumeServer(engine, ledger, dial, is_manager=bool, pull=None, try_service=try_service)
 
 
 class Pair:
@@ -232,7 +236,7 @@ async def test_an_install_that_crashed_is_finished_and_keeps_what_was_there(pair
 async def test_the_last_backup_is_restored_though_an_earlier_one_is_dated_in_the_future(pair):
     backup = BackupSpec(repository=f"{pair.target.root}/restic", pause=False)
     common = {"names": NAMES, "backup": backup, "secret": b"RESTIC_PASSWORD=x"}
-    with mock.patch.object(backups, "time_options", return_value=["--time=2099-01-01 00:00:00"]):
+    with mock.patch.object(restic, "time_options", return_value=["--time=2099-01-01 00:00:00"]):
         await pair.sender.handle(rpc.BackUpVolumes(attempt=1, container="", max_pause=9, **common))
     put(pair.data / "file", "two")
     await pair.sender.handle(rpc.BackUpVolumes(attempt=2, container="", max_pause=9, **common))
@@ -244,7 +248,8 @@ async def test_a_program_is_ended_before_it_fills_the_disk(tmp_path, monkeypatch
     free = mock.AsyncMock(side_effect=[files.RESERVE, files.RESERVE, files.RESERVE - 1])
     monkeypatch.setattr(files, "free_space", free)
     with pytest.raises(FailedPrecondition, match="less than 256MiB free"):
-        await files.run_with_reserve(tmp_path, "sleep", "30")
+        async with files.keeping_reserve(tmp_path):
+            await files.run("sleep", "30")
 
 
 async def test_no_engine_is_asked_to_remove_a_missing_volume():

@@ -225,7 +225,7 @@ def test_the_dashboard_and_the_metrics_follow_a_release():
         (row,) = filter(None, BoardTables().apply_change(world.store, change, {}).rows["services"])
         cluster = ClusterModel(services={"web": msgspec.json.decode(row, type=ServiceRow)})
         lines = detail_lines(ListScope("service", "web"), cluster, 200)
-        samples = filter(None, cluster_metrics(world.store))
+        samples = filter(None, cluster_metrics(world.store, world.now))
         values = {metric.name: value for metric, value, _ in samples if "release" in metric.name}
         return values, [line[1].text for line in lines if line[0].text.strip() == "release"]
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.service_notes import service_notes
-from swarmlet.control.volumes import operations, planner, user_requests
+from swarmlet.control.volumes import grouping, node_requests, operations, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import service_labels, volume_labels
 from swarmlet.model.objects import NodeState, TaskState
@@ -34,10 +34,18 @@ def notes(world):
     return "\n".join(line for _, line in service_notes(world.store, world.found()))
 
 
-def move(world, name, target, source=""):
+def chosen(world, group, target, source, listed=(), *, force=False):
+    choice = user_requests.DataChoice(source, listed, force)
+    return user_requests.move_from(world.store, group, world.store.node(target), choice, "r")
+
+
+def move(world, name, target, source="", listed=(), *, force=False):
     group = world.group(name) or world.locate(name)
-    node = world.store.node(target)
-    world.ok(operations.write(user_requests.move(world.store, group, node, source, "r")))
+    if source:
+        group = chosen(world, group, target, source, listed, force=force)
+    else:
+        group = user_requests.move(world.store, group, world.store.node(target), "r")
+    world.ok(operations.write(group))
     world.rest()
 
 
@@ -66,7 +74,7 @@ def test_without_a_label_tasks_spread_and_the_service_is_warned():
     world = deployed(replicas=3)
     assert sorted(places(world)) == ["n1", "n2", "n3"]
     assert "finds local volume data empty" in notes(world)
-    assert planner.dirty_volumes(world.store, world.store.take_change()) == set()
+    assert grouping.dirty_volumes(world.store, world.store.take_change()) == set()
     assert notes(deployed(volumes_policy="none")) == ""
 
 
@@ -162,11 +170,9 @@ def test_a_machine_that_joined_anew_brings_its_data_back():
     world.ok(DeleteNode(id="n1", expect=world.store.node("n1").version))
     world.rest()
     assert places(world) == ["volume data is on node n1, which was removed"]
-    view, listed = world.store, [NodeVolume(name="data")]
-    assert user_requests.with_found_data(view, world.group(), "n2", []) == world.group()
-    found = user_requests.with_found_data(view, world.group(), "n2", listed)
-    world.ok(operations.write(user_requests.move(view, found, view.node("n2"), "n2", "r")))
-    world.rest()
+    with pytest.raises(FailedPrecondition, match="host-n2 has no data"):
+        move(world, "data", "n2", "n2")
+    move(world, "data", "n2", "n2", [NodeVolume(name="data")])
     assert places(world) == ["n2"]
 
 
@@ -179,10 +185,9 @@ def test_a_copy_that_the_cluster_has_forgotten_takes_over_if_it_is_complete():
         NodeVolume(name="data", is_snapshot=True, snapshots={7: 70, 8: 80, 9: 90}),
         NodeVolume(name="wal", is_snapshot=True, snapshots={7: 70, 8: 80}),
     ]
-    view, group = world.store, world.group()
-    assert user_requests.with_found_data(view, group, "n2", listed[:1]) == group
-    found = user_requests.with_found_data(view, group, "n2", listed)
-    op = user_requests.move(view, found, view.node("n2"), "n2", "r").operation
+    with pytest.raises(FailedPrecondition, match="host-n2 has no data"):
+        move(world, "data", "n2", "n2", listed[:1])
+    op = chosen(world, world.group(), "n2", "n2", listed).operation
     assert (op.kind, op.snapshot, op.data_at) == ("failover", 8, 80)
 
 
@@ -190,14 +195,12 @@ def test_a_copy_that_the_cluster_has_forgotten_takes_over_if_it_is_complete():
 def test_records_that_name_only_removed_nodes_leave_a_way_to_the_data(was_installing):
     world = deployed(volumes_copies="2")
     view, group = world.store, world.group()
-    installing = operations.enter(group, operations.failover_to(group.copies[0], group))
+    installing = operations.enter(group, operations.failover_to(group.copies[0]))
     undecided = replace(group, primary="", candidates=("n1", "n2"), copies=())
     world.ok(operations.write(installing if was_installing else undecided))
     world.ok(*(DeleteNode(id=n, expect=view.node(n).version) for n in ("n1", "n2")))
     world.rest()
-    found = user_requests.with_found_data(view, world.group(), "n3", [NodeVolume(name="data")])
-    world.ok(operations.write(user_requests.move(view, found, view.node("n3"), "n3", "r")))
-    world.rest()
+    move(world, "data", "n3", "n3", [NodeVolume(name="data")])
     assert places(world) == ["n3"]
 
 
@@ -230,7 +233,7 @@ def test_shared_storage_is_left_alone():
     world.service(with_volumes("web", "data", replicas=3, volumes_copies="2"))
     world.settle()
     listings = {"n1": [NodeVolume(name="data", storage="nfs")]}
-    world.ok(operations.write(planner.locate(world.store, "data", listings)))
+    world.ok(operations.write(grouping.locate(world.store, "data", listings)))
     world.rest()
     assert (sorted(places(world)), world.group().copies) == (["n1", "n2", "n3"], ())
     with pytest.raises(FailedPrecondition, match="leaves its data alone"):
@@ -289,7 +292,8 @@ def test_a_backup_has_its_command_or_a_pause(replicas, pause, monkeypatch):
     backup = BackupSpec(repository="/a.tar", command="dump", pause=False)
     world.ok(operations.write(user_requests.back_up(world.store, world.group(), backup, "r")))
     world.plan()
-    [(_, request)] = operations.requests(world.store, world.group(), {})
+    group = world.group()
+    [(_, request)] = node_requests.requests(world.store, group, group.background, {})
     assert request.backup.pause is pause
 
 

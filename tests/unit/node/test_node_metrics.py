@@ -16,7 +16,7 @@ from tests.fakes.backend import FakeBackend
 
 
 async def test_a_node_in_no_cluster_says_so():
-    found = await node.node_metrics(None)
+    found = await node.node_metrics(None, 0)
     assert MetricSample(metrics.MEMBER, 0) in found
 
 
@@ -36,7 +36,7 @@ def test_the_leader_tells_what_is_missing():
     backend.end(backend.start(web, 2), TaskState.FAILED)
     found = {
         (metric, *labels): value
-        for metric, value, labels in filter(None, node.cluster_metrics(backend.store))
+        for metric, value, labels in filter(None, node.cluster_metrics(backend.store, 0))
     }
     assert found == {
         (metrics.NODES, "ready"): 1,

@@ -1,0 +1,35 @@
+"""The number beside a volume's folder that tells it from other data of the same name.
+
+Each install, copy and backup raises it, and the cluster remembers it. The engine removes it with
+the volume, and an older disk has an older one.
+"""
+
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from swarmlet import durable
+
+FILE: Final = "swarmlet-stamp"
+
+
+async def read_stamp(folder: Path) -> int:
+    """The stamp of the volume whose data is in a folder; 0 if it has none."""
+    try:
+        return int(await trio.Path(folder.with_name(FILE)).read_bytes())
+    except (FileNotFoundError, NotADirectoryError, ValueError):
+        return 0
+
+
+async def raise_stamp(folder: Path, stamp: int) -> None:
+    """Make the stamp at least so high, durably. Raises OSError."""
+    if await read_stamp(folder) < stamp:
+        await trio.to_thread.run_sync(durable.replace_file, folder.with_name(FILE), b"%d\n" % stamp)
+
+
+def wrong_volume(name: str, found: int) -> str:
+    """What to say of a volume whose stamp is too low."""
+    if found:
+        return f"volume {name} has gone back to older data, as with a disk from a snapshot"
+    return f"volume {name} was removed and made anew, but not by swarmlet"

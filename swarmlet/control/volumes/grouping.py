@@ -1,0 +1,223 @@
+"""Which volumes form a group, and what the group notes of its services, tasks and nodes."""
+
+from collections.abc import Collection, Iterator, Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.clock import SECOND, Instant
+from swarmlet.control.volumes import operations, settings
+from swarmlet.control.volumes.settings import is_lost, is_placed
+from swarmlet.model import volume_labels as labels
+from swarmlet.model.defaults import failure_timeouts
+from swarmlet.model.objects import Task
+from swarmlet.model.volume_requests import NodeVolume
+from swarmlet.model.volumes import (
+    STAMP_FORMAT,
+    BackupRecord,
+    StaleData,
+    VolumeGroup,
+    slot_volumes,
+    task_volumes,
+)
+from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.state import volumes
+from swarmlet.state.commands import ReplaceVolumeGroups
+from swarmlet.state.placement import may_run
+from swarmlet.state.store import ChangeSet, StoreView
+
+#: A schedule that counts from further in the future than this was noted by a wrong clock.
+_MAX_AHEAD: Final = 900 * SECOND
+
+
+def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
+    """The groups that a change concerns, and the volumes that need a group."""
+    names = set(change.volumes)
+    for ident in change.nodes | change.services if view.volumes else ():
+        names.update(view.volumes.related(ident))
+    tasks = [task for task in change.tasks.values() if task.spec.container.mounts]
+    for service in filter(None, map(view.service, change.services)):
+        if labels.is_managed(service.spec):
+            tasks += view.active_tasks(service.id)
+    for task in tasks + volumes.tasks_of(view, *change.volumes):
+        names.update(volumes.unlocated(view, task))
+        names.update(group.id for group in volumes.groups_of(view, task))
+    return change.volumes | {g.id if (g := view.volumes.get(name)) else name for name in names}
+
+
+def needs_group(view: StoreView, name: str) -> bool:
+    """Whether a volume without a group must be looked for."""
+    tasks = volumes.tasks_of(view, name)
+    return any(task.is_active and name in volumes.unlocated(view, task) for task in tasks)
+
+
+def locate(
+    view: StoreView, name: str, listings: Mapping[str, Collection[NodeVolume]]
+) -> VolumeGroup:
+    """A new group, by the volumes of all nodes that are not down. The data in use counts first."""
+    found = {node: v for node, listed in listings.items() for v in listed if v.name == name}
+    tasks = [task for task in volumes.tasks_of(view, name) if view.node(task.node_id)]
+    if any(volume.storage for volume in found.values()):
+        return VolumeGroup(names=(name,), shared=True)
+    in_use = {task.node_id for task in tasks if task.is_active}
+    unreachable = {task.node_id for task in tasks if task.running_at} - listings.keys()
+    holders = sorted(in_use or unreachable.union(n for n, v in found.items() if not v.is_snapshot))
+    if len(holders) > 1:
+        return VolumeGroup(names=(name,), candidates=tuple(holders))
+    return VolumeGroup(names=(name,), primary=holders[0] if holders else "", empty=not holders)
+
+
+# --- what a group notes ---------------------------------------------------------------------------
+
+
+def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
+    """The group with its present owners, its schedule, and the state of its tasks and primary."""
+    tasks, given = volumes.tasks_of(view, *group.names), volumes.group_labels(view, group)
+    scheduled_at = group.scheduled_at
+    if labels.SCHEDULE.read(given) is None:
+        scheduled_at = Instant(0)
+    elif not 0 < scheduled_at <= now + _MAX_AHEAD:
+        scheduled_at = now
+    updated = replace(group, owners=settings.current_owners(view, group), scheduled_at=scheduled_at)
+    if updated.owners and not group.owners:
+        updated = _with_other_data(updated, tasks)
+    if any(stale.node_id == updated.primary and stale.volumes for stale in updated.stale):
+        updated = operations.without_stale(updated, updated.primary)
+    if view.format < STAMP_FORMAT:
+        return updated
+    has_copies = group.primary and (group.copies or labels.COPIES.get(given, 1) > 1)
+    is_idle = has_copies and not any(map(is_placed, tasks))
+    if is_idle and not group.idle_since:  # without a pause, the last copy may work: try it at once
+        results = (
+            replace(r, failures=1) if r.kind is Kind.COPY and r.failures else r
+            for r in group.results
+        )
+        updated = replace(updated, results=tuple(results))
+    return replace(
+        _with_first_use(view, updated, tasks) if updated.empty else updated,
+        idle_since=(group.idle_since or view.index) if is_idle else 0,
+        lost_at=_lost_at(view, group, now),
+        backups=group.backups or _backups_of_older_release(group, given),
+    )
+
+
+def _with_other_data(group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
+    """Tasks may have written on other nodes while their policy was ``none``."""
+    known = {group.primary, *(stale.node_id for stale in group.stale if stale.volumes)}
+    others = {task.node_id for task in tasks if task.is_active and is_placed(task)} - known
+    if not others or not group.primary or group.operation:
+        return group
+    candidates = tuple(sorted({group.primary, *others}))
+    for copy in group.copies:
+        group = operations.with_stale(group, StaleData(copy.node_id))
+    return replace(group, primary="", candidates=candidates, copies=(), protected=False, stamp=0)
+
+
+def _with_first_use(view: StoreView, group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
+    """A volume that no container has had does not keep later tasks on the node of the first."""
+    if any(task.container_id or task.running_at for task in tasks):
+        return replace(group, empty=False)
+    if not group.primary or any(may_run(view, task) for task in tasks):
+        return group
+    if is_lost(view, group.primary):  # it may have started a task that nobody has heard of
+        group = operations.with_stale(group, StaleData(group.primary, group.names))
+    return replace(group, primary="")
+
+
+def _lost_at(view: StoreView, group: VolumeGroup, now: Instant) -> Instant:
+    if not group.primary or not is_lost(view, group.primary):
+        return Instant(0)
+    node = view.node(group.primary)
+    if group.lost_at or node is None:
+        return group.lost_at or now
+    _, silence = failure_timeouts(view.cluster.spec, len(view.nodes())) if view.cluster else (0, 0)
+    return Instant(node.status.since - silence)
+
+
+def _backups_of_older_release(
+    group: VolumeGroup, given: Mapping[str, str]
+) -> tuple[BackupRecord, ...]:
+    """Format 6 names the repository of a backup only in the message of its result."""
+    repository, last = labels.REPOSITORY.get(given, ""), group.result(Kind.BACKUP)
+    is_known = repository and last and not last.failures and f" to {repository} " in last.message
+    return (BackupRecord(repository=repository),) if is_known else ()
+
+
+# --- merging and splitting ------------------------------------------------------------------------
+
+
+def _present_tasks(view: StoreView, group: VolumeGroup) -> list[Task]:
+    """The wanted tasks, without those on lost nodes: their spec may have been rolled back."""
+    tasks = (task for task in volumes.tasks_of(view, *group.names) if task.is_active)
+    return [task for task in tasks if not (task.node_id and is_lost(view, task.node_id))]
+
+
+def neighbours(view: StoreView, group: VolumeGroup) -> Iterator[VolumeGroup]:
+    """Other groups with data on the same node that a task mounts beside this one."""
+    for task in _present_tasks(view, group) if group.primary and not group.empty else ():
+        for other in volumes.groups_of(view, task):
+            if other.id != group.id and other.primary == group.primary and not other.empty:
+                yield other
+
+
+def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
+    """Join a neighbour, if neither has an operation. Background work begins anew."""
+    others = (g for g in neighbours(view, group) if not (g.requested and group.requested))
+    other = next((g for g in others if g.operation is None), None)
+    if other is None:
+        return None
+    younger, older = sorted((other, group), key=lambda g: (g.backed_up_at, len(g.copies)))
+    merged = replace(
+        older,
+        names=tuple(sorted(group.names + other.names)),
+        owners=group.owners + other.owners,
+        copies=group.copies + other.copies,
+        requested=group.requested or other.requested,
+        background=None,
+        incomplete=group.incomplete or other.incomplete,
+        protected=group.protected and other.protected,
+        stamp=min(group.stamp, other.stamp),
+        outdated=group.outdated or other.outdated,
+        idle_since=0,
+    )
+    for stale in younger.stale:
+        merged = operations.with_stale(merged, stale)
+    expect = {group.id: group.version, other.id: other.version}
+    return ReplaceVolumeGroups(expect=expect, groups=(merged,))
+
+
+def split(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
+    """Let volumes go that are no longer mounted: a copy that lacks them is still complete."""
+    if len(group.names) == 1 or not group.owners or group.requested or group.incomplete:
+        return None
+    mounted = {name for task in _present_tasks(view, group) for name in task_volumes(task)}
+    for service_id, number in group.owners:
+        if service := view.service(service_id):
+            spec = service.spec
+            mounted.update(slot_volumes(spec.task_template, service_id, spec.name, number))
+    unused = [name for name in group.names if name not in mounted]
+    if not unused or mounted.isdisjoint(group.names):
+        return None
+    rest = replace(part_of(group, unused), owners=(), results=())
+    return ReplaceVolumeGroups(
+        expect={group.id: group.version},
+        groups=(part_of(group, mounted), rest),
+        event=f"{rest.title} is no longer mounted; its data stays, without new copies or backups",
+    )
+
+
+def part_of(group: VolumeGroup, wanted: Collection[str]) -> VolumeGroup:
+    """The group with only some of its volumes, and without work that is under way."""
+
+    def kept(names: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(name for name in names if name in wanted)
+
+    return replace(
+        group,
+        names=kept(group.names),
+        requested=None,
+        operation=None,
+        background=None,
+        copies=tuple(replace(c, names=kept(c.names)) for c in group.copies if kept(c.names)),
+        stale=tuple(replace(stale, volumes=kept(stale.volumes)) for stale in group.stale),
+    )

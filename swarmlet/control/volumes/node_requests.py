@@ -1,0 +1,114 @@
+"""Which nodes are asked what in the present phase of an operation."""
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from swarmlet.clock import SECOND
+from swarmlet.control.volumes.settings import services_of
+from swarmlet.model import volume_labels as labels
+from swarmlet.model import volume_requests as rpc
+from swarmlet.model.objects import TaskState
+from swarmlet.model.volumes import BackupSpec, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import group_labels, tasks_of
+
+
+def requests(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, addrs: Mapping[str, str]
+) -> list[tuple[str, rpc.FencedRequest]]:
+    """The nodes with their requests, to be made one after the other."""
+    if op.phase is Phase.PREPARE and op.kind is Kind.FAILOVER:
+        return []  # the target only pulls images
+    if op.phase is Phase.INSTALL or op.kind not in {Kind.MOVE, Kind.COPY}:
+        request = _single_request(view, group, op)
+        return [(op.target, replace(request, is_background=op.is_background, stamp=group.stamp))]
+    is_move = op.kind is Kind.MOVE
+    receive = rpc.ReceiveVolumes(
+        names=op.names,
+        attempt=op.attempt,
+        source=group.primary,
+        keep=_copies_on(group, op.target),
+        installs=is_move,
+    )
+    send = rpc.SendVolumes(
+        names=op.names,
+        attempt=op.attempt,
+        stamp=group.stamp,
+        target=op.target,
+        addr=addrs.get(op.target, ""),
+        final=op.phase is Phase.SNAPSHOT,
+        max_pause=0 if is_move else _max_pause(view, group),
+    )
+    return [(op.target, receive), (group.primary, send)]
+
+
+def secret_of(view: StoreView, backup: BackupSpec) -> bytes:
+    """The password and keys of a repository; none if their secret was removed."""
+    stored = view.secrets.get(backup.secret_id)
+    return stored.data if stored else b""
+
+
+def _copies_on(group: VolumeGroup, node_id: str) -> tuple[int, ...]:
+    return tuple(copy.snapshot for copy in group.copies if copy.node_id == node_id)
+
+
+def _max_pause(view: StoreView, group: VolumeGroup) -> float:
+    return labels.MAX_PAUSE.get(group_labels(view, group), labels.DEFAULT_MAX_PAUSE) / SECOND
+
+
+def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> rpc.FencedRequest:
+    names, attempt = op.names, op.attempt
+    if op.phase is Phase.INSTALL:
+        by_name = {name: _volume_labels(view, group, name) for name in names}
+        return rpc.InstallVolumes(
+            names=names, attempt=attempt, snapshot=op.snapshot, labels=by_name
+        )
+    if op.kind is Kind.CLEANUP:
+        stale = next(s for s in group.stale if s.node_id == op.target)
+        keep = _copies_on(group, op.target)
+        return rpc.CleanVolumes(
+            names=names, attempt=attempt, volumes=stale.volumes, moved_as=stale.moved_as, keep=keep
+        )
+    if op.backup is None:
+        return rpc.ProtectVolumes(names=names, attempt=attempt)
+    if op.kind is Kind.BACKUP:
+        return _backup_request(view, group, op, op.backup)
+    secret = secret_of(view, op.backup)
+    return rpc.FetchVolumes(names=names, attempt=attempt, backup=op.backup, secret=secret)
+
+
+def _backup_request(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, backup: BackupSpec
+) -> rpc.BackUpVolumes:
+    containers = (
+        task.container_id
+        for task in tasks_of(view, *op.names)
+        if task.status.state is TaskState.RUNNING
+        and task.node_id == op.target
+        and backup.service_id in {"", task.service_id}
+    )
+    container = next(containers, "")
+    return rpc.BackUpVolumes(
+        names=op.names,
+        attempt=op.attempt,
+        # A task may start meanwhile. Without the command, only the pause gives consistent data.
+        backup=replace(backup, pause=True) if backup.command and not container else backup,
+        secret=secret_of(view, backup),
+        container=container,
+        max_pause=_max_pause(view, group),
+        last=group.backup_record(backup.repository),
+        inherits=bool(group.restored_as or (group.backed_up_at and not group.backups)),
+        is_scheduled=not op.request_id,
+    )
+
+
+def _volume_labels(view: StoreView, group: VolumeGroup, name: str) -> dict[str, str]:
+    """The labels for a volume whose snapshot brings none: a backup holds only files."""
+    for service in services_of(view, group):
+        for mount in service.spec.task_template.container.mounts:
+            if mount.source == name and mount.volume_options:
+                return mount.volume_options.labels
+    return {}

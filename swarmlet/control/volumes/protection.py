@@ -1,0 +1,308 @@
+"""Which writes of a group are at risk, and what keeps it from being protected."""
+
+from collections.abc import Iterator, Mapping
+from typing import Final, NamedTuple
+
+from swarmlet.clock import SECOND, Instant, format_time
+from swarmlet.control.volumes import settings
+from swarmlet.control.volumes.settings import is_lost, is_ready
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model import volume_labels as labels
+from swarmlet.model.objects import TaskState
+from swarmlet.model.quantities import format_age, format_duration
+from swarmlet.model.specs import Availability
+from swarmlet.model.volumes import STAMP_FORMAT, VolumeCopy, VolumeGroup
+from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.state import volumes
+from swarmlet.state.lookup import node_name
+from swarmlet.state.store import StoreView
+
+#: A scheduled backup is overdue after this time, or when the next one is due too.
+BACKUP_GRACE: Final = 3600 * SECOND
+
+#: Groups that one message names.
+_MAX_NAMED: Final = 5
+
+
+class Problem(NamedTuple):
+    """What is wrong, and the way out if it needs a person."""
+
+    message: str
+    advice: str = ""
+
+    def __str__(self) -> str:
+        return "; ".join(filter(None, self))
+
+
+def complete_copies(group: VolumeGroup) -> list[VolumeCopy]:
+    """The copies that have all volumes of a group, the newest first."""
+    copies = (copy for copy in group.copies if copy.names == group.names)
+    return sorted(copies, key=lambda copy: copy.snapshot, reverse=True)
+
+
+def has_all_writes(group: VolumeGroup, copy: VolumeCopy) -> bool:
+    """Whether a copy was made after the last task had ended."""
+    return copy.names == group.names and 0 < group.idle_since < copy.snapshot
+
+
+def lacking_time(group: VolumeGroup, copy: VolumeCopy, now: Instant) -> int:
+    """For how long tasks may have written since a copy. Negative if a clock was wrong."""
+    return 0 if has_all_writes(group, copy) else (group.lost_at or now) - copy.data_at
+
+
+def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant) -> str:
+    """Why only a person may let a copy take over; "" if the cluster may."""
+    if missing := set(group.names) - set(copy.names):
+        return f"it lacks volume {min(missing)}"
+    if has_all_writes(group, copy):
+        return ""
+    if copy.snapshot < group.restored_as:
+        return "it has the data from before the last restore"
+    primary = view.node(group.primary)
+    if primary and primary.spec.availability is Availability.DRAIN:
+        return f"node {primary.hostname} was drained, and the copy lacks its last writes"
+    limit, lacking = (
+        labels.max_age(volumes.group_labels(view, group)),
+        lacking_time(group, copy, now),
+    )
+    if view.format < STAMP_FORMAT and primary and is_lost(view, primary.id):
+        lacking = primary.status.since - copy.data_at
+    if abs(lacking) > limit:
+        return (
+            f"it lacks the writes of {format_age(abs(lacking))}, "
+            f"and {labels.MAX_AGE.name} allows {format_duration(limit)}"
+        )
+    return ""
+
+
+def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
+    """The command that makes the data of a node the primary."""
+    node = node_name(view, node_id)
+    command = f"swarmlet volume move {group.id} {node} --from {node}"
+    stored = view.node(node_id)
+    if stored and stored.spec.availability is not Availability.ACTIVE:
+        return f"swarmlet node activate {node} && {command}"
+    return command
+
+
+def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
+    """How to get good data, when that of the primary is lost or bad."""
+    copies = [*complete_copies(group), *group.copies]
+    if copy := next((copy for copy in copies if is_ready(view, copy.node_id)), None):
+        command = takeover_command(view, group, copy.node_id)
+        return f"to start from the copy of {format_time(copy.data_at)}: {command}"
+    if labels.REPOSITORY.name in volumes.group_labels(view, group) and group.backed_up_at:
+        node = " --node NODE" if is_lost(view, group.primary) else ""
+        return f"to start from the latest backup: swarmlet volume restore {group.id}{node}"
+    return (
+        "to use data that swarmlet volume ls shows: "
+        f"swarmlet volume move {group.id} NODE --from NODE"
+    )
+
+
+def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
+    """The ages of the newest copy, backup and verified backup."""
+    newest = next(iter(complete_copies(group)), None)
+    if newest is None:
+        copy = "no copy"
+    elif has_all_writes(group, newest):
+        copy = "a copy has all writes"
+    else:
+        copy = f"newest copy {format_age(now - newest.data_at)} old"
+    if not group.backed_up_at:
+        return f"{copy}, no backup"
+    verified = f"{format_age(now - group.verified_at)} ago" if group.verified_at else "never"
+    return f"{copy}, newest backup {format_age(now - group.backed_up_at)} old, verified {verified}"
+
+
+# --- problems -------------------------------------------------------------------------------------
+
+
+def all_problems(view: StoreView, group: VolumeGroup, now: Instant) -> list[Problem]:
+    """All that keeps a group from being protected as its settings ask."""
+    return [*problems(view, group), *overdue(view, group, now)]
+
+
+def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
+    """The problems that time alone does not bring about."""
+    given = volumes.group_labels(view, group)
+    if group.shared:
+        if labels.COPIES.get(given, 1) > 1 or labels.REPOSITORY.name in given:
+            yield Problem(
+                "its settings ask for copies or backups, which such a volume does not get",
+                "use the tools of its storage",
+            )
+        return
+    if group.candidates or group.incomplete:
+        yield Problem(volumes.unavailable_reason(view, group).removeprefix(f"{group.title} "))
+    if not group.primary or group.empty:
+        return
+    yield from _primary_problems(view, group)
+    yield from _copy_problems(view, group, labels.COPIES.get(given, 1) - 1)
+    if missing := missing_secret(view, given):
+        yield Problem(missing)
+    for result in group.results:
+        if result.failures and (result.kind is not Kind.FAILOVER or is_lost(view, group.primary)):
+            yield Problem(f"{result.message} ({format_time(result.at)})")
+    running = (
+        t for t in volumes.tasks_of(view, *group.names) if t.status.state is TaskState.RUNNING
+    )
+    yield from map(Problem, sorted({t.status.err for t in running if t.is_active and t.status.err}))
+
+
+def missing_secret(view: StoreView, given: Mapping[str, str]) -> str:
+    """What to say if labels name a secret for backups that does not exist; else ""."""
+    secret = labels.SECRET.get(given, "")
+    if secret and not (view.secrets.by_name(secret) or view.secrets.get(secret)):
+        return f"backups fail until the secret that {labels.SECRET.name} names is created"
+    return ""
+
+
+def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
+    node = node_name(view, group.primary)
+    if is_lost(view, group.primary):
+        state = "is down" if view.node(group.primary) else "was removed"
+        yield Problem(f"its node {node} {state}", recovery_advice(view, group))
+    elif group.outdated:
+        yield Problem(
+            f"node {node} has lost the data, or has older data in its place, so it is not copied",
+            recovery_advice(view, group),
+        )
+    elif view.format < STAMP_FORMAT or (
+        group.protected and not group.stamp and not group.operation
+    ):
+        who = "a manager" if view.format < STAMP_FORMAT else f"node {node}"
+        yield Problem(
+            f"{who} runs an older release, which takes any volume of this name for the data",
+            "upgrade swarmlet there",
+        )
+
+
+def _copy_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator[Problem]:
+    copies = complete_copies(group)
+    if not wanted:
+        is_used = any(task.is_active for task in volumes.tasks_of(view, *group.names))
+        if copies and is_used and not group.owners:
+            yield Problem(
+                "its service has no settings for volumes any more, so its copies grow old",
+                f"set {labels.COPIES.name} again; 1 removes the copies",
+            )
+        return
+    if len(copies) < wanted:
+        yield Problem(
+            f"{len(copies) + 1} of {wanted + 1} copies; each needs a node that suits the service"
+        )
+    for copy in copies:
+        if reason := _obstacle(view, group, copy):
+            yield _cannot_take_over(view, copy, reason)
+
+
+def _cannot_take_over(view: StoreView, copy: VolumeCopy, reason: str) -> Problem:
+    return Problem(f"the copy on {node_name(view, copy.node_id)} would not take over: {reason}")
+
+
+def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> str:
+    """Why no task would start on a copy, or why it may not take over while the primary is lost."""
+    node = view.node(copy.node_id)
+    if node is None:
+        return "its node was removed"
+    if reason := settings.unsuitable_reason(view, group, node):
+        return f"its node {reason}"
+    if copy.image_error:
+        return f"its node cannot get the image: {copy.image_error}"
+    if not settings.can_start_on(view, group, node.id) and not settings.choose_target(
+        view, group, Kind.MOVE, lambda _: True
+    ):
+        if not settings.has_partners(view, group, node.id):
+            return "the failover waits for a node that meets the affinities of the service"
+        return "no other node has room for the tasks, or their host ports free"
+    return needs_decision(view, group, copy, group.lost_at) if group.lost_at else ""
+
+
+def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Problem]:
+    """Copies and backups that are too old, even if nothing has failed."""
+    given = volumes.group_labels(view, group)
+    if group.shared or group.empty or not group.primary or group.lost_at:
+        return
+    for copy in complete_copies(group) if labels.COPIES.get(given, 1) > 1 else ():
+        if reason := needs_decision(view, group, copy, now):
+            yield _cannot_take_over(view, copy, reason)
+    if (schedule := labels.SCHEDULE.read(given)) and group.scheduled_at:
+        due = schedule.next_after(group.scheduled_at)
+        if due < now and min(schedule.next_after(due), due + BACKUP_GRACE) < now:
+            yield Problem(f"the backup that was due at {schedule.format_time(due)} is not done")
+
+
+# --- nodes that go --------------------------------------------------------------------------------
+
+
+def awaits_last_copy(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a drained node has writes that its copies are to get before it is switched off."""
+    node = view.node(group.primary)
+    return (
+        node is not None
+        and node.spec.availability is Availability.DRAIN
+        and labels.COPIES.get(volumes.group_labels(view, group), 1) > 1
+        and not (group.empty or volumes.moves_with_drain(view, group))
+        and not any(has_all_writes(group, copy) for copy in group.copies)
+    )
+
+
+def last_copy_failure(view: StoreView, group: VolumeGroup) -> str:
+    """Why it is no use to wait for that copy; "" if it is, or if none is awaited."""
+    last = group.result(Kind.COPY)
+    if not awaits_last_copy(view, group):
+        return ""
+    if view.format < STAMP_FORMAT:
+        return "a manager runs an older release"
+    if is_lost(view, group.primary):
+        return "the node is down"
+    if not group.idle_since or group.operation:
+        return ""
+    if last and last.failures > 1:
+        return last.message
+    has_target = any(is_ready(view, copy.node_id) for copy in group.copies) or bool(
+        settings.choose_target(view, group, Kind.COPY, lambda _: True)
+    )
+    return "" if has_target else "no other node can take one"
+
+
+def losses(view: StoreView, node_id: str) -> Iterator[tuple[VolumeGroup, str]]:
+    """The data that would be gone from the cluster with a node."""
+    node = node_name(view, node_id)
+    for group in volumes.related_groups(view, node_id):
+        others = [c for c in complete_copies(group) if c.node_id != node_id]
+        if group.primary == node_id and not group.empty:
+            if any(has_all_writes(group, c) and is_ready(view, c.node_id) for c in others):
+                continue
+            copy = next((c for c in others if is_ready(view, c.node_id)), None)
+            if copy is None:
+                yield group, f"only node {node} has {group.title}"
+            else:
+                since = format_time(copy.data_at)
+                yield group, f"only node {node} has the writes to {group.title} since {since}"
+        elif (
+            is_lost(view, group.primary)
+            and any(copy.node_id == node_id for copy in group.copies)
+            and all(is_lost(view, copy.node_id) for copy in others)
+        ):
+            yield group, f"node {node} has the last copy of {group.title}"
+
+
+def require_dispensable(view: StoreView, node_id: str) -> None:
+    """Refuse to let a node go that has data which no other has. Raises FailedPrecondition."""
+    found = list(losses(view, node_id))
+    if not found:
+        return
+    group, node = found[0][0], node_name(view, node_id)
+    if is_lost(view, group.primary):
+        way = f"start that node again, or {recovery_advice(view, group)}"
+    elif labels.COPIES.get(volumes.group_labels(view, group), 1) > 1:
+        way = f"to make a last copy, run swarmlet node drain --wait {node} on a manager"
+    else:
+        way = f"to take the data along, run swarmlet volume move {group.id} NODE on a manager"
+    more = f", and {len(found) - _MAX_NAMED} more" if len(found) > _MAX_NAMED else ""
+    raise FailedPrecondition(
+        "; ".join(text for _, text in found[:_MAX_NAMED]) + more,
+        advice=f"{way}; --force goes on without that data, which stays on the machine's disk",
+    )
