@@ -14,6 +14,7 @@ from swarmlet.agent.session import AgentSession
 from swarmlet.consensus.core.messages import PreVoteReply, VoteGranted
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.manager.replica import Replica
+from swarmlet.model.objects import TaskState
 from swarmlet.model.volumes import OperationKind
 from swarmlet.rpc.core.messages import Assignments, SessionSettings
 from swarmlet.security import ca
@@ -80,6 +81,7 @@ class Checks:
         self._snapshots: dict[bytes, History] = {}
         self._ended_at: dict[str, float] = {}
         self._starts = Counter()
+        self._known_to_start: set[str] = set()
 
     def fail(self, promise: int, text: str) -> None:
         if self.failure is None:
@@ -176,6 +178,9 @@ class Checks:
     def _note_contents(self, view) -> None:
         if view.cluster is not None:
             self.unlock_keys[view.cluster.unlock_key] = None
+        for task in view.active_tasks(db.id) if (db := view.service_by_name("db")) else ():
+            if task.status.state >= TaskState.STARTING:
+                self._known_to_start.add(f"/{task.name}")
         for group in view.volumes.ordered():
             if group.operation and group.operation.kind is OperationKind.FAILOVER:
                 self.world.counts["volume failover"] += 1
@@ -236,6 +241,8 @@ class Checks:
         """The original ``db`` has the data: a young replacement must not drive it out."""
         if service_of(container) != "db" or machine in self.emptied or self.world.has_lost_state:
             return
+        if container["Name"] not in self._known_to_start:
+            return  # no manager has heard of its start, so no client was sent to it
         others = [c for m in self.world.machines.values() for c in m.engine.running("db")]
         if any(other["CreatedAt"] < container["CreatedAt"] for other in others):
             return  # it is a replacement itself, and gives way to the original
