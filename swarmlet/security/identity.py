@@ -37,7 +37,7 @@ class IdentityFiles:
     ) -> None:
         """``passwords`` may open a manager's key; the first seals it, unless that is ""."""
         self.directory = directory
-        self._passwords = passwords
+        self.passwords = passwords
         self.node = directory / "node.pem"
         self.ca = directory / "ca.pem"
 
@@ -51,7 +51,7 @@ class IdentityFiles:
         with identity_errors(self.node):
             key, mark, rest = self.node.read_text().partition("-----BEGIN CERTIFICATE-----")
             cert = mark + rest
-            key = "" if locked else _decrypt_key(key, self._passwords())
+            key = "" if locked else _decrypt_key(key, self.passwords())
             subject = ca.subject_of_pem(cert) if locked else ca.subject_of_pair(key, cert)
         with identity_errors(self.ca):
             authority = self.ca.read_text()
@@ -61,7 +61,7 @@ class IdentityFiles:
     @property
     def password(self) -> str:
         """What the private key in :attr:`node` is sealed with, if it is."""
-        return self._passwords()[0]
+        return self.passwords()[0]
 
     def save(self, identity: Identity) -> None:
         """Write the identity: the CA first, as it is of no use alone. Raises DiskFailed."""

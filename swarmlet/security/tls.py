@@ -9,6 +9,7 @@ expired certificate is still good for one thing (docs/design/security.md).
 import enum
 import os
 import ssl
+from contextlib import suppress
 from typing import Final
 
 from swarmlet.security.dates import CertificateDates
@@ -37,7 +38,14 @@ class NodeContext(ssl.SSLContext):
 
     def load_identity(self, files: IdentityFiles) -> None:
         """Show this node's certificate, and trust its CA."""
-        self.load_cert_chain(files.node, password=files.password)
+        # While the unlock key changes, the file may still be sealed with the previous password.
+        *others, last = files.passwords()
+        for password in others:
+            with suppress(ssl.SSLError):
+                self.load_cert_chain(files.node, password=password)
+                break
+        else:
+            self.load_cert_chain(files.node, password=last)
         self.load_verify_locations(files.ca)
         self.verify_flags |= _AT_ANY_TIME
         self.own_dates = CertificateDates.of(files.node.read_text())
