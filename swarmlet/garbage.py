@@ -38,6 +38,9 @@ GROWTH: Final = 1.25
 SMALL_CHECK_INTERVAL: Final = 60.0
 SMALL_GROWTH: Final = 1.01
 
+#: Blocks of such a heap at most. A busy manager of five nodes has nearly half a million.
+SMALL_HEAP: Final = 800_000
+
 #: Blocks of a heap whose full collection takes some 30 ms. Smaller heaps need no slices.
 LARGE_HEAP: Final = 400_000
 
@@ -82,7 +85,7 @@ async def run() -> None:
     try:
         while True:
             await trio.sleep(SMALL_CHECK_INTERVAL)
-            is_small = sys.getallocatedblocks() < LARGE_HEAP
+            is_small = sys.getallocatedblocks() < SMALL_HEAP
             if not is_small:
                 await trio.sleep(CHECK_INTERVAL - SMALL_CHECK_INTERVAL)
             if sys.getallocatedblocks() > baseline * (SMALL_GROWTH if is_small else GROWTH):

@@ -84,7 +84,7 @@ async def test_young_cycles_are_freed_after_some_work_and_without_python_s_trigg
     ("sizes", "interval", "expected", "releases"),
     [
         pytest.param((1000, 1200, 1300, 1600, 1700), garbage.CHECK_INTERVAL, [1300, 1700], 0),
-        pytest.param((300, 302, 304, 306, 308), garbage.SMALL_CHECK_INTERVAL, [304, 308], 4),
+        pytest.param((450, 453, 456, 459, 462), garbage.SMALL_CHECK_INTERVAL, [456, 462], 4),
     ],
     ids=["a large heap", "a small heap"],
 )
