@@ -351,6 +351,9 @@ class FakeEngine:
             raise Refusal(404, f"No such image: {body['Image']}")
         if any(c["Name"] == f"/{name}" for c in self.containers.values()):
             raise Refusal(409, f'Conflict. The container name "/{name}" is already in use')
+        places = (body.get("NetworkingConfig") or {}).get("EndpointsConfig") or {}
+        for network_id in places:
+            self._network(network_id)  # a create that is refused leaves no container
         container_id = f"{next(self._ids):064x}"
         self.containers[container_id] = {
             "Id": container_id,
@@ -363,7 +366,6 @@ class FakeEngine:
                 "OOMKilled": False, "StartedAt": NEVER, "FinishedAt": NEVER,
             },
         }  # fmt: skip
-        places = (body.get("NetworkingConfig") or {}).get("EndpointsConfig") or {}
         for network_id, endpoint in places.items():
             self._plug(self.containers[container_id], network_id, endpoint)
         return {"Id": container_id}

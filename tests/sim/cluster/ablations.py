@@ -3,8 +3,12 @@
 import trio
 from msgspec.structs import replace
 from swarmlet.agent.last_leader import LastLeader
+from swarmlet.agent.tasks import executor
+from swarmlet.agent.tasks.store import TaskHandles
+from swarmlet.agent.volumes import backups, restic, storage
 from swarmlet.consensus.core.raft import RaftCore
-from swarmlet.control import lost_nodes, roles
+from swarmlet.control import lost_nodes, reconciler, roles
+from swarmlet.control.volumes import grouping, planner, protection
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
 from swarmlet.node.certificate import CertificateRenewer
@@ -12,6 +16,9 @@ from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.state_dir import StateDir
 from swarmlet.security import dates
 from swarmlet.security.dates import CertificateDates
+from swarmlet.state import volumes as volume_state
+
+from tests.sim.cluster.edges import returning
 
 _install = CertificateRenewer._install
 
@@ -44,6 +51,13 @@ def _install_or_fail(renewer, renewed, *, by: str) -> bool:
     return _install(renewer, renewed, by=by)
 
 
+def _with_unchecked(values):
+    """Count a snapshot as a backup from the moment in which restic saves it."""
+    return lambda snapshot, kind: (
+        values(snapshot, kind) or (values(snapshot, "unchecked") if kind == "volume" else [])
+    )
+
+
 ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "obey-any-leader": [(LineageGuard, "require_descent", _do_nothing)],
     "compare-indexes-only": [(lineage_rules, "contains", lambda _, index, p: p.index <= index)],
@@ -63,4 +77,26 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     ],
     "age-by-clock": [(lost_nodes, "successor_not_before", lambda *_: 0)],
     "renewal-needs-disk": [(CertificateRenewer, "_install", _install_or_fail)],
+    "start-beside-ending-task": [(TaskHandles, "_sharing_volumes", lambda *_: ())],
+    "start-first-on-one-volume": [(reconciler, "must_stop_first", lambda *_: False)],
+    "volume-known-by-name": [
+        (storage, "read_stamp", returning(1 << 60)),
+        (executor, "read_stamp", returning(1 << 60)),
+    ],
+    "any-copy-is-a-last-copy": [(protection, "has_all_writes", lambda *_: True)],
+    "copy-of-any-age": [
+        (protection, "needs_decision", lambda *_: ""),
+        (planner._Planner, "_suits_background", lambda _, op: op.kind == "verify"),
+    ],
+    "groups-never-split": [
+        (grouping, "split", lambda *_: None),
+        (grouping, "_with_first_use", lambda _, group, __: replace(group, empty=False)),
+    ],
+    "repository-for-all": [(volume_state, "_takes_used_repository", lambda *_: False)],
+    "repository-made-anew": [
+        (backups, "_open_as_before", lambda repository, _: repository.open(create=True))
+    ],
+    "any-snapshot-is-a-backup": [
+        (restic._Snapshot, "values", _with_unchecked(restic._Snapshot.values))
+    ],
 }

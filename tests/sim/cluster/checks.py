@@ -169,6 +169,8 @@ class Checks:
             ):
                 self.doubted.discard(machine)
         elif history.continues(self.truth):
+            if history is not self.truth and replica.view.volumes:
+                self.world.keeper.on_state(replica.view)
             self.truth = history
             self.doubted -= self._leaders_of(machine)  # it has won a true election
         elif not self._chosen:
@@ -184,6 +186,7 @@ class Checks:
         for group in view.volumes.ordered():
             if group.operation and group.operation.kind is OperationKind.FAILOVER:
                 self.world.counts["volume failover"] += 1
+            self.world.counts["backup verified"] += bool(group.verified_at)
 
     def _is_leading(self, machine) -> bool:
         return bool(machine.manager and machine.manager.member.leadership.is_leader)

@@ -64,6 +64,9 @@ class MachineEngine(FakeEngine):
         found = (c for c in self.containers.values() if c["State"]["Running"])
         return [c for c in found if service in {"", service_of(c)}]
 
+    def writes(self, ident: str) -> bool:
+        return ident in self.containers and bool(self.containers[ident]["Mounts"])
+
     def lose_power(self) -> None:
         self.paused.clear()
         for container in self.running():
@@ -82,6 +85,8 @@ class MachineEngine(FakeEngine):
             return self._create_volume(body["Name"], body.get("Labels") or {})
         if method == "DELETE" and path.startswith("/volumes/"):
             return self._remove_volume(path.removeprefix("/volumes/"))
+        if path.endswith("/exec") or path.startswith("/exec/"):  # each command passes at once
+            return {"Id": "exec", "Running": False, "ExitCode": 0}
         return super()._handle(method, path, query, body)
 
     def _create_volume(self, name: str, labels: dict) -> dict:
@@ -104,6 +109,7 @@ class MachineEngine(FakeEngine):
         answer = super()._create(name, body)
         container = self.containers[answer["Id"]]
         mounts = [m for m in container["HostConfig"].get("Mounts") or () if m["Type"] == "volume"]
+        mounts = [mount for mount in mounts if mount.get("Source")]  # anonymous ones hold nothing
         for mount in mounts:
             self._create_volume(mount["Source"], {})
         container["Mounts"] = [{"Name": mount["Source"], "RW": True} for mount in mounts]
@@ -160,6 +166,8 @@ class _DirectClient(EngineHttpClient):
     async def call(self, request: EngineRequest):
         rng = self._engine.machine.world.rng
         await trio.sleep(0 if request.method == "GET" else rng.uniform(0.01, 0.2))
+        if request.path.endswith("/stop") and self._engine.writes(request.path.split("/")[2]):
+            await trio.sleep(rng.uniform(0, 3))  # a database takes its time to shut down
         if not self._process.is_alive:
             raise EngineUnavailable("the daemon has ended")
         path, body = unquote(request.path), _copy(request.body or {})
@@ -177,7 +185,8 @@ class _DirectClient(EngineHttpClient):
 
     @asynccontextmanager
     async def stream_objects(self, request: EngineRequest):
-        assert request.path == "/events", "all images are there"
+        if request.path != "/events":
+            raise NotFound("no registry is simulated")
         wanted = json.loads(request.query["filters"])
         send, receive = trio.open_memory_channel(math.inf)
 

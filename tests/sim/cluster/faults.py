@@ -297,6 +297,7 @@ class Faults:
     # Clocks.
 
     def _wrong_clock(self) -> int:
+        self.world.counts["wrong clock"] += 1
         return self.rng.choice((-1, 1)) * self.rng.choice((600 * SECOND, DAY, 70 * DAY, 365 * DAY))
 
     async def clock_jump(self, machine) -> None:

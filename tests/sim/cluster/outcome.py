@@ -38,6 +38,7 @@ async def _find_problem(world) -> str:
     return (
         _node_problem(world, nodes.body)
         or await _disagreement(world)
+        or await world.keeper.find_problem()
         or _service_problem(world)
         or _leftover(world)
     )

@@ -7,7 +7,6 @@ from itertools import count
 
 import trio
 
-from tests.sim.cluster.engine import read_writes
 from tests.sim.linearizable import INFINITY, Op, is_linearizable
 
 SECOND = 10**9
@@ -170,89 +169,3 @@ class Deployer:
 
 def _filter(**filters: str) -> str:
     return json.dumps({key: [value] for key, value in filters.items()}, separators=(",", ":"))
-
-
-class VolumeKeeper:
-    """Runs a service that stays with its volume; updates it, and moves, saves and restores that."""
-
-    NAME = "data"
-
-    def __init__(self, world) -> None:
-        self.world = world
-        self.may_lose_writes = False
-
-    async def run(self) -> None:
-        call, rng = self.world.call, self.world.rng
-        labels = {"swarmlet.volumes.policy": "move"}
-        if rng.random() < 0.5:
-            labels["swarmlet.volumes.every"] = "10s"
-            labels |= {"swarmlet.volumes.copies": "2", "swarmlet.volumes.failover-after": "10s"}
-        mounts = [{"Type": "volume", "Source": self.NAME, "Target": "/data"}]
-        spec = service_spec("store", "writes:1", container={"Mounts": mounts}, Labels=labels)
-        password = {"Name": "backup", "Data": encoded("RESTIC_PASSWORD=x")}
-        await call("POST", "/secrets/create", password)
-        answer = await call("POST", "/services/create", spec)
-        assert answer.status != 400, answer
-        while True:
-            await self.world.pause(4.0)
-            self.world.faults.maybe_set_trap(rng.choice(list(self.world.machines.values())))
-            await rng.choice((self._move, self._move, self._back_up, self._update))()
-
-    async def _request(self, action: str, body: dict) -> bool:
-        """Ask for an operation; return whether it was reported as done."""
-        self.world.note(None, f"volume {action}", **body)
-        path = f"/swarmlet/volumes/{self.NAME}"
-        answer = await self.world.call("POST", f"{path}/{action}", body)
-        for _ in range(30 if answer.ok and answer.body["ID"] else 0):
-            await trio.sleep(1.0)
-            request = await self.world.call("GET", f"{path}/requests/{answer.body['ID']}")
-            if request.ok and request.body["State"] != "running":
-                self.world.counts[f"volume {action} {request.body['State']}"] += 1
-                return request.body["State"] == "done"
-        return False
-
-    async def _move(self) -> None:
-        await self._request("move", {"Node": self.world.rng.choice(list(self.world.machines))})
-
-    async def _update(self) -> None:
-        if (answer := await self.world.call("GET", "/services/store")).ok:
-            spec, version = answer.body["Spec"], answer.body["Version"]["Index"]
-            spec["TaskTemplate"]["ContainerSpec"]["Image"] = (
-                f"writes:{self.world.rng.randint(1, 2)}"
-            )
-            await self.world.call("POST", f"/services/store/update?version={version}", spec)
-
-    async def _back_up(self) -> None:
-        world, place = self.world, {"Repository": "/mnt/backups", "Secret": "backup"}
-        synced = set(world.volumes.written[self.NAME])
-        if not await self._request("backup", place) or self._may_lack_writes():
-            return
-        saved = [w for tags, w in world.volumes.backups.values() if f"volume:{self.NAME}" in tags]
-        missing = synced - set(saved[-1][f"{self.NAME}/_data"])
-        world.checks.require(not missing, 5, f"the backup lacks the writes {sorted(missing)}")
-        if world.rng.random() < 0.5:
-            self.may_lose_writes = True
-            if await self._request("restore", place) and not world.counts["volume failover"]:
-                missing = synced - self._primary_writes()
-                world.checks.require(not missing, 5, f"the restore lacks {sorted(missing)}")
-
-    def _may_lack_writes(self) -> bool:
-        return self.may_lose_writes or bool(self.world.counts["volume failover"])
-
-    def _primary_writes(self) -> set[int]:
-        managers = (m.manager for m in self.world.machines.values() if m.manager)
-        group = max((m.replica.view for m in managers), key=lambda v: v.index).volumes.get(
-            self.NAME
-        )
-        primaries = (m for m in self.world.machines.values() if m.last_node_id == group.primary)
-        return {n for machine in primaries for n in read_writes(machine.engine.folder(self.NAME))}
-
-    def check(self) -> None:
-        written, checks = set(self.world.volumes.written[self.NAME]), self.world.checks
-        engines = [machine.engine for machine in self.world.machines.values()]
-        folders = [engine.folder(name) for engine in engines for name in engine.volumes]
-        gone = written.difference(*map(read_writes, folders))
-        checks.require(not gone, 3, f"no volume has the writes {sorted(gone)}")
-        if written and not self._may_lack_writes():
-            missing = written - self._primary_writes()
-            checks.require(not missing, 4, f"the volume lacks the writes {sorted(missing)}")

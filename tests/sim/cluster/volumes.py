@@ -1,6 +1,5 @@
-"""rsync, restic and the pause of containers, for volumes that are lists of numbered writes."""
+"""rsync, clones and the pause of containers, for volumes that are lists of numbered writes."""
 
-import json
 import shutil
 from collections import defaultdict
 from contextlib import asynccontextmanager
@@ -8,22 +7,23 @@ from itertools import count
 from pathlib import Path
 
 import trio
-from swarmlet.agent.volumes import files, pause, transfer
+from swarmlet.agent.volumes import files, pause, still, transfer
 from swarmlet.errors import FailedPrecondition
 
 from tests.sim.cluster.edges import here, returning
-from tests.sim.cluster.engine import WRITES, read_writes
+from tests.sim.cluster.engine import WRITES
 from tests.sim.cluster.machine import PROCESS
+from tests.sim.cluster.restic import Restic
 
 
 class Volumes:
-    """What was written, and the repository of backups that all machines reach."""
+    """What was written, and when; and the programs that work on it."""
 
     def __init__(self, world) -> None:
         self.world = world
         self.written: dict[str, list[int]] = defaultdict(list)
-        #: By identifier: the tags, and the writes of each volume.
-        self.backups: dict[str, tuple[list[str], dict[str, list[int]]]] | None = None
+        self.written_at: dict[int, float] = {}
+        self.restic = Restic(world)
         self._numbers = count(1)
 
     def write(self, machine, volume: str) -> None:
@@ -31,13 +31,17 @@ class Volumes:
         with (machine.engine.folder(volume) / WRITES).open("a") as file:
             file.write(f"{number}\n")
         self.written[volume].append(number)
+        self.written_at[number] = trio.current_time()
 
     def replacements(self) -> list[tuple[object, str, object]]:
         return [
             (files, "run", self._run),
             (files, "require_program", lambda _: None),
             (files, "free_space", returning(1 << 40)),
+            (files, "_SPACE_CHECK", 5.0),
             (files, "SETTLE_TIME", -1),  # each write changes the size of its file
+            (files, "changed_between", returning([])),
+            (still, "has_reflinks", lambda _: here().name in {"n1", "n3"}),
             (transfer, "_run_on", lambda stream, program: program(stream)),
             (pause, "_guard", _paused),
             (pause.ContainerPauser, "_find_freezer", _freezer),
@@ -49,7 +53,7 @@ class Volumes:
         if not PROCESS.get().is_alive:
             raise FailedPrecondition("the daemon has ended")
         if program == "restic":
-            return json.dumps(self._restic(*arguments, cwd=options.get("cwd"))).encode()
+            return await self.restic.run(*arguments, **options)
         if program == "rm":
             for path in arguments[arguments.index("--") + 1 :]:
                 shutil.rmtree(path, ignore_errors=True)
@@ -58,34 +62,8 @@ class Volumes:
         elif program == "rsync":
             await _rsync(arguments, options)
         else:
-            assert program == "sync", program
+            assert program in {"sync", "xargs"}, program
         return b""
-
-    def _restic(self, command: str, *arguments: str, cwd: Path | None) -> object:
-        if command == "init":
-            self.backups = self.backups or {}
-        if self.backups is None:
-            raise FailedPrecondition("restic ended with status 1: unable to open config file")
-        tags = [a.removeprefix("--tag=") for a in arguments if a.startswith("--tag=")]
-        names = [a for a in arguments if not a.startswith("--")]
-        if command == "snapshots":
-            return [
-                {"id": ident, "tags": own, "time": f"2030-01-01T00:00:00.{int(ident[:8]):09d}Z"}
-                for ident, (own, _) in self.backups.items()
-                if set(own) & set(tags)
-            ]
-        if command == "backup":
-            ident = f"{next(self._numbers):08d}".ljust(64, "0")
-            self.backups[ident] = (tags, {name: read_writes(cwd / name) for name in names})
-            return {"snapshot_id": ident}
-        if command == "restore":
-            target = Path(arguments[-1].removeprefix("--target="))
-            for name, writes in self.backups[names[0]][1].items():
-                (target / name).mkdir(parents=True)
-                (target / name / WRITES).write_text("".join(f"{n}\n" for n in writes))
-        for ident in names if command == "forget" else ():
-            self.backups.pop(ident, None)
-        return None
 
 
 async def _rsync(arguments: list[str], options: dict) -> None:
@@ -120,4 +98,4 @@ async def _paused(freezers, seconds: float):
     finally:
         paused.difference_update(containers)
     if limit.cancelled_caught:
-        raise FailedPrecondition(f"the pause did not end within {seconds:g} s")
+        raise pause.PauseExpired(f"the pause did not end within {seconds:g} s")

@@ -17,11 +17,12 @@ from tests.sim.cluster.checks import Checks
 from tests.sim.cluster.clock import VirtualClock
 from tests.sim.cluster.edges import replaced, simulated_edges
 from tests.sim.cluster.faults import Faults
+from tests.sim.cluster.keeper import VolumeKeeper
 from tests.sim.cluster.machine import Answer, Machine
 from tests.sim.cluster.network import Network
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.outcome import check_outcome
-from tests.sim.cluster.users import Deployer, VolumeKeeper, Writers, service_spec
+from tests.sim.cluster.users import Deployer, Writers, service_spec
 from tests.sim.cluster.volumes import Volumes
 
 #: The true time at which each run begins: 2030-01-01.
@@ -92,6 +93,9 @@ RARE_STATES = (
     "volume backup done",
     "volume restore done",
     "volume failover",
+    "last copy",
+    "volume made anew",
+    "backup verified",
 )
 
 #: Log events that are a defect, unless a full disk is ending the daemon.
@@ -235,7 +239,9 @@ class World:
             self.nursery.start_soon(self.operator.run)
             async with trio.open_nursery() as users:
                 self._start_users(users)
-                await self.faults.run(self._faults, self.clock.now + self.seconds)
+                # Copies, backups and failovers take their time.
+                seconds = self.seconds * (2 if self._has_volumes else 1)
+                await self.faults.run(self._faults, self.clock.now + seconds)
                 users.cancel_scope.cancel()
             self.note(None, "the faults have ended")
             await check_outcome(self)

@@ -1,0 +1,112 @@
+"""A repository of restic that all machines reach, with the ways in which it fails."""
+
+import json
+from itertools import count
+from pathlib import Path
+
+import trio
+from swarmlet.agent.volumes.files import ProgramFailed
+
+from tests.sim.cluster.engine import WRITES, read_writes
+
+
+class Restic:
+    def __init__(self, world) -> None:
+        self.world = world
+        #: By identifier: what ``restic snapshots`` lists, with the writes of each volume.
+        self.snapshots: dict[str, dict] | None = None
+        self.is_silent = self.is_locked = self.has_read_errors = False
+        #: Whether a new repository is expected: at first, and when somebody has asked for one.
+        self.may_be_made = True
+        self._id = ""
+        self._is_being_made = False
+        self._numbers = count(1)
+
+    def vanish(self) -> None:
+        self.snapshots = None
+
+    def latest(self, volume: str) -> list[int]:
+        """The writes in the last backup, as a person finds it with restic alone."""
+        listed = list((self.snapshots or {}).values())
+        tags = {tag for snapshot in listed for tag in snapshot["tags"]}
+        backups = [
+            snapshot["writes"].get(volume, [])
+            for snapshot in listed
+            if f"volume:{volume}" in snapshot["tags"]
+            or (f"confirms:{snapshot['id']}" in tags and f"unchecked:{volume}" in snapshot["tags"])
+        ]
+        return backups[-1] if backups else []
+
+    async def run(self, command: str, *arguments: str, **options) -> bytes:
+        with trio.move_on_after(options["silence"]) as watchdog:
+            while self.is_silent:  # noqa: ASYNC110 - in virtual time
+                await trio.sleep(1.0)
+        if watchdog.cancelled_caught:
+            raise ProgramFailed("restic made no progress", -9)
+        if "--help" in arguments:
+            return b"--sparse"
+        if command == "init":
+            return await self._init()
+        if self.snapshots is None:
+            raise ProgramFailed("restic ended with status 1: unable to open config file", 1)
+        if command in {"tag", "forget"} and self.is_locked:
+            raise ProgramFailed("restic ended with status 1: repository is already locked", 1)
+        words = [argument for argument in arguments if not argument.startswith("--")]
+        flags = [argument[2:].partition("=")[::2] for argument in arguments if argument[:2] == "--"]
+        return json.dumps(getattr(self, f"_{command}")(words, flags, options)).encode()
+
+    async def _init(self) -> bytes:
+        checks = self.world.checks
+        checks.require(not self._is_being_made, 5, "two nodes make one repository at once")
+        checks.require(self.may_be_made, 5, "a repository that has vanished is made anew")
+        self._is_being_made = True
+        try:
+            await trio.sleep(1.0)
+        finally:
+            self._is_being_made = False
+        self.snapshots, self._id = {}, str(next(self._numbers))
+        return b""
+
+    def _cat(self, *_) -> dict:
+        return {"id": self._id}
+
+    def _unlock(self, *_) -> None:
+        """The locks of this model are those of other hosts."""
+
+    def _snapshots(self, *_) -> list[dict]:
+        return list(self.snapshots.values())
+
+    def _add(self, snapshot: dict) -> str:
+        ident = f"{next(self._numbers):08d}".ljust(64, "0")
+        self.snapshots[ident] = {
+            "time": f"2030-01-01T00:00:00.0{ident[:8]}Z",
+            **snapshot,
+            "id": ident,
+        }
+        return ident
+
+    def _backup(self, folders: list[str], flags: list, options: dict) -> dict:
+        is_whole = not (folders and self.has_read_errors)
+        writes = {Path(f).parts[0]: read_writes(options["cwd"] / f) * is_whole for f in folders}
+        tags = [value for name, value in flags if name == "tag"]
+        ident = self._add({"tags": tags, "writes": writes, "is_whole": is_whole})
+        if not is_whole and 3 not in options.get("allowed", ()):
+            raise ProgramFailed("restic ended with status 3: input/output error", 3)
+        return {"snapshot_id": ident}
+
+    def _tag(self, idents: list[str], flags: list, _options: dict) -> None:
+        if snapshot := self.snapshots.pop(idents[0], None):
+            self._add(snapshot | {"tags": dict(flags)["set"].split(","), "original": idents[0]})
+
+    def _forget(self, idents: list[str], *_) -> None:
+        for ident in idents:
+            self.snapshots.pop(ident, None)
+
+    def _restore(self, idents: list[str], flags: list, _options: dict) -> None:
+        if (snapshot := self.snapshots.get(idents[0])) is None:
+            raise ProgramFailed("restic ended with status 1: no matching ID found", 1)
+        self.world.checks.require(snapshot["is_whole"], 5, "a backup that failed is restored")
+        for name, writes in snapshot["writes"].items():
+            if ("exclude", f"/{name}") not in flags:
+                (folder := Path(dict(flags)["target"], name, "_data")).mkdir(parents=True)
+                (folder / WRITES).write_text("".join(f"{n}\n" for n in writes))
