@@ -18,7 +18,7 @@ from swarmlet.manager.core.assignments import all_payloads, build_assignment, se
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.volume_client import VolumeClient
-from swarmlet.model.volume_requests import FencedRequest, FetchVolumes, VolumeReply
+from swarmlet.model.volume_requests import TryVolumes, VolumeReply
 from swarmlet.model.volumes import (
     STAMP_FORMAT,
     OperationKind,
@@ -174,6 +174,10 @@ class VolumeController:
         plan = planner.plan(view, group, given)
         begun = [attempt.operation for attempt in attempts]
         if op := next((op for op in plan.runnable if op not in begun), None):
+            if not operations.is_repeatable(op):
+                return planner.VolumePlan(
+                    (operations.write(operations.without_operation(group, op)),)
+                )
             op = operations.claim(view, op, now)
             return planner.VolumePlan(
                 (operations.write(operations.with_operation(group, op)),), (op,)
@@ -221,8 +225,11 @@ class VolumeController:
             images = _images_of(view, group, in_use=op.kind is OperationKind.MOVE)
             await self._client.call(op.target, addrs.get(op.target, ""), images)
         for node_id, request in calls:
-            is_verification = op.kind is OperationKind.VERIFY
-            message = _verification(view, group, request, node_id) if is_verification else request
+            message = (
+                _verification(view, group, op, request)
+                if isinstance(request, TryVolumes)
+                else request
+            )
             reply = await self._client.call(node_id, addrs.get(node_id, ""), message)
         return reply
 
@@ -271,20 +278,19 @@ def _images_of(view: StoreView, group: VolumeGroup, *, in_use: bool) -> Prefetch
 
 
 def _verification(
-    view: StoreView, group: VolumeGroup, fetch: FencedRequest, node_id: str
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, trial: TryVolumes
 ) -> VerifyBackup:
     """Add what a node needs to start the service. Raises NotFound."""
-    assert isinstance(fetch, FetchVolumes)
-    service = view.service(fetch.backup.service_id)
+    service = view.service(op.backup.service_id) if op.backup else None
     if service is None:
         raise NotFound("its service was removed")
     tasks = [task for task in tasks_of(view, *group.names) if task.service_id == service.id]
     slot = dict(group.owners).get(service.id) or next((task.number for task in tasks), 1)
-    task = service_assignment(view, service, slot, node_id)
+    task = service_assignment(view, service, slot, op.target)
     # The image store serves a cached image only for a task that it knows.
     known = (t.id for t in tasks if t.spec.container.image == task.spec.container.image)
     task = replace(task, task_id=next(known, ""))
-    return VerifyBackup(fetch, task, all_payloads(view, task.spec))
+    return VerifyBackup(trial, task, all_payloads(view, task.spec))
 
 
 def volume_metrics(view: StoreView, now: Instant) -> Iterator[MetricSample]:

@@ -97,8 +97,8 @@ class RemoveVolumes(FencedRequest, frozen=True, kw_only=True):
 class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     """Make a backup. Its command runs in ``container``.
 
-    ``last`` is the backup before it. ``inherits``: without one, those in the repository are still
-    of these volumes.
+    ``last`` is the backup before it. Without one, those in the repository are of other volumes,
+    unless the cluster is too old to keep records (``inherits``).
     """
 
     backup: BackupSpec
@@ -108,6 +108,8 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     last: BackupRecord | None = None
     inherits: bool = True
     is_scheduled: bool = False
+    #: The last backup that was verified. It does not expire.
+    verified_id: str = ""
 
 
 class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -115,6 +117,15 @@ class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
 
     backup: BackupSpec
     secret: bytes
+    #: It will replace the volumes of these names.
+    installs: bool = True
+
+
+class TryVolumes(FencedRequest, frozen=True, kw_only=True):
+    """Start a service on a snapshot, check it, run ``command``, and remove it all."""
+
+    snapshot: int
+    command: str
 
 
 VolumeRequest = (
@@ -170,6 +181,6 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     #: The stamp that the volumes have now, or with an error: theirs is too low.
     stamp: int = 0
     outdated: bool = False
-    #: The backup that was made or verified, and those that were asked for.
+    #: The backup that was made or fetched, and those that were asked for.
     record: BackupRecord | None = None
     backups: tuple[ListedBackup, ...] = ()

@@ -40,6 +40,8 @@ class OperationPhase(enum.StrEnum):
     PREPARE = "prepare"
     #: Tasks are paused or stopped, and the last changes complete a snapshot on the target.
     SNAPSHOT = "snapshot"
+    #: The service is started on the snapshot, to verify the backup that it is from.
+    TRIAL = "trial"
     #: The snapshot becomes the volumes of the target.
     INSTALL = "install"
 

@@ -7,7 +7,7 @@ import msgspec
 import trio
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.volume_requests import FetchVolumes, VolumeReply
+from swarmlet.model.volume_requests import TryVolumes, VolumeReply
 from swarmlet.rpc.channel import Channel
 from swarmlet.rpc.core.messages import Assignment, Payloads
 from swarmlet.rpc.tls_stream import TlsStream
@@ -27,9 +27,9 @@ class PrefetchImages(msgspec.Struct, frozen=True, tag=True):
 
 
 class VerifyBackup(msgspec.Struct, frozen=True, tag=True):
-    """Restore a backup into volumes of its own, start ``task`` on them, and remove it all."""
+    """A trial, with the container that it starts."""
 
-    fetch: FetchVolumes
+    trial: TryVolumes
     task: Assignment
     payloads: Payloads
 

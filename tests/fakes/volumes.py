@@ -14,7 +14,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import Mount
-from swarmlet.model.volumes import BackupRecord, OperationKind, VolumeOperation, task_volumes
+from swarmlet.model.volumes import BackupRecord, VolumeOperation, task_volumes
 from swarmlet.rpc.volumes import VolumeOutdated
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT
@@ -70,8 +70,8 @@ class VolumeWorld(World):
         self.disks = {name: Disk() for name in ("n1", "n2", "n3")}
         self.nodes(*map(a_node, self.disks))
         self.old_nodes = set()
-        self.hanging = set()  # kinds of operations that nodes never answer
-        self.failing = set()  # kinds that they refuse
+        self.hanging = set()  # kinds or phases of operations that nodes never answer
+        self.failing = set()  # those that they refuse
         self.backups = []
         self.writes = set()
         self.claims = []  # of the present leader
@@ -163,14 +163,16 @@ class VolumeWorld(World):
             before = self.store.index
             self.run()
             self.plan()
-            while call := next((c for c in self.calls if c.op.kind not in self.hanging), None):
+            while call := next(
+                (c for c in self.calls if not {c.op.kind, c.op.phase} & self.hanging), None
+            ):
                 self.advance(call)
             if self.store.index == before:
                 return
         raise AssertionError(f"no rest: {self.store.volumes.ordered()}")
 
     def _call(self, op, requests):
-        if op.kind in self.failing:
+        if {op.kind, op.phase} & self.failing:
             raise FailedPrecondition("refused")
         reply = None
         for node_id, request in requests:
@@ -185,7 +187,9 @@ class VolumeWorld(World):
                 case rpc.CleanVolumes():
                     self._clean(disk, request)
                 case rpc.FetchVolumes():
-                    reply = self._fetch(disk, op, request)
+                    reply = self._fetch(disk, request)
+                case rpc.TryVolumes():
+                    reply = rpc.VolumeReply(message="it passed")
                 case _:
                     reply = yield from self._on_primary(disk, request)
         yield
@@ -206,12 +210,10 @@ class VolumeWorld(World):
     def _latest_record(self, request):
         return BackupRecord(repository=request.backup.repository, backup_id=str(len(self.backups)))
 
-    def _fetch(self, disk, op, request):
-        if op.kind is OperationKind.VERIFY:
-            return rpc.VolumeReply(message="verified", record=self._latest_record(request))
+    def _fetch(self, disk, request):
         held = {name: c for name, c in self.backups[-1].items() if name in request.names}
         disk.snapshots |= {(name, request.attempt): content for name, content in held.items()}
-        return rpc.VolumeReply(names=tuple(held))
+        return rpc.VolumeReply(names=tuple(held), record=self._latest_record(request))
 
     def _reach(self, node_id, request):
         yield

@@ -201,7 +201,7 @@ def test_any_mix_of_requests_and_faults_harms_no_data(seed):
         trial.lose,
         lambda node: trial.move(node, node),
         lambda node: trial.availability(node, Availability.DRAIN),
-        lambda _: trial.ask(user_requests.cancel),
+        lambda _: trial.ask(lambda group: user_requests.cancel(group, trial.now)),
         lambda _: trial.change_leader(),
         lambda _: trial.break_calls(),
         lambda _: trial.pass_time(rng.choice([-500, 30, 700])),

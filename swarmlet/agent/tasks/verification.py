@@ -59,7 +59,7 @@ class VerificationRunner:
         The container stays, and goes with the ``volumes``.
         """
         await self._puller.fetch(request.task)
-        name = f"swarmlet-verify-{request.fetch.attempt}"
+        name = f"swarmlet-verify-{request.trial.attempt}"
         task = await self._facts.expand(replace(request.task, task_id=name))
         files = self._files.with_payloads(request.payloads)
         try:
@@ -75,7 +75,7 @@ class VerificationRunner:
             await self._engine.start(ident)
         finally:
             files.release(name)  # a container that runs keeps its files
-        return await self._check(ident, request.fetch.backup.command)
+        return await self._check(ident, request.trial.command)
 
     async def _check(self, ident: str, command: str) -> str:
         check = convert.parse_container(await self._engine.inspect(ident)).check

@@ -124,16 +124,20 @@ class VolumeBackups:
         await self._run_command(request)
         saved = await self._save(request, repository, earlier)
         backups = await repository.confirm(saved.id, names, saved.read)
-        since, warnings = request.last.since if request.last else Instant(0), list[str]()
-        if earlier and not (request.last or request.inherits):
+        last = request.last
+        if last and spec.is_new and last.repository_id != repository_id:
+            last = None
+        since, warnings = last.since if last else Instant(0), list[str]()
+        if earlier and not (last or request.inherits):
             since = Instant(earlier[-1].data_at + 1)
             warnings.append(
                 f"the repository has {len(earlier)} earlier backups of another volume with this "
                 "name; they are kept, and swarmlet volume backups lists them"
             )
         retention = spec.retention or Retention(last=spec.keep)
+        doomed = expired(backups, names, retention, since) - {request.verified_id}
         try:
-            await repository.forget(names, backups, expired(backups, names, retention, since))
+            await repository.forget(names, backups, doomed)
         except FailedPrecondition as exc:  # it needs the repository for itself
             warnings.append(f"older ones stay until the next backup: {exc.message}")
         ident = backups[-1].id

@@ -50,41 +50,38 @@ class VolumeRestores:
 
     async def fetch(self, request: FetchVolumes) -> VolumeReply:
         """Unpack a backup into a snapshot of each of the volumes that it holds."""
+        replaced = request.names if request.installs else ()
+        await self._storage.require_only_tasks(replaced, running=True)
         async with self._storage.work_folder() as work:
-            unpacked = await self._unpack(request, work)
+            backup, warnings = await self._unpack(request, work)
             folders = await _folders(request, work)
+            # Found out now, before tasks are stopped in vain.
+            await self._storage.require_only_tasks(replaced, running=True)
             for name, folder in folders.items():
                 await self._storage.adopt_snapshot(name, request.attempt, folder)
         restored = {folder.parent.name for folder in folders.values()}
-        warnings = unpacked.warnings + [
+        warnings += (
             f"volume {name} was saved with it, but stays as it is; to restore that too: "
             f"swarmlet volume restore {name}"
-            for name in unpacked.backup.names
+            for name in backup.names
             if name not in restored
-        ]
-        data_at = unpacked.backup.data_at
-        return VolumeReply(names=tuple(folders), data_at=data_at, warnings=tuple(warnings))
+        )
+        return VolumeReply(
+            names=tuple(folders),
+            data_at=backup.data_at,
+            warnings=tuple(warnings),
+            record=BackupRecord(repository=request.backup.repository, backup_id=backup.id),
+        )
 
     async def verify(self, request: VerifyBackup) -> VolumeReply:
-        """Restore a backup beside production, and start the service on it."""
-        fetch = request.fetch
-        async with self._storage.work_folder() as work:
-            backup, warnings = await self._unpack(fetch, work)
-            folders = await _folders(fetch, work)
-            ident = backup.id[:8] or fetch.backup.repository
-            title = f"backup {ident} of {format_time(backup.data_at)}"
-            if not any([(await files.scan(folder)).has_files for folder in folders.values()]):
-                raise FailedPrecondition(f"{title} holds no file")  # a database would begin anew
-            async with self._storage.temporary_volumes(folders, fetch.attempt) as volumes:
-                try:
-                    passed = await self._try_service(request, volumes)
-                except FailedPrecondition as exc:
-                    raise FailedPrecondition(f"{title} was restored, but {exc.message}") from exc
-        return VolumeReply(
-            message=f"verified {title}: {passed}",
-            warnings=tuple(warnings),
-            record=BackupRecord(repository=fetch.backup.repository, backup_id=backup.id),
-        )
+        """Start the service on a backup that was fetched."""
+        trial = request.trial
+        folders = {name: await self._storage.data(name, trial.snapshot) for name in trial.names}
+        async with self._storage.temporary_volumes(folders, trial.attempt) as volumes:
+            scans = [await files.scan(await self._storage.folder(v)) for v in volumes.values()]
+            if not any(scan.has_files for scan in scans):
+                raise FailedPrecondition("it holds no file")  # a database would begin anew
+            return VolumeReply(message=await self._try_service(request, volumes))
 
     async def _unpack(self, request: FetchVolumes, work: Path) -> _Unpacked:
         spec = request.backup

@@ -165,7 +165,7 @@ class VolumeServer:
             for task in request.tasks:
                 await self._pull(task)
             return VolumeReply()
-        fenced = request.fetch if isinstance(request, VerifyBackup) else request
+        fenced = request.trial if isinstance(request, VerifyBackup) else request
         async with self._fenced(_fences(fenced), fenced.attempt):
             reply = await self._handle_fenced(request)
         return reply  # noqa: RET504 - a cancelled body raises, and does not get here
@@ -260,7 +260,7 @@ def _background_fences(names: Sequence[str], work: str) -> list[str]:
 
 def _fences(request: rpc.FencedRequest) -> Sequence[str]:
     """What the attempts of a request are counted by. Background work does not end other work."""
-    work = "backup" if isinstance(request, rpc.BackUpVolumes) else "fetch"
+    work = {rpc.BackUpVolumes: "backup", rpc.FetchVolumes: "fetch"}.get(type(request), "trial")
     return _background_fences(request.names, work) if request.is_background else request.names
 
 

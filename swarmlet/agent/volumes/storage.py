@@ -105,9 +105,10 @@ class VolumeStorage:
         if containers := await self.running_users(names):
             raise _in_use(containers[0])
 
-    async def require_only_tasks(self, names: Collection[str]) -> None:
-        """Raise FailedPrecondition if a plain container uses a volume: it would stay behind."""
-        for container in await self._engine.volume_users(names):
+    async def require_only_tasks(self, names: Collection[str], *, running: bool = False) -> None:
+        """Raise FailedPrecondition if a plain container mounts a volume, or only if one runs."""
+        find = self.running_users if running else self._engine.volume_users
+        for container in await find(names) if names else ():
             if not convert.task_id_of(container):
                 raise _in_use(container)
 
@@ -280,6 +281,7 @@ class VolumeStorage:
     ) -> AsyncGenerator[dict[str, str]]:
         """Make a volume of each folder; gives their names. Their containers go with them."""
         names = {name: f"swarmlet-verify-{attempt}-{name}" for name in folders}
+        await self.sweep()
         try:
             for name, temporary in names.items():
                 await self._engine.create_volume(temporary, {VERIFY_LABEL: name})

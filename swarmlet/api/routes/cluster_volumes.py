@@ -112,24 +112,30 @@ def _snapshot_role(
     return "partial", "", volume.modified_at
 
 
+def _primary_status(view: StoreView, group: VolumeGroup, volume: NodeVolume) -> str:
+    if volume.stamp < group.stamp:
+        return "not the cluster's data"
+    results = (r for r in group.results if r.failures and r.kind is not OperationKind.FAILOVER)
+    return next(iter([*notes.progress(view, group), *(f"{r.kind} failed" for r in results)]), "")
+
+
 def _volume_role(
     view: StoreView, group: VolumeGroup | None, node_id: str, volume: NodeVolume
 ) -> tuple[str, str]:
     if volume.storage:
         return volume.storage, ""
     if group and group.primary == node_id:
-        if volume.stamp < group.stamp:
-            return "primary", "not the cluster's data"
-        failed = (
-            r.kind for r in group.results if r.failures and r.kind is not OperationKind.FAILOVER
-        )
-        return "primary", next(iter(notes.progress(view, group)), "") or next(
-            (f"{kind} failed" for kind in failed), ""
-        )
+        return "primary", _primary_status(view, group, volume)
     if group and node_id in group.candidates:
         return "local", "on several nodes; choose one with volume move --from"
     if former := volume.labels.get(ASIDE_LABEL):
         return "set aside", f"to use it: swarmlet volume restore {former} --from {volume.name}"
+    if group and group.primary:
+        node = node_name(view, node_id)
+        return (
+            "local",
+            f"to use it: swarmlet volume restore {volume.name} --from {volume.name} --node {node}",
+        )
     return "local", "verifies a backup" if VERIFY_LABEL in volume.labels else ""
 
 

@@ -171,7 +171,8 @@ async def verify_backup(call: ApiCall) -> ApiResponse:
 
 async def cancel_request(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/volumes/{name}/cancel``."""
-    return await _submit(call, volume_name(call), lambda _v, group, _i: user_requests.cancel(group))
+    now = call.backend.now()
+    return await _submit(call, volume_name(call), lambda _v, g, _i: user_requests.cancel(g, now))
 
 
 def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> BackupSpec:
@@ -337,7 +338,11 @@ async def _restore_from_volume(
         for ident, listed in survey.listings.items()
         if node_id in {"", ident}
     }
-    holders = [ident for ident, volumes in plain.items() if source in volumes and source != name]
+    holders = [
+        ident
+        for ident, volumes in plain.items()
+        if source in volumes and (source != name or ident != known.primary)
+    ]
     if not holders:
         raise InvalidInput(
             f"invalid place for backups: no node has another volume {source}",
@@ -355,7 +360,7 @@ async def _restore_from_volume(
             f"volume {source} has the data of {was_named}",
             advice=f"swarmlet volume restore {was_named} --from {source}",
         )
-    pattern = "{}" + source.removeprefix(name) if was_named == name else f"{source}-{{}}"
+    pattern = "{}" + source.removeprefix(name) if name in {was_named, source} else f"{source}-{{}}"
     companions = {other: pattern.format(other) for other in known.names}
     sources = {n: s for n, s in companions.items() if s in volumes} | {name: source}
     backup = BackupSpec(repository="", sources=sources)

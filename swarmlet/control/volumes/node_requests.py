@@ -9,7 +9,7 @@ from swarmlet.control.volumes.settings import services_of
 from swarmlet.model import volume_labels as labels
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.objects import TaskState
-from swarmlet.model.volumes import BackupSpec, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes import STAMP_FORMAT, BackupSpec, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.state.store import StoreView
@@ -76,8 +76,13 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
         return rpc.ProtectVolumes(names=names, attempt=attempt)
     if op.kind is Kind.BACKUP:
         return _backup_request(view, group, op, op.backup)
-    secret = secret_of(view, op.backup)
-    return rpc.FetchVolumes(names=names, attempt=attempt, backup=op.backup, secret=secret)
+    if op.phase is Phase.TRIAL:
+        command = op.backup.command
+        return rpc.TryVolumes(names=names, attempt=attempt, snapshot=op.snapshot, command=command)
+    secret, installs = secret_of(view, op.backup), op.kind is Kind.RESTORE
+    return rpc.FetchVolumes(
+        names=names, attempt=attempt, backup=op.backup, secret=secret, installs=installs
+    )
 
 
 def _backup_request(
@@ -100,8 +105,9 @@ def _backup_request(
         container=container,
         max_pause=_max_pause(view, group),
         last=group.backup_record(backup.repository),
-        inherits=bool(group.restored_as or (group.backed_up_at and not group.backups)),
+        inherits=view.format < STAMP_FORMAT,
         is_scheduled=not op.request_id,
+        verified_id=group.verified_id,
     )
 
 

@@ -26,6 +26,7 @@ NEEDS_UPGRADE: Final = "volumes are managed only when all managers run this rele
 _PHASES: Final = {
     OperationPhase.PREPARE: "copying data",
     OperationPhase.SNAPSHOT: "copying the last changes",
+    OperationPhase.TRIAL: "starting the service on the backup",
     OperationPhase.INSTALL: "switching over",
 }
 
@@ -33,7 +34,7 @@ _PHASES: Final = {
 #: What these kinds do in place of their first phase's word.
 _PREPARATIONS: Final = {
     OperationKind.FAILOVER: "pulling images",
-    OperationKind.VERIFY: "restoring the backup, and starting the service on it",
+    OperationKind.VERIFY: "restoring the backup",
 }
 
 

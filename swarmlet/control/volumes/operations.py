@@ -30,6 +30,9 @@ from swarmlet.state.store import StoreView
 #: A group remembers its latest backup in so many repositories.
 MAX_REPOSITORIES: Final = 8
 
+#: Each try of a verification restores the whole backup. After so many, it is rarely repeated.
+VERIFY_TRIES: Final = 3
+
 
 def write(group: VolumeGroup, event: str = "", *, warning: bool = False) -> ReplaceVolumeGroups:
     """The command that stores a changed group."""
@@ -68,7 +71,7 @@ def enter(group: VolumeGroup, operation: VolumeOperation) -> VolumeGroup:
     target = operation.target
     group = with_operation(group, replace(operation, attempt=0))
     if operation.phase is not Phase.INSTALL:
-        leaves_files = operation.kind in {Kind.MOVE, Kind.COPY, Kind.RESTORE}
+        leaves_files = operation.kind in {Kind.MOVE, Kind.COPY, Kind.RESTORE, Kind.VERIFY}
         return with_stale(group, StaleData(target)) if leaves_files else group
     if target == group.primary:
         return replace(group, incomplete=True)
@@ -77,8 +80,12 @@ def enter(group: VolumeGroup, operation: VolumeOperation) -> VolumeGroup:
 
 def claim(view: StoreView, op: VolumeOperation, now: Instant) -> VolumeOperation:
     """Begin a try of the present phase. No node is asked before this is committed."""
-    has_snapshot = op.phase is Phase.INSTALL or op.kind is Kind.FAILOVER
-    return replace(op, attempt=view.index, data_at=op.data_at if has_snapshot else now)
+    return replace(op, attempt=view.index, data_at=op.data_at if op.snapshot else now)
+
+
+def is_repeatable(op: VolumeOperation) -> bool:
+    """Whether a new leader may claim a phase again. A trial has used up its snapshot."""
+    return not (op.phase is Phase.TRIAL and op.attempt)
 
 
 def with_stale(group: VolumeGroup, stale: StaleData) -> VolumeGroup:
@@ -122,41 +129,54 @@ def conclude(
     """The nodes have done what the present phase asks, or one has answered with an error."""
     if reply.error:
         group = replace(group, outdated=group.outdated or reply.outdated)
-        return fail(view, group, op, reply.error, now)
+        tried = f"{_backup_title(op)} was restored, but " if op.phase is Phase.TRIAL else ""
+        return fail(view, group, op, tried + reply.error, now)
     if op.phase is Phase.INSTALL:
         return _promote(view, group, op, reply, now)
-    if op.kind is Kind.RESTORE:
-        return _install_backup(view, group, op, reply, now)
+    if op.phase is Phase.PREPARE and op.kind in {Kind.RESTORE, Kind.VERIFY}:
+        return _use_backup(view, group, op, reply, now)
     if op.phase is Phase.PREPARE and op.kind in {Kind.MOVE, Kind.COPY}:
         return write(enter(group, replace(op, phase=Phase.SNAPSHOT)))
     if op.kind in {Kind.MOVE, Kind.FAILOVER}:
         snapshot = op.snapshot or op.attempt
         return write(enter(group, replace(op, phase=Phase.INSTALL, snapshot=snapshot)))
     message = reply.message and f"{reply.message} on node {node_name(view, op.target)}"
+    if op.kind is Kind.VERIFY:
+        message = f"verified {_backup_title(op)}: {message}"
     message = "; ".join(filter(None, (message, *reply.warnings)))
     group = _record(_completed(group, op, reply, now), op, message, now)
     return write(group, message, warning=op.kind is Kind.CLEANUP or bool(reply.warnings))
 
 
-def _install_backup(
+def _backup_title(op: VolumeOperation) -> str:
+    assert op.backup is not None
+    return f"backup {op.backup.backup_id[:8] or op.backup.repository} of {format_time(op.data_at)}"
+
+
+def _use_backup(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> ReplaceVolumeGroups:
+    """A backup is fetched. Try it or install it; the repository is free for others."""
+    fetched = replace(
+        op, names=tuple(sorted(reply.names)), snapshot=op.attempt, data_at=reply.data_at
+    )
+    if op.kind is Kind.VERIFY and op.backup:
+        backup = replace(op.backup, backup_id=reply.record.backup_id if reply.record else "")
+        return write(enter(group, replace(fetched, phase=Phase.TRIAL, backup=backup)))
     missing = set(group.names) - set(reply.names)
-    if missing and op.target != group.primary and not is_lost(view, group.primary):
+    # Of volumes that were set aside together, the empty ones have left nothing.
+    is_backup = op.backup is not None and bool(op.backup.repository)
+    if missing and is_backup and op.target != group.primary and not is_lost(view, group.primary):
         primary = node_name(view, group.primary)
         reason = (
             f"the backup lacks volume {min(missing)}; restore it on node {primary}, which has that"
         )
         return fail(view, group, op, reason, now)
-    install = replace(
-        op,
-        names=tuple(sorted(reply.names)),
-        phase=Phase.INSTALL,
-        snapshot=op.attempt,
-        data_at=reply.data_at,
-        is_background=False,
-        warnings=reply.warnings,
-    )
+    if op.backup and reply.record and reply.record.backup_id and not op.backup.sources:
+        # From now on the backups in that repository are this group's own.
+        known = group.backup_record(op.backup.repository)
+        group = _with_record(group, replace(known, since=Instant(0)) if known else reply.record)
+    install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=reply.warnings)
     return write(enter(without_operation(group, op), install))
 
 
@@ -165,9 +185,8 @@ def _completed(
 ) -> VolumeGroup:
     if op.kind is Kind.CLEANUP:
         return without_stale(group, op.target)
-    if op.kind is Kind.VERIFY:
-        verified_id = reply.record.backup_id if reply.record else ""
-        return replace(group, verified_id=verified_id, verified_at=now)
+    if op.kind is Kind.VERIFY and op.backup:
+        return replace(group, verified_id=op.backup.backup_id, verified_at=now)
     # A node with an older release answers without a stamp, and may have replaced the volumes.
     group = replace(group, stamp=reply.stamp and max(group.stamp, reply.stamp), outdated=False)
     if op.kind is Kind.COPY:
@@ -180,10 +199,15 @@ def _completed(
     if not is_archive(op.backup.repository):
         earlier = group.backup_record(op.backup.repository)
         record = reply.record or earlier or BackupRecord(repository=op.backup.repository)
-        records = (*(r for r in group.backups if r != earlier), record)
-        group = replace(group, backups=records[-MAX_REPOSITORIES:])
+        group = _with_record(group, record)
     group = replace(group, backed_up_at=op.data_at)
     return group if op.request_id else replace(group, scheduled_at=now)
+
+
+def _with_record(group: VolumeGroup, record: BackupRecord) -> VolumeGroup:
+    earlier = group.backup_record(record.repository)
+    records = (*(other for other in group.backups if other != earlier), record)
+    return replace(group, backups=records[-MAX_REPOSITORIES:])
 
 
 def _promotion_message(
@@ -261,6 +285,11 @@ def fail(
     if op.phase is Phase.INSTALL:
         group = replace(group, operation=replace(op, attempt=0, failed=True))
     return write(group, "" if last and last.message == message else message, warning=True)
+
+
+def skip_verification(group: VolumeGroup, op: VolumeOperation, now: Instant) -> VolumeGroup:
+    """End a scheduled verification. It counts as failed, and is not tried again soon."""
+    return _record(group, op, "verify was cancelled", now, failures=VERIFY_TRIES)
 
 
 def _record(

@@ -42,8 +42,8 @@ TARGET_RECHECK: Final = 10 * SECOND
 #: Between two looks at a repository that another group works on.
 REPOSITORY_RECHECK: Final = SECOND
 
-#: Each try of a verification restores the whole backup. After so many, it is rarely repeated.
-VERIFY_TRIES: Final = 3
+#: Between two tries of an install, for which tasks wait; of a verification that keeps failing.
+INSTALL_RETRY: Final = 20 * SECOND
 VERIFY_RETRY: Final = 6 * 3600 * SECOND
 
 
@@ -121,7 +121,9 @@ class _Planner:
         last = self._group.result(kind)
         if last is None or not last.failures or last.request_id != request_id:
             return True
-        wait = min(FIRST_RETRY * 3 ** min(last.failures - 1, 10), MAX_RETRY)
+        is_installing = any(op.kind is kind and op.blocks_tasks for op in self._group.operations)
+        longest = INSTALL_RETRY if is_installing else MAX_RETRY
+        wait = min(FIRST_RETRY * 3 ** min(last.failures - 1, 10), longest)
         return self._has_passed(last.at, wait)
 
     def _has_primary(self) -> bool:
@@ -239,7 +241,20 @@ class _Planner:
             return self._must_move()
         if op.kind is Kind.FAILOVER:
             return is_lost(self._view, group.primary)
+        if op.kind is Kind.VERIFY:
+            return bool(labels.VERIFY.read(self._labels)) and not self._holds_up_user(op)
         return bool(op.attempt) or not self._awaits_start()
+
+    def _holds_up_user(self, op: VolumeOperation) -> bool:
+        """Whether a user's request waits for background work. It may come at any time."""
+        asked = self._group.requested
+        if asked is not None and asked.kind is not Kind.MOVE:
+            return True
+        if not op.repository:
+            return False
+        self._delays.append(REPOSITORY_RECHECK)
+        users = volumes.related_groups(self._view, op.repository)
+        return any(u.requested and u.requested.repository == op.repository for u in users)
 
     def _interrupt_install(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
         """An install is given up only for other data, or when its node was removed."""
@@ -287,7 +302,13 @@ class _Planner:
         key = repository_key(place) if place else op.repository
         users = volumes.related_groups(self._view, key) if key else []
         is_taken = any(other.repository == key for user in users for other in user.operations)
-        if is_taken or (is_scheduled and users):
+        is_asked_for = any(
+            user.requested
+            and user.requested.repository == key
+            and not any(other.request_id for other in user.operations)
+            for user in users
+        )
+        if is_taken or (is_scheduled and is_asked_for):
             self._delays.append(REPOSITORY_RECHECK)
             return True
         return False
@@ -453,11 +474,11 @@ class _Planner:
     def _verify(self) -> VolumeOperation | None:
         group, when = self._group, labels.VERIFY.read(self._labels)
         record = group.backup_record(labels.REPOSITORY.get(self._labels, ""))
-        if not when or record is None or self._view.format < STAMP_FORMAT:
+        if not when or record is None or group.requested or self._view.format < STAMP_FORMAT:
             return None
         last = group.result(Kind.VERIFY)
         if last and last.failures:
-            is_settled = last.failures >= VERIFY_TRIES and group.backed_up_at <= last.at
+            is_settled = last.failures >= operations.VERIFY_TRIES and group.backed_up_at <= last.at
             is_due = not is_settled or self._has_passed(last.at, VERIFY_RETRY)
         elif not group.verified_at:
             is_due = True

@@ -198,14 +198,20 @@ def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeG
     return replace(group, requested=replace(op, target=target.id))
 
 
-def cancel(group: VolumeGroup) -> VolumeGroup:
-    """Withdraw a user's request, or skip a scheduled backup. Raises FailedPrecondition."""
+def cancel(group: VolumeGroup, now: Instant) -> VolumeGroup:
+    """Withdraw a user's request, or skip what is scheduled. Raises FailedPrecondition."""
     op = group.operation
     if op and op.phase is OperationPhase.INSTALL:
-        raise FailedPrecondition(f"the {op.kind} of {group.title} is in its last step")
+        last = group.result(op.kind) if op.failed else None
+        raise FailedPrecondition(
+            f"the {op.kind} of {group.title} is in its last step",
+            advice=f"it goes on when this is put right: {last.message}" if last else "",
+        )
     if group.requested is None:
         if op := next((op for op in group.operations if op.kind is Kind.BACKUP), None):
             return replace(operations.without_operation(group, op), scheduled_at=Instant(0))
+        if group.background and group.background.kind is Kind.VERIFY:
+            return operations.skip_verification(group, group.background, now)
         raise FailedPrecondition(f"{group.title} has no move, backup or restore to cancel")
     results = tuple(r for r in group.results if r.request_id != group.requested.request_id)
     return replace(group, requested=None, results=results)
