@@ -29,6 +29,7 @@ from scripts.benchmarks import (
     releases,
     sleep,
     steady,
+    volumes,
 )
 from scripts.benchmarks.figures import Figure, table
 from scripts.benchmarks.lab import Lab, say
@@ -64,6 +65,7 @@ BENCHES = (
     Bench("tui", dashboard.measure, 5, "nothing"),
     Bench("form", beginnings.forming, 5, "hosts"),
     Bench("images", distribution.measure, 3, "options"),  # it makes hosts as the options say
+    Bench("volumes", volumes.pauses, 5, "namespace"),  # it makes hosts on each file system
     Bench("idle", steady.idle, 1),
     Bench("autoscaler", steady.autoscaler, 3),
     Bench("api-reads", api.reads, 1),

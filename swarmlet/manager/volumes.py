@@ -294,25 +294,29 @@ def _verification(
 
 
 def volume_metrics(view: StoreView, now: Instant) -> Iterator[MetricSample]:
-    """How old copies and backups are, and what fails."""
+    """How old the copies and backups of each volume are, and what fails."""
     for group in view.volumes.ordered():
-        name, copies = (group.id,), protection.complete_copies(group)
-        times = {node_name(view, copy.node_id): copy.data_at for copy in group.copies}
-        for node, data_at in times.items():
-            yield MetricSample(metrics.VOLUME_COPY_TIME, data_at / SECOND, (group.id, node))
-        if group.backed_up_at:
-            yield MetricSample(metrics.VOLUME_BACKUP_TIME, group.backed_up_at / SECOND, name)
-        if group.verified_at:
-            yield MetricSample(metrics.VOLUME_VERIFIED_TIME, group.verified_at / SECOND, name)
-        for result in group.results:
-            yield MetricSample(metrics.VOLUME_FAILURES, result.failures, (group.id, result.kind))
-        if group.primary:
-            ages = {
-                "copy": protection.lacking_time(group, copies[0], now) if copies else math.inf,
-                "backup": now - group.backed_up_at if group.backed_up_at else math.inf,
-            }
-            for kind, age in ages.items():
-                yield MetricSample(metrics.VOLUME_AT_RISK, max(age, 0) / SECOND, (group.id, kind))
-        yield MetricSample(
-            metrics.VOLUME_PROBLEMS, len(protection.all_problems(view, group, now)), name
-        )
+        for metric, value, labels in _group_metrics(view, group, now):
+            yield from (MetricSample(metric, value, (name, *labels)) for name in group.names)
+
+
+def _group_metrics(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[MetricSample]:
+    """The samples without their first label, the volume."""
+    times = {node_name(view, copy.node_id): copy.data_at for copy in group.copies}
+    for node, data_at in times.items():
+        yield MetricSample(metrics.VOLUME_COPY_TIME, data_at / SECOND, (node,))
+    if group.backed_up_at:
+        yield MetricSample(metrics.VOLUME_BACKUP_TIME, group.backed_up_at / SECOND)
+    if group.verified_at:
+        yield MetricSample(metrics.VOLUME_VERIFIED_TIME, group.verified_at / SECOND)
+    for result in group.results:
+        yield MetricSample(metrics.VOLUME_FAILURES, result.failures, (result.kind,))
+    if group.primary:
+        copies = protection.complete_copies(group)
+        ages = {
+            "copy": protection.lacking_time(group, copies[0], now) if copies else math.inf,
+            "backup": now - group.backed_up_at if group.backed_up_at else math.inf,
+        }
+        for kind, age in ages.items():
+            yield MetricSample(metrics.VOLUME_AT_RISK, max(age, 0) / SECOND, (kind,))
+    yield MetricSample(metrics.VOLUME_PROBLEMS, len(protection.all_problems(view, group, now)))

@@ -11,6 +11,11 @@ from swarmlet.model.volumes import BackupRecord, BackupSpec
 #: On a volume that was set aside: the name that it had.
 ASIDE_LABEL: Final = "swarmlet.set-aside-from"
 
+#: On a volume that was restored under another name: its name in the backup, and the request that
+#: restored it and its companions.
+RESTORED_LABEL: Final = "swarmlet.restored-from"
+RESTORE_ID_LABEL: Final = "swarmlet.restore-id"
+
 #: On the container and the volumes with which a backup is verified.
 VERIFY_LABEL: Final = "swarmlet.verifies"
 

@@ -217,7 +217,9 @@ class VolumeServer:
         asides, stamp = list[str](), 0
         if isinstance(request, rpc.InstallVolumes):
             asides = await self._storage.install(request.names, request.snapshot, request.labels)
-            stamp = await self._storage.stamp(request.names, max(request.attempt, request.stamp))
+            stamp = await self._storage.stamp(
+                request.names, max(request.attempt, request.stamp + 1)
+            )
             self._ledger.protected.update(request.names)
         elif isinstance(request, rpc.CleanVolumes):
             now = clock.wall_clock()

@@ -22,10 +22,9 @@ async def read_stamp(folder: Path) -> int:
         return 0
 
 
-async def raise_stamp(folder: Path, stamp: int) -> None:
-    """Make the stamp at least so high, durably. Raises OSError."""
-    if await read_stamp(folder) < stamp:
-        await trio.to_thread.run_sync(durable.replace_file, folder.with_name(FILE), b"%d\n" % stamp)
+async def write_stamp(folder: Path, stamp: int) -> None:
+    """Replace the stamp durably. Raises OSError."""
+    await trio.to_thread.run_sync(durable.replace_file, folder.with_name(FILE), b"%d\n" % stamp)
 
 
 def wrong_volume(name: str, found: int) -> str:

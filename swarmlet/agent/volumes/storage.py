@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from swarmlet import clock, durable
 from swarmlet.agent.volumes import files
 from swarmlet.agent.volumes.ledger import VolumeLedger
-from swarmlet.agent.volumes.stamps import raise_stamp, read_stamp, wrong_volume
+from swarmlet.agent.volumes.stamps import read_stamp, write_stamp, wrong_volume
 from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
@@ -83,13 +83,17 @@ class VolumeStorage:
             if found < stamp:
                 raise VolumeOutdated(wrong_volume(name, found))
 
-    async def stamp(self, names: Collection[str], stamp: int) -> int:
-        """Raise the stamps, if the disk takes that; returns the lowest one that they have now."""
+    async def stamp(self, names: Collection[str], at_least: int) -> int:
+        """Raise the stamps, if the disk takes that; returns the lowest one that they have now.
+
+        They may be ahead of the log, if they are from an earlier cluster.
+        """
         folders = [await self.folder(name) for name in names]
         async with self._stamp_lock:
+            stamp = max(at_least, *[await read_stamp(folder) + 1 for folder in folders])
             with suppress(OSError):  # a full disk must prevent neither a copy nor a backup
                 for folder in folders:
-                    await raise_stamp(folder, stamp)
+                    await write_stamp(folder, stamp)
         return min([await read_stamp(folder) for folder in folders])
 
     async def labels(self, name: str) -> dict[str, str]:

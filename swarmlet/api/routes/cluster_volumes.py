@@ -4,6 +4,8 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.clock import Instant
@@ -41,11 +43,26 @@ def no_such_volume(name: str) -> NotFound:
 # --- reading ------------------------------------------------------------------------------------
 
 
+async def _survey(call: ApiCall, name: str = "", *, sizes: bool) -> tuple[VolumeSurvey, StoreView]:
+    """What the nodes list. A stamp that has grown meanwhile does not make a listing look bad."""
+    groups = (await fresh_view(call)).volumes.ordered()
+    before = {(name, g.primary): g.stamp for g in groups for name in g.names}
+    survey = await call.backend.volume_client().survey(name, sizes=sizes)
+    view = call.backend.view()
+    for node_id, listed in survey.listings.items():
+        survey.listings[node_id] = [
+            replace(volume, stamp=group.stamp)
+            if (group := view.volumes.get(volume.name))
+            and volume.stamp >= before.get((volume.name, node_id), 0)
+            else volume
+            for volume in listed
+        ]
+    return survey, view
+
+
 async def list_volumes(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes``: an entry for each volume or copy on each node."""
-    await fresh_view(call)
-    survey = await call.backend.volume_client().survey(sizes=call.flag("size"))
-    view = call.backend.view()
+    survey, view = await _survey(call, sizes=call.flag("size"))
     stored = [name for group in view.volumes.ordered() for name in group.names]
     entries = await call.pacer.collect(_entries(view, survey, stored, call.backend.now()))
     return ApiResponse({"Volumes": entries, "Warnings": _warnings(view, survey)})
@@ -54,9 +71,7 @@ async def list_volumes(call: ApiCall) -> ApiResponse:
 async def inspect_volume(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}``."""
     name = volume_name(call)
-    await fresh_view(call)
-    survey = await call.backend.volume_client().survey(name, sizes=True)
-    view, now = call.backend.view(), call.backend.now()
+    (survey, view), now = await _survey(call, name, sizes=True), call.backend.now()
     group, entries = view.volumes.get(name), list(_entries(view, survey, [name], now))
     if not entries and group is None:
         raise no_such_volume(name)
@@ -154,6 +169,8 @@ def _entry(view: StoreView, node_id: str, volume: NodeVolume, now: Instant) -> J
     if group and role in {"primary", "copy"}:
         services.update(service.spec.name for service in settings.services_of(view, group))
     is_main = group and not volume.is_snapshot and group.primary in {"", node_id}
+    if group and role == "primary" and volume.stamp < group.stamp:
+        group = replace(group, outdated=True)  # the leader learns it with the next task or copy
     return {
         "Name": volume.name,
         "Node": node_name(view, node_id),

@@ -25,7 +25,7 @@ from swarmlet.errors import (
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.sizes import quote_input
-from swarmlet.model.volume_requests import ASIDE_LABEL, ListBackups, ListedBackup
+from swarmlet.model.volume_requests import ListBackups, ListedBackup
 from swarmlet.model.volumes import (
     STAMP_FORMAT,
     BackupSpec,
@@ -353,16 +353,7 @@ async def _restore_from_volume(
         raise FailedPrecondition(
             f"several nodes have a volume {source}: {nodes}", advice="choose one with --node"
         )
-    volumes = plain[holders[0]]
-    was_named = volumes[source].labels.get(ASIDE_LABEL)
-    if was_named in known.names and was_named != name:
-        raise InvalidInput(
-            f"volume {source} has the data of {was_named}",
-            advice=f"swarmlet volume restore {was_named} --from {source}",
-        )
-    pattern = "{}" + source.removeprefix(name) if name in {was_named, source} else f"{source}-{{}}"
-    companions = {other: pattern.format(other) for other in known.names}
-    sources = {n: s for n, s in companions.items() if s in volumes} | {name: source}
+    sources = user_requests.sources_for(known, name, source, plain[holders[0]])
     backup = BackupSpec(repository="", sources=sources)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:

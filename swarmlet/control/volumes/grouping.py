@@ -87,7 +87,10 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
         return updated
     has_copies = group.primary and (group.copies or labels.COPIES.get(given, 1) > 1)
     is_idle = has_copies and not any(map(is_placed, tasks))
-    if is_idle and not group.idle_since:  # without a pause, the last copy may work: try it at once
+    idle_since = group.idle_since
+    if settings.is_ready(view, group.primary) and idle_since < settings.drained_since(view, group):
+        idle_since = 0  # a plain container may have written since the last task
+    if is_idle and not idle_since:  # without a pause, the last copy may work: try it at once
         results = (
             replace(r, failures=1) if r.kind is Kind.COPY and r.failures else r
             for r in group.results
@@ -95,7 +98,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
         updated = replace(updated, results=tuple(results))
     return replace(
         _with_first_use(view, updated, tasks) if updated.empty else updated,
-        idle_since=(group.idle_since or view.index) if is_idle else 0,
+        idle_since=(idle_since or view.index) if is_idle else 0,
         lost_at=_lost_at(view, group, now),
         backups=group.backups or _backups_of_older_release(group, given),
     )

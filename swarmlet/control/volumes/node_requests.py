@@ -63,6 +63,9 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
     names, attempt = op.names, op.attempt
     if op.phase is Phase.INSTALL:
         by_name = {name: _volume_labels(view, group, name) for name in names}
+        if op.backup and op.backup.repository:
+            for name, source in op.backup.sources.items():
+                by_name[name] = {rpc.RESTORED_LABEL: source, rpc.RESTORE_ID_LABEL: op.request_id}
         return rpc.InstallVolumes(
             names=names, attempt=attempt, snapshot=op.snapshot, labels=by_name
         )

@@ -437,7 +437,12 @@ class _Planner:
     def _protect(self) -> VolumeOperation | None:
         group = self._group
         if group.protected:
-            is_due = not group.stamp and self._has_stamps(group.primary)
+            # The node may have rejected a task because the volume is gone.
+            is_doubted = group.outdated or any(
+                task.status.state is TaskState.REJECTED and task.version > group.stamp
+                for task in self._tasks
+            )
+            is_due = (is_doubted or not group.stamp) and self._has_stamps(group.primary)
         else:
             is_due = any(task.running_at for task in self._tasks)
         if not is_due or not self._may_retry(Kind.PROTECT):

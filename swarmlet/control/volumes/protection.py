@@ -96,7 +96,8 @@ def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
         return f"to start from the latest backup: swarmlet volume restore {group.id}{node}"
     return (
         "to use data that swarmlet volume ls shows: "
-        f"swarmlet volume move {group.id} NODE --from NODE"
+        f"swarmlet volume move {group.id} NODE --from NODE; "
+        f"to start empty: swarmlet volume rm -f {group.id}"
     )
 
 
@@ -238,13 +239,16 @@ def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Probl
 
 def awaits_last_copy(view: StoreView, group: VolumeGroup) -> bool:
     """Whether a drained node has writes that its copies are to get before it is switched off."""
-    node = view.node(group.primary)
+    drained_since = settings.drained_since(view, group)
     return (
-        node is not None
-        and node.spec.availability is Availability.DRAIN
+        drained_since > 0
         and labels.COPIES.get(volumes.group_labels(view, group), 1) > 1
         and not (group.empty or volumes.moves_with_drain(view, group))
-        and not any(has_all_writes(group, copy) for copy in group.copies)
+        and not any(
+            has_all_writes(group, copy)
+            and (copy.snapshot > drained_since or is_lost(view, group.primary))
+            for copy in group.copies
+        )
     )
 
 
@@ -257,7 +261,7 @@ def last_copy_failure(view: StoreView, group: VolumeGroup) -> str:
         return "a manager runs an older release"
     if is_lost(view, group.primary):
         return "the node is down"
-    if not group.idle_since or group.operation:
+    if group.idle_since < settings.drained_since(view, group) or group.operation:
         return ""
     if last and last.failures > 1:
         return last.message

@@ -14,7 +14,7 @@ from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Node, NodeState, Service, Task, TaskState
 from swarmlet.model.retention import Retention
 from swarmlet.model.scaling import is_asleep
-from swarmlet.model.specs import Resources
+from swarmlet.model.specs import Availability, Resources
 from swarmlet.model.volumes import BackupSpec, OperationKind, VolumeGroup, slot_volumes
 from swarmlet.state.lookup import find_secret
 from swarmlet.state.store import StoreView
@@ -38,6 +38,13 @@ def is_ready(view: StoreView, node_id: str) -> bool:
 def is_placed(task: Task) -> bool:
     """Whether a task has a node and has not ended."""
     return TaskState.ASSIGNED <= task.status.state <= TaskState.RUNNING
+
+
+def drained_since(view: StoreView, group: VolumeGroup) -> int:
+    """The index at which a person last changed the primary, if it is drained; else 0."""
+    node = view.node(group.primary)
+    is_drained = node is not None and node.spec.availability is Availability.DRAIN
+    return max(view.last_edit_index(group.primary), 1) if is_drained else 0
 
 
 def current_owners(view: StoreView, group: VolumeGroup) -> tuple[tuple[str, int], ...]:

@@ -1,6 +1,6 @@
 """Checks what users ask of a group of volumes, and records it for the planner."""
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -8,10 +8,10 @@ from msgspec.structs import replace
 from swarmlet.clock import Instant
 from swarmlet.control.volumes import grouping, operations, planner, protection, settings
 from swarmlet.control.volumes.settings import is_lost, is_placed
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Node, Secret, TaskState
-from swarmlet.model.volume_requests import NodeVolume
+from swarmlet.model.volume_requests import ASIDE_LABEL, RESTORE_ID_LABEL, RESTORED_LABEL, NodeVolume
 from swarmlet.model.volumes import (
     BackupSpec,
     OperationPhase,
@@ -102,7 +102,12 @@ def _as_new_data(view: StoreView, group: VolumeGroup) -> VolumeGroup:
 def _accept_primary(view: StoreView, group: VolumeGroup, choice: DataChoice) -> VolumeGroup:
     """Let the primary's volumes count, if they are not the ones that the cluster has stamped."""
     own = [v for v in choice.listed if v.name in group.names and not v.is_snapshot]
-    if len(own) < len(group.names) or all(volume.stamp >= group.stamp for volume in own):
+    if missing := set(group.names).difference(volume.name for volume in own):
+        raise FailedPrecondition(
+            f"node {node_name(view, group.primary)} does not list volume {min(missing)}",
+            advice=protection.recovery_advice(view, group),
+        )
+    if all(volume.stamp >= group.stamp for volume in own):
         return group
     if group.copies and not choice.force:
         raise FailedPrecondition(
@@ -181,6 +186,33 @@ def restorable_with(view: StoreView, saved: Iterable[str]) -> list[str]:
         if ((group := view.volumes.get(name)) is None or operations.is_vacant(group))
         and not any(task.is_active and is_placed(task) for task in tasks_of(view, name))
     ]
+
+
+def sources_for(
+    group: VolumeGroup, name: str, source: str, listed: Mapping[str, NodeVolume]
+) -> dict[str, str]:
+    """Which volumes of one node replace which of a group, if ``source`` replaces ``name``.
+
+    Those come along that were set aside or restored together with it. Raises InvalidInput.
+    """
+    marks = listed[source].labels
+    origin = marks.get(ASIDE_LABEL) or (source != name and marks.get(RESTORED_LABEL)) or source
+    if origin in group.names and origin != name:
+        raise InvalidInput(
+            f"volume {source} has the data of {origin}",
+            advice=f"swarmlet volume restore {origin} --from {source}" if origin != source else "",
+        )
+    companions: dict[str, str] = {}
+    if origin == name and (ASIDE_LABEL in marks or source == name):
+        companions = {other: other + source.removeprefix(name) for other in group.names}
+    elif origin == name:
+        ident = marks.get(RESTORE_ID_LABEL)
+        together = (v for v in listed.values() if ident and v.labels.get(RESTORE_ID_LABEL) == ident)
+        companions = {volume.labels.get(RESTORED_LABEL, ""): volume.name for volume in together}
+    found = {
+        own: other for own, other in companions.items() if own in group.names and other in listed
+    }
+    return found | {name: source}
 
 
 def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:

@@ -1,0 +1,102 @@
+"""PostgreSQL as examples/database.yml runs it, and a client that writes to it."""
+
+import shutil
+import subprocess
+import time
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.e2e import postgres
+from tests.e2e.cluster import eventually
+
+MARKS = [
+    pytest.mark.netns,
+    pytest.mark.docker,
+    pytest.mark.slow,
+    pytest.mark.skipif(
+        not (postgres.HOME.exists() and shutil.which("restic")),
+        reason="needs PostgreSQL and restic",
+    ),
+]
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "database.yml"
+WITHIN = 180
+
+
+class Database:
+    def __init__(self, cluster, folder):
+        self.cluster, self._log = cluster, folder / "acknowledged"
+
+    def cli(self, *words):
+        return self.cluster.swarmlet("m1", *words).stdout
+
+    def wait_on(self, host):
+        node_id = self.cluster.nodes()[host]["ID"]
+
+        def only_task():
+            tasks = self.cluster.running("app_db")
+            return [task["NodeID"] for task in tasks] == [node_id] and tasks[0]
+
+        task = eventually(only_task, f"db on {host}", within=WITHIN)
+        self.host, self.container = host, task["Status"]["ContainerStatus"]["ContainerID"]
+
+    def run(self, *words):
+        return self.cluster.engine(self.host, "exec", self.container, *words).stdout
+
+    def rows(self):
+        self.run("pg_amcheck", "--install-missing", "--heapallindexed", "--table=t", "postgres")
+        return set(self.run("psql", "-Atc", "select id from t").split())
+
+    def acknowledged(self):
+        return set(self._log.read_text().split("\n")[:-1]) - {""}
+
+    @contextmanager
+    def writes(self):
+        """Inside, a client inserts rows for as long as the present task runs."""
+        engine = self.cluster.playground.layout.host(self.host).engine_socket
+        script = "echo 'insert into t default values returning id \\watch 0.05' | psql -qAt"
+        argv = ["docker", "-H", f"unix://{engine}", "exec", self.container, "sh", "-c", script]
+        with self._log.open("w") as log, subprocess.Popen(argv, stdout=log) as client:
+            try:
+                eventually(self.acknowledged, "the first write")
+                yield
+            finally:
+                client.kill()
+
+    def locations(self):
+        rows = self.cluster.client("m1").get("/swarmlet/volumes")["Volumes"]
+        rows.sort(key=lambda row: (row["Name"], row["Role"] != "primary"))
+        return [(row["Node"], row["Role"]) for row in rows]
+
+    def wait_locations(self, *expected):
+        def is_reached():
+            time.sleep(0.5)  # each look costs a TLS handshake with each node
+            return self.locations() == list(expected)
+
+        eventually(
+            is_reached,
+            str(expected),
+            within=WITHIN,
+            seen=lambda: self.cli("volume", "inspect", "app_data"),
+        )
+
+
+def deploy(hosts, tmp_path, monkeypatch):
+    """The example's database on w1, with an empty table whose rows are times in microseconds."""
+    postgres.write_root(root := tmp_path / "root.tar")
+    for host in hosts.hosts:
+        hosts.engine(host, "import", *postgres.CHANGES, str(root), postgres.IMAGE)
+    root.unlink()
+    monkeypatch.setenv("POSTGRES_IMAGE", postgres.IMAGE)
+    monkeypatch.setenv("BACKUPS", str(tmp_path / "backups"))
+    for name in ("backup", "db-password"):
+        hosts.docker("m1", "secret", "create", name, "-", stdin="RESTIC_PASSWORD=open sesame\n")
+    hosts.engine("w1", "volume", "create", "--label=com.docker.stack.namespace=app", "app_data")
+    db = Database(hosts, tmp_path)
+    db.cli("stack", "deploy", "-d", "--resolve-image=never", "-c", str(EXAMPLE), "app")
+    db.wait_on("w1")
+    now = "(extract(epoch from clock_timestamp()) * 1e6)::bigint"
+    db.run("psql", "-c", f"create table t (id bigint primary key default {now})")
+    return db

@@ -1,0 +1,397 @@
+"""What keeps volumes protected through updates, drains and failures, and what is said if not."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.clock import SECOND
+from swarmlet.control.volumes import notes as volume_notes
+from swarmlet.control.volumes import operations, protection, user_requests
+from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.manager.volumes import volume_metrics
+from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.specs import Availability, UpdateConfig
+from swarmlet.model.volume_requests import ASIDE_LABEL, RESTORE_ID_LABEL, RESTORED_LABEL, NodeVolume
+from swarmlet.model.volumes import BackupSpec, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.state import formats
+
+from tests.fakes.volumes import VolumeWorld, with_volumes
+from tests.fakes.world import a_secret
+from tests.unit.control.test_volumes import deployed, move, notes, places
+
+COPIES = {"volumes_copies": "2"}
+BACKUPS = {"backup_to": "/b", "backup_secret": "key", "backup_schedule": "@hourly"}
+
+
+def problems(world, name="data"):
+    return "\n".join(map(str, protection.all_problems(world.store, world.group(name), world.now)))
+
+
+def wait(world, seconds):
+    world.rest()
+    world.pass_time(seconds)
+    world.rest()
+
+
+def lose(world, node_id="n1"):
+    world.node_state(node_id, NodeState.DOWN)
+    wait(world, 300)
+
+
+def backed_up(*sources, **settings):
+    world = deployed(*sources, **BACKUPS, **settings)
+    world.secrets(a_secret())
+    wait(world, 3600)
+    return world
+
+
+def ask_restore(world, name="data", names=None, target=""):
+    backup = BackupSpec(repository="/b")
+    op = VolumeOperation(
+        kind=Kind.RESTORE, target=target, names=names or (name,), request_id="r", backup=backup
+    )
+    group = world.group(name) or world.locate(name)
+    world.ok(operations.write(user_requests.restore(world.store, group, op)))
+    world.rest()
+
+
+# --- one writer -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("source", "replicas", "policy", "stops_first"),
+    [
+        ("data", 1, "stay", True),
+        ("d{{.Task.Slot}}", 2, "stay", True),
+        ("data", 2, "stay", False),
+        ("data", 1, "none", False),
+    ],
+)
+def test_start_first_stops_first_if_the_volume_has_one_writer(
+    source, replicas, policy, stops_first
+):
+    world = deployed(source, replicas=replicas, volumes_policy=policy)
+    spec = world.found().spec
+    template = replace(spec.task_template, force_update=1)
+    config = UpdateConfig(parallelism=1, order="start-first")
+    world.update(
+        replace(world.found(), spec=replace(spec, task_template=template, update_config=config))
+    )
+    world.do(*world.orchestrate().commands)
+    assert len(world.wanted()) == replicas + (not stops_first)
+
+
+def test_a_second_service_on_the_volume_of_a_database_is_warned():
+    world = deployed(volumes_policy="stay")
+    warnings = volume_notes.volume_warnings(world.store, with_volumes("new", "data").spec)
+    assert "service name-web also has volume data open" in "".join(warnings)
+
+
+# --- groups ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("fate", [TaskState.REJECTED, TaskState.RUNNING])
+def test_a_volume_that_an_update_added_and_took_back_does_not_end_the_protection(fate):
+    world = deployed(**COPIES)
+    world.failing = {Kind.COPY}
+    world.fates["app:1"] = fate
+    world.update(with_volumes("web", "data", "logs", **COPIES))
+    world.rest()
+    assert world.group().names == (("data", "logs") if fate is TaskState.RUNNING else ("data",))
+    world.fates.clear()
+    world.roll_back()
+    wait(world, 10)
+    lose(world)
+    assert places(world) == ["n2"]
+
+
+def test_a_copy_that_lacks_a_volume_is_used_only_by_a_person():
+    world = deployed(**COPIES)
+    world.failing = {Kind.COPY}
+    world.update(with_volumes("web", "data", "logs", **COPIES))
+    world.rest()
+    lose(world)
+    assert "swarmlet volume move data host-n2 --from host-n2" in problems(world)
+    move(world, "data", "n2", "n2")
+    assert places(world) == ["n2"]
+    assert "volume logs was not in that data, and starts empty" in notes(world)
+
+
+def test_volumes_that_were_saved_together_come_back_together_on_a_new_cluster():
+    world = VolumeWorld()
+    world.backups.append({"data": (1,), "wal": (1,)})
+    ask_restore(world, "wal", ("wal", *user_requests.restorable_with(world.store, ["data"])), "n3")
+    world.service(with_volumes("web", "data", "wal", volumes_policy="stay"))
+    world.rest()
+    assert (places(world), world.disks["n3"].volumes) == (["n3"], world.backups[0])
+    assert user_requests.restorable_with(world.store, ["data", "other"]) == ["other"]
+
+
+LISTED = {
+    name: NodeVolume(name=name, labels=labels)
+    for name, labels in {
+        "data-aside-1": {ASIDE_LABEL: "data"},
+        "wal-aside-1": {ASIDE_LABEL: "wal"},
+        "wal-aside-2": {ASIDE_LABEL: "wal"},
+        "old": {RESTORED_LABEL: "wal", RESTORE_ID_LABEL: "r"},
+        "old-data": {RESTORED_LABEL: "data", RESTORE_ID_LABEL: "r"},
+        **{name: {} for name in ("data", "wal", "import")},
+    }.items()
+}
+
+
+@pytest.mark.parametrize(
+    ("source", "companion"),
+    [("data-aside-1", "wal-aside-1"), ("old-data", "old"), ("data", "wal"), ("import", None)],
+)
+def test_a_restore_from_a_volume_takes_its_companions_along(source, companion):
+    group = VolumeGroup(names=("data", "wal"))
+    sources = user_requests.sources_for(group, "data", source, LISTED)
+    assert (sources["data"], sources.get("wal")) == (source, companion)
+    with pytest.raises(InvalidInput, match="old has the data of wal"):
+        user_requests.sources_for(group, "data", "old", LISTED)
+
+
+# --- planned work ---------------------------------------------------------------------------------
+
+
+def test_a_drain_ends_with_a_last_copy_and_then_the_node_may_go():
+    world = deployed(**COPIES)
+    world.write()
+    with pytest.raises(FailedPrecondition, match="only node host-n1 has the writes to volume data"):
+        protection.require_dispensable(world.store, "n1")
+    world.availability("n1", Availability.DRAIN)
+    assert list(volume_notes.drain_lines(world.store, "n1")) == ["volume data: making a last copy"]
+    world.rest()
+    assert list(volume_notes.drain_lines(world.store, "n1")) == []
+    protection.require_dispensable(world.store, "n1")
+    lose(world)
+    assert (places(world), world.disks["n2"].volumes["data"]) == (["n2"], ("first", 0))
+
+
+def test_without_its_last_copy_a_drain_says_so_and_no_copy_takes_over():
+    world = deployed(**COPIES)
+    world.failing = {Kind.COPY}
+    world.availability("n1", Availability.DRAIN)
+    wait(world, 2)
+    assert "failed: refused" in protection.last_copy_failure(world.store, world.group())
+    assert list(volume_notes.drain_lines(world.store, "n1")) == []
+    lose(world)
+    assert world.group().primary == "n1"
+    assert "was drained, and the copy lacks its last writes" in problems(world)
+
+
+def test_a_service_without_tasks_has_a_last_copy_and_fails_over_only_when_it_is_needed():
+    world = deployed(**COPIES)
+    world.write()
+    world.service(with_volumes("web", "data", replicas=0, **COPIES))
+    world.rest()
+    lose(world)
+    wait(world, 86_400)
+    assert world.group().primary == "n1"
+    world.service(with_volumes("web", "data", **COPIES))
+    world.rest()
+    assert (places(world), world.disks["n2"].volumes["data"]) == (["n2"], ("first", 0))
+
+
+def test_a_drain_copies_what_a_plain_container_wrote_while_no_task_ran():
+    world = deployed(**COPIES)
+    world.service(with_volumes("web", "data", replicas=0, **COPIES))
+    world.rest()
+    world.disks["n1"].volumes["data"] += ("by hand",)
+    world.availability("n1", Availability.DRAIN)
+    assert list(volume_notes.drain_lines(world.store, "n1"))
+    world.rest()
+    assert list(world.disks["n2"].snapshots.values()) == [("first", "by hand")]
+    assert not list(volume_notes.drain_lines(world.store, "n1"))
+
+
+def test_a_placement_ends_the_time_in_which_a_copy_has_all_writes():
+    world = deployed(**COPIES)
+    for replicas in (0, 1):
+        world.service(with_volumes("web", "data", replicas=replicas, **COPIES))
+        world.run() if replicas else world.rest()  # the leader's planner has not looked yet
+        assert protection.has_all_writes(world.group(), world.group().copies[0]) is not replicas
+
+
+def test_the_node_of_the_last_copy_is_not_removed():
+    world = deployed(**COPIES)
+    protection.require_dispensable(world.store, "n2")
+    world.node_state("n1", NodeState.DOWN)
+    with pytest.raises(FailedPrecondition, match="host-n2 has the last copy of volume data"):
+        protection.require_dispensable(world.store, "n2")
+
+
+# --- good data and worse --------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("settings", "primary"), [({}, "n1"), ({"volumes_max-age": "2h"}, "n2")])
+def test_an_old_copy_takes_over_only_if_the_settings_allow_its_age(settings, primary):
+    world = deployed(**COPIES, **settings)
+    world.failing = {Kind.COPY}
+    wait(world, 3600)
+    assert ("it lacks the writes of 1h" in problems(world)) is (primary == "n1")
+    lose(world)
+    assert world.group().primary == primary
+
+
+def test_a_failover_waits_for_the_image_and_says_so_beforehand():
+    world = deployed(**COPIES)
+    world.ok(operations.note_images(world.store, world.group(), "n2", "No such image"))
+    assert "its node cannot get the image: No such image" in problems(world)
+    world.failing = {Kind.FAILOVER}
+    lose(world)
+    assert (world.group().primary, len(world.group().copies)) == ("n1", 1)
+    world.node_state("n1", NodeState.READY)
+    world.rest()
+    assert (places(world), world.disks["n1"].aside) == (["n1"], [])
+
+
+@pytest.mark.parametrize("choice", ["n1", "n2"])
+def test_a_volume_that_was_made_anew_replaces_no_copy_until_a_person_decides(choice):
+    world = deployed(**COPIES)
+    disk = world.disks["n1"]
+    disk.volumes["data"], disk.stamps["data"] = ("new",), 0
+    wait(world, 600)
+    assert set(world.disks["n2"].snapshots.values()) == {("first",)}
+    assert "volume move data host-n2 --from host-n2" in problems(world)
+    with pytest.raises(FailedPrecondition, match="are newer than that data"):
+        move(world, "data", "n1", "n1", disk.listed())
+    move(world, "data", choice, choice, disk.listed(), force=choice == "n1")
+    assert (places(world), problems(world)) == ([choice], "")
+
+
+def test_a_rejected_task_shows_that_a_volume_without_copies_is_gone():
+    world = deployed(volumes_policy="stay")
+    del world.disks["n1"].volumes["data"]
+    world.fates["app:1"] = TaskState.REJECTED
+    world.report(world.wanted()[0].id, TaskState.FAILED)
+    wait(world, 10)
+    assert "node host-n1 has lost the data" in problems(world)
+    with pytest.raises(FailedPrecondition, match="does not list volume data"):
+        move(world, "data", "n1", "n1")
+
+
+def test_other_data_replaces_that_of_running_tasks_only_by_force_and_sets_it_aside():
+    world = deployed(volumes_policy="stay")
+    world.disks["n3"].volumes["data"] = ("other",)
+    with pytest.raises(FailedPrecondition, match="tasks run on newer data"):
+        move(world, "data", "n3", "n3", world.disks["n3"].listed())
+    move(world, "data", "n3", "n3", world.disks["n3"].listed(), force=True)
+    assert (places(world), world.disks["n1"].aside) == (["n3"], [("first",)])
+
+
+# --- backups --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", [Kind.BACKUP, Kind.RESTORE, Kind.VERIFY])
+def test_copies_go_on_while_a_store_hangs(kind):
+    world = backed_up(**COPIES, backup_verify="true")
+    world.hanging = {kind}
+    ask_restore(world) if kind is Kind.RESTORE else wait(world, 3600)
+    wait(world, 7300)
+    assert (world.group().background.kind, world.group().copies[0].data_at) == (kind, world.now)
+    assert "is not done" in problems(world)
+
+
+def test_a_task_that_never_comes_up_holds_up_copies_for_one_round():
+    world = deployed(**COPIES, volumes_every="1m")
+    world.fates["app:1"] = TaskState.STARTING
+    world.service(with_volumes("web", "data", replicas=2, **COPIES, volumes_every="1m"))
+    for is_copied in (False, True):
+        wait(world, 61)
+        assert (world.group().copies[0].data_at == world.now) is is_copied
+
+
+def test_groups_take_turns_at_one_repository_and_the_state_machine_refuses_a_second():
+    world = backed_up("d{{.Task.Slot}}", replicas=2)
+    world.hanging = {Kind.BACKUP}
+    wait(world, 3600)
+    (working,), (waiting,) = (
+        [g for g in world.store.volumes.ordered() if bool(g.background) is busy]
+        for busy in (True, False)
+    )
+    op = replace(working.background, backup=BackupSpec(repository="//b/"), names=waiting.names)
+    assert world.do(operations.write(operations.enter(waiting, op))) != [None]
+    world.hanging.clear()
+    world.rest()
+    assert len(world.backups) == 4
+
+
+def test_a_node_with_an_older_release_gets_one_operation_at_a_time(monkeypatch):
+    world = backed_up()
+    monkeypatch.setattr(world, "format_of", lambda _: 6)
+    world.hanging = {Kind.BACKUP}
+    wait(world, 3600)
+    assert (world.group().operation.kind, world.group().background) == (Kind.BACKUP, None)
+
+
+def test_managers_that_write_format_6_store_nothing_that_it_lacks():
+    group = backed_up(**COPIES, backup_verify="true").group()
+    assert set(formats.dropped_fields(group, 6)) == {
+        "stamp",
+        "backups",
+        "verified_id",
+        "verified_at",
+    }
+
+
+def test_each_backup_is_verified_beside_production_and_a_failure_stays_shown():
+    world = backed_up(backup_verify="true")
+    assert (world.group().verified_id, world.group().result(Kind.VERIFY).target) == ("1", "n2")
+    world.failing = {Phase.TRIAL}
+    wait(world, 3600)
+    targets = []
+    for _ in range(4):
+        targets.append(world.group().result(Kind.VERIFY).target)
+        wait(world, 30)
+    assert targets == ["n2", "n3", "n1", "n1"]
+    wait(world, 2000)
+    assert "backup 2 of" in problems(world)
+    assert not any(disk.snapshots for disk in world.disks.values())
+    world.failing.clear()
+    wait(world, 3600)
+    assert (world.group().verified_id, problems(world)) == (str(len(world.backups)), "")
+
+
+def test_a_scheduled_verification_leaves_the_repository_to_others_and_gives_way_to_a_user():
+    world = VolumeWorld()
+    world.hanging = {Phase.TRIAL}
+    world.secrets(a_secret())
+    world.service(
+        with_volumes("web", "d{{.Task.Slot}}", replicas=2, **BACKUPS, backup_verify="true")
+    )
+    wait(world, 3600)
+    assert [g.background.phase for g in world.store.volumes.ordered()] == [Phase.TRIAL] * 2
+    world.ok(operations.write(user_requests.cancel(world.group("d1"), world.now)))
+    ask_restore(world, "d2")
+    assert world.group("d1").background is None
+    assert "restored on node" in world.group("d2").result(Kind.RESTORE).message
+
+
+def test_the_secret_of_backups_is_not_removed():
+    with pytest.raises(FailedPrecondition, match="opens the backups of service name-web"):
+        user_requests.require_secret_unneeded(backed_up().store, a_secret())
+
+
+# --- what is shown --------------------------------------------------------------------------------
+
+
+def test_ages_and_problems_are_shown_and_counted():
+    world = backed_up(**COPIES)
+    world.node_state("n2", NodeState.DOWN)
+    later = world.now + 90 * SECOND
+    assert list(volume_notes.service_risks(world.store, world.found(), later)) == [
+        "data: newest copy 1m30s old, newest backup 1m30s old, verified never"
+    ]
+    assert "the copy on host-n2 would not take over: its node is not ready" in notes(world)
+    samples = {(m.name, labels): v for m, v, labels in volume_metrics(world.store, later)}
+    assert samples["swarmlet_volume_at_risk_seconds", ("data", "copy")] == 90
+    assert samples["swarmlet_volume_problems", ("data",)] == 1
+
+
+def test_a_service_that_has_lost_its_settings_is_told_that_its_copies_grow_old():
+    world = deployed(**COPIES)
+    world.service(with_volumes("web", "data"))
+    world.rest()
+    assert "its copies grow old" in problems(world)
