@@ -53,6 +53,9 @@ _BATCH: Final = 1_000
 #: Objects that fit in the processor's first cache.
 _PREFETCH: Final = 256
 
+#: The option of mallopt(3) for the number of heaps.
+_M_ARENA_MAX: Final = -8
+
 _NEVER: Final = (1 << 31) - 1
 
 #: A further reference to these does harm. A tuple that another thread is filling can no longer grow
@@ -64,6 +67,9 @@ def configure() -> None:
     """Leave only young objects to Python. What was imported so far is never collected."""
     gc.freeze()
     gc.set_threshold(YOUNG_THRESHOLD, 0, _NEVER)
+    # glibc would give each thread a heap of its own, whose free end it keeps: megabytes each.
+    if set_option := getattr(ctypes.CDLL(None), "mallopt", None):
+        set_option(_M_ARENA_MAX, 1)
 
 
 class _YoungCollector(trio.abc.Instrument):

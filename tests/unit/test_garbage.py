@@ -3,6 +3,7 @@
 import gc
 import mmap
 import platform
+import subprocess
 import sys
 import weakref
 from pathlib import Path
@@ -118,3 +119,16 @@ def test_free_pages_between_used_ones_return_to_the_system():
     before = resident()
     garbage.release_free_memory()
     assert before - resident() > 20_000_000
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+def test_threads_get_no_heaps_of_their_own():
+    script = (
+        "import ctypes, threading; from swarmlet import garbage; garbage.configure(); "
+        "thread = threading.Thread(target=bytearray, args=(4096,)); thread.start(); thread.join(); "
+        "ctypes.CDLL(None).malloc_stats()"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, check=True
+    )
+    assert done.stderr.count("Arena ") == 1
