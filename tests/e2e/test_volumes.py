@@ -20,6 +20,21 @@ def db(hosts, tmp_path, monkeypatch):
     return db
 
 
+def try_the_backup_beside_production(db):
+    eventually(
+        lambda: "the service passed its health check" in db.cli("service", "why", "app_db"),
+        "the backup is verified",
+        within=database.WITHIN,
+    )
+    verify = ("m1", "volume", "verify", "app_data", "--command")
+    assert "and the command" in db.cluster.swarmlet(*verify, "psql -c 'table t'").stdout
+    wrong = db.cluster.swarmlet(*verify, "psql -c 'table missing'", check=False)
+    assert "was restored, but the command ended with status 1" in wrong.stderr
+    assert len(db.cli("volume", "backups", "-q", "app_data").split()) == 1
+    db.cli("volume", "restore", "--as", "beside", "app_data")
+    db.cli("volume", "rm", "--yes", "beside")
+
+
 @pytest.mark.timeout(900)
 def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db):
     cluster = db.cluster
@@ -38,18 +53,7 @@ def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db):
     with db.writes():
         before = db.acknowledged()
         db.cli("volume", "backup", "--command", "pg_dump -f $PGDATA/dump.sql", "app_data")
-    eventually(
-        lambda: "the service passed its health check" in db.cli("service", "why", "app_db"),
-        "the backup is verified",
-        within=database.WITHIN,
-    )
-    verify = ("m1", "volume", "verify", "app_data", "--command")
-    assert "and the command" in cluster.swarmlet(*verify, "psql -c 'table t'").stdout
-    wrong = cluster.swarmlet(*verify, "psql -c 'table missing'", check=False)
-    assert "was restored, but the command ended with status 1" in wrong.stderr
-    assert len(db.cli("volume", "backups", "-q", "app_data").split()) == 1
-    db.cli("volume", "restore", "--as", "beside", "app_data")
-    db.cli("volume", "rm", "--yes", "beside")
+    try_the_backup_beside_production(db)
     db.run("psql", "-c", "drop table t")
     assert "set aside as volume app_data-aside-" in db.cli("volume", "restore", "-y", "app_data")
     db.wait_on("w1")

@@ -516,13 +516,14 @@ class _Planner:
             if (copy in usable and copy.node_id != failing)
             or not (self._has_missed_round(copy) or copy.snapshot < group.idle_since)
         }
-        # A fresh copy on a drained node is better than none.
-        fresh = usable or [copy for copy in group.copies if is_ready(self._view, copy.node_id)]
-        due = [
+        is_short = len(holders) < self._wanted_copies
+        new = self._to_best_node(Kind.COPY) if is_short else None
+        if is_short and not (new or usable):  # a copy on a drained node is better than none
+            usable = [copy for copy in group.copies if is_ready(self._view, copy.node_id)]
+        due = [new] if new else []
+        due += (
             self._operation(Kind.COPY, copy.node_id)
-            for copy in sorted(fresh, key=lambda copy: copy.snapshot)
+            for copy in sorted(usable, key=lambda copy: copy.snapshot)
             if self._is_due(copy)
-        ]
-        if len(holders) < self._wanted_copies and (new := self._to_best_node(Kind.COPY)):
-            due.insert(0, new)
+        )
         return min(due, key=lambda op: op.target == failing, default=None)

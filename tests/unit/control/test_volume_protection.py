@@ -214,6 +214,16 @@ def test_a_placement_ends_the_time_in_which_a_copy_has_all_writes():
         assert protection.has_all_writes(world.group(), world.group().copies[0]) is not replicas
 
 
+@pytest.mark.parametrize(("drained", "holder"), [(["n2"], "n3"), (["n2", "n3"], "n2")])
+def test_a_copy_leaves_a_drained_node_if_another_can_take_it(drained, holder):
+    world = deployed(**COPIES)
+    for node_id in drained:
+        world.availability(node_id, Availability.DRAIN)
+    for _ in range(2):
+        wait(world, 600)
+    assert [(copy.node_id, copy.data_at) for copy in world.group().copies] == [(holder, world.now)]
+
+
 def test_the_node_of_the_last_copy_is_not_removed():
     world = deployed(**COPIES)
     protection.require_dispensable(world.store, "n2")
