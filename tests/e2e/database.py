@@ -3,7 +3,7 @@
 import shutil
 import subprocess
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -43,14 +43,20 @@ class Database:
         self.host, self.container = host, task["Status"]["ContainerStatus"]["ContainerID"]
 
     def run(self, *words):
-        return self.cluster.engine(self.host, "exec", self.container, *words).stdout
+        def enter():
+            done = self.cluster.engine(self.host, "exec", self.container, *words, check=False)
+            return "paused container" not in done.stdout + done.stderr and done
+
+        done = eventually(enter, "the container is not paused for a copy")
+        assert done.returncode == 0, done
+        return done.stdout
 
     def rows(self):
         self.run("pg_amcheck", "--install-missing", "--heapallindexed", "--table=t", "postgres")
         return set(self.run("psql", "-Atc", "select id from t").split())
 
     def acknowledged(self):
-        return set(self._log.read_text().split("\n")[:-1]) - {""}
+        return set(filter(str.isdigit, self._log.read_text().split("\n")[:-1]))
 
     @contextmanager
     def writes(self):
@@ -58,12 +64,17 @@ class Database:
         engine = self.cluster.playground.layout.host(self.host).engine_socket
         script = "echo 'insert into t default values returning id \\watch 0.05' | psql -qAt"
         argv = ["docker", "-H", f"unix://{engine}", "exec", self.container, "sh", "-c", script]
-        with self._log.open("w") as log, subprocess.Popen(argv, stdout=log) as client:
-            try:
-                eventually(self.acknowledged, "the first write")
-                yield
-            finally:
-                client.kill()
+        with self._log.open("w") as log, ExitStack() as stack:
+            clients = []
+
+            def has_written():
+                if not clients or clients[-1].poll():  # a pause has kept it out
+                    clients.append(stack.enter_context(subprocess.Popen(argv, stdout=log)))
+                    stack.callback(clients[-1].kill)
+                return self.acknowledged()
+
+            eventually(has_written, "the first write")
+            yield
 
     def locations(self):
         rows = self.cluster.client("m1").get("/swarmlet/volumes")["Volumes"]
