@@ -78,6 +78,20 @@ def _hosts(folder: Path, kind: str) -> Iterator[Cluster]:
         subprocess.run(["umount", "--lazy", disk], check=False)
 
 
+def _fragment(hosts: Cluster, psql: list[str]) -> None:
+    """Age the database: write a fifth of its pages while a clone exists, as many copies would."""
+    folder = hosts.engine("w1", "volume", "inspect", "-f{{.Mountpoint}}", "data").stdout.strip()
+    clone = Path(folder).with_name("clone")
+    subprocess.run([*psql, "checkpoint"], check=True)
+    subprocess.run(
+        ["cp", "-a", "--reflink=always", folder, clone], check=False, stderr=subprocess.DEVNULL
+    )
+    for statement in ("update t set n = 1 where id % 20 = 0", "checkpoint"):
+        subprocess.run([*psql, statement], check=True)
+    subprocess.run(["sync", "--file-system", folder], check=True)
+    shutil.rmtree(clone)
+
+
 def _measure(hosts: Cluster, folder: Path, trials: int) -> tuple[list[float], list[float]]:
     postgres.write_root(root := folder / "root.tar")
     for host in hosts.hosts:
@@ -94,6 +108,7 @@ def _measure(hosts: Cluster, folder: Path, trials: int) -> tuple[list[float], li
     layout = hosts.playground.layout.host("w1")
     execute = ["docker", "-H", f"unix://{layout.engine_socket}", "exec"]
     subprocess.run([*execute, container, "psql", "-qc", _FILL], check=True)
+    _fragment(hosts, [*execute, container, "psql", "-qc"])
     subprocess.run([*execute, "-d", container, "sh", "-c", f"{_WRITES} >/dev/null"], check=True)
 
     def ended() -> list[float]:

@@ -58,7 +58,7 @@ class FileScan:
         self.modified_at = 0
         self.has_files = False
         known = {signature for signature in signatures}  # noqa: C416 - set() would hold the GIL
-        for path, status in _walk(os.fsencode(root)):
+        for path, status in walk(os.fsencode(root)):
             signature = hash((path, status.st_ino, status.st_size, status.st_ctime_ns))
             self.fingerprint += signature
             self.modified_at = max(self.modified_at, status.st_mtime_ns)
@@ -73,7 +73,8 @@ class FileScan:
                 self.settled.append(signature)
 
 
-def _walk(root: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+def walk(root: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+    """All that is below a folder, each with its relative path. Only for a thread of trio."""
     folders = [root]
     while folders:
         trio.from_thread.check_cancelled()
@@ -89,21 +90,21 @@ def _walk(root: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
                     folders.append(entry.path)
 
 
-async def _in_own_thread(work: Callable[[], _T]) -> _T:
-    """Raft's writes to disk must not queue behind a walk."""
+async def in_own_thread(work: Callable[[], _T]) -> _T:
+    """Do long work on files. Raft's writes to disk must not queue behind it."""
     return await trio.to_thread.run_sync(work, limiter=trio.CapacityLimiter(1))
 
 
 async def scan(root: Path, signatures: Iterable[int] = ()) -> FileScan:
     """Walk a folder in a thread."""
-    return await _in_own_thread(lambda: FileScan(root, signatures))
+    return await in_own_thread(lambda: FileScan(root, signatures))
 
 
 async def changed_between(root: Path, start: int, end: int) -> list[bytes]:
     """The regular files whose last change was about within a time of :func:`file_clock`."""
     times = range(start - SETTLE_TIME, end + SETTLE_TIME)
-    found = _walk(os.fsencode(root))
-    return await _in_own_thread(
+    found = walk(os.fsencode(root))
+    return await in_own_thread(
         lambda: [path for path, s in found if stat.S_ISREG(s.st_mode) and s.st_ctime_ns in times]
     )
 
@@ -124,8 +125,8 @@ async def renew_ctimes(root: Path, paths: Collection[bytes]) -> None:
 
 async def dig_holes(root: Path, from_size: int) -> None:
     """Make the zeros of large files holes. Programs are left alone: it drops their capabilities."""
-    found = _walk(os.fsencode(root))
-    large = await _in_own_thread(
+    found = walk(os.fsencode(root))
+    large = await in_own_thread(
         lambda: [
             (root / os.fsdecode(path), s)
             for path, s in found

@@ -1,9 +1,8 @@
 """The files of volumes as they are at one instant: clones of them, or themselves during a pause."""
 
-import fcntl
-import os
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -11,6 +10,7 @@ import structlog
 import trio
 
 from swarmlet.agent.volumes import files
+from swarmlet.agent.volumes.clones import FolderCloner, has_reflinks
 from swarmlet.agent.volumes.files import FileScan
 from swarmlet.agent.volumes.pause import ContainerPauser, PauseExpired
 from swarmlet.agent.volumes.storage import VolumeStorage
@@ -18,9 +18,6 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.volume_labels import MAX_PAUSE
 
 log = structlog.get_logger(__name__)
-
-#: The ioctl that makes a reflink (linux/fs.h).
-_FICLONE: Final = 0x40049409
 
 #: A clone takes time for each file. With more and smaller files, sending the changes is quicker.
 FEW_FILES: Final = 5000
@@ -110,12 +107,11 @@ class StillVolumes:
         folders = {name: await self._storage.folder(name) for name in names}
         async with AsyncExitStack() as stack:
             work = await stack.enter_async_context(self._storage.work_folder()) if clone else None
-            if work:  # a clone first writes out what is dirty
-                await files.flush(work)
+            cloners = await _prepare_clones(folders, work) if work else {}
             async with self._paused(names, seconds, purpose) if seconds else nullcontext() as group:
                 known = signatures or {}
                 scans = {n: await files.scan(f, known.get(n, ())) for n, f in folders.items()}
-                clones = await self._clone(folders, work) if work else None
+                clones = await self._clone(folders, cloners, work) if work else None
                 if clones is None:
                     yield StillFiles(folders, scans, group)
                 for name, folder in folders.items():
@@ -139,29 +135,27 @@ class StillVolumes:
             raise
         self._overruns.pop(key, None)
 
-    async def _clone(self, folders: dict[str, Path], work: Path) -> dict[str, Path] | None:
+    async def _clone(
+        self, folders: dict[str, Path], cloners: dict[str, FolderCloner], work: Path
+    ) -> dict[str, Path] | None:
         """None if the file system refuses: btrfs does for files without copy-on-write."""
         clones = {name: work / name / folder.name for name, folder in folders.items()}
         try:
             for name, clone in clones.items():
-                await trio.Path(clone.parent).mkdir()
-                await files.run("cp", "--archive", "--reflink=always", folders[name], clone)
-        except FailedPrecondition as exc:
-            log.warning("volume-not-cloned", volumes=list(folders), reason=exc.message)
+                await files.in_own_thread(partial(cloners[name].finish, clone))
+                await files.run("cp", "--archive", "--attributes-only", f"{folders[name]}/.", clone)
+        except (OSError, FailedPrecondition) as exc:
+            log.warning("volume-not-cloned", volumes=list(folders), reason=str(exc))
             self._uncloneable.update(folders)
             return None
         return clones
 
 
-def has_reflinks(folder: Path) -> bool:
-    """Whether the file system of a folder can clone a file. It blocks."""
-    flags, opened = os.O_TMPFILE | os.O_RDWR, list[int]()
-    try:
-        opened += (os.open(folder, flags, 0o600) for _ in range(2))
-        fcntl.ioctl(opened[0], _FICLONE, opened[1])
-    except OSError:
-        return False
-    finally:
-        for descriptor in opened:
-            os.close(descriptor)
-    return True
+async def _prepare_clones(folders: dict[str, Path], work: Path) -> dict[str, FolderCloner]:
+    """Do before the pause what can be done: a clone first writes out what is dirty."""
+    await files.flush(work)
+    cloners = {name: FolderCloner(folder, work / f".{name}") for name, folder in folders.items()}
+    for cloner in cloners.values():
+        await files.in_own_thread(cloner.prepare)
+    await files.flush(work)
+    return cloners

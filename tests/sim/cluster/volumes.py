@@ -7,7 +7,7 @@ from itertools import count
 from pathlib import Path
 
 import trio
-from swarmlet.agent.volumes import files, pause, still, transfer
+from swarmlet.agent.volumes import clones, files, pause, still, transfer
 from swarmlet.errors import FailedPrecondition
 
 from tests.sim.cluster.edges import here, returning
@@ -42,6 +42,8 @@ class Volumes:
             (files, "SETTLE_TIME", -1),  # each write changes the size of its file
             (files, "changed_between", returning([])),
             (still, "has_reflinks", lambda _: here().name in {"n1", "n3"}),
+            (clones.FolderCloner, "prepare", lambda _: None),
+            (clones.FolderCloner, "finish", lambda own, clone: shutil.copytree(own._source, clone)),
             (transfer, "_run_on", lambda stream, program: program(stream)),
             (pause, "_guard", _paused),
             (pause.ContainerPauser, "_find_freezer", _freezer),
@@ -57,12 +59,12 @@ class Volumes:
         if program == "rm":
             for path in arguments[arguments.index("--") + 1 :]:
                 shutil.rmtree(path, ignore_errors=True)
-        elif program == "cp":
+        elif program == "cp" and "--attributes-only" not in arguments:
             shutil.copytree(*arguments[-2:])
         elif program == "rsync":
             await _rsync(arguments, options)
         else:
-            assert program in {"sync", "xargs"}, program
+            assert program in {"cp", "sync", "xargs"}, program
         return b""
 
 

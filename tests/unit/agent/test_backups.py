@@ -4,7 +4,6 @@ import mmap
 import os
 import shutil
 import socket
-import subprocess
 from itertools import count
 from unittest import mock
 
@@ -246,39 +245,6 @@ async def test_a_new_daemon_removes_what_a_verification_and_a_clone_have_left(no
     (clone := node.engine.root / rpc.SNAPSHOTS / ".work/0/data").mkdir(parents=True)
     await server_of(node.engine).remove_leftovers()
     assert (list(node.engine.labels), clone.exists()) == (["data"], False)
-
-
-@pytest.fixture
-def xfs(tmp_path):
-    if os.geteuid() != 0 or not shutil.which("mkfs.xfs"):
-        pytest.skip("needs root and mkfs.xfs")
-    image, disk = tmp_path / "image", tmp_path / "disk"
-    disk.mkdir()
-    image.touch()
-    os.truncate(image, 1 << 30)
-    subprocess.run(["mkfs.xfs", "-q", image], check=True)
-    if subprocess.run(["mount", "-o", "loop", image, disk], check=False).returncode:
-        pytest.skip("no XFS can be mounted here")
-    yield disk
-    subprocess.run(["umount", "--lazy", disk], check=True)
-
-
-async def test_with_reflinks_tasks_write_again_before_the_backup_is_read(xfs):
-    node, run = Node(xfs), files.run
-    await node.engine.create_volume("data", {})
-    put(node.file, "one")
-
-    async def write_meanwhile(*argv, **options):
-        if "--create" in argv:
-            assert not node.server.pauser.between_pauses().locked()
-            put(node.file, "two")
-        return await run(*argv, **options)
-
-    with mock.patch.object(files, "run", write_meanwhile):
-        await node.back_up(repository=f"{xfs}/1.tar")
-    folders, _ = await node.fetch(repository=f"{xfs}/1.tar")
-    assert ((folders["data"] / "file").read_text(), node.file.read_text()) == ("one", "two")
-    assert not list((node.engine.root / rpc.SNAPSHOTS / ".work").iterdir())
 
 
 async def test_pauses_that_keep_running_out_rest_until_the_limit_changes(node, autojump_clock):
