@@ -90,12 +90,8 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
     idle_since = group.idle_since
     if settings.is_ready(view, group.primary) and idle_since < settings.drained_since(view, group):
         idle_since = 0  # a plain container may have written since the last task
-    if is_idle and not idle_since:  # without a pause, the last copy may work: try it at once
-        results = (
-            replace(r, failures=1) if r.kind is Kind.COPY and r.failures else r
-            for r in group.results
-        )
-        updated = replace(updated, results=tuple(results))
+    if is_idle and not idle_since:  # the last copy needs no pause
+        updated = operations.without_backoff(updated, Kind.COPY)
     return replace(
         _with_first_use(view, updated, tasks) if updated.empty else updated,
         idle_since=(idle_since or view.index) if is_idle else 0,

@@ -108,6 +108,14 @@ def without_copy(group: VolumeGroup, node_id: str) -> VolumeGroup:
     return replace(group, copies=tuple(c for c in group.copies if c.node_id != node_id))
 
 
+def without_backoff(group: VolumeGroup, kind: Kind) -> VolumeGroup:
+    """What made a kind of operation fail may be gone: try it again at once."""
+    results = (
+        replace(r, failures=1) if r.kind is kind and r.failures else r for r in group.results
+    )
+    return replace(group, results=tuple(results))
+
+
 def note_images(
     view: StoreView, group: VolumeGroup, node_id: str, error: str
 ) -> ReplaceVolumeGroups | None:
@@ -248,6 +256,7 @@ def _promote(
         if other is None or is_vacant(other):
             expect |= {other.id: other.version} if other else {}
             group = replace(group, names=tuple(sorted((*group.names, name))))
+    group = without_backoff(group, Kind.BACKUP)
     is_whole = set(op.names) >= set(group.names)
     group = replace(
         without_stale(group, op.target),

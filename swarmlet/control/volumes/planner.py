@@ -483,8 +483,14 @@ class _Planner:
             return None
         last = group.result(Kind.VERIFY)
         if last and last.failures:
-            is_settled = last.failures >= operations.VERIFY_TRIES and group.backed_up_at <= last.at
-            is_due = not is_settled or self._has_passed(last.at, VERIFY_RETRY)
+            # What a user has found with a command of their own, no other check can disprove.
+            is_due = group.backed_up_at > last.at or (
+                not last.request_id
+                and (
+                    last.failures < operations.VERIFY_TRIES
+                    or self._has_passed(last.at, VERIFY_RETRY)
+                )
+            )
         elif not group.verified_at:
             is_due = True
         elif isinstance(when, bool):

@@ -84,6 +84,7 @@ def move_from(
 
 def _as_new_data(view: StoreView, group: VolumeGroup) -> VolumeGroup:
     """Other data counts from now on: it is stamped and copied at once."""
+    group = operations.without_backoff(group, Kind.BACKUP)
     return replace(
         group,
         operation=None,

@@ -156,11 +156,11 @@ class VolumeKeeper:
     async def _break_store(self) -> None:
         """For a while the store is silent or locked, or a disk has read errors; or it is gone."""
         world, restic = self.world, self.world.volumes.restic
-        fault = world.rng.choice(("is_silent", "is_locked", "has_read_errors", "vanishes"))
+        fault = world.rng.choice(("is_silent", "is_locked", "has_read_errors", *["vanishes"] * 2))
         world.note(None, f"the repository {fault}")
         if fault == "vanishes":
             views = (m.manager.replica.view for m in world.machines.values() if m.manager)
-            groups = [g for view in views for g in view.volumes.ordered()]
+            groups = [g for view in views for g in view.volumes.ordered() if g.id != "logs"]
             if groups and all(group.backups for group in groups) and not world.has_lost_state:
                 restic.may_be_made = False
                 restic.vanish()

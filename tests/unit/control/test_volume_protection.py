@@ -364,6 +364,17 @@ def test_each_backup_is_verified_beside_production_and_a_failure_stays_shown():
     assert (world.group().verified_id, problems(world)) == (str(len(world.backups)), "")
 
 
+def test_the_schedule_does_not_pass_a_backup_that_has_failed_the_check_of_a_user():
+    world = backed_up(backup_verify="true")
+    world.failing = {Phase.TRIAL}
+    backup = BackupSpec(repository="/b", service_id="web", command="stricter")
+    world.ok(operations.write(user_requests.verify(world.group(), backup, "", "r")))
+    world.rest()
+    world.failing.clear()
+    wait(world, 2000)
+    assert "was restored, but refused" in problems(world)
+
+
 def test_a_scheduled_verification_leaves_the_repository_to_others_and_gives_way_to_a_user():
     world = VolumeWorld()
     world.hanging = {Phase.TRIAL}
