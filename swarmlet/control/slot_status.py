@@ -255,6 +255,8 @@ class SlotEvaluator:
                     self._view.node(task.node_id), task
                 )
                 (lost if is_lost else wanted_tasks).append(task)
+        if len(wanted_tasks) > 1:  # the enforcer stops those whose node will not come back
+            wanted_tasks = [t for t in wanted_tasks if t.node_id not in self._down] or wanted_tasks
         self._choose(slot, wanted_tasks)
         attempts = [task for task in tasks if task.spec_version == self._service.spec_version]
         if slot.task is None:

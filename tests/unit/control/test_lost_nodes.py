@@ -9,6 +9,7 @@ from swarmlet.clock import SECOND
 from swarmlet.control import health, lost_nodes
 from swarmlet.model.objects import Credentials, NodeState, Task, TaskState, TaskStatus
 from swarmlet.model.specs import (
+    Availability,
     Placement,
     PlacementPreference,
     Replicated,
@@ -19,6 +20,7 @@ from swarmlet.model.specs import (
 from swarmlet.state.commands import (
     ChangeNodes,
     ChangeTasks,
+    DeleteNode,
     NodeChange,
     ReportTasks,
     TaskReport,
@@ -70,6 +72,20 @@ def test_the_original_stays_though_its_successor_runs(world):
     world.pass_time(60)
     world.node_state("n0", NodeState.READY)
     assert stay(world) == [first.id]
+
+
+@pytest.mark.parametrize("fate", ["drained", "removed"])
+def test_the_successor_runs_on_if_the_lost_node_is_given_up(world, fate):
+    successor = lose(world)
+    world.run()
+    node = world.store.node("n0")
+    if fate == "drained":
+        world.nodes(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    else:
+        world.ok(DeleteNode(id="n0", expect=node.version))
+    world.do(*world.orchestrate().commands)  # before the enforcer has looked
+    world.run()
+    assert [task.id for task in world.wanted()] == [successor.id]
 
 
 def test_the_original_stays_while_its_successor_is_placed(world):
