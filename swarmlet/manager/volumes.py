@@ -12,24 +12,24 @@ from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant, WallClock
 from swarmlet.control.volumes import grouping, node_requests, operations, planner, protection
-from swarmlet.control.volumes.settings import is_lost
-from swarmlet.errors import NotFound, SwarmletError
+from swarmlet.control.volumes.settings import is_lost, is_ready
+from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.volume_client import VolumeClient
-from swarmlet.model.volume_requests import TryVolumes, VolumeReply
+from swarmlet.model.volume_requests import ListVolumes, TryVolumes, VolumeReply
 from swarmlet.model.volumes import (
     STAMP_FORMAT,
     OperationKind,
     OperationPhase,
+    VolumeCopy,
     VolumeGroup,
     VolumeOperation,
 )
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.pacing import Pacer
-from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.volumes import PrefetchImages, VerifyBackup, VolumeOutdated
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.lookup import node_name
@@ -86,10 +86,9 @@ class VolumeController:
         self._wakeups: dict[str, trio.Event] = {}
         self._unlocated: set[str] = set()
         self._lost_since: dict[str, float] = {}
-        #: By group and node of a copy: the copy and images that were last asked about, and
-        #: the questions that are open.
-        self._images_checked: dict[str, dict[str, object]] = {}
-        self._image_checks: set[tuple[str, str]] = set()
+        #: By group and node of a copy: what the last check was of, and the checks under way.
+        self._checked: dict[str, dict[str, object]] = {}
+        self._checking: set[tuple[str, str]] = set()
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
         """Follow a change of the state."""
@@ -164,7 +163,7 @@ class VolumeController:
                 command = operations.conclude(view, group, attempt.operation, reply, now)
                 return planner.VolumePlan((command,))
         if group is None:
-            self._images_checked.pop(ident, None)
+            self._checked.pop(ident, None)
             return planner.VolumePlan()
         lost_for = 0.0
         if is_lost(view, group.primary):
@@ -194,7 +193,7 @@ class VolumeController:
                     attempts.append(_Attempt(*plan.runnable))
                     nursery.start_soon(self._execute, ident, attempts[-1])
                 continue
-            self._start_image_checks(nursery, ident)
+            self._start_copy_checks(nursery, ident)
             if plan.delay is None and not attempts and not wakeup.is_set():
                 del self._wakeups[ident]
                 return
@@ -233,37 +232,50 @@ class VolumeController:
             reply = await self._client.call(node_id, addrs.get(node_id, ""), message)
         return reply
 
-    def _start_image_checks(self, nursery: trio.Nursery, ident: str) -> None:
-        """After each copy and each update, its node pulls the images. Copies do not wait for it."""
+    def _start_copy_checks(self, nursery: trio.Nursery, ident: str) -> None:
+        """Ask the node of a copy after each round, update and return. Copies do not wait for it."""
         view, group = self._replica.view, self._group(ident)
         if group is None or not group.copies or view.format < STAMP_FORMAT:
             return
         request = _images_of(view, group, in_use=False)
         images = {task.spec.container.image for task in request.tasks}
-        checked = self._images_checked.setdefault(ident, {})
-        for node_id, snapshot in {copy.node_id: copy.snapshot for copy in group.copies}.items():
-            is_new = images and checked.get(node_id) != (snapshot, images)
-            if is_new and (ident, node_id) not in self._image_checks:
-                checked[node_id] = (snapshot, images)
-                self._image_checks.add((ident, node_id))
-                nursery.start_soon(self._check_images, ident, node_id, request)
+        checked = self._checked.setdefault(ident, {})
+        for node_id, copy in {copy.node_id: copy for copy in group.copies}.items():
+            node = view.node(node_id)
+            subject = (copy.snapshot, images, node and node.status.since)
+            is_due = is_ready(view, node_id) and checked.get(node_id) != subject
+            if is_due and (ident, node_id) not in self._checking:
+                checked[node_id] = subject
+                self._checking.add((ident, node_id))
+                nursery.start_soon(self._check_copy, ident, copy, request)
 
-    async def _check_images(self, ident: str, node_id: str, request: PrefetchImages) -> None:
-        error: str | None = None
-        if addr := (await self._client.addresses()).get(node_id):
-            try:
-                await self._client.call(node_id, addr, request)
-                error = ""
-            except ConnectionLost:
-                pass  # that says nothing of the images; the next copy asks again
-            except SwarmletError as exc:
-                error = exc.message[:_MAX_MESSAGE]
-        while error is not None and (group := self._group(ident)):
-            command = operations.note_images(self._replica.view, group, node_id, error)
-            if command is None or await self._propose(command):
-                break
-        self._image_checks.remove((ident, node_id))
+    async def _check_copy(self, ident: str, copy: VolumeCopy, request: PrefetchImages) -> None:
+        """Could the tasks start on a copy? A node that does not answer is asked the next time."""
+        with suppress(SwarmletError):
+            is_there, error = await self._ask_holder(copy, request)
+            while group := self._group(ident):
+                view = self._replica.view
+                command = operations.note_copy(
+                    view, group, copy, is_there=is_there, image_error=error
+                )
+                if command is None or await self._propose(command):
+                    break
+        self._checking.remove((ident, copy.node_id))
         self._mark_dirty([ident])
+
+    async def _ask_holder(self, copy: VolumeCopy, request: PrefetchImages) -> tuple[bool, str]:
+        """Whether a node has its copy, and why it cannot get the images. Raises SwarmletError."""
+        addr = (await self._client.addresses()).get(copy.node_id, "")
+        listed = (await self._client.call(copy.node_id, addr, ListVolumes())).volumes
+        if not {v.name for v in listed if copy.snapshot in v.snapshots}.issuperset(copy.names):
+            return False, copy.image_error
+        if not request.tasks:
+            return True, copy.image_error
+        try:
+            await self._client.call(copy.node_id, addr, request)
+        except FailedPrecondition as exc:
+            return True, exc.message[:_MAX_MESSAGE]
+        return True, ""
 
 
 def _images_of(view: StoreView, group: VolumeGroup, *, in_use: bool) -> PrefetchImages:

@@ -28,6 +28,15 @@ MISSED_AT = {
     "sign-by-own-clock": (4, (3,)),
     "age-by-clock": (4, (4,)),
     "renewal-needs-disk": (25, (8,)),
+    "start-beside-ending-task": (246, (4,)),
+    "start-first-on-one-volume": (206, (4,)),
+    "volume-known-by-name": (46, (3,)),
+    "any-copy-is-a-last-copy": (206, (4,)),
+    "copy-of-any-age": (386, (4,)),
+    "groups-never-split": (426, (8,)),
+    "repository-for-all": (26, (5,)),
+    "repository-made-anew": (446, (5,)),
+    "any-snapshot-is-a-backup": (446, (5,)),
 }
 
 #: Seeds that a search tries, if a change of the code has moved the one that it began with.

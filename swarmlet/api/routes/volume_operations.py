@@ -33,6 +33,7 @@ from swarmlet.model.volumes import (
     VolumeGroup,
     VolumeOperation,
 )
+from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
 
@@ -243,6 +244,8 @@ async def _read_backups(
         try:
             addr = (await client.addresses()).get(node_id, "")
             return (await client.call(node_id, addr, request)).backups
+        except ConnectionLost as exc:
+            reason = f"{exc.message}; if it runs an older release, name another with --node"
         except SwarmletError as exc:
             reason = exc.message
     raise FailedPrecondition(

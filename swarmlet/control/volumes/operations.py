@@ -116,15 +116,20 @@ def without_backoff(group: VolumeGroup, kind: Kind) -> VolumeGroup:
     return replace(group, results=tuple(results))
 
 
-def note_images(
-    view: StoreView, group: VolumeGroup, node_id: str, error: str
+def note_copy(
+    view: StoreView, group: VolumeGroup, copy: VolumeCopy, *, is_there: bool, image_error: str
 ) -> ReplaceVolumeGroups | None:
-    """Record why the node of a copy cannot get the images of the tasks, if that is news."""
-    own = [copy for copy in group.copies if copy.node_id == node_id]
-    if all(bool(copy.image_error) == bool(error) for copy in own):
+    """Record what the node of a copy has said of it and of the images, if that is news."""
+    node = node_name(view, copy.node_id)
+    if not is_there and copy in group.copies:
+        return write(
+            without_copy(group, copy.node_id), f"node {node} has lost its copy", warning=True
+        )
+    own = [other for other in group.copies if other.node_id == copy.node_id]
+    if all(bool(other.image_error) == bool(image_error) for other in own):
         return None
-    copies = tuple(replace(c, image_error=error) if c in own else c for c in group.copies)
-    event = error and f"no task could start from the copy on {node_name(view, node_id)}: {error}"
+    copies = tuple(replace(c, image_error=image_error) if c in own else c for c in group.copies)
+    event = image_error and f"no task could start from the copy on {node}: {image_error}"
     return write(replace(group, copies=copies), event, warning=True)
 
 

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant
+from swarmlet.control import restart
 from swarmlet.control.decision import change_commands, shut_down
 from swarmlet.control.volumes import grouping, operations, protection, settings
 from swarmlet.control.volumes.operations import without_operation, write
@@ -69,7 +70,7 @@ class VolumePlan(NamedTuple):
 def stop_tasks(view: StoreView, tasks: list[Task], new_id: Callable[[], str]) -> list[AnyCommand]:
     """Replace tasks in their own slots: the name of a volume may hold the slot's number."""
     stopped = {task.id for task in tasks}
-    commands = list(change_commands([shut_down(task.id) for task in tasks]))
+    commands = list(change_commands([shut_down(task.id) for task in tasks if task.is_active]))
     for key in sorted({task.slot_key for task in tasks if task.job_iteration is None}):
         service = view.service(key[0])
         is_filled = any(t.is_active and t.id not in stopped for t in view.tasks_in_slot(key))
@@ -207,7 +208,18 @@ class _Planner:
             and is_placed(task)
             and (stops_all or task.node_id != group.primary)
         ]
+        if op and op.phase is Phase.INSTALL and op.kind is not Kind.MOVE:
+            doomed += self._given_up_tasks()
         return stop_tasks(self._view, doomed, self._given.new_id)
+
+    def _given_up_tasks(self) -> Iterator[Task]:
+        """Failed tasks that their restart policy does not replace. Other data is worth a try."""
+        for key in {task.slot_key for task in self._tasks}:
+            service, attempts = self._view.service(key[0]), self._view.tasks_in_slot(key)
+            last = restart.newest_attempt(attempts)
+            is_wanted = service is not None and key[1] <= service.spec.replicas
+            if last and is_wanted and last.status.state in {TaskState.FAILED, TaskState.REJECTED}:
+                yield from () if any(task.is_active for task in attempts) else (last,)
 
     # --- an operation under way -----------------------------------------------------------------
 
@@ -318,6 +330,9 @@ class _Planner:
         view, group = self._view, self._group
         if op.kind is Kind.BACKUP and op.backup is None:
             return replace(op, backup=settings.backup_spec(view, group, {}))
+        is_recent = op.kind is Kind.VERIFY or (op.backup is not None and bool(op.backup.sources))
+        if is_recent and is_ready(view, op.target) and not self._has_stamps(op.target):
+            raise FailedPrecondition("the node runs an older release of swarmlet; upgrade it")
         if op.kind is not Kind.VERIFY:
             return op
         backup = op.backup
@@ -330,7 +345,9 @@ class _Planner:
             raise NotFound("its service was removed")
         target = op.target or settings.choose_verifier(view, group, service, self._has_stamps)
         if not target:
-            raise FailedPrecondition(f"no node has room for one more task of {service.spec.name}")
+            raise FailedPrecondition(
+                f"no node with this release has room for one more task of {service.spec.name}"
+            )
         return replace(op, target=target, backup=backup)
 
     def _operation(self, kind: Kind, target: str) -> VolumeOperation:

@@ -8,7 +8,7 @@ from swarmlet.control.volumes import operations, protection, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.manager.volumes import volume_metrics
 from swarmlet.model.objects import NodeState, TaskState
-from swarmlet.model.specs import Availability, UpdateConfig
+from swarmlet.model.specs import Availability, RestartPolicy, UpdateConfig
 from swarmlet.model.volume_requests import ASIDE_LABEL, RESTORE_ID_LABEL, RESTORED_LABEL, NodeVolume
 from swarmlet.model.volumes import BackupSpec, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes import OperationKind as Kind
@@ -245,9 +245,35 @@ def test_an_old_copy_takes_over_only_if_the_settings_allow_its_age(settings, pri
     assert world.group().primary == primary
 
 
+def note_copy(world, **answer):
+    world.ok(operations.note_copy(world.store, world.group(), world.group().copies[0], **answer))
+
+
+def test_a_copy_that_its_node_has_lost_does_not_count():
+    world = deployed(**COPIES)
+    note_copy(world, is_there=False, image_error="")
+    assert "1 of 2 copies" in problems(world)
+
+
+def test_a_restore_starts_a_service_that_has_used_up_its_attempts_on_bad_data():
+    world = backed_up()
+    spec = world.found().spec
+    template = replace(spec.task_template, restart_policy=RestartPolicy(max_attempts=1, delay=0))
+    world.service(replace(world.found(), spec=replace(spec, task_template=template)))
+    world.fates["app:1"] = TaskState.FAILED
+    for _ in range(3):
+        for task in world.wanted():
+            world.report(task.id, TaskState.FAILED)
+        wait(world, 10)
+    assert places(world) == []
+    world.fates.clear()
+    ask_restore(world)
+    assert places(world) == ["n1"]
+
+
 def test_a_failover_waits_for_the_image_and_says_so_beforehand():
     world = deployed(**COPIES)
-    world.ok(operations.note_images(world.store, world.group(), "n2", "No such image"))
+    note_copy(world, is_there=True, image_error="No such image")
     assert "its node cannot get the image: No such image" in problems(world)
     world.failing = {Kind.FAILOVER}
     lose(world)
