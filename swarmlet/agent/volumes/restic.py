@@ -268,4 +268,5 @@ def _read_times(snapshot: _Snapshot) -> tuple[int, int] | None:
 def _set_attributes(path: Path, file: _File) -> None:
     os.chown(path, file.uid, file.gid)
     path.chmod(file.mode & 0o777)
-    os.utime(path, ns=(parse_instant(file.mtime),) * 2)
+    changed = parse_instant(file.mtime)
+    os.utime(path, ns=(changed, changed))
