@@ -32,8 +32,9 @@ INCOMPLETE: Final = 3
 FIRST_SILENCE: Final = 45.0
 SILENCE: Final = 300.0
 
-#: What all versions say if they find no repository. Only 0.17 and later have a status for it.
-_NO_REPOSITORY: Final = "unable to open config file"
+#: What all versions say if they find no repository. Only 0.17 and later have a status for it, and
+#: they ask again for 15 minutes if a bucket is missing.
+_NO_REPOSITORY: Final = re.compile("unable to open config file|bucket does not exist")
 
 #: Files from this size on are worth a look for holes.
 _LARGE_FILE: Final = 4 << 20
@@ -117,7 +118,7 @@ class Repository:
         try:
             config = await self._run("cat", "config", "--no-lock", silence=FIRST_SILENCE)
         except FailedPrecondition as exc:
-            if _NO_REPOSITORY not in exc.message:
+            if not _NO_REPOSITORY.search(exc.message):
                 raise
             if not create:
                 raise RepositoryMissing(exc.message) from exc
