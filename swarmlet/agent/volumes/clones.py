@@ -160,16 +160,15 @@ class FolderCloner:
                     early.catch_up(source, is_last=False)
 
     def finish(self, target: Path) -> None:
-        """Put the regular files below ``target``, without their attributes. Raises OSError."""
-        first_paths: dict[int, Path] = {}
+        """Put the regular files below ``target``, without their attributes. Raises OSError.
+
+        Each name becomes a file of its own. ``cp --attributes-only`` links them again, and before
+        coreutils 9.0 it would empty a file that has several names already.
+        """
         target.mkdir(parents=True)
         for relative, status in self._files():
             path = target / relative
             path.parent.mkdir(parents=True, exist_ok=True)
-            first = first_paths.setdefault(status.st_ino, path) if status.st_nlink > 1 else path
-            if first != path:
-                path.hardlink_to(first)
-                continue
             with _opened(self._source / relative, os.O_RDONLY) as source:
                 if early := self._early.pop(status.st_ino, None):
                     early.catch_up(source, is_last=True)

@@ -97,6 +97,14 @@ async def test_a_clone_is_exact_whatever_was_written_since_its_early_part(disk, 
         assert (clone / "db").stat().st_mtime_ns == (root / "db").stat().st_mtime_ns
 
 
+async def test_no_file_of_a_clone_has_two_names_when_cp_meets_it(disk):
+    (source := disk / "source").mkdir()
+    (source / "a").write_text("data")
+    (source / "b").hardlink_to(source / "a")
+    await files.in_own_thread(lambda: clones.FolderCloner(source, disk / "x").finish(disk / "c"))
+    assert [(p.read_text(), p.stat().st_nlink) for p in (disk / "c").iterdir()] == [("data", 1)] * 2
+
+
 def test_only_ranges_with_other_blocks_are_cloned_again():
     source = [(0, 10, 100), (10, 12, 900), (12, 30, 112), (40, 50, 300)]
     clone = [(0, 20, 100), (20, 25, 120), (25, 45, 700)]
