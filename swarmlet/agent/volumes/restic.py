@@ -9,6 +9,7 @@ snapshot with the tag ``confirms:ID`` says the same.
 import datetime as dt
 import os
 import re
+import signal
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -35,6 +36,9 @@ SILENCE: Final = 300.0
 #: What all versions say if they find no repository. Only 0.17 and later have a status for it, and
 #: they ask again for 15 minutes if a bucket is missing.
 _NO_REPOSITORY: Final = re.compile("unable to open config file|bucket does not exist")
+
+#: Seconds for a cancelled restic to remove its lock.
+_UNLOCK_TIME: Final = 5.0
 
 #: Files from this size on are worth a look for holes.
 _LARGE_FILE: Final = 4 << 20
@@ -109,6 +113,8 @@ class Repository:
         self._snapshots: list[_Snapshot] = []
 
     async def _run(self, *argv: str, silence: float = SILENCE, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
+        if options.get("process_group") is None:  # else paused tasks would wait for its end
+            options["deliver_cancel"] = _interrupt
         return await files.run("restic", *argv, env=self._env, silence=silence, **options)
 
     # --- the repository -------------------------------------------------------------------------
@@ -259,6 +265,13 @@ class Repository:
 
 class RepositoryMissing(FailedPrecondition):
     """There is no repository at a place, or it cannot be reached."""
+
+
+async def _interrupt(process: trio.Process) -> None:
+    """Before 0.17, restic removes its lock only at SIGINT. Other nodes would wait for it."""
+    process.send_signal(signal.SIGINT)
+    await trio.sleep(_UNLOCK_TIME)
+    process.kill()
 
 
 def _read_times(snapshot: _Snapshot) -> tuple[int, int] | None:

@@ -205,7 +205,7 @@ class VolumeServer:
         else:
             self._ledger.protected.update(request.names)
             await self._ledger.save()
-            if not stamp:
+            if stamp < request.attempt:
                 raise FailedPrecondition("the disk does not take the volume's stamp; is it full?")
         return replace(reply, stamp=stamp)
 

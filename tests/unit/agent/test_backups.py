@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 import trio
-from swarmlet.agent.volumes import backups, files, restic, stamps, still
+from swarmlet.agent.volumes import backups, files, restic, stamps, still, storage
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import volume_requests as rpc
@@ -213,6 +213,13 @@ async def test_only_the_volume_that_the_cluster_has_stamped_is_backed_up(node, f
 async def test_a_stamp_from_an_earlier_cluster_with_a_longer_log_still_grows(node, tmp_path):
     await stamps.write_stamp(node.file.parent, 9000)
     assert (await node.back_up(repository=f"{tmp_path}/1.tar")).stamp == 9001
+
+
+async def test_a_disk_that_keeps_its_old_stamp_is_a_failure(node, monkeypatch):
+    await stamps.write_stamp(node.file.parent, 5)
+    monkeypatch.setattr(storage, "write_stamp", mock.AsyncMock(side_effect=OSError))
+    with pytest.raises(FailedPrecondition, match="is it full"):
+        await node.server.handle(rpc.ProtectVolumes(names=("data",), attempt=9, stamp=5))
 
 
 async def test_a_restore_is_refused_before_tasks_stop_if_a_plain_container_runs(node, tmp_path):
