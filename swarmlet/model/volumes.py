@@ -189,10 +189,14 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     idle_since: int = 0
     #: When the primary was last heard, if it is lost.
     lost_at: Instant = Instant(0)
+    #: It was not drained when it was lost.
+    lost_in_service: bool = False
     backups: tuple[BackupRecord, ...] = ()
     #: The last backup that the service has started on, and when that was.
     verified_id: str = ""
     verified_at: Instant = Instant(0)
+    #: The latest backup, if it has failed a user's verification. No scheduled one may pass it.
+    refuted_id: str = ""
 
     @property
     def id(self) -> str:
@@ -213,6 +217,10 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         """The latest backup in a repository."""
         key = repository_key(repository)
         return next((r for r in self.backups if repository_key(r.repository) == key), None)
+
+    def is_latest(self, backup_id: str) -> bool:
+        """Whether a backup is the latest one in its repository."""
+        return bool(backup_id) and any(record.backup_id == backup_id for record in self.backups)
 
     def result(self, kind: OperationKind) -> OperationResult | None:
         """How the last operation of a kind ended."""

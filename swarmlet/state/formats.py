@@ -31,7 +31,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     VolumeGroup: dict.fromkeys(
         (
             *("background", "stamp", "outdated", "empty", "idle_since", "lost_at"),
-            *("backups", "verified_id", "verified_at"),
+            *("lost_in_service", "backups", "verified_id", "verified_at", "refuted_id"),
         ),
         7,
     ),

@@ -123,7 +123,9 @@ def affinity(view: StoreView, task: Task) -> VolumeAffinity:
     if len(bound) > 1:
         places = " and ".join(f"{g.title} is on {node_name(view, n)}" for n, g in bound.items())
         first, *_, last = bound.values()
-        command = f"swarmlet volume move {last.id} {node_name(view, first.primary)}"
+        command = "swarmlet volume move"
+        if view.effective_format >= STAMP_FORMAT:  # all managers must store the same text
+            command += f" {last.id} {node_name(view, first.primary)}"
         return VolumeAffinity(wait=f"{places}; bring them together with {command}")
     if bound and any(_is_original(other, task) for other in view.tasks_in_slot(task.slot_key)):
         return VolumeAffinity(wait=f"another task of the slot still uses {groups[0].title}")

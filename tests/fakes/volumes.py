@@ -208,7 +208,8 @@ class VolumeWorld(World):
         return reply
 
     def _latest_record(self, request):
-        return BackupRecord(repository=request.backup.repository, backup_id=str(len(self.backups)))
+        ident = request.backup.backup_id or str(len(self.backups))
+        return BackupRecord(repository=request.backup.repository, backup_id=ident)
 
     def _fetch(self, disk, request):
         held = {name: c for name, c in self.backups[-1].items() if name in request.names}

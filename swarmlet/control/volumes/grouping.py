@@ -92,10 +92,13 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
         idle_since = 0  # a plain container may have written since the last task
     if is_idle and not idle_since:  # the last copy needs no pause
         updated = operations.without_backoff(updated, Kind.COPY)
+    lost_at = _lost_at(view, group, now)
+    in_service = group.lost_in_service if group.lost_at else not settings.drained_since(view, group)
     return replace(
         _with_first_use(view, updated, tasks) if updated.empty else updated,
         idle_since=(idle_since or view.index) if is_idle else 0,
-        lost_at=_lost_at(view, group, now),
+        lost_at=lost_at,
+        lost_in_service=bool(lost_at) and in_service,
         backups=group.backups or _backups_of_older_release(group, given),
     )
 
@@ -138,7 +141,8 @@ def _backups_of_older_release(
 ) -> tuple[BackupRecord, ...]:
     """Format 6 names the repository of a backup only in the message of its result."""
     repository, last = labels.REPOSITORY.get(given, ""), group.result(Kind.BACKUP)
-    is_known = repository and last and not last.failures and f" to {repository} " in last.message
+    said = last.message if last and not last.failures else ""
+    is_known = repository and any(f" to {repository}{end}" in said for end in (" ", ", "))
     return (BackupRecord(repository=repository),) if is_known else ()
 
 
@@ -181,6 +185,9 @@ def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
     )
     for stale in younger.stale:
         merged = operations.with_stale(merged, stale)
+    for record in younger.backups:
+        kept = merged.backup_record(record.repository) or record
+        merged = operations.with_record(merged, replace(kept, since=max(kept.since, record.since)))
     expect = {group.id: group.version, other.id: other.version}
     return ReplaceVolumeGroups(expect=expect, groups=(merged,))
 

@@ -143,6 +143,8 @@ def conclude(
     if reply.error:
         group = replace(group, outdated=group.outdated or reply.outdated)
         tried = f"{_backup_title(op)} was restored, but " if op.phase is Phase.TRIAL else ""
+        if tried and op.request_id and op.backup and group.is_latest(op.backup.backup_id):
+            group = replace(group, refuted_id=op.backup.backup_id)
         return fail(view, group, op, tried + reply.error, now)
     if op.phase is Phase.INSTALL:
         return _promote(view, group, op, reply, now)
@@ -186,9 +188,10 @@ def _use_backup(
         )
         return fail(view, group, op, reason, now)
     if op.backup and reply.record and reply.record.backup_id and not op.backup.sources:
-        # From now on the backups in that repository are this group's own.
-        known = group.backup_record(op.backup.repository)
-        group = _with_record(group, replace(known, since=Instant(0)) if known else reply.record)
+        # Whoever restores a backup of an earlier volume takes all of them for this group's own.
+        known = group.backup_record(op.backup.repository) or reply.record
+        is_earlier = reply.data_at < known.since
+        group = with_record(group, replace(known, since=Instant(0)) if is_earlier else known)
     install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=reply.warnings)
     return write(enter(without_operation(group, op), install))
 
@@ -199,7 +202,9 @@ def _completed(
     if op.kind is Kind.CLEANUP:
         return without_stale(group, op.target)
     if op.kind is Kind.VERIFY and op.backup:
-        return replace(group, verified_id=op.backup.backup_id, verified_at=now)
+        passed = op.backup.backup_id or group.verified_id  # a tar file has no identifier
+        refuted = "" if group.refuted_id == op.backup.backup_id else group.refuted_id
+        return replace(group, verified_id=passed, verified_at=now, refuted_id=refuted)
     # A node with an older release answers without a stamp, and may have replaced the volumes.
     group = replace(group, stamp=reply.stamp and max(group.stamp, reply.stamp), outdated=False)
     if op.kind is Kind.COPY:
@@ -212,12 +217,13 @@ def _completed(
     if not is_archive(op.backup.repository):
         earlier = group.backup_record(op.backup.repository)
         record = reply.record or earlier or BackupRecord(repository=op.backup.repository)
-        group = _with_record(group, record)
+        group = with_record(group, record)
     group = replace(group, backed_up_at=op.data_at)
     return group if op.request_id else replace(group, scheduled_at=now)
 
 
-def _with_record(group: VolumeGroup, record: BackupRecord) -> VolumeGroup:
+def with_record(group: VolumeGroup, record: BackupRecord) -> VolumeGroup:
+    """Note the latest backup in a repository."""
     earlier = group.backup_record(record.repository)
     records = (*(other for other in group.backups if other != earlier), record)
     return replace(group, backups=records[-MAX_REPOSITORIES:])

@@ -255,7 +255,9 @@ class _Planner:
             return is_lost(self._view, group.primary)
         if op.kind is Kind.VERIFY:
             return bool(labels.VERIFY.read(self._labels)) and not self._holds_up_user(op)
-        return bool(op.attempt) or not self._awaits_start()
+        # A restore that waited for a backup would take it for the latest.
+        gives_way = op.kind is Kind.BACKUP and self._is_requested(Kind.RESTORE)
+        return not gives_way and (bool(op.attempt) or not self._awaits_start())
 
     def _holds_up_user(self, op: VolumeOperation) -> bool:
         """Whether a user's request waits for background work. It may come at any time."""
@@ -265,8 +267,16 @@ class _Planner:
         if not op.repository:
             return False
         self._delays.append(REPOSITORY_RECHECK)
-        users = volumes.related_groups(self._view, op.repository)
-        return any(u.requested and u.requested.repository == op.repository for u in users)
+        return self._is_asked_for(op.repository)
+
+    def _is_asked_for(self, repository: str) -> bool:
+        """Whether a user's request for a repository has yet to begin."""
+        return any(
+            user.requested
+            and user.requested.repository == repository
+            and not any(other.request_id for other in user.operations)
+            for user in volumes.related_groups(self._view, repository)
+        )
 
     def _interrupt_install(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
         """An install is given up only for other data, or when its node was removed."""
@@ -278,10 +288,9 @@ class _Planner:
             return write(replace(group, operation=None), event)
         if view.node(op.target) is None:
             return write(replace(group, operation=None))
-        if op.failed and not op.attempt:
-            is_restored = group.requested and group.requested.kind is Kind.RESTORE
-            if self._has_primary() or is_restored or self._failover():
-                return write(replace(group, operation=None))
+        is_waiting, is_restored = op.failed and not op.attempt, self._is_requested(Kind.RESTORE)
+        if is_waiting and (self._has_primary() or is_restored or self._failover()):
+            return write(replace(group, operation=None))
         return None
 
     # --- the next operation ---------------------------------------------------------------------
@@ -314,13 +323,7 @@ class _Planner:
         key = repository_key(place) if place else op.repository
         users = volumes.related_groups(self._view, key) if key else []
         is_taken = any(other.repository == key for user in users for other in user.operations)
-        is_asked_for = any(
-            user.requested
-            and user.requested.repository == key
-            and not any(other.request_id for other in user.operations)
-            for user in users
-        )
-        if is_taken or (is_scheduled and is_asked_for):
+        if is_taken or (is_scheduled and key and self._is_asked_for(key)):
             self._delays.append(REPOSITORY_RECHECK)
             return True
         return False
@@ -376,8 +379,8 @@ class _Planner:
         yield self._verify()
         yield self._copy()
 
-    def _is_move_requested(self) -> bool:
-        return self._group.requested is not None and self._group.requested.kind is Kind.MOVE
+    def _is_requested(self, kind: Kind) -> bool:
+        return self._group.requested is not None and self._group.requested.kind is kind
 
     def _is_complete(self) -> bool:
         """Whether all volumes that the tasks mount are known, so that none would stay behind."""
@@ -440,7 +443,7 @@ class _Planner:
     def _must_move(self) -> bool:
         """Whether the primary is drained, or has taken over and does not suit the tasks."""
         view, group = self._view, self._group
-        if self._is_move_requested():
+        if self._is_requested(Kind.MOVE):
             return False
         return volumes.moves_with_drain(view, group) or (
             settings.is_pending_since_failover(view, group)
@@ -486,7 +489,7 @@ class _Planner:
 
     def _backup(self) -> VolumeOperation | None:
         group, schedule = self._group, labels.SCHEDULE.read(self._labels)
-        if schedule is None:
+        if schedule is None or self._is_requested(Kind.RESTORE):
             return None
         remaining = schedule.next_after(group.scheduled_at) - self._now
         if not self._has_passed(self._now, remaining) or not self._may_retry(Kind.BACKUP):
@@ -497,6 +500,8 @@ class _Planner:
         group, when = self._group, labels.VERIFY.read(self._labels)
         record = group.backup_record(labels.REPOSITORY.get(self._labels, ""))
         if not when or record is None or group.requested or self._view.format < STAMP_FORMAT:
+            return None
+        if group.refuted_id and group.refuted_id == record.backup_id:
             return None
         last = group.result(Kind.VERIFY)
         if last and last.failures:

@@ -59,7 +59,7 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
     if copy.snapshot < group.restored_as:
         return "it has the data from before the last restore"
     primary = view.node(group.primary)
-    if primary and primary.spec.availability is Availability.DRAIN:
+    if primary and primary.spec.availability is Availability.DRAIN and not group.lost_in_service:
         return f"node {primary.hostname} was drained, and the copy lacks its last writes"
     limit, lacking = (
         labels.max_age(volumes.group_labels(view, group)),
@@ -145,6 +145,12 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     for result in group.results:
         if result.failures and (result.kind is not Kind.FAILOVER or is_lost(view, group.primary)):
             yield Problem(f"{result.message} ({format_time(result.at)})")
+    checked = group.result(Kind.VERIFY)
+    if group.is_latest(group.refuted_id) and not (checked and checked.failures):
+        yield Problem(
+            f"the latest backup, {group.refuted_id[:8]}, has failed its verification",
+            f"make another one: swarmlet volume backup {group.id}",
+        )
     running = (
         t for t in volumes.tasks_of(view, *group.names) if t.status.state is TaskState.RUNNING
     )

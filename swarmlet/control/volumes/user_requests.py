@@ -228,7 +228,21 @@ def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeG
         )
     if target.id != group.primary:
         _require_suitable(view, group, target)
+    _require_stoppable(view, {*group.names, *op.names}, target)
     return replace(group, requested=replace(op, target=target.id))
+
+
+def _require_stoppable(view: StoreView, names: set[str], node: Node) -> None:
+    """A restore stops only the tasks that follow the volumes. It would wait for others forever."""
+    following = {task.id for task in tasks_of(view, *names)}
+    for task in view.tasks_on_node(node.id):
+        mounted = names.intersection(mount.source for mount in task.spec.container.mounts)
+        if mounted and task.is_active and task.id not in following:
+            raise FailedPrecondition(
+                f"service {task.service_name} has volume {min(mounted)} open on {node.hostname}, "
+                f"and is not stopped for a restore: it is global, or its policy is none",
+                advice="remove that service or its mount until the restore is done",
+            )
 
 
 def cancel(group: VolumeGroup, now: Instant) -> VolumeGroup:

@@ -181,6 +181,15 @@ def test_without_its_last_copy_a_drain_says_so_and_no_copy_takes_over():
     assert "was drained, and the copy lacks its last writes" in problems(world)
 
 
+def test_a_copy_takes_over_from_a_node_that_is_drained_after_it_was_lost():
+    world = deployed(**COPIES)
+    world.node_state("n1", NodeState.DOWN)
+    world.rest()
+    world.availability("n1", Availability.DRAIN)
+    wait(world, 300)
+    assert world.group().primary == "n2"
+
+
 def test_a_service_without_tasks_has_a_last_copy_and_fails_over_only_when_it_is_needed():
     world = deployed(**COPIES)
     world.write()
@@ -390,15 +399,64 @@ def test_each_backup_is_verified_beside_production_and_a_failure_stays_shown():
     assert (world.group().verified_id, problems(world)) == (str(len(world.backups)), "")
 
 
+def ask_verify(world, name="data", service_id="web", backup_id=""):
+    backup = BackupSpec(repository="/b", service_id=service_id, command="read", backup_id=backup_id)
+    request = user_requests.verify(world.group(name), backup, "", world.new_id())
+    world.ok(operations.write(request))
+    world.rest()
+
+
 def test_the_schedule_does_not_pass_a_backup_that_has_failed_the_check_of_a_user():
     world = backed_up(backup_verify="true")
+    wait(world, 3600)
     world.failing = {Phase.TRIAL}
-    backup = BackupSpec(repository="/b", service_id="web", command="stricter")
-    world.ok(operations.write(user_requests.verify(world.group(), backup, "", "r")))
-    world.rest()
+    ask_verify(world)
     world.failing.clear()
     wait(world, 2000)
     assert "was restored, but refused" in problems(world)
+    ask_verify(world, backup_id="1")
+    assert world.group().verified_id == "1"
+    assert "the latest backup, 2, has failed" in problems(world)
+    ask_verify(world)
+    assert (world.group().verified_id, problems(world)) == ("2", "")
+
+
+def test_a_scheduled_verification_runs_beside_the_trial_that_a_user_has_asked_for():
+    world = backed_up(backup_verify="true")
+    world.service(with_volumes("two", "other", backup_to="/b", backup_secret="key"))
+    world.rest()
+    world.backups.append({"other": ()})
+    world.hanging = {Phase.TRIAL}
+    ask_verify(world, "other", "two")
+    wait(world, 3600)
+    assert [g.background.phase for g in world.store.volumes.ordered()] == [Phase.TRIAL] * 2
+
+
+def test_a_restore_does_not_wait_for_a_scheduled_backup_of_the_damaged_data():
+    world = backed_up()
+    world.write()
+    world.hanging = {Kind.BACKUP}
+    wait(world, 3600)
+    ask_restore(world)
+    assert world.disks["n1"].volumes == world.backups[0] != {"data": world.disks["n1"].aside[0]}
+
+
+@pytest.mark.parametrize(("since", "then"), [(-5, -5), (5, 0)])
+def test_backups_of_an_earlier_volume_may_expire_only_after_one_was_restored(since, then):
+    """The model dates all backups 0."""
+    world = backed_up()
+    records = (replace(world.group().backups[0], since=since),)
+    world.ok(operations.write(replace(world.group(), backups=records)))
+    ask_restore(world)
+    assert world.group().backups[0].since == then
+
+
+def test_a_restore_is_refused_while_a_task_that_it_would_not_stop_has_the_volume():
+    world = backed_up()
+    world.service(with_volumes("two", "data", replicas=3, volumes_policy="none"))
+    world.rest()
+    with pytest.raises(FailedPrecondition, match="service name-two has volume data open"):
+        ask_restore(world)
 
 
 def test_a_scheduled_verification_leaves_the_repository_to_others_and_gives_way_to_a_user():
