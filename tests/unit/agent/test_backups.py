@@ -280,3 +280,15 @@ def test_an_anonymous_volume_of_the_image_below_a_managed_one_is_named(path, ask
         "HostConfig": {"Mounts": [{"Target": target} for target in ("/db", *asked)]},
     }
     assert any(path in text for text in hidden_data_warnings(container, ["data"])) is is_hidden
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+@pytest.mark.parametrize("place", ["repository", "1.tar"])
+async def test_an_empty_volume_comes_back_with_its_owner_and_mode(node, place, tmp_path):
+    """PostgreSQL does not start in a folder that is another user's, or open to all."""
+    node.file.unlink()
+    os.chown(node.file.parent, 999, 998)
+    node.file.parent.chmod(0o700)
+    await node.back_up(repository=f"{tmp_path}/{place}")
+    status = (await node.fetch(repository=f"{tmp_path}/{place}"))[0]["data"].stat()
+    assert (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (999, 998, 0o700)
