@@ -4,6 +4,7 @@ import re
 import shutil
 
 import trio
+from swarmlet.model.volumes import OperationKind
 
 from tests.sim.cluster.engine import read_writes
 from tests.sim.cluster.users import encoded, service_spec
@@ -16,6 +17,9 @@ NOTICED_WITHIN = 15
 def _mount(name: str) -> dict:
     return {"Type": "volume", "Source": name, "Target": f"/{name}"}
 
+#: After so many failures, the next try is later than the end of a run.
+LONG_BACKOFF = 5
+
 
 class VolumeKeeper:
     """Runs ``store`` on the volume ``data``, and ``spare``, which shares its repository."""
@@ -27,6 +31,7 @@ class VolumeKeeper:
         self.may_lose_writes = False
         self.spec: dict | None = None
         self._lost_at: dict[str, float] = {}
+        self._has_long_backoff = False
         self._judged: set[int] = set()
 
     async def run(self) -> None:
@@ -227,6 +232,8 @@ class VolumeKeeper:
         now = trio.current_time()
         self._lost_at = {node: self._lost_at.get(node, now) for node in view.down_nodes()}
         group = view.volumes.get(self.NAME)
+        backup = group and group.result(OperationKind.BACKUP)
+        self._has_long_backoff = bool(backup) and backup.failures >= LONG_BACKOFF
         op = group and group.operation
         if op and op.kind == "failover" and not op.request_id and op.snapshot not in self._judged:
             self._judged.add(op.snapshot)
@@ -267,6 +274,8 @@ class VolumeKeeper:
         elif match := re.search(r"swarmlet volume backup --new-repository (\w+)", advice):
             self.world.volumes.restic.may_be_made = True
             await self._request("backup", {"NewRepository": True}, match[1])
+        elif "the backup that was due" in advice and self._has_long_backoff:
+            await self._request("backup", {})
         elif "run swarmlet volume restore again" in advice:
             await self._request("restore", {})
 
