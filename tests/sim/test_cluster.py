@@ -32,7 +32,7 @@ MISSED_AT = {
     "start-first-on-one-volume": (206, (4,)),
     "volume-known-by-name": (106, (3,)),
     "any-copy-is-a-last-copy": (246, (4,)),
-    "copy-of-any-age": (386, (4,)),
+    "copy-of-any-age": (1566, (4,)),
     "groups-never-split": (786, (8,)),
     "repository-for-all": (26, (5,)),
     "repository-made-anew": (446, (5,)),
