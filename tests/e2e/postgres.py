@@ -50,3 +50,9 @@ def write_root(path):
             entry = tarfile.TarInfo(name)
             entry.type, entry.mode, entry.uid, entry.gid = tarfile.DIRTYPE, 0o700, 70, 70
             tar.addfile(entry)
+        # On btrfs, the engine makes folders that a tar file does not list unreadable.
+        listed = set(tar.getnames())
+        for name in sorted({str(p) for n in listed for p in Path(n).parents[:-1]} - listed):
+            entry = tarfile.TarInfo(name)
+            entry.type, entry.mode = tarfile.DIRTYPE, 0o755
+            tar.addfile(entry)
