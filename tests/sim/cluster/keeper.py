@@ -17,6 +17,7 @@ NOTICED_WITHIN = 15
 def _mount(name: str) -> dict:
     return {"Type": "volume", "Source": name, "Target": f"/{name}"}
 
+
 #: After so many failures, the next try is later than the end of a run.
 LONG_BACKOFF = 5
 
