@@ -308,6 +308,7 @@ async def test_a_manager_whose_vote_no_leader_confirms_asks_for_it_again(tmp_pat
             await trio.sleep(SETTLED)
             assert set(daemon.requests) == {JoinRaftRequest}
             manager_is_confirmed.return_value = True
+            await trio.sleep(0.5)  # a request of this very instant may be on its way
             daemon.requests.clear()
             await trio.sleep(SETTLED)
     assert daemon.requests == []
