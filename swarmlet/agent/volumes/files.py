@@ -208,17 +208,22 @@ async def run(
     It is ended if it makes no progress for ``silence`` seconds, at the latest after twice that.
     """
     watchdog = _Watchdog(silence)
-    async with _beside(watchdog.run):
-        done = await trio.run_process(
-            argv,
-            capture_stdout="stdout" not in options,
-            capture_stderr=True,
-            check=False,
-            task_status=watchdog,
-            **options,
-        )
+    # A cancellation closes the pipes, and SIGPIPE would end a program that says it is cleaning up.
+    cleans_up = "deliver_cancel" in options
+    with os.fdopen(os.memfd_create("stderr"), "rb") as errors:
+        options |= {"stderr": errors} if cleans_up else {"capture_stderr": True}
+        async with _beside(watchdog.run):
+            done = await trio.run_process(
+                argv,
+                capture_stdout="stdout" not in options,
+                check=False,
+                task_status=watchdog,
+                **options,
+            )
+        errors.seek(0)
+        stderr = errors.read() if cleans_up else done.stderr
     if done.returncode and done.returncode not in allowed:
-        said = " ".join(done.stderr.decode(errors="replace").split())[:_MAX_ERROR]
+        said = " ".join(stderr.decode(errors="replace").split())[:_MAX_ERROR]
         end = f"ended with status {done.returncode}"
         if watchdog.has_killed:
             end = f"made no progress for {silence:g} s"

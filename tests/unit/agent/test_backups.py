@@ -292,3 +292,19 @@ async def test_an_empty_volume_comes_back_with_its_owner_and_mode(node, place, t
     await node.back_up(repository=f"{tmp_path}/{place}")
     status = (await node.fetch(repository=f"{tmp_path}/{place}"))[0]["data"].stat()
     assert (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (999, 998, 0o700)
+
+
+async def test_a_cancelled_restic_takes_its_lock_along(node, tmp_path):
+    await node.back_up()
+    repository = restic.Repository(str(node.repository), b"RESTIC_PASSWORD=x", tmp_path / "cache")
+    locks, holes = node.repository / "locks", tmp_path / "holes"
+    holes.touch()
+    os.truncate(holes, 16 << 30)
+    with holes.open("rb", buffering=0) as source:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: repository._run("backup", "--stdin", stdin=source))
+            while not source.tell():  # noqa: ASYNC110 - restic shares the offset
+                await trio.sleep(0.01)
+            assert list(locks.iterdir())
+            nursery.cancel_scope.cancel()
+    assert not list(locks.iterdir())
