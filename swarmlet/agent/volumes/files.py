@@ -210,7 +210,7 @@ async def run(
     watchdog = _Watchdog(silence)
     # A cancellation closes the pipes, and SIGPIPE would end a program that says it is cleaning up.
     cleans_up = "deliver_cancel" in options
-    with os.fdopen(os.memfd_create("stderr"), "rb") as errors:
+    with os.fdopen(os.memfd_create("stderr"), "rb") as errors:  # noqa: ASYNC231 - in memory
         options |= {"stderr": errors} if cleans_up else {"capture_stderr": True}
         async with _beside(watchdog.run):
             done = await trio.run_process(
