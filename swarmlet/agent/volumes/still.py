@@ -51,7 +51,7 @@ class _Overruns(NamedTuple):
 
     @property
     def rest(self) -> float:
-        """Seconds from now until the next try."""
+        """Seconds until the tasks may be paused again."""
         wait = min(_FIRST_REST * 2 ** min(self.number - 2, 10), _LONGEST_REST)
         return self.last_at + wait - trio.current_time() if self.number > 1 else 0
 

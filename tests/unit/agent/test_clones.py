@@ -97,7 +97,7 @@ async def test_a_clone_is_exact_whatever_was_written_since_its_early_part(disk, 
         assert (clone / "db").stat().st_mtime_ns == (root / "db").stat().st_mtime_ns
 
 
-async def test_no_file_of_a_clone_has_two_names_when_cp_meets_it(disk):
+async def test_hard_links_are_cloned_as_separate_files_so_that_an_old_cp_keeps_their_data(disk):
     (source := disk / "source").mkdir()
     (source / "a").write_text("data")
     (source / "b").hardlink_to(source / "a")
