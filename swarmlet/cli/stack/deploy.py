@@ -14,11 +14,11 @@ from swarmlet.cli.common import services
 from swarmlet.cli.common.options import DETACH, ENV_FILE, FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import InvalidSpec, NoSuchObject
-from swarmlet.cli.service import registry
 from swarmlet.cli.service.change import wait_unless_detached
-from swarmlet.cli.stack import config, idempotent, secrets
+from swarmlet.cli.stack import changes, config, idempotent, secrets
 from swarmlet.cli.stack import networks as stack_networks
 from swarmlet.cli.stack import rollout as stack_rollout
+from swarmlet.cli.stack.build import build_images
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.config import LoadedStack, StackInputs, load_stack
 from swarmlet.client import quote_segment
@@ -87,13 +87,11 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"])
     loaded = load_stack(app, sources, name, after="nothing was deployed.", deploys=True)
     stack = loaded.stack
-    built = _build_images(app, loaded, dry=dry)
+    built = build_images(app, loaded, dry=dry)
     existing = {s["Spec"]["Name"]: s for s in list_stack_services(app, name)}
     ports = port_holders(app, stack.services, existing, prune=how["prune"])
     specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=dry))
-    desired = stack_rollout.desired_services(
-        app, specs, existing, when=how["when"], auth=how["auth"]
-    )
+    desired = changes.desired_services(app, specs, existing, when=how["when"], auth=how["auth"])
     desired = {
         key: service._replace(digest=built.get(service.spec["Labels"][IMAGE_LABEL], service.digest))
         for key, service in desired.items()
@@ -102,9 +100,9 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         service_name: existing[service_name]
         for service_name in sorted(existing.keys() - desired.keys())
     }
-    stack_rollout.warn_of_changed_volumes(app, desired)
+    changes.warn_of_changed_volumes(app, desired)
     if dry:
-        stack_rollout.print_plan(app, desired, fields=how["diff"])
+        changes.print_plan(app, desired, fields=how["diff"])
         for service_name in obsolete if how["prune"] else ():
             app.out(f"service {service_name}  would be removed")
         return
@@ -140,27 +138,6 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         app.note(f"{name}: {count} converged in {app.monotonic() - start:.0f} s")
     for line in describe_published_ports(services):
         app.note(line)
-
-
-def _build_images(app: App, loaded: LoadedStack, *, dry: bool) -> dict[str, registry.PinnedImage]:
-    """Build all images, then push them: a build that fails changes nothing in the cluster."""
-    if dry or not loaded.builds:
-        for image in loaded.builds:
-            app.out(f"image {image}  would be built and pushed")
-        return {}
-    from swarmlet.cli.image.local_engine import EngineCli
-    from swarmlet.cli.image.upload import push_from_engine
-
-    app.client.get("/swarm")  # a worker says so before the builds
-    engine = EngineCli(app)
-    for image, build in loaded.builds.items():
-        app.note(f"image {image}  building")
-        words = ("build", f"--tag={image}", *(["--quiet"] if app.quiet else []), *build.arguments)
-        engine.run(*words, stdin=build.stdin.encode())
-    return {
-        image: registry.with_platforms(app, push_from_engine(app, engine, image))
-        for image in loaded.builds
-    }
 
 
 def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> list[Json]:

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 from swarmlet.api.core.shapes import service_spec_to_json, strip_client_defaults
 from swarmlet.cli.service import wait
+from swarmlet.cli.stack.changes import preserve_unmanaged_fields, runs_again
 from swarmlet.cli.stack.deploy import describe_published_ports
-from swarmlet.cli.stack.rollout import preserve_unmanaged_fields, runs_again
 from swarmlet.model.spec_diff import comparable
 from swarmlet.model.specs import ServiceSpec
 
