@@ -15,6 +15,7 @@ from swarmlet.model.validate.specs import restart_limit_warning, service_problem
 from swarmlet.stack import schema, values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.dependencies import Dependency, dependencies, to_complete
+from swarmlet.stack.extensions import is_atomic, label_location
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, sort_diagnostics
 from swarmlet.stack.project import Project
@@ -27,7 +28,7 @@ from swarmlet.stack.resources import (
     StackFileObject,
     StackNetwork,
 )
-from swarmlet.stack.service import ServiceConverter, label_location
+from swarmlet.stack.service import ServiceConverter
 
 Json = Any
 
@@ -41,7 +42,8 @@ class Stack(NamedTuple):
     """Specs of services, in the order of their file, and the networks and files that they use.
 
     ``after`` says for a service's name which others it waits for. ``warnings`` are what has no
-    effect here, or another one than its writer may expect.
+    effect here, or another one than its writer may expect. ``atomic`` says that one failed service
+    takes the whole deployment back.
     """
 
     services: list[Json]
@@ -49,6 +51,7 @@ class Stack(NamedTuple):
     files: list[StackFileObject]
     after: dict[str, tuple[Dependency, ...]]
     warnings: Sequence[Diagnostic] = ()
+    atomic: bool = False
 
 
 def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stack:
@@ -72,6 +75,7 @@ def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stac
         networks=list(networks.used.values()),
         files=[file for kind in _KINDS for file in files[kind].used.values()],
         after=after,
+        atomic=is_atomic(top),
     )
 
 

@@ -131,7 +131,8 @@ def _coerce_tree(node: YamlNode, schema: Mapping[str, Json]) -> None:
         properties, others = schema.get("properties", {}), schema.get("additionalProperties")
         for key, child in [*node.value.items()]:
             child_schema = properties.get(key, others)
-            if key in properties and child.empty and "null" in child_schema.get("type", ()):
+            is_empty = child.empty or (key == "atomic" and child.value == "")
+            if key in properties and is_empty and "null" in child_schema.get("type", ()):
                 del node.value[key]  # as good as not there, and other tools refuse it
             elif child_schema:
                 node.value[key] = _coerce_scalar(child, child_schema)

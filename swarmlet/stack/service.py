@@ -4,19 +4,16 @@ Values that the schema cannot judge (lengths of time, ports, constraints, …) a
 what is wrong with one is reported at its place; the reading goes on, so that all is found at once.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from swarmlet.model import defaults, forwarding, host_access, listeners, quantities, service_labels
+from swarmlet.model import quantities
 from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
 from swarmlet.model.naming import IMAGE_LABEL
-from swarmlet.model.service_labels import PREFIX
 from swarmlet.stack import values
 from swarmlet.stack.container import ContainerConverter
-from swarmlet.stack.load import YamlNode
-from swarmlet.stack.merge import pairs_to_mapping
-from swarmlet.stack.problems import SourceLocation, did_you_mean
+from swarmlet.stack.extensions import convert_extensions
 from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty
 from swarmlet.stack.resources import NetworkConverter
 from swarmlet.stack.spec_parts import PortBinding, convert_ports, convert_restart, unknown_port_mode
@@ -297,89 +294,3 @@ def _generic(reservations: FieldReader) -> list[Json]:
         if kind := reader.text("kind"):
             resources.append(reader.read("value", partial(values.generic_resource, kind)))
     return [resource for resource in resources if resource]
-
-
-# --- x-swarmlet ---------------------------------------------------------------------------------
-# ``x-swarmlet`` below ``deploy``: what only swarmlet has, in place of its labels.
-#
-# ``x-swarmlet: {lb: {sticky: client-ip}}`` says what the label ``swarmlet.lb.sticky=client-ip``
-# says.
-
-EXTENSION_KEY: Final = "x-swarmlet"
-
-#: Labels that count on the containers.
-_CONTAINER_LABELS: Final = frozenset({forwarding.WEIGHT_LABEL, forwarding.DRAIN_LABEL})
-_SERVICE_LABELS: Final = frozenset(
-    {
-        forwarding.STICKY_LABEL,
-        forwarding.PUBLISH_ADDRESS_LABEL,
-        listeners.OVERRIDE_LABEL,
-        defaults.RERUN_LABEL,
-        host_access.PRIVILEGED,
-        host_access.DEVICES,
-        host_access.GPUS,
-        host_access.SECURITY,
-        host_access.SHM_SIZE,
-        *(name for name in service_labels.LABELS if name.startswith(PREFIX)),
-    }
-)
-
-
-class ExtensionLabels(NamedTuple):
-    """Labels that stand for them, by where they belong."""
-
-    service: dict[str, str]
-    container: dict[str, str]
-
-
-def convert_extensions(deploy: FieldReader) -> ExtensionLabels:
-    """The labels of a service and of its containers; what is unknown is reported."""
-    labels = ExtensionLabels({}, {})
-    node = deploy.fields.get(EXTENSION_KEY)
-    if node is None or node.empty:
-        return labels
-    if not isinstance(node.value, dict):
-        deploy.refuse(EXTENSION_KEY, "a mapping is wanted, such as {lb: {sticky: client-ip}}")
-        return labels
-    for name, leaf in _leaves(node, ""):
-        label = f"{PREFIX}{name}"
-        if label in _SERVICE_LABELS:
-            labels.service[label] = _text(leaf)
-        elif label in _CONTAINER_LABELS:
-            labels.container[label] = _text(leaf)
-        else:
-            supported = sorted(
-                text.removeprefix(PREFIX) for text in _SERVICE_LABELS | _CONTAINER_LABELS
-            )
-            siblings = [key for key in supported if key.split(".")[0] == name.split(".")[0]]
-            listed = siblings or sorted({key.split(".")[0] for key in supported})
-            hint = did_you_mean(name, supported) or f"; there are {', '.join(listed)}"
-            path = f"{deploy.path_of(EXTENSION_KEY)}.{name}"
-            deploy.findings.report(leaf.mark, path, f"swarmlet has no such setting{hint}")
-    return labels
-
-
-def label_location(deploy: FieldReader, label: str) -> tuple[SourceLocation, str] | None:
-    """The place and the path at which a file sets a label of the service, if it does."""
-    if EXTENSION_KEY in deploy:
-        for name, leaf in _leaves(deploy.fields[EXTENSION_KEY], ""):
-            if f"{PREFIX}{name}" == label:
-                return leaf.mark, f"{deploy.path_of(EXTENSION_KEY)}.{name}"
-    if "labels" in deploy and (node := pairs_to_mapping(deploy.fields["labels"]).fields.get(label)):
-        return node.mark, f"{deploy.path_of('labels')}.{label}"
-    return None
-
-
-def _leaves(node: YamlNode, name: str) -> Iterator[tuple[str, YamlNode]]:
-    for key, child in node.fields.items():
-        dotted = f"{name}.{key}" if name else key
-        if isinstance(child.value, dict):
-            yield from _leaves(child, dotted)
-        else:
-            yield dotted, child
-
-
-def _text(node: YamlNode) -> str:
-    if isinstance(node.value, bool):
-        return str(node.value).lower()
-    return ",".join(child.text for child in node.items) if node.items else node.text
