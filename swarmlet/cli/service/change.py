@@ -201,9 +201,9 @@ def _pin(app: App, options: Json) -> Callable[[Json], None]:
 
     headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
     images = {} if options.get("no_resolve_image") else {image: headers}
-    answer = registry.resolve_digests(app, images).get(image)
-    if isinstance(answer, registry.UnresolvedImage):
-        app.warn(registry.unresolved_warning(image, answer))
+    answer = registry.resolve_digests(app, {} if "@" in image else images).get(image)
+    if answer is not None:
+        registry.report(app, image, answer)
     return lambda spec: registry.pin_image(spec, answer)
 
 

@@ -5,6 +5,7 @@ the registry, with the login of the user who asks. What nobody answers is left a
 """
 
 import base64
+import copy
 import json
 import os
 import re
@@ -15,7 +16,7 @@ from urllib.parse import quote
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import BadValue
-from swarmlet.client import Client, DaemonTimeout, RemoteError
+from swarmlet.client import Client, DaemonTimeout, RemoteError, quote_segment
 from swarmlet.model.naming import familiar_image_name
 
 Json = Any
@@ -35,16 +36,21 @@ _DIGEST: Final = re.compile(r"[a-z0-9]+(?:[.+_-][a-z0-9]+)*:[0-9a-fA-F]{32,}")
 
 
 class PinnedImage(NamedTuple):
-    """An image with its digest, and the platforms that it is made for."""
+    """An image with its digest, and the platforms that it is made for.
+
+    ``is_pushed``: the digest is that of the cluster's store, and no registry was asked.
+    """
 
     image: str
     platforms: list[Json]
+    is_pushed: bool = False
 
 
 class UnresolvedImage(NamedTuple):
-    """No digest, and the reason why."""
+    """No digest, and the reason why. ``cached`` is what the tag was when it was last cached."""
 
     reason: str
+    cached: PinnedImage | None = None
 
 
 DigestResult = PinnedImage | UnresolvedImage
@@ -62,9 +68,14 @@ def same_name(image: str, other: str) -> bool:
     )
 
 
+def full_name(image: str) -> str:
+    """One spelling for all that mean the same name and tag. A digest stays as it is written."""
+    return image if is_pinned(image) else familiar_image_name(image)
+
+
 def resolve_digests(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str, DigestResult]:
-    """Ask the registries for images; ``images`` has the login for each. Pinned ones are skipped."""
-    open_ = {image: headers for image, headers in images.items() if image and not is_pinned(image)}
+    """Ask the registries for images; ``images`` has the login for each."""
+    open_ = {image: headers for image, headers in images.items() if image}
     client = app.client_with_timeout(timeout=PATIENCE)
     if len(open_) < 2:
         return {image: _resolve_digest(client, image, headers) for image, headers in open_.items()}
@@ -76,10 +87,9 @@ def resolve_digests(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str
 
 
 def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> DigestResult:
-    name = familiar_image_name(image)
-    path = f"/distribution/{quote(name, safe='/:')}/json"
+    path = f"/distribution/{quote(full_name(image), safe='/:@')}/json"
     try:
-        distribution = client.call("GET", path, headers=headers)
+        distribution = client.call("GET", path, query={"cached": "1"}, headers=headers)
     except RemoteError as error:
         return UnresolvedImage(error.message)
     except DaemonTimeout as error:
@@ -91,7 +101,11 @@ def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> Dig
         digest, platforms = "", []
     if not _DIGEST.fullmatch(digest):
         return UnresolvedImage("the engine's answer has no digest")
-    return PinnedImage(f"{name}@{digest}", platforms)
+    name, source = full_name(image), distribution.get("Source")
+    pinned = PinnedImage(
+        name if is_pinned(name) else f"{name}@{digest}", platforms, is_pushed=source == "store"
+    )
+    return UnresolvedImage(distribution["RegistryError"], pinned) if source == "cache" else pinned
 
 
 def with_platforms(app: App, pinned: str) -> PinnedImage:
@@ -119,20 +133,49 @@ def pin_image(spec: Json, answer: DigestResult | None) -> None:
             }
 
 
-def unresolved_warning(image: str, answer: UnresolvedImage, *, keeps_digest: bool = False) -> str:
-    """What to warn of when a digest is not known.
+def report(app: App, image: str, answer: DigestResult, *, keeps_digest: bool = False) -> None:
+    """Tell the user of a digest that is not the registry's present one.
 
-    ``keeps_digest`` when an older one goes on to count.
+    ``keeps_digest``: the services of the image go on with the digest that they have.
     """
-    effect = (
-        "the service keeps its old digest"
-        if keeps_digest
-        else "nodes may run different versions of it"
-    )
-    return (
-        f"image {familiar_image_name(image)} could not be accessed on a registry: {effect} "
-        f"({answer.reason})"
-    )
+    if is_pinned(image):
+        return
+    name = familiar_image_name(image)
+    if isinstance(answer, PinnedImage):
+        if answer.is_pushed:
+            app.note(
+                f"image {name}  is from the cluster's store, no registry was asked "
+                f"(swarmlet image rm {name} removes the tag)"
+            )
+        return
+    if keeps_digest:
+        effect = "the service keeps its old digest"
+    elif answer.cached:
+        effect = "the digest in the cluster's cache is used, which may be outdated"
+    else:
+        effect = "nodes may run different versions of it"
+    app.warn(f"image {name} could not be accessed on a registry: {effect} ({answer.reason})")
+
+
+def require_platform(app: App, spec: Json, image: PinnedImage, *, waits: bool) -> None:
+    """Have the daemon refuse now what it would refuse of the image's platforms later.
+
+    ``waits``: the caller would wait for the tasks. An older daemon does not check.
+    """
+    if not image.platforms:
+        return
+    spec = copy.deepcopy(spec)
+    pin_image(spec, image)
+    try:
+        app.client.post("/swarmlet/services/check-platform", spec, platform_query(waits=waits))
+    except RemoteError as error:
+        if error.status != 404:
+            raise
+
+
+def platform_query(*, waits: bool) -> dict[str, str]:
+    """Who waits for a new service wants it refused if no node can run its image."""
+    return {"requirePlatform": "1"} if waits else {}
 
 
 # --- credentials --------------------------------------------------------------------------------
@@ -146,6 +189,24 @@ def registry_of(image: str) -> str:
     first, slash, _ = image.partition("/")
     has_registry = slash and ("." in first or ":" in first or first == "localhost")
     return first if has_registry and first != "docker.io" else HUB
+
+
+def renew_login(app: App, service: Json, headers: RegistryHeaders) -> bool:
+    """Give a service the login in ``headers`` and change nothing else; False if there is none."""
+    if not headers:
+        return False
+    ident = quote_segment(service["ID"])
+    try:
+        app.client.post(f"/swarmlet/services/{ident}/login", headers=headers)
+    except RemoteError as error:
+        if error.status != 404:
+            raise
+        app.warn(
+            f"service {service['Spec']['Name']} keeps its old login: the daemon has an older "
+            "release; docker service update --with-registry-auth renews it"
+        )
+        return False
+    return True
 
 
 def auth_header(image: str) -> dict[str, str]:

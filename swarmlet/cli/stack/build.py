@@ -5,12 +5,14 @@ from swarmlet.cli.service import registry
 from swarmlet.cli.stack.config import LoadedStack
 
 
-def build_images(app: App, loaded: LoadedStack, *, dry: bool) -> dict[str, registry.PinnedImage]:
+def build_images(
+    app: App, loaded: LoadedStack, *, dry: bool
+) -> dict[str, registry.PinnedImage | None]:
     """Build all images, then push them: a build that fails changes nothing in the cluster."""
     if dry or not loaded.builds:
         for image in loaded.builds:
             app.out(f"image {image}  would be built and pushed")
-        return {}
+        return dict.fromkeys(map(registry.full_name, loaded.builds))
     from swarmlet.cli.image.local_engine import EngineCli
     from swarmlet.cli.image.upload import push_from_engine
 
@@ -21,6 +23,8 @@ def build_images(app: App, loaded: LoadedStack, *, dry: bool) -> dict[str, regis
         words = ("build", f"--tag={image}", *(["--quiet"] if app.quiet else []), *build.arguments)
         engine.run(*words, stdin=build.stdin.encode())
     return {
-        image: registry.with_platforms(app, push_from_engine(app, engine, image))
+        registry.full_name(image): registry.with_platforms(
+            app, push_from_engine(app, engine, image)
+        )
         for image in loaded.builds
     }

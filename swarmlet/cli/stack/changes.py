@@ -24,12 +24,14 @@ class DesiredService(NamedTuple):
     """What a service shall be, and what it is (None for nothing).
 
     ``digest`` is what a registry says of its image, ``headers`` the login for it.
+    ``is_unbuilt``: a dry run has left out the build of its image.
     """
 
     spec: Json
     existing: Json
     digest: registry.DigestResult | None
     headers: Mapping[str, str]
+    is_unbuilt: bool = False
 
     @property
     def changed(self) -> Json:
@@ -53,45 +55,68 @@ class DesiredService(NamedTuple):
 
 
 def desired_services(
-    app: App, specs: Sequence[Json], existing: Mapping[str, Json], *, when: str, auth: bool
+    app: App,
+    specs: Sequence[Json],
+    existing: Mapping[str, Json],
+    built: Mapping[str, registry.PinnedImage | None],
+    *,
+    when: str,
+    auth: bool,
 ) -> dict[str, DesiredService]:
     """By name, with digests of images from the registries; warns of images that are not known.
 
+    ``built`` are the images of ``--build`` by name and tag; in a dry run they are None.
     ``when`` to ask: ``changed`` is for those whose image is another one than before, as in Docker.
     """
     headers = {
         image: edit.registry_headers(image, with_auth=auth) for image in map(image_of, specs)
     }
+    desired: dict[str, DesiredService] = {}
     to_resolve: dict[str, str] = {}
     # whether every service of an image has a digest to go on with
     keeps_digest: dict[str, bool] = {}
     for spec in specs:
-        image, current = image_of(spec), existing.get(spec["Name"])
+        name, image = spec["Name"], image_of(spec)
+        current, tag = existing.get(name), registry.full_name(image)
+        is_unbuilt = tag in built and built[tag] is None
+        desired[name] = DesiredService(spec, current, built.get(tag), headers[image], is_unbuilt)
         same_image = current is not None and keeps_image(spec, current["Spec"])
-        if when == "always" or (when == "changed" and not same_image):
-            to_resolve[spec["Name"]] = image
-            pinned = (
-                current is not None and same_image and registry.is_pinned(image_of(current["Spec"]))
-            )
-            keeps_digest[image] = keeps_digest.get(image, True) and pinned
+        if tag in built or when == "never" or (when == "changed" and same_image):
+            continue
+        if registry.is_pinned(image) and (current is None or same_image):
+            continue  # only its platforms are unknown, and they matter before a task stops
+        to_resolve[name] = image
+        pinned = (
+            current is not None and same_image and registry.is_pinned(image_of(current["Spec"]))
+        )
+        keeps_digest[image] = keeps_digest.get(image, True) and pinned
     answers = registry.resolve_digests(
         app, {image: headers[image] for image in to_resolve.values()}
     )
+    for name, image in to_resolve.items():
+        answer = answers.get(image)
+        if isinstance(answer, registry.UnresolvedImage) and not keeps_digest[image]:
+            current = existing.get(name)
+            if not (current and keeps_image(desired[name].spec, current["Spec"])):
+                answer = answer.cached or answer
+        desired[name] = desired[name]._replace(digest=answer)
     for image, answer in answers.items():
-        if isinstance(answer, registry.UnresolvedImage):
-            app.warn(registry.unresolved_warning(image, answer, keeps_digest=keeps_digest[image]))
-    return {
-        spec["Name"]: DesiredService(
-            spec,
-            existing.get(spec["Name"]),
-            answers.get(to_resolve.get(spec["Name"], "")),
-            headers[image_of(spec)],
-        )
-        for spec in specs
-    }
+        registry.report(app, image, answer, keeps_digest=keeps_digest[image])
+    return desired
+
+
+def require_platforms(app: App, changes: Mapping[str, DesiredService], *, detach: bool) -> None:
+    """Refuse an image that no node can run, before any service changes. Raises RemoteError."""
+    for change in changes.values():
+        if isinstance(change.digest, registry.PinnedImage) and (
+            change.existing is None or change.changed is not None
+        ):
+            registry.require_platform(app, change.spec, change.digest, waits=not detach)
 
 
 # --- what would be done -------------------------------------------------------------------------
+
+_IF_BUILT: Final = "would be updated if the build gives another image"
 
 
 def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool) -> None:
@@ -100,12 +125,16 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
         if change.existing is None:
             app.out(f"service {name}  would be created")
         elif (changed := change.changed) is None:
-            app.out(f"service {name}  unchanged")
+            login = ", its login would be renewed" if change.headers else ""
+            effect = _IF_BUILT if change.is_unbuilt else "unchanged"
+            app.out(f"service {name}  {effect}{login}")
         else:
             before = comparable(change.existing["Spec"])
             replaced = change.paused or replaces_tasks(before, changed)
             tasks = "its tasks" if replaced else "no task"
             effect = f"be updated, {tasks} would be replaced"
+            if change.is_unbuilt and not replaced:
+                effect = "be updated, its tasks would be replaced if the build gives another image"
             app.out(f"service {name}  would {'run again' if change.runs_again else effect}")
             if fields:
                 show_fields(app, diff_specs(before, changed))

@@ -23,7 +23,6 @@ from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.config import LoadedStack, StackInputs, load_stack
 from swarmlet.client import quote_segment
 from swarmlet.model import host_access
-from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.references import FileObjectKind
 
@@ -91,11 +90,10 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     existing = {s["Spec"]["Name"]: s for s in list_stack_services(app, name)}
     ports = port_holders(app, stack.services, existing, prune=how["prune"])
     specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=dry))
-    desired = changes.desired_services(app, specs, existing, when=how["when"], auth=how["auth"])
-    desired = {
-        key: service._replace(digest=built.get(service.spec["Labels"][IMAGE_LABEL], service.digest))
-        for key, service in desired.items()
-    }
+    desired = changes.desired_services(
+        app, specs, existing, built, when=how["when"], auth=how["auth"]
+    )
+    changes.require_platforms(app, desired, detach=how["detach"])
     obsolete = {
         service_name: existing[service_name]
         for service_name in sorted(existing.keys() - desired.keys())

@@ -135,7 +135,8 @@ class Rollout:
         for attempt in range(ATTEMPTS):
             desired = change.changed
             if desired is None:
-                app.note(f"service {name}  unchanged")
+                renewed = registry.renew_login(app, change.existing, change.headers)
+                app.note(f"service {name}  unchanged{', login renewed' if renewed else ''}")
                 self.unchanged.add(str(change.existing["ID"]))
                 break
             query = {
