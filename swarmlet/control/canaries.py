@@ -28,9 +28,9 @@ def check_failures(plan: BaseReconciler) -> AnyCommand | None:
     if slot is None:
         return None
     task = _canary(slot)
-    reason = task.status.err or "it ended with exit code 0"
+    reason = task.status.reason or "it ended with exit code 0"
     if updater.missed_deadline(task, plan.now):
-        reason = "it did not start in time"
+        reason = updater.late_reason(task)
     return updater.abort_release(plan.service, f"task {task.id} failed: {reason}")
 
 

@@ -77,6 +77,8 @@ class SlotProblemCause(enum.StrEnum):
     FAILED = "failed"
     #: It ended with success, and its restart policy does not start it again.
     ENDED = "ended"
+    #: It starts or runs, and its health check fails.
+    CHECK_FAILS = "check-fails"
 
 
 class SlotProblem(msgspec.Struct, frozen=True):
@@ -91,7 +93,9 @@ class SlotProblem(msgspec.Struct, frozen=True):
         """The reason for a user, in one line."""
         if self.cause is SlotProblemCause.RESTARTING:
             return "ended with exit code 0, and is started again"
-        return " ".join(self.task.status.err.split()) or self.task.status.state.api_name
+        if self.cause is SlotProblemCause.CHECK_FAILS:
+            return self.task.status.failed_check
+        return " ".join(self.task.status.reason.split()) or self.task.status.state.api_name
 
 
 class TaskCounts(msgspec.Struct, frozen=True):
@@ -109,7 +113,8 @@ class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
     what it does; ``ended`` are those of them whose work is done. ``automatic``: the cluster began
     the rollback that is going on, or was the last. ``since`` is when the last of its tasks came up.
     ``remarks`` are running tasks whose node has something to say of them. ``unheard`` are tasks
-    that may still run on nodes that are down; they count nowhere else.
+    that may still run on nodes that are down; they count nowhere else. ``failing_checks`` are of
+    tasks that start or run; they change no verdict before the node ends the task.
     """
 
     state: ServiceState
@@ -124,12 +129,16 @@ class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
     since: Instant = Instant(0)
     remarks: Sequence[Task] = ()
     unheard: Sequence[Task] = ()
+    failing_checks: Sequence[SlotProblem] = ()
 
     @property
     def main_reason(self) -> SlotProblem | None:
         """The reason to show if there is room for only one: a failure before a wait."""
-        reasons = (reason for reason in self.reasons if reason.cause is not SlotProblemCause.ENDED)
-        return max(reasons, key=lambda reason: _is_failure(reason.task), default=None)
+        reasons = [reason for reason in self.reasons if reason.cause is not SlotProblemCause.ENDED]
+        if self.failing_checks and self.converged:
+            return self.failing_checks[0]
+        candidates = [*self.failing_checks[:1], *reasons]
+        return max(candidates, key=lambda reason: _is_failure(reason.task), default=None)
 
 
 def count_tasks(view: StoreView, service: Service) -> Steps[TaskCounts]:
@@ -186,7 +195,17 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         since=since,
         remarks=warnings,
         unheard=(yield from _unreachable_tasks(view, service)),
+        failing_checks=(yield from _failing_checks([*task_batches(steady), *slots])),
     )
+
+
+def _failing_checks(batches: Iterable[Iterable[Task]]) -> Steps[list[SlotProblem]]:
+    found: list[Task] = []
+    for tasks in batches:
+        found += [task for task in tasks if task.status.failed_check and task.is_active]
+        yield
+    found.sort(key=attrgetter("slot_key"))
+    return [SlotProblem(SlotProblemCause.CHECK_FAILS, task) for task in found]
 
 
 def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[SlotProblem]]]:
@@ -461,6 +480,7 @@ def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         others={word: number for word, number in others.items() if number},
         reasons=reasons,
         unheard=(yield from _unreachable_tasks(view, service)),
+        failing_checks=(yield from _failing_checks(open_)),
     )
 
 

@@ -137,7 +137,7 @@ class RunReconciler:
         if not stopped and not failed:
             run = replace(run, state=RunState.COMPLETE)
         elif not stopped:
-            reason = task.status.err.removeprefix("task: ") or "its node is no longer available"
+            reason = task.status.reason.removeprefix("task: ") or "its node is no longer available"
             count = f"{len(failed)} of {len(results)} tasks: " if len(results) > 1 else ""
             run = replace(run, message=f"{count}{reason}")
         node, container = self._view.node(task.node_id), task.status.container

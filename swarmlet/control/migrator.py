@@ -141,7 +141,7 @@ class Migrator:
         """Take a move further. Returns whether it counts for the parallelism."""
         successor = self._view.task(eviction_of(task).successor)
         if successor is not None and restart.ended_by_itself(successor):
-            self._fail(task, successor.status.err or "its successor ended")
+            self._fail(task, successor.status.reason or "its successor ended")
         elif successor is None or not successor.is_active:
             if task.is_active:
                 self._fail(task, "its successor was stopped")

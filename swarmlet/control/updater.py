@@ -213,6 +213,11 @@ def decided_at(task: Task, now: Instant) -> Instant | None:
     return min(times, default=None)
 
 
+def late_reason(task: Task) -> str:
+    """Why a task counts as failed that missed its deadline."""
+    return ": ".join(filter(None, ("it did not start in time", task.status.failed_check)))
+
+
 def has_failed(service: Service, task: Task, now: Instant) -> bool:
     """Whether the proof of a slot counts as a failure of the update."""
     if missed_deadline(task, now):
@@ -296,8 +301,8 @@ class UpdateStep:
 
     def _error_suffix(self, task: Task) -> str:
         if missed_deadline(task, self._now):
-            return ": it did not start in time"
-        return f": {task.status.err}" if task.status.err else ""
+            return f": {late_reason(task)}"
+        return f": {task.status.reason}" if task.status.reason else ""
 
     def _can_roll_back(self) -> bool:
         """Whether the previous spec is another template than the one that failed."""

@@ -241,14 +241,29 @@ class Engine:
 
     async def execute(self, container: str, command: Sequence[str]) -> str:
         """Begin a command in a container, as its own user; returns the command's identifier."""
+        ident = await self.create_exec(container, command)
+        await self.http.call(EngineRequest("POST", f"/exec/{ident}/start", body={"Detach": True}))
+        return ident
+
+    async def create_exec(
+        self, container: str, command: Sequence[str], *, attach: bool = False
+    ) -> str:
+        """Prepare such a command; with ``attach`` for :meth:`start_attached`."""
+        body = {"Cmd": list(command), "AttachStdout": attach, "AttachStderr": attach}
         with self.own_events.creating_exec(container, command):
             answer = await self.http.call(
-                EngineRequest("POST", f"/containers/{container}/exec", body={"Cmd": list(command)})
+                EngineRequest("POST", f"/containers/{container}/exec", body=body)
             )
             ident = str(answer["Id"])
             self.own_events.record_exec(ident)
-        await self.http.call(EngineRequest("POST", f"/exec/{ident}/start", body={"Detach": True}))
         return ident
+
+    def start_attached(
+        self, ident: str
+    ) -> contextlib.AbstractAsyncContextManager[AsyncIterator[bytes]]:
+        """Begin a command; its output comes in the frames of the engine's multiplexed stream."""
+        request = EngineRequest("POST", f"/exec/{ident}/start", body={"Detach": False})
+        return self.http.stream_bytes(request)
 
     async def inspect_exec(self, ident: str) -> Json:
         """Inspect a command in a container. Raises NotFound."""

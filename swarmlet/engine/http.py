@@ -171,6 +171,12 @@ class EngineHttpClient:
         ):
             yield objects
 
+    @asynccontextmanager
+    async def stream_bytes(self, request: EngineRequest) -> AsyncIterator[AsyncIterator[bytes]]:
+        """The pieces of an answer, however long it is silent once it has begun."""
+        async with self._open_response(request) as tunnel, aclosing(tunnel.iter_body()) as pieces:
+            yield pieces
+
     # --- calls for others: the API's clients, managers of other nodes ---------------------------
 
     async def get(self, target: str, version: ApiVersion | None = None) -> EngineResponse:
@@ -212,7 +218,7 @@ class EngineHttpClient:
         Raises EngineUnavailable, also when it breaks off; NotFound, or EngineError.
         """
         request = EngineRequest("GET", target, read_timeout=FOREVER, version=None)
-        async with self._open_response(request) as tunnel, aclosing(tunnel.iter_body()) as pieces:
+        async with self.stream_bytes(request) as pieces:
             yield pieces
 
     # --- one request ----------------------------------------------------------------------------

@@ -99,6 +99,7 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
 
     ``halted``: it has no process now, and may have one again in the same container: its engine went
     down, or it is not known yet why it ended. Nobody shall be sent to it meanwhile.
+    ``failed_check`` is what its health check said, while that fails or if it ended the task.
     """
 
     state: TaskState
@@ -107,6 +108,12 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     err: str = ""
     container: ContainerStatus | None = None
     halted: bool = False
+    failed_check: str = ""
+
+    @property
+    def reason(self) -> str:
+        """All that went wrong, the cause first; "" if nothing did."""
+        return "; ".join(filter(None, (self.failed_check, self.err)))
 
 
 class EvictionReason(enum.StrEnum):

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from swarmlet.model.objects import Node, Revision, Service, Task, UpdateStatus
+from swarmlet.model.objects import Node, Revision, Service, Task, TaskStatus, UpdateStatus
 from swarmlet.model.problems import api_name
 from swarmlet.model.specs import ResourceRequirements, Role
 from swarmlet.model.volumes import BackupSpec, VolumeCopy, VolumeGroup, VolumeOperation
@@ -25,6 +25,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     UpdateStatus: {"release": 6, "aborted": 6},
     ResourceRequirements: {"swap_bytes": 6, "memory_swappiness": 6},
     Task: {"eviction": 6, "nominated_node": 6, "usage": 6},
+    TaskStatus: {"failed_check": 7},
     BackupSpec: {"retention": 7, "sources": 7, "is_new": 7},
     VolumeCopy: {"image_error": 7},
     VolumeOperation: {"is_background": 7, "warnings": 7},

@@ -377,7 +377,8 @@ async def test_an_unhealthy_container_is_stopped_and_its_task_fails(rig):
     one = task("sh", "-c", TRAP, healthcheck=check)
     rig.assign(one)
     status = await rig.until(one, TaskState.FAILED)
-    assert status.err == "unhealthy container"
+    assert status.err.endswith("dockerexec: unhealthy container")
+    assert status.failed_check.startswith("health check failed (exit code 1)")
     assert not (await rig.inspect(one))["State"]["Running"]
 
 

@@ -101,15 +101,21 @@ class FakeEngine:
         self.containers[container_id]["Name"] = f"/{name}"
         self._emit("rename", self.containers[container_id])
 
-    def health(self, container_id: str, status: str) -> None:
+    def health(self, container_id: str, status: str, output: str = "") -> None:
         container = self.containers[container_id]
         streak = container["Config"]["Healthcheck"].get("Retries") or 3
         container["State"]["Health"] = {
             "Status": status,
             "FailingStreak": streak if status == "unhealthy" else 0,
-            "Log": [{"ExitCode": int(status == "unhealthy")}],
         }
+        self.record_check(container_id, int(status == "unhealthy"), output)
         self._emit(f"health_status: {status}", container)
+
+    def record_check(self, container_id: str, exit_code: int, output: str = "") -> None:
+        """A health check has ended and left the health as it is: engines send no event for it."""
+        now = self._now()
+        result = {"ExitCode": exit_code, "Output": output, "Start": now, "End": now}
+        self.containers[container_id]["State"]["Health"].setdefault("Log", []).append(result)
 
     def count(self, pattern: str) -> int:
         return sum(bool(re.search(pattern, f"{m} {p}")) for m, p in self.calls)

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.core.convert import Container
@@ -21,7 +22,7 @@ from swarmlet.rpc.core.messages import Assignment
 
 # --- the next step ------------------------------------------------------------------------------
 
-UNHEALTHY: Final = "unhealthy container"
+UNHEALTHY: Final = "dockerexec: unhealthy container"
 
 
 class TaskAction(enum.Enum):
@@ -47,7 +48,8 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
 
     ``hold``: nothing new may begin before a manager spoke. ``slot_busy``: another task of the slot
     must stop first. ``host_ended``: the container went down with its host or engine. ``remark``:
-    what a user should know of the task although it runs.
+    what a user should know of the task although it runs. ``failed_check``: what to report of its
+    health check (:mod:`.check_report`).
     """
 
     status: TaskStatus | None = None
@@ -58,6 +60,7 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     hold: bool = False
     slot_busy: bool = False
     remark: str = ""
+    failed_check: str = ""
 
     def state(self, task: Assignment) -> TaskState:
         """The furthest state that anybody saw."""
@@ -153,9 +156,9 @@ def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
     container = observed.container
     match container and container.health:
         case "unhealthy":
-            return LifecycleStep(TaskAction.STOP)
+            return _report_check(observed, TaskAction.STOP)
         case "starting" if observed.state(task) > TaskState.STARTING:
-            return LifecycleStep(TaskAction.WAIT)  # it was started again in place
+            return _report_check(observed, TaskAction.WAIT)  # it was started again in place
         case "starting":
             return _report(observed, now, TaskState.STARTING, "starting", TaskAction.WAIT)
         case _:
@@ -173,7 +176,11 @@ def _step_exited(
         should_run = task.desired is TaskState.RUNNING and not (observed.hold or observed.slot_busy)
         return LifecycleStep(TaskAction.START if should_run else TaskAction.WAIT)
     if container.health == "unhealthy":
-        return _fail(observed, now, UNHEALTHY)
+        # Swarm calls the task complete if it obeys the stop signal with exit code 0.
+        exit_status = (
+            f"task: non-zero exit ({container.exit_code}): " if container.exit_code else ""
+        )
+        return _fail(observed, now, exit_status + UNHEALTHY)
     if succeeded:
         return _report(observed, now, TaskState.COMPLETE, "finished", TaskAction.WAIT)
     return _fail(observed, now, _cause(container))
@@ -206,17 +213,32 @@ def _report(
     """Act, and report unless the managers were told: forward only, or the container changed."""
     last_status = observed.status
     container_status = observed.container.status if observed.container is not None else None
-    if last_status is not None and (
-        last_status.state > state
-        or (
-            last_status.state is state
-            and last_status.container == container_status
-            and not last_status.halted
-        )
-    ):
+    if last_status is not None and last_status.state > state:
         return LifecycleStep(action)
-    status = TaskStatus(state=state, at=now, message=message, err=err, container=container_status)
+    if (
+        last_status is not None
+        and last_status.state is state
+        and last_status.container == container_status
+        and not last_status.halted
+    ):
+        return _report_check(observed, action)
+    status = TaskStatus(
+        state=state,
+        at=now,
+        message=message,
+        err=err,
+        container=container_status,
+        failed_check="" if state is TaskState.SHUTDOWN else observed.failed_check,
+    )
     return LifecycleStep(action, status)
+
+
+def _report_check(observed: ObservedTask, action: TaskAction) -> LifecycleStep:
+    """Act, and report the last status again if there is news of the health check."""
+    status = observed.status
+    if status is None or status.failed_check == observed.failed_check:
+        return LifecycleStep(action)
+    return LifecycleStep(action, replace(status, failed_check=observed.failed_check))
 
 
 # --- after a restart of host or engine ----------------------------------------------------------

@@ -8,6 +8,7 @@ because the engine may have restarted. A container that ended with its engine do
 import math
 import os
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn, Protocol
 
@@ -16,18 +17,19 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.backoff import Backoff
-from swarmlet.agent.core import healthcheck
+from swarmlet.agent.core import check_report, healthcheck
 from swarmlet.agent.core.lifecycle import ContainerExit, ended_by_host
 from swarmlet.agent.tasks.prober import HealthChecker, check_when_due
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
-from swarmlet.clock import SECOND, Rng, Seconds, WallClock
+from swarmlet.clock import Rng, Seconds, WallClock
 from swarmlet.engine.client import ContainerEvent, Engine
 from swarmlet.engine.core import convert
-from swarmlet.engine.core.convert import Container
+from swarmlet.engine.core.convert import CheckResult, Container
 from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.polling import coarse_deadline
+from swarmlet.rpc.core.messages import Assignment
 
 log = structlog.get_logger(__name__)
 
@@ -40,13 +42,16 @@ ACTIONS: Final = ("die", "oom", "health_status", "start", "destroy")
 #: Seconds for an engine to begin its stream of events; it has begun before anything happened.
 OPEN_TIMEOUT: Final = 30.0
 
+#: Seconds in which a supervisor has usually inspected its container.
+INSPECT_TIME: Final = 0.2
+
 
 class EngineWatcher:
     """Tells the units what their containers do.
 
     ``calls`` bounds the calls of a look at all; ``changed`` is called when something is to be kept
     on disk, ``halted`` when a unit lost its process or has one again, ``resynced`` at the end of
-    each look at all.
+    each look at all. ``secret_values`` are kept out of what is reported of health checks.
     """
 
     def __init__(  # noqa: PLR0913 - what it stands on, and whom it tells by name
@@ -61,10 +66,12 @@ class EngineWatcher:
         halted: Callable[[TaskHandle], None],
         resynced: Callable[[], None],
         was_paused: healthcheck.WasPaused,
+        secret_values: Callable[[Assignment], list[str] | None],
     ) -> None:
         self._engine = engine
         self._units = units
         self._calls = calls
+        self._clock = clock
         self._rng = rng
         self._changed = changed
         self._halted = halted
@@ -76,7 +83,7 @@ class EngineWatcher:
             engine, self._health_changed, clock=clock, was_paused=was_paused
         )
         self._was_paused = was_paused
-        self._rechecks: set[str] = set()
+        self._secret_values = secret_values
         self._check_scope = trio.CancelScope()
         self._engine_runs_checks = True
         self._stream = trio.CancelScope()  # of the present try to hold a stream of events
@@ -118,10 +125,9 @@ class EngineWatcher:
         container = self._prober.with_health(container) if container else None
         if container and healthcheck.is_unhealthy_from_pause(container, self._was_paused):
             container = replace(container, health="starting" if container.running else "")
-            if self._nursery and container.running and container.id not in self._rechecks:
-                self._rechecks.add(container.id)
-                self._nursery.start_soon(self._recheck, container)
         unit.observe(container=container)
+        if container is not None and container.check is not None:
+            self._update_check_report(unit, container)
         self._track_process(unit, container)
         if container is not None and container.running:
             unit.observe(host_ended=False)
@@ -131,12 +137,19 @@ class EngineWatcher:
         else:
             self._units.wake_slot(unit)
 
-    async def _recheck(self, container: Container) -> None:
-        """The engine sends no further event if the container stays unhealthy."""
-        assert container.check is not None
-        await trio.sleep(container.check.interval / SECOND)
-        self._rechecks.remove(container.id)
-        self._health_changed(container)
+    def _update_check_report(self, unit: TaskHandle, container: Container) -> None:
+        def describe(result: CheckResult) -> str:
+            secrets = self._secret_values(unit.task)
+            if secrets is not None:
+                secrets += check_report.secret_variables(unit.task.spec.container.env)
+            return check_report.describe_failure(result, secrets)
+
+        last = container.last_check
+        in_pause = last and self._was_paused(container.id, last.started_at, last.ended_at)
+        if in_pause and container.health != "unhealthy":
+            return
+        unit.check_report = check_report.next_report(unit.check_report, container, describe)
+        unit.observe(failed_check=unit.check_report.text)
 
     # --- its process ----------------------------------------------------------------------------
 
@@ -165,8 +178,10 @@ class EngineWatcher:
         if self._nursery is not None and unit.watched_pid != container.pid:
             unit.watched_pid = container.pid
             self._nursery.start_soon(self._await_end, unit, container)
-            if container.check is not None and not self._engine_runs_checks:
-                self._nursery.start_soon(self._check_when_due, unit, container)
+            if container.check is not None:
+                self._nursery.start_soon(self._follow_checks, unit, container)
+                if not self._engine_runs_checks:
+                    self._nursery.start_soon(self._check_when_due, unit, container)
 
     async def _await_end(self, unit: TaskHandle, container: Container) -> None:
         """Nothing follows for the task: why it ended only the engine can tell."""
@@ -177,12 +192,15 @@ class EngineWatcher:
 
     async def _check_when_due(self, unit: TaskHandle, container: Container) -> None:
         """Have the engine check a container's health as long as it has this process."""
+        await check_when_due(self._engine, container, runs=partial(_runs, unit, container))
 
-        def runs() -> bool:
-            current = unit.known.container
-            return current is not None and current.running and current.pid == container.pid
-
-        await check_when_due(self._engine, container, runs=runs)
+    async def _follow_checks(self, unit: TaskHandle, container: Container) -> None:
+        """Inspect a container after each of its health checks as long as it has this process."""
+        while unit.known.container is not None and _runs(unit, container):
+            wait = check_report.seconds_to_next_result(unit.known.container, self._clock())
+            await trio.sleep(wait)
+            self._health_changed(container)
+            await trio.sleep(INSPECT_TIME)
 
     # --- all containers -------------------------------------------------------------------------
 
@@ -323,6 +341,12 @@ class EngineWatcher:
             log.warning("task-ended-by-host", task=task_id)
             if unit := self._units.get(task_id):
                 unit.observe(host_ended=True)
+
+
+def _runs(unit: TaskHandle, container: Container) -> bool:
+    """Whether a unit's container still has the process that it had then."""
+    current = unit.known.container
+    return current is not None and current.running and current.pid == container.pid
 
 
 # --- engine health ------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """Runs the health checks that the engine does not run (:mod:`swarmlet.agent.core.healthcheck`)."""
 
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final, Protocol
 
 import structlog
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core.healthcheck import ContainerHealth, WasPaused, health_after_check
 from swarmlet.clock import SECOND, Nanos, Seconds, WallClock
-from swarmlet.engine.core.convert import Container, HealthCheck
+from swarmlet.engine.core.convert import CheckResult, Container, HealthCheck
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 
 #: Seconds between two looks whether a check has ended: the first, and the longest.
@@ -20,14 +20,24 @@ LAST_LOOK: Final = Seconds(1.0)
 #: What an engine answers of a container that is paused, or about to end: no check can say more.
 _NOT_NOW: Final = 409
 
+#: Bytes of a check's output that are kept, as engines do; and of the header of each of its frames.
+_KEPT_BYTES: Final = 4096
+_FRAME_HEADER: Final = 8
+#: The exit code of a check that timed out or could not start.
+_NO_EXIT: Final = -1
+
 log = structlog.get_logger(__name__)
 
 
 class ExecRunner(Protocol):
     """The part of :class:`swarmlet.engine.client.Engine` that is needed."""
 
-    async def execute(self, container: str, command: Sequence[str]) -> str:
-        """Begin a command in a container; returns its identifier."""
+    async def create_exec(self, container: str, command: Sequence[str], *, attach: bool) -> str:
+        """Prepare a command in a container; returns its identifier."""
+        ...
+
+    def start_attached(self, ident: str) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
+        """Begin the command, and stream its output."""
         ...
 
     async def exit_code(self, ident: str) -> int | None:
@@ -82,7 +92,9 @@ class HealthChecker:
         probe = self._probes.get(container.id)
         if probe is None or not probe.is_same(container):
             return container
-        return replace(container, health=probe.health.status, failed_checks=())
+        return replace(
+            container, health=probe.health.status, failed_checks=(), last_check=probe.result
+        )
 
     async def run(self, containers: Iterable[Container]) -> None:
         """Check these until they end or are started anew, and no others any more."""
@@ -116,41 +128,70 @@ class HealthChecker:
                 if running is None:
                     began_at = self._clock()
                 try:
-                    passed, running = await self._passes(container.id, check, running)
+                    code, output, running = await self._run(container.id, check, running)
                 except (EngineError, EngineUnavailable):
                     continue  # it is paused, or about to end, or the engine is slow
+                passed = code == 0
                 if not passed and self._was_paused(container.id, began_at, self._clock()):
                     began_at = self._clock()  # a check that hangs from now on counts
                     continue
+                probe.result = CheckResult(
+                    exit_code=code, output=output, started_at=began_at, ended_at=self._clock()
+                )
                 age = Nanos(self._clock() - container.started_at)
                 health = health_after_check(probe.health, check, passed=passed, age=age)
                 changed, probe.health = health.status != probe.health.status, health
                 if changed:
                     self._changed(container)
 
-    async def _passes(
+    async def _run(
         self, container: str, check: HealthCheck, running: str | None
-    ) -> tuple[bool, str | None]:
-        """Whether a check ends well and in time; and if it runs on, its identifier."""
+    ) -> tuple[int, str, str | None]:
+        """The exit code and the output of a check; and if it runs on, its identifier."""
+        timeout = check.timeout / SECOND
+        timed_out = f"Health check exceeded timeout ({timeout:g}s)"
+        if running is not None:
+            with trio.move_on_after(timeout):
+                await self._exit_code(running)
+                return _NO_EXIT, timed_out, None
+            return _NO_EXIT, timed_out, running
         try:
-            ident = running or await self._engine.execute(container, check.command)
+            ident = await self._engine.create_exec(container, check.command, attach=True)
+            async with self._engine.start_attached(ident) as pieces:
+                with trio.move_on_after(timeout):
+                    output = await _read_output(pieces)
+                    return await self._exit_code(ident), output, None
         except EngineError as exc:
             if exc.status == _NOT_NOW:
                 raise
-            return False, None  # it cannot begin at all: a failure (moby, daemon/health.go)
+            # It cannot begin at all: a failure (moby, daemon/health.go).
+            return _NO_EXIT, exc.message, None
+        return _NO_EXIT, timed_out, ident
+
+    async def _exit_code(self, ident: str) -> int:
         pause = FIRST_LOOK
-        with trio.move_on_after(check.timeout / SECOND):
-            while (code := await self._engine.exit_code(ident)) is None:
-                await trio.sleep(pause)
-                pause = min(Seconds(2 * pause), LAST_LOOK)
-            return code == 0 and running is None, None
-        return False, ident
+        while (code := await self._engine.exit_code(ident)) is None:
+            await trio.sleep(pause)
+            pause = min(Seconds(2 * pause), LAST_LOOK)
+        return code
+
+
+async def _read_output(pieces: AsyncIterator[bytes]) -> str:
+    """Read a multiplexed stream to its end, and return the text at its beginning."""
+    frames, output = b"", b""
+    async for piece in pieces:
+        frames += piece[: _KEPT_BYTES - len(frames)]
+    while frames:
+        end = _FRAME_HEADER + int.from_bytes(frames[4:_FRAME_HEADER])
+        output, frames = output + frames[_FRAME_HEADER:end], frames[end:]
+    return output.decode(errors="replace")
 
 
 class _CheckedContainer:
     def __init__(self, container: Container) -> None:
         self.container = container
         self.health = ContainerHealth(container.health)
+        self.result = container.last_check
 
     def is_same(self, other: Container) -> bool:
         """Whether this is the same process still."""

@@ -84,6 +84,17 @@ class PayloadStore:
         """
         return not self._has_payloads and bool(self._missing_files(task))
 
+    def secret_values(self, task: Assignment) -> list[str] | None:
+        """The secrets of a task as its container reads them; None if one is not here."""
+        values: list[str] = []
+        for file in files_of(task.spec.container):
+            if file.kind == "secret":
+                try:
+                    values.append(self._link(task, file).read_text(errors="replace"))
+                except OSError:
+                    return None
+        return values
+
     # --- files ----------------------------------------------------------------------------------
 
     async def prepare(

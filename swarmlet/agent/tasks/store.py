@@ -11,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet import durable
+from swarmlet.agent.core.check_report import CheckReport
 from swarmlet.agent.core.lifecycle import ObservedTask
 from swarmlet.clock import Seconds
 from swarmlet.durable import TRY_AGAIN
@@ -101,6 +102,7 @@ class TaskHandle:
         self.gone = False
         self.stale = False  # the engine hinted at a change of the container: inspect it
         self.halted = False  # its container had a process and has none
+        self.check_report = CheckReport()
         self.ended_pid = 0  # the last process that was seen to end
         self.watched_pid = 0
         self.acting = False

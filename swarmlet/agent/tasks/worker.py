@@ -106,6 +106,7 @@ class Worker:
             halted=self._on_halted,
             resynced=self._on_resync,
             was_paused=pauser.was_paused if pauser else lambda *_: False,
+            secret_values=files.secret_values,
         )
         self._supervisor = TaskSupervisor(
             self._units,

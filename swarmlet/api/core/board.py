@@ -258,7 +258,7 @@ def task_row(task: Task, template: TaskTemplate | None) -> TaskRow:
         node=task.node_id,
         slot=task.number,
         image=short_image(task.spec.container.image),
-        error=task.status.err,
+        error=task.status.reason,
         current=template is not None and template.is_up_to_date(task),
         nano_cpus=limits.nano_cpus,
         memory=limits.memory_bytes,
@@ -346,6 +346,6 @@ def describe_task(task: Task, view: StoreView) -> BoardEvent:
         at=task.ended_at or task.status.at,
         kind="task",
         name=f"{task.service_name}.{slot}",
-        text=f"{task.status.state.api_name}: {task.status.err.removeprefix('task: ')}",
+        text=f"{task.status.state.api_name}: {task.status.reason.removeprefix('task: ')}",
         bad=True,
     )

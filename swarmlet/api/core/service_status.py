@@ -55,6 +55,8 @@ def health_to_json(
         ),
         "UnheardNodes": Counter(_host(task, view) for task in status.unheard),
     }
+    if status.failing_checks:
+        fields["FailingChecks"] = json_array(_reason(c, view) for c in status.failing_checks)
     if release := service.release:
         fields["Release"] = {
             "Step": release.step + 1,

@@ -418,6 +418,7 @@ def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> Json:
     document: Json = {"Timestamp": rfc3339(status.at), "State": status.state.api_name}
     document |= {"Message": status.message} if status.message else {}
     document |= {"Err": status.err} if status.err else {}
+    document |= {"FailedCheck": status.failed_check} if status.failed_check else {}
     if status.container is not None:
         document["ContainerStatus"] = {
             "ContainerID": status.container.container_id,

@@ -136,7 +136,7 @@ def error_of(task: Json) -> str:
     code = (status.get("ContainerStatus") or {}).get("ExitCode")
     if not error and status.get("State") == "failed" and code:
         error = f"task: non-zero exit ({code})"
-    return error
+    return "; ".join(filter(None, (status.get("FailedCheck"), error)))
 
 
 def _ports(status: Json) -> str:

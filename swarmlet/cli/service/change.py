@@ -10,7 +10,7 @@ from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import BadValue, UsageError, strip_control_chars
+from swarmlet.cli.errors import BadValue, UsageError
 from swarmlet.cli.node.change import is_out_of_sequence
 from swarmlet.cli.service import edit, flags
 from swarmlet.client import RemoteError, quote_segment
@@ -39,7 +39,7 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
     """
     if detach or not ids:
         return []
-    from swarmlet.cli.service.wait import wait_for_convergence
+    from swarmlet.cli.service.wait import SHOWN, wait_for_convergence
 
     statuses = wait_for_convergence(
         app,
@@ -65,8 +65,8 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
         app.note(f"service {status.name}: {status.running}/{status.desired} {state}{suffix}")
         for problem in status.problems if status.released else ():
             app.warn(f"{problem}; it starts when a node has room")
-        for warning in status.remarks:
-            app.warn(strip_control_chars(str(warning)))
+        for warning in (*status.remarks, *status.failing_checks[:SHOWN]):
+            app.warn(str(warning))
     return [status.name for status in statuses if status.step]
 
 

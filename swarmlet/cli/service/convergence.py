@@ -70,6 +70,8 @@ class ServiceProgress:
     asleep: bool = False
     #: What a user should know of tasks that run.
     remarks: Sequence[TaskProblem] = ()
+    #: Tasks that start or run, and whose health check fails.
+    failing_checks: Sequence[TaskProblem] = ()
     #: How many tasks may still run on nodes that are down, by their names.
     unheard: Mapping[str, int] = field(default_factory=dict)
     #: Since when all of its tasks are as they are, by the clocks of their nodes; None if unknown.
@@ -82,6 +84,13 @@ class ServiceProgress:
     def converged(self) -> bool:
         """Whether a command has nothing left to wait for."""
         return not self.failed and (self.runs_as_asked or self.released or self.ends_in_step)
+
+    @property
+    def troubles(self) -> list[TaskProblem]:
+        """Its problems, then the failing checks that these do not quote already."""
+        messages = {problem.task: problem.message for problem in self.problems}
+        checks = (c for c in self.failing_checks if c.message not in messages.get(c.task, ""))
+        return [*self.problems, *checks]
 
     @property
     def started(self) -> bool:
@@ -168,6 +177,7 @@ def parse_progress(service: Json) -> ServiceProgress:
         job=job,
         idle=(mode.get("Replicated") or {}).get("Replicas") == 0,
         remarks=_group_warnings(str(spec["Name"]), health["Remarks"]),
+        failing_checks=[_parse_problem(check) for check in health.get("FailingChecks", ())],
         unheard=health["UnheardNodes"],
         since=ago.parse_timestamp(health["Since"]),
         step=service["UpdateStatus"]["Message"] if "Release" in health else "",

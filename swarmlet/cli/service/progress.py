@@ -75,7 +75,7 @@ def render_progress(
         text.append(f"service {strip_control_chars(status.name):<{name}}  ")
         text.append(full * done + empty * (BAR - done), style=style)
         text.append(f" {strip_control_chars(status.line)}\n")
-        for problem in status.problems[:SHOWN_TROUBLES]:
+        for problem in status.troubles[:SHOWN_TROUBLES]:
             text.append(f"  {strip_control_chars(str(problem))}\n", style="yellow")
     if len(visible) < len(statuses):
         text.append(f"… and {len(statuses) - len(visible)} more\n")

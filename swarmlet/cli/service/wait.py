@@ -3,7 +3,7 @@
 import datetime as dt
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import replace
 from math import ceil
 from types import TracebackType
@@ -82,7 +82,7 @@ class PlainProgress:
             if self._last_lines.get(status.name) != status.line:
                 self._last_lines[status.name] = status.line
                 self._print_with_backoff(f"service {status.name}: {status.line}")
-            for problem in status.problems[:SHOWN]:
+            for problem in status.troubles[:SHOWN]:
                 self._print_problem(problem)
         if stable_in is not None and not self._monitoring:
             self._print_with_backoff(f"checking for {stable_in:.0f} s that the tasks keep running")
@@ -253,6 +253,9 @@ class _ConvergenceWatcher:
         self._unchanged_ids = {ident for ident in ids if ident in unchanged}
         self.monitor = MONITOR
         self._problems: dict[str, TaskProblem] = {}
+        self._failed_checks: dict[str, TaskProblem] = {}
+        #: The name of the service that the wait gave up on.
+        self._culprit = ""
         self._started = app.monotonic()
         self._all_since: float | None = None
         self._rollbacks: dict[str, str] = {}
@@ -272,20 +275,26 @@ class _ConvergenceWatcher:
                 self._problems |= {
                     status.name: status.problems[0] for status in latest if status.problems
                 }
+                self._failed_checks |= {
+                    s.name: s.failing_checks[0] for s in latest if s.failing_checks and s.updating
+                }
                 if self._is_stable(statuses, now, view):
                     return statuses
             if timeout is None:
                 self._require_progress(statuses)
             elif now - self._started > timeout:
-                raise _timeout_error(statuses, timeout, self._problems)
+                culprit = _culprit(statuses, self._problems)
+                self._culprit = culprit.name if culprit else ""
+                raise _timeout_error(statuses, culprit, timeout, self._problems.get(self._culprit))
             self.app.sleep(POLL)
 
     def _require_progress(self, statuses: Sequence[ServiceProgress]) -> None:
         for status in statuses:
             if seconds := self._deadlines[status.name].exceeded:
+                self._culprit = status.name
                 raise DidNotConverge(
                     f"{status.name} made no progress for {seconds:.0f} s: {status.count}",
-                    why=status.step or str(status.problems[0]),
+                    why=status.step or _reason(status, None),
                     advice=f"swarmlet service why {status.name}; the cluster keeps trying, "
                     "and --timeout waits longer",
                 )
@@ -301,7 +310,9 @@ class _ConvergenceWatcher:
             )
             if failed:
                 view.show(statuses, stable_in=None)
-                raise _failure_error(status, failed)
+                self._culprit = status.name
+                # A task that an update gave up on while it started has left no failure behind.
+                raise _failure_error(status, failed, self._failed_checks.get(status.name))
         if self._until is not None:
             view.show(statuses, stable_in=None)
             return all(map(self._until, statuses))
@@ -319,8 +330,8 @@ class _ConvergenceWatcher:
         return remaining <= 0
 
     def problems(self) -> list[TaskProblem]:
-        """The worst of each service that was seen."""
-        return list(self._problems.values())
+        """The worst that was seen of the service that the wait gave up on."""
+        return [problem for name, problem in self._problems.items() if name == self._culprit]
 
     def _is_satisfied(self, status: ServiceProgress, now: float) -> bool:
         if status.desired == 0 and status.others == {} and not status.updating and not status.idle:
@@ -375,39 +386,54 @@ class _ConvergenceWatcher:
         return statuses
 
 
-def _failure_error(status: ServiceProgress, failed: str) -> DidNotConverge:
-    worst = str(status.problems[0]) if status.problems else ""
+def _reason(status: ServiceProgress, earlier: TaskProblem | None) -> str:
+    """Its worst problem, or else an earlier one; and a failing check that says something else."""
+    problems = status.problems[:1] or ([earlier] if earlier else [])
+    worst = replace(status, problems=problems, failing_checks=status.failing_checks[:1])
+    return "; ".join(map(str, worst.troubles))
+
+
+def _failure_error(
+    status: ServiceProgress, failed: str, earlier: TaskProblem | None
+) -> DidNotConverge:
     return DidNotConverge(
         f"{status.name} did not converge: {failed}",
-        why=worst,
+        why=_reason(status, earlier),
         advice=f"swarmlet service why {status.name}",
     )
 
 
+def _culprit(
+    statuses: Sequence[ServiceProgress], problems: Container[str]
+) -> ServiceProgress | None:
+    """The service that a timeout is blamed on; ``problems`` names those that have had one."""
+    if pending := [status for status in statuses if not status.converged]:
+        return max(pending, key=lambda status: (bool(status.problems), bool(status.troubles)))
+    return next((s for s in statuses if s.name in problems or s.failing_checks), None)
+
+
 def _timeout_error(
-    statuses: Sequence[ServiceProgress], timeout: float, problems: Mapping[str, TaskProblem]
+    statuses: Sequence[ServiceProgress],
+    culprit: ServiceProgress | None,
+    timeout: float,
+    problem: TaskProblem | None,
 ) -> DidNotConverge:
-    """The error of a wait that took too long. ``problems`` are the latest that were seen."""
+    """The error of a wait that took too long. ``problem`` is the culprit's latest."""
     limit = ceil(timeout)
-    pending = [status for status in statuses if not status.converged]
-    if not pending:
-        failing = next((status.name for status in statuses if status.name in problems), "")
-        if failing:
-            return DidNotConverge(
-                f"{failing} did not keep running within {limit} s",
-                why=str(problems[failing]),
-                advice=f"swarmlet service why {failing}; the cluster keeps trying",
-            )
+    if culprit is None:
         return DidNotConverge(
             f"all tasks run, but {limit} s were too short to check that they keep running",
             advice="use a longer --timeout",
         )
-    first = next((status for status in pending if status.problems), pending[0])
-    rest = (
-        f" ({len(pending) - 1} more services did not converge either)" if len(pending) > 1 else ""
-    )
+    name, others = culprit.name, sum(not status.converged for status in statuses) - 1
+    if culprit.converged:
+        outcome = "keep running" if problem else "stay healthy"
+        message = f"{name} did not {outcome} within {limit} s"
+    else:
+        rest = f" ({others} more services did not converge either)" if others else ""
+        message = f"{name} did not converge within {limit} s: {culprit.count}{rest}"
     return DidNotConverge(
-        f"{first.name} did not converge within {limit} s: {first.count}{rest}",
-        why=str(problems.get(first.name, first.line)),
-        advice=f"swarmlet service why {first.name}; the cluster keeps trying",
+        message,
+        why=_reason(culprit, problem) or culprit.line,
+        advice=f"swarmlet service why {name}; the cluster keeps trying",
     )

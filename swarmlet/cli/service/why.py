@@ -1,7 +1,7 @@
 """``service why`` and ``task why``: the reasons that lists hide, in sentences."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -10,10 +10,10 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, services, task_lookup
 from swarmlet.cli.common.options import SERVICE, TASK
-from swarmlet.cli.common.tasks import NameCache, error_of
-from swarmlet.cli.errors import strip_control_chars
+from swarmlet.cli.common.tasks import ENDED, NameCache, error_of
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.service.wait import failure_log_tail
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -27,56 +27,98 @@ MAX_ALIKE: Final = 20
 def service(app: App, name: str) -> None:
     """Explain why a service does not run as asked."""
     details, status = fetch_progress(app.client, name, detailed=True)
-    for line in [*explanation_lines(status, details), *failure_log_tail(app, status.problems)]:
-        app.out(strip_control_chars(line))
+    conflicts = [
+        f"Its {conflict['Conflict']}."
+        for conflict in services.port_conflicts(app)
+        if conflict["ServiceID"] == details["ID"]
+    ]
+    lines = explanation_lines(status, details, has_conflicts=bool(conflicts))
+    lines += failure_log_tail(app, status.problems)
     if any(reason["Cause"] == "restarting" for reason in details["Health"]["Reasons"]):
-        app.out("The command of a service must keep running. To run it once: --mode replicated-job")
-    for note in details["Health"].get("Notes", ()):
-        app.out(strip_control_chars(f"{note['Topic'].capitalize()}: {note['Message']}"))
-    for conflict in services.port_conflicts(app):
-        if conflict["ServiceID"] == details["ID"]:
-            app.out(strip_control_chars(f"Its {conflict['Conflict']}."))
+        lines.append(
+            "The command of a service must keep running. To run it once: --mode replicated-job"
+        )
+    lines += [f"{note['Topic'].capitalize()}: {note['Message']}" for note in _notes(details)]
+    for line in (*lines, *conflicts):
+        app.out(one_line(line))
 
 
-def explanation_lines(status: ServiceProgress, details: Json) -> list[str]:
-    """The explanation, a line each."""
-    warnings = (f"  {warning}" for warning in status.remarks)
-    return [*_explain_status(status, details), *warnings, *_explain_unreachable(status)]
+def _notes(details: Json) -> Sequence[Json]:
+    return list(details.get("Health", {}).get("Notes", ()))
 
 
-def _explain_status(status: ServiceProgress, details: Json) -> list[str]:
-    name = status.name
+def explanation_lines(
+    status: ServiceProgress, details: Json, *, has_conflicts: bool = False
+) -> list[str]:
+    """The explanation, a line each. It says that all is well only if no other line objects."""
+    name, status = status.name, replace(status, ends_in_step=False)
+    warnings = [f"  {warning}" for warning in status.remarks]
+    has_invalid_labels = any(note["Topic"] == "label" for note in _notes(details))
+    has_objections = has_conflicts or has_invalid_labels or bool(status.troubles)
     if status.scheduled:
-        return [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
-    status = replace(status, ends_in_step=False)
-    if status.converged and status.desired and not status.endings and not status.released:
-        return [f"{name} {'is complete' if status.job else 'runs as asked'}: {status.count}."]
-    if status.converged and not status.desired and not status.endings:
-        mode = services.format_mode(details["Spec"])
-        if mode.startswith("global"):
-            return [f"{name} is global, and no node can run it: check its constraints and node ls."]
-        return [f"{name} runs as asked: it is {'asleep' if status.asleep else 'set to 0 tasks'}."]
-    lines = [f"{name}: {status.count}."]
+        lines = [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
+    elif status.converged and not (has_objections or status.endings or status.rolled_back):
+        lines = [_verdict(status, details)]
+    else:
+        lines = [_headline(status, details), *_explain_status(status, details)]
+        is_explained = status.failed or status.endings or status.step or status.unheard or warnings
+        if not (status.converged or status.rolled_back or is_explained or has_objections):
+            progress = "the job runs" if status.job else "the change is in progress"
+            # A note may name what it waits for.
+            no_error = (
+                "No task has failed so far" if _notes(details) else "There is no error so far"
+            )
+            lines.append(f"{no_error}: {progress}.")
+    return [*lines, *warnings, *_explain_unreachable(status)]
+
+
+def _verdict(status: ServiceProgress, details: Json) -> str:
+    """Of a service with nothing to explain."""
+    if status.desired:
+        return f"{status.name} {'is complete' if status.job else 'runs as asked'}: {status.count}."
+    if services.format_mode(details["Spec"]).startswith("global"):
+        return _headline(status, details)
+    return f"{status.name} runs as asked: it is {_idle_state(status)}."
+
+
+def _headline(status: ServiceProgress, details: Json) -> str:
+    name = status.name
+    if status.desired or status.running or status.endings:
+        return f"{name}: {status.count}."
+    if not services.format_mode(details["Spec"]).startswith("global"):
+        return f"{name} is {_idle_state(status)}."
+    if status.converged:
+        return f"{name} is global, and no node can run it: check its constraints and node ls."
+    return f"{name}: no task runs."
+
+
+def _idle_state(status: ServiceProgress) -> str:
+    return "asleep" if status.asleep else "set to 0 tasks"
+
+
+def _explain_status(status: ServiceProgress, details: Json) -> Iterator[str]:
+    update = details.get("UpdateStatus") or {}
     if status.failed:
-        lines.append(f"{status.failed[0].upper()}{status.failed[1:]}.")
+        yield f"{status.failed[0].upper()}{status.failed[1:]}."
     if status.updating:
-        message = (details.get("UpdateStatus") or {}).get("Message")
-        lines.append(f"It is being updated: {message}." if message else "It is being updated.")
+        change = "rolled back" if update.get("State") == "rollback_started" else "updated"
+        yield ": ".join(filter(None, (f"It is being {change}", update.get("Message")))) + "."
+    elif status.rolled_back and not status.failed:
+        past = " The last failure was:" if status.converged and status.problems else ""
+        yield f"Its last update was rolled back, so it has the version from before.{past}"
     others = [f"{count} {state}" for state, count in status.others.items()]
     if others:
-        lines.append(f"Other tasks: {', '.join(others)}.")
-    lines += _explain_problems(status)
-    lines += [
-        f"  {completion.task} {_explain_completion(details)}" for completion in status.endings
-    ]
-    if not (status.problems or status.endings or status.step):
-        lines.append("There is no error so far: the change is in progress.")
-    return [*lines, *_advice(status, details)]
+        yield f"Other tasks: {', '.join(others)}."
+    yield from _explain_problems(status)
+    yield from (f"  {ending.task} {_explain_completion(details)}" for ending in status.endings)
+    if status.failing_checks:
+        yield "A task whose health check keeps failing after its start period is stopped."
+    yield from _advice(status, details)
 
 
 def _explain_problems(status: ServiceProgress) -> Iterator[str]:
     counts = Counter[str]()
-    for problem in status.problems:
+    for problem in status.troubles:
         counts[problem.message] += 1
         if counts[problem.message] <= MAX_ALIKE:
             yield f"  {problem}"
@@ -136,20 +178,20 @@ def task(app: App, name: str) -> None:
     names = NameCache(app)
     status = details.get("Status") or {}
     node_name = names.node(details)
-    app.out(
-        strip_control_chars(
-            f"{names.task(details)} ({details['ID']}){f' on {node_name}' if node_name else ''}"
-        )
-    )
     since = ago.format_age(str(status.get("Timestamp", "")))
     duration = f" for {since.removesuffix(' ago')}" if since else ""
-    app.out(strip_control_chars(f"It has been {status.get('State')}{duration}."))
-    app.out(strip_control_chars(f"It should be {details.get('DesiredState')}."))
-    for message in (status.get("Message"), error_of(details)):
-        if message:
-            app.out(strip_control_chars(f"  {message}"))
+    lines = [
+        f"{names.task(details)} ({details['ID']}){f' on {node_name}' if node_name else ''}",
+        f"It has been {status.get('State')}{duration}.",
+        f"It should be {details.get('DesiredState')}.",
+        *(f"  {message}" for message in (status.get("Message"), error_of(details)) if message),
+    ]
     container = status.get("ContainerStatus") or {}
     if container.get("ContainerID"):
-        code = container.get("ExitCode")
-        exit_text = f", exit code {code}" if code is not None and not container.get("PID") else ""
-        app.out(strip_control_chars(f"Container {container['ContainerID'][:12]}{exit_text}"))
+        # The API says 0 also of a container that has not started.
+        code, has_ended = container.get("ExitCode"), status.get("State") in ENDED
+        has_code = code is not None and has_ended and not container.get("PID")
+        exit_text = f", exit code {code}" if has_code else ""
+        lines.append(f"Container {container['ContainerID'][:12]}{exit_text}")
+    for line in lines:
+        app.out(one_line(line))

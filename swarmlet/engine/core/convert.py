@@ -356,6 +356,10 @@ def _bindings(ports: list[PortConfig]) -> dict[str, list[Json]]:
 # --- inspect ------------------------------------------------------------------------------------
 
 
+#: Between two checks in the start period, for engines from 25.0 on (moby, daemon/health.go).
+_START_INTERVAL: Final = Nanos(5_000_000_000)
+
+
 class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
     """A health check as its engine carries it out, defaults filled in."""
 
@@ -364,6 +368,21 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
     timeout: Nanos
     retries: int
     start_period: Nanos
+    start_interval: Nanos = _START_INTERVAL
+
+
+class CheckResult(msgspec.Struct, frozen=True, kw_only=True):
+    """One run of a health check. ``exit_code`` is -1 if it timed out or could not start."""
+
+    exit_code: int
+    output: str
+    started_at: Instant
+    ended_at: Instant
+
+    @property
+    def passed(self) -> bool:
+        """Whether the container was found healthy."""
+        return self.exit_code == 0
 
 
 class Container(msgspec.Struct, frozen=True, kw_only=True):
@@ -384,6 +403,8 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     health: str = ""
     check: HealthCheck | None = None
     checked_at: Instant = Instant(0)
+    #: The latest check of its present or last process.
+    last_check: CheckResult | None = None
     #: Start and end of the latest checks that failed in a row. Engines keep five.
     failed_checks: tuple[tuple[Instant, Instant], ...] = ()
     started_at: Instant = Instant(0)
@@ -420,7 +441,8 @@ def parse_container(details: Json) -> Container:
     state = details.get("State") or {}
     config = details.get("Config") or {}
     health, check = state.get("Health") or {}, _check(config)
-    checks = health.get("Log") or []
+    checks = [_check_result(entry) for entry in health.get("Log") or ()]
+    started_at = parse_instant(state.get("StartedAt", ""))
     return Container(
         id=details["Id"],
         task_id=(config.get("Labels") or {}).get(TASK_LABEL, ""),
@@ -431,15 +453,25 @@ def parse_container(details: Json) -> Container:
         error=state.get("Error", ""),
         health=_health_of(state, check),
         check=check,
-        checked_at=parse_instant(checks[-1].get("Start", "")) if checks else Instant(0),
+        checked_at=checks[-1].started_at if checks else Instant(0),
+        last_check=checks[-1] if checks and checks[-1].ended_at >= started_at else None,
         failed_checks=tuple(
-            (parse_instant(result.get("Start", "")), parse_instant(result.get("End", "")))
+            (result.started_at, result.ended_at)
             for result in checks[::-1][: health.get("FailingStreak", 0)]
         ),
-        started_at=parse_instant(state.get("StartedAt", "")),
+        started_at=started_at,
         finished_at=parse_instant(state.get("FinishedAt", "")),
         memory_limit=(details.get("HostConfig") or {}).get("Memory", 0),
         volumes=frozenset(filter(None, (m.get("Name") for m in details.get("Mounts") or ()))),
+    )
+
+
+def _check_result(entry: Json) -> CheckResult:
+    return CheckResult(
+        exit_code=entry.get("ExitCode", 0),
+        output=entry.get("Output", ""),
+        started_at=parse_instant(entry.get("Start", "")),
+        ended_at=parse_instant(entry.get("End", "")),
     )
 
 
@@ -473,6 +505,7 @@ def _check(config: Json) -> HealthCheck | None:
         timeout=Nanos(healthcheck.get("Timeout") or HEALTH_PERIOD),
         retries=healthcheck.get("Retries") or HEALTH_RETRIES,
         start_period=Nanos(healthcheck.get("StartPeriod") or 0),
+        start_interval=Nanos(healthcheck.get("StartInterval") or _START_INTERVAL),
     )
 
 

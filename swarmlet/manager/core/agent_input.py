@@ -149,7 +149,12 @@ def _with_own_container(view: StoreView, task_id: str, status: TaskStatus) -> Ta
 
 
 def _truncate_status(status: TaskStatus) -> TaskStatus:
-    return replace(status, message=_truncate(status.message), err=_truncate(status.err))
+    return replace(
+        status,
+        message=_truncate(status.message),
+        err=_truncate(status.err),
+        failed_check=_truncate(status.failed_check),
+    )
 
 
 def _truncate(text: str) -> str:

@@ -1,11 +1,13 @@
 """Whether a service runs as asked, and why not, as short stories."""
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.clock import SECOND
 from swarmlet.control import health
 from swarmlet.control.health import ServiceHealth, ServiceState, SlotProblemCause, TaskCounts
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Placement, PortConfig, RestartPolicy, UpdateConfig
+from swarmlet.state.commands import ReportTasks, TaskReport
 
 from tests.fakes.world import World, a_job, a_node, a_service, result_of
 
@@ -38,6 +40,34 @@ def test_what_ended_with_success_does_not_run(world):
     found = judged(world)
     assert (found.state, found.counts, found.ended) == (ServiceState.ENDED, TaskCounts(0, 1), 1)
     assert causes(world) == [SlotProblemCause.ENDED]
+
+
+def fail_check(world: World, task_id: str, text: str) -> None:
+    task = world.task(task_id)
+    report = TaskReport(task_id, replace(task.status, failed_check=text))
+    world.ok(ReportTasks(node_id=task.node_id, reports=(report,)))
+
+
+def test_a_failing_check_is_named_and_changes_no_verdict(world):
+    world.service(a_service(replicas=2))
+    world.run()
+    ident = world.wanted()[0].id
+    fail_check(world, ident, "health check failed: no")
+    found = judged(world)
+    assert (found.converged, found.main_reason.message) == (True, "health check failed: no")
+    fail_check(world, ident, "")
+    assert judged(world).main_reason is None
+
+
+def test_an_update_that_gives_up_quotes_the_check(world):
+    world.service(a_service(replicas=1))
+    world.run()
+    world.fates["slow"] = TaskState.STARTING
+    world.update(a_service(replicas=1, image="slow"))
+    world.run()
+    fail_check(world, world.wanted()[0].id, "health check failed: no")
+    world.finish()
+    assert world.found().update_status.message.endswith("in time: health check failed: no")
 
 
 def test_the_old_task_counts_until_it_is_replaced(world):

@@ -2,6 +2,7 @@
 
 import itertools
 from collections.abc import Sequence
+from contextlib import aclosing, asynccontextmanager
 
 import pytest
 import trio
@@ -123,10 +124,11 @@ class Engine:
 
     def __init__(self, *codes: int | Exception | None) -> None:
         self.codes = list(codes)
+        self.output: list[bytes] = []
         self.begun = itertools.count()
         self.commands: list[tuple[str, Sequence[str]]] = []
 
-    async def execute(self, container: str, command: Sequence[str]) -> str:
+    async def create_exec(self, container: str, command: Sequence[str], *, attach: bool) -> str:
         await trio.lowlevel.checkpoint()
         self.commands.append((container, command))
         number = next(self.begun)
@@ -136,6 +138,16 @@ class Engine:
         if isinstance(code, Exception):
             raise code
         return str(number)
+
+    @asynccontextmanager
+    async def start_attached(self, ident: str):
+        async def pieces():
+            for piece in self.output:
+                await trio.lowlevel.checkpoint()
+                yield piece
+
+        async with aclosing(pieces()) as stream:
+            yield stream
 
     async def exit_code(self, ident: str) -> int | None:
         await trio.lowlevel.checkpoint()
@@ -185,6 +197,29 @@ async def test_a_check_that_cannot_begin_has_failed(autojump_clock):
     """An image without a shell, say: its engine would call the container unhealthy too."""
     missing = EngineError('exec: "curl": executable file not found in $PATH', status=400)
     assert await healths(Engine(missing, missing, 0)) == ["unhealthy", "healthy"]
+
+
+def frame(text: bytes) -> bytes:
+    return b"\2\0\0\0" + len(text).to_bytes(4) + text
+
+
+@pytest.mark.parametrize(
+    ("code", "output", "expected"),
+    [
+        (7, [frame(b"no ")[:5], frame(b"no ")[5:] + frame(b"way\n")], (7, "no way\n")),
+        (1, [frame(b"x" * 30_000)] * 100, (1, "x" * 4088)),
+        (None, [], (-1, "Health check exceeded timeout (5s)")),
+        (EngineError("no curl", status=400), [], (-1, "no curl")),
+    ],
+)
+async def test_the_result_of_a_check_is_kept(autojump_clock, code, output, expected):
+    engine = Engine(code)
+    engine.output = output
+    prober = HealthChecker(engine, lambda _: None, clock=lambda: AFTER)
+    with trio.move_on_after(60):
+        await prober.run([ONE])
+    result = prober.with_health(ONE).last_check
+    assert (result.exit_code, result.output) == expected
 
 
 async def test_a_new_process_has_the_engines_word(autojump_clock):

@@ -23,6 +23,8 @@ from tests.fakes.world import named
 from tests.rig import NoPlaces, Rig, running, task, wanting
 from tests.waiting import PATIENCE, eventually
 
+UNHEALTHY = "task: non-zero exit (143): dockerexec: unhealthy container"
+
 
 @pytest.fixture
 async def rig(fake, directory):
@@ -317,8 +319,38 @@ async def test_health_decides_when_a_task_runs(rig, fake):
     await rig.until(one, TaskState.RUNNING)
     fake.health(fake_id, "unhealthy")
     status = await rig.until(one, TaskState.FAILED)
-    assert status.err == "unhealthy container"
+    assert status.err == UNHEALTHY
     assert fake.count("POST .*/stop") == 1
+
+
+async def test_a_failing_check_is_reported_before_it_ends_the_task(rig, fake):
+    """The engine sends no event for it."""
+    check = HealthConfig(test=("CMD", "true"), interval=1_000_000)
+    one = task(healthcheck=check, env=("DB_PASSWORD=hunter22",))
+    rig.assign(one)
+    fake_id = await eventually(lambda: next(iter(fake.containers), ""))
+    await eventually(lambda: fake.containers[fake_id]["State"]["Running"])
+    fake.record_check(fake_id, 7, "hunter22 is wrong\n")
+    text = await eventually(lambda: rig.status(one.task_id).failed_check)
+    assert text == "health check failed (exit code 7): *** is wrong"
+    fake.health(fake_id, "healthy")
+    running_status = await rig.until(one, TaskState.RUNNING)
+    assert running_status.failed_check == ""
+    fake.health(fake_id, "unhealthy", "no database")
+    status = await rig.until(one, TaskState.FAILED)
+    assert status.reason == f"health check failed (exit code 1): no database; {UNHEALTHY}"
+    before_stop = msgspec.structs.replace(running_status, failed_check=status.failed_check)
+    assert (one.task_id, before_stop) in rig.reports
+
+
+async def test_an_unhealthy_task_fails_even_if_it_exits_with_0(rig, fake):
+    one = task(healthcheck=HealthConfig(test=("CMD", "true")))
+    rig.assign(one)
+    fake_id = await eventually(lambda: next(iter(fake.containers), ""))
+    await eventually(lambda: fake.containers[fake_id]["State"]["Running"])
+    with fake.fault("POST .*/stop", lambda: fake.end(fake_id, 0)):
+        fake.health(fake_id, "unhealthy")
+        assert (await rig.until(one, TaskState.FAILED)).err == "dockerexec: unhealthy container"
 
 
 async def test_a_task_outlives_a_pause_and_fails_if_it_stays_unhealthy(rig, fake):
@@ -331,7 +363,7 @@ async def test_a_task_outlives_a_pause_and_fails_if_it_stays_unhealthy(rig, fake
     await eventually(lambda: was_paused.call_count > 2)
     assert not fake.count("POST .*/stop")
     was_paused.return_value = False
-    assert (await rig.until(one, TaskState.FAILED)).err == "unhealthy container"
+    assert (await rig.until(one, TaskState.FAILED)).err == UNHEALTHY
 
 
 async def test_an_engine_without_a_timer_is_told_when_to_check_health(directory):
@@ -342,7 +374,7 @@ async def test_an_engine_without_a_timer_is_told_when_to_check_health(directory)
         rig.assign(one)
         await rig.until(one, TaskState.RUNNING)
         podman.healthy = False
-        assert (await rig.until(one, TaskState.FAILED)).err == "unhealthy container"
+        assert (await rig.until(one, TaskState.FAILED)).err == UNHEALTHY
 
 
 async def test_a_stop_that_the_engine_refuses_is_tried_again_and_logged_once(rig, fake):

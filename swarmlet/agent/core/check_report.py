@@ -1,0 +1,142 @@
+"""What a node tells managers of a failing health check, and when. Pure.
+
+Each report is a write to the cluster's log. So a failure is reported at once, but a check that
+keeps failing with other words, or that fails and passes in turn, is reported rarely.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.clock import SECOND, Instant, Nanos, Seconds
+from swarmlet.engine.core.convert import CheckResult, Container
+from swarmlet.plain_text import one_line, remove_escape_sequences
+
+# --- the text -----------------------------------------------------------------------------------
+
+#: Characters of the output's last line that are kept; earlier lines are added while all is short.
+LONGEST: Final = 300
+SHORT: Final = 80
+
+MASK: Final = "***"
+#: Shorter values are not masked: they occur in any text.
+_SHORTEST_SECRET: Final = 4
+_SECRET_NAME: Final = re.compile(
+    r"(?:PASS(?:WORD|WD|PHRASE)?|_PWD|SECRET|TOKEN|KEY|CREDENTIALS?)$", re.IGNORECASE
+)
+_URL_PASSWORD: Final = re.compile(r"(://[^\s/:@]*:)[^\s/@]+(?=@)")
+
+
+def describe_failure(result: CheckResult, secrets: Iterable[str] | None) -> str:
+    """A failed check in one line. Its output is withheld if the task's ``secrets`` are unknown."""
+    head = "health check failed"
+    if result.exit_code > 0:  # else it timed out or could not start, which its output says
+        head += f" (exit code {result.exit_code})"
+    if secrets is None:
+        return head
+    output = _last_lines(_mask(remove_escape_sequences(result.output), secrets))
+    return f"{head}: {output}" if output else f"{head} without output"
+
+
+def secret_variables(env: Iterable[str]) -> Iterator[str]:
+    """The values of those variables whose names suggest a secret."""
+    pairs = (entry.partition("=") for entry in env)
+    return (value for name, _, value in pairs if _SECRET_NAME.search(name))
+
+
+def _mask(output: str, secrets: Iterable[str]) -> str:
+    """Replace each line of each secret, also if the engine has cut the output in its middle."""
+    lines = {line.strip() for secret in secrets for line in secret.splitlines()}
+    values = sorted((v for v in lines if len(v) >= _SHORTEST_SECRET), key=len, reverse=True)
+    for value in values:
+        output = output.replace(value, MASK)
+    text = output.removesuffix("...")
+    for value in values:
+        start = text.find(value[:_SHORTEST_SECRET], max(0, len(text) - len(value)))
+        while start >= 0 and not value.startswith(text[start:]):
+            start = text.find(value[:_SHORTEST_SECRET], start + 1)
+        if start >= 0:
+            output = text = text[:start] + MASK
+    return _URL_PASSWORD.sub(rf"\1{MASK}", output)
+
+
+def _last_lines(output: str) -> str:
+    lines = [" ".join(one_line(line).split()) for line in output.splitlines()]
+    *earlier, text = list(filter(None, lines)) or [""]
+    if len(text) > LONGEST:
+        return f"{text[: LONGEST // 2]}…{text[-LONGEST // 2 :]}"
+    while earlier and len(longer := f"{earlier.pop()} / {text}") <= SHORT:
+        text = longer
+    return text
+
+
+# --- when it is reported ------------------------------------------------------------------------
+
+#: Time from a report to the next one with other words: after the first, the second, and so on.
+_REWORD_AFTER: Final = tuple(Nanos(n * SECOND) for n in (10, 60, 300, 900))
+
+#: A check flaps when it begins to fail so often, each time within ``_FORGOTTEN_AFTER`` of its last
+#: failure. Its report then stays until it has passed for ``_STABLE_AFTER``.
+_FLAPPING: Final = 3
+_FORGOTTEN_AFTER: Final = Nanos(600 * SECOND)
+_STABLE_AFTER: Final = Nanos(120 * SECOND)
+
+
+class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
+    """What managers are told of a task's health check; ``text`` is "" if it does not fail."""
+
+    text: str = ""
+    reported_at: Instant = Instant(0)
+    failed_at: Instant = Instant(0)
+    #: How often the text was replaced since the check began to fail, and how often it began to.
+    rewordings: int = 0
+    onsets: int = 0
+    #: The text is of the check that made the container unhealthy.
+    is_verdict: bool = False
+
+
+def next_report(
+    report: CheckReport, container: Container, describe: Callable[[CheckResult], str]
+) -> CheckReport:
+    """The report after a look at the container. All times are those of its checks."""
+    result = container.last_check
+    if container.health == "unhealthy":
+        # Checks go on while it is stopped, and then fail only because of that.
+        if report.is_verdict or result is None or result.passed:
+            return report
+        return replace(report, text=describe(result), is_verdict=True)
+    if result is None or not container.running or report.is_verdict:
+        return report if report.is_verdict and not container.running else CheckReport()
+    now = result.ended_at
+    if result.passed:
+        flaps = report.onsets >= _FLAPPING and 0 <= now - report.failed_at < _STABLE_AFTER
+        return report if flaps else replace(report, text="")
+    if not report.text:
+        onsets = report.onsets if now - report.failed_at < _FORGOTTEN_AFTER else 0
+        return CheckReport(text=describe(result), reported_at=now, failed_at=now, onsets=onsets + 1)
+    pause = _REWORD_AFTER[min(report.rewordings, len(_REWORD_AFTER) - 1)]
+    if now - report.reported_at >= pause and (text := describe(result)) != report.text:
+        report = replace(report, text=text, reported_at=now, rewordings=report.rewordings + 1)
+    return replace(report, failed_at=now)
+
+
+# --- when to look -------------------------------------------------------------------------------
+# Engines send an event only when the health changes, and none for a check that cannot start.
+
+#: Time between two looks at least, and for the engine to start a check and record its result.
+_SHORTEST_WAIT: Final = SECOND
+_MARGIN: Final = SECOND // 2
+
+
+def seconds_to_next_result(container: Container, now: Instant) -> Seconds:
+    """When the engine should have another result. While that is overdue, the waits double."""
+    check, last = container.check, container.last_check
+    assert check is not None
+    interval = check.interval
+    if container.health == "starting" and now - container.started_at < check.start_period:
+        interval = min(interval, check.start_interval)
+    due_at = (last.ended_at if last else container.started_at) + interval + _MARGIN
+    return Seconds(max(_SHORTEST_WAIT, min(abs(due_at - now), interval + _MARGIN)) / SECOND)

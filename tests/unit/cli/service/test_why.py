@@ -1,0 +1,92 @@
+"""``service why`` and waits show failing health checks, and no line contradicts another."""
+
+import pytest
+
+from tests.fakes import swarm
+
+CHECK = "health check failed (exit code 127): sh: curl: not found"
+UNHEALTHY = f"{CHECK}; task: non-zero exit (143): dockerexec: unhealthy container"
+FAILING_CHECK = swarm.reason("check-fails", "web.1", CHECK, state="starting")
+FAILURE = swarm.reason("failing", "web.1", UNHEALTHY, state="failed")
+CONSEQUENCE = "A task whose health check keeps failing after its start period is stopped."
+
+
+def serve(api, state, *reasons, update=None, replicas=1, **health):
+    web = swarm.service("web", replicas=replicas)
+    if update:
+        web["UpdateStatus"] = {"State": update, "Message": "its message"}
+    shown = swarm.health(web, state, *reasons, **health)
+    for name in ("web", web["ID"]):
+        api.on(f"GET /services/{name}", shown)
+    api.on("POST /services/create", {"ID": web["ID"]})
+
+
+def why(cli):
+    return cli("service", "why", "web").out.splitlines()
+
+
+@pytest.mark.parametrize(("state", "running"), [("starting", 0), ("running", 1)])
+def test_a_failing_check_is_shown_before_it_ends_the_task(api, cli, state, running):
+    serve(api, state, running=running, FailingChecks=[FAILING_CHECK])
+    assert why(cli) == [f"web: {running} of 1 tasks run.", f"  web.1: {CHECK}", CONSEQUENCE]
+
+
+def test_a_check_that_ended_the_last_task_too_is_quoted_once(api, cli):
+    serve(api, "starting", FAILURE, running=0, FailingChecks=[FAILING_CHECK])
+    assert "\n".join(why(cli)).count(CHECK) == 1
+
+
+def test_a_wait_that_times_out_quotes_the_check(api, cli):
+    serve(api, "starting", running=0, FailingChecks=[FAILING_CHECK])
+    result = cli("service", "create", "-q", "--timeout", "5s", "--name", "web", "nginx")
+    assert result.status == 9
+    assert f"  why:  web.1: {CHECK}\n" in result.err
+
+
+def test_a_wait_that_ends_well_warns_of_a_failing_check(api, cli):
+    serve(api, "running", FailingChecks=[FAILING_CHECK])
+    assert f"warning: web.1: {CHECK}\n" in cli("service", "create", "--name", "web", "nginx").err
+
+
+def test_a_paused_update_is_not_in_progress(api, cli):
+    serve(api, "paused", update="paused")
+    assert why(cli) == ["web: 1 of 1 tasks run.", "The update was paused: its message."]
+
+
+def test_a_rollback_is_not_called_an_update(api, cli):
+    serve(api, "updating", update="rollback_started", RolledBackByItself=True)
+    assert why(cli) == ["web: 1 of 1 tasks run.", "It is being rolled back: its message."]
+
+
+def test_a_service_that_was_rolled_back_does_not_run_as_asked(api, cli):
+    serve(api, "running", FAILURE, update="rollback_completed", RolledBackByItself=True)
+    assert why(cli) == [
+        "web: 1 of 1 tasks run.",
+        "Its last update was rolled back, so it has the version from before. The last failure was:",
+        f"  web.1: {UNHEALTHY}",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("state", "health"),
+    [
+        ("running", {"Notes": [{"Topic": "label", "Message": "swarmlet.x: not a number"}]}),
+        ("starting", {"Notes": [{"Topic": "volume", "Message": "its move failed"}]}),
+        ("starting", {"UnheardNodes": {"w9": 1}}),
+    ],
+)
+def test_all_is_not_called_well_next_to_an_objection(api, cli, state, health):
+    serve(api, state, **health)
+    text = "\n".join(why(cli))
+    assert "no error" not in text
+    assert "as asked" not in text
+
+
+def test_task_why_and_ps_quote_the_check(api, cli):
+    web = swarm.service("web")
+    task = swarm.task(web, 1, "ready")
+    task["Status"] |= {"FailedCheck": CHECK, "ContainerStatus": {"ContainerID": "c", "ExitCode": 0}}
+    api.on(f"GET /tasks/{task['ID']}", task)
+    api.on("GET /tasks", [task])
+    assert cli("task", "why", task["ID"]).out.endswith(f"  {CHECK}\nContainer c\n")
+    assert CHECK in cli("task", "ls").out
