@@ -10,6 +10,7 @@ import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import ago
+from swarmlet.cli.common.labels import warn_of_ignored_labels
 from swarmlet.cli.common.options import (
     FILE,
     INSPECT_FORMAT,
@@ -119,7 +120,9 @@ def _create(kind: FileObjectKind) -> click.Command:
                 app.note("type the data, then press ctrl-d on an empty line")
             data = read_data(file)
         body = create_body(name, data, labels, template_driver)
-        app.out(str(app.client.post(f"{kind.path}/create", body)["ID"]))
+        created = app.client.post(f"{kind.path}/create", body)
+        warn_of_ignored_labels(app, labels, kind.noun)
+        app.out(str(created["ID"]))
 
     return create
 

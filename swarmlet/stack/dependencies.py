@@ -7,7 +7,6 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from swarmlet.stack.merge import names_to_mapping
-from swarmlet.stack.problems import did_you_mean
 from swarmlet.stack.reader import FieldReader
 
 #: Circles that are told at once; to look for one takes time.
@@ -79,7 +78,7 @@ def _parse_depends_on(
             condition = DependencyCondition(reader.text("condition") or DependencyCondition.STARTED)
             parsed.append(Dependency(f"{namespace}_{name}", condition, required))
         elif required:
-            hint = did_you_mean(name, services.fields)
+            hint = services.findings.hint(name, services.fields)
             message = (
                 f"nobody waits for it: there is no service {name}, or its profile is off{hint}"
             )
@@ -101,15 +100,16 @@ def deployment_stages(
     names: Sequence[str], after: Mapping[str, Sequence[Dependency]]
 ) -> list[list[str]]:
     """The services in groups: each waits only for those of the groups before it."""
+    positions = {name: position for position, name in enumerate(names)}
     graph = {
-        name: {dependency.service for dependency in after.get(name, ())} & set(names)
+        name: {wait.service for wait in after.get(name, ()) if wait.service in positions}
         for name in names
     }
     sorter = TopologicalSorter(graph)
     sorter.prepare()
     batches = []
     while sorter.is_active():
-        ready = sorted(sorter.get_ready(), key=names.index)
+        ready = sorted(sorter.get_ready(), key=positions.__getitem__)
         sorter.done(*ready)
         batches.append(ready)
     return batches

@@ -16,6 +16,7 @@ from yaml.events import (
     StreamStartEvent,
 )
 
+from swarmlet.stack.extensions import ATOMIC, EXTENSION_KEY, resembles_extension
 from swarmlet.stack.load import YamlNode, resolve_scalar
 
 EmitterEvent = Any  # PyYAML has no types for its events
@@ -40,7 +41,13 @@ def dump_stack(root: YamlNode) -> str:
 
 def _readable(root: YamlNode) -> YamlNode:
     """The tree without what has no effect here, and is refused elsewhere."""
-    fields = {key: child for key, child in root.fields.items() if key != "name"}
+    fields = {
+        key: child
+        for key, child in root.fields.items()
+        if key != "name" and not resembles_extension(key)
+    }
+    if (settings := root.fields.get(EXTENSION_KEY)) and ATOMIC in settings.fields:
+        fields[EXTENSION_KEY] = settings.with_value({ATOMIC: settings.fields[ATOMIC]})
     for section in ("volumes", "networks", "secrets", "configs"):
         if section in fields and fields[section].fields:
             entries = {name: _external(child) for name, child in fields[section].fields.items()}

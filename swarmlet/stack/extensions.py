@@ -4,34 +4,36 @@ Below ``deploy``, ``x-swarmlet: {lb: {sticky: client-ip}}`` says what the label
 ``swarmlet.lb.sticky=client-ip`` says. At the top of a file it has the settings of the whole stack.
 """
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet.model import defaults, forwarding, host_access, listeners, service_labels
+from swarmlet.model import label_places
+from swarmlet.model.label_places import SETTINGS, Place
 from swarmlet.model.service_labels import PREFIX
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping
-from swarmlet.stack.problems import SourceLocation, did_you_mean
+from swarmlet.stack.problems import Diagnostics, SourceLocation, format_path
 from swarmlet.stack.reader import FieldReader
 
 EXTENSION_KEY: Final = "x-swarmlet"
+ATOMIC: Final = "atomic"
 
-#: Labels that count on the containers.
-_CONTAINER_LABELS: Final = frozenset({forwarding.WEIGHT_LABEL, forwarding.DRAIN_LABEL})
-_SERVICE_LABELS: Final = frozenset(
-    {
-        forwarding.STICKY_LABEL,
-        forwarding.PUBLISH_ADDRESS_LABEL,
-        listeners.OVERRIDE_LABEL,
-        defaults.RERUN_LABEL,
-        host_access.PRIVILEGED,
-        host_access.DEVICES,
-        host_access.GPUS,
-        host_access.SECURITY,
-        host_access.SHM_SIZE,
-        *(name for name in service_labels.LABELS if name.startswith(PREFIX)),
-    }
+#: The settings of a service, without the prefix of their labels.
+_SERVICE_KEYS: Final = sorted(
+    label.removeprefix(PREFIX)
+    for label in SETTINGS[Place.SERVICE] | SETTINGS[Place.CONTAINER]
+    if label.startswith(PREFIX)
 )
+_GROUPS: Final = sorted({key.partition(".")[0] for key in _SERVICE_KEYS})
+
+_BELOW_DEPLOY: Final = "directly below deploy: of a service"
+_AT_THE_TOP: Final = "at the top of the file"
+
+KeyPath = Sequence[str | int]
+
+
+# --- settings of a service ----------------------------------------------------------------------
 
 
 class ExtensionLabels(NamedTuple):
@@ -45,49 +47,53 @@ def convert_extensions(deploy: FieldReader) -> ExtensionLabels:
     """The labels of a service and of its containers; what is unknown is reported."""
     labels = ExtensionLabels({}, {})
     node = deploy.fields.get(EXTENSION_KEY)
-    if node is None or node.empty:
+    if node is None or node.blank:
         return labels
     if not isinstance(node.value, dict):
         deploy.refuse(EXTENSION_KEY, "a mapping is wanted, such as {lb: {sticky: client-ip}}")
         return labels
     for name, leaf in _leaves(node, ""):
-        label = f"{PREFIX}{name}"
-        if label in _SERVICE_LABELS:
-            labels.service[label] = _text(leaf)
-        elif label in _CONTAINER_LABELS:
-            labels.container[label] = _text(leaf)
-        else:
-            supported = sorted(
-                text.removeprefix(PREFIX) for text in _SERVICE_LABELS | _CONTAINER_LABELS
-            )
-            siblings = [key for key in supported if key.split(".")[0] == name.split(".")[0]]
-            listed = siblings or sorted({key.split(".")[0] for key in supported})
-            hint = did_you_mean(name, supported) or f"; there are {', '.join(listed)}"
-            path = f"{deploy.path_of(EXTENSION_KEY)}.{name}"
-            deploy.findings.report(leaf.mark, path, f"swarmlet has no such setting{hint}")
+        label, path = f"{PREFIX}{name}", f"{deploy.path_of(EXTENSION_KEY)}.{name}"
+        if leaf.bad or (leaf.blank and name in _GROUPS):
+            continue
+        if name not in _SERVICE_KEYS:
+            deploy.findings.report(leaf.mark, path, _explain_unknown(name, deploy.findings))
+        elif any(isinstance(item.value, list | dict) for item in leaf.items):
+            deploy.findings.report(leaf.mark, path, "a text or a list of texts is wanted")
+        elif text := _text(leaf):
+            (labels.service if label in SETTINGS[Place.SERVICE] else labels.container)[label] = text
     return labels
 
 
-def is_atomic(top: FieldReader) -> bool:
-    """Whether a failed deployment is to be taken back as a whole. Warns of other settings."""
-    settings = top.child(EXTENSION_KEY)
-    for key in settings.fields.keys() - {"atomic"}:
-        if any(f"{label}.".startswith(f"{PREFIX}{key}.") for label in _SERVICE_LABELS):
-            settings.ignore(key, "it belongs below deploy.x-swarmlet of a service")
-        else:
-            settings.ignore(key, f"a stack has no such setting{did_you_mean(key, ['atomic'])}")
-    return bool(settings.flag("atomic"))
+def _explain_unknown(name: str, findings: Diagnostics) -> str:
+    if name == ATOMIC:
+        return f"this is a setting of the stack; it belongs in {EXTENSION_KEY} {_AT_THE_TOP}"
+    if advice := label_places.how_to_set(PREFIX + name):
+        return f"a service has no such setting; {advice}"
+    siblings = [key for key in _SERVICE_KEYS if key.partition(".")[0] == name.partition(".")[0]]
+    similar = _similar_key(name, findings)
+    hint = f"; did you mean {similar}?" if similar else findings.hint(name, _SERVICE_KEYS)
+    return "swarmlet has no such setting" + (
+        hint or f"; there are {', '.join(siblings or _GROUPS)}"
+    )
 
 
-def label_location(deploy: FieldReader, label: str) -> tuple[SourceLocation, str] | None:
-    """The place and the path at which a file sets a label of the service, if it does."""
-    if EXTENSION_KEY in deploy:
-        for name, leaf in _leaves(deploy.fields[EXTENSION_KEY], ""):
-            if f"{PREFIX}{name}" == label:
-                return leaf.mark, f"{deploy.path_of(EXTENSION_KEY)}.{name}"
-    if "labels" in deploy and (node := pairs_to_mapping(deploy.fields["labels"]).fields.get(label)):
-        return node.mark, f"{deploy.path_of('labels')}.{label}"
-    return None
+def _similar_key(name: str, findings: Diagnostics) -> str:
+    label = label_places.similar_label(name) if findings.can_compare(len(_SERVICE_KEYS)) else ""
+    return key if (key := label.removeprefix(PREFIX)) in _SERVICE_KEYS else ""
+
+
+def label_locations(service: FieldReader) -> dict[str, tuple[SourceLocation, str]]:
+    """The place and the path at which a file sets each label of a service or its containers."""
+    deploy, locations = service.child("deploy"), {}
+    for owner in (service, deploy):
+        labels = pairs_to_mapping(owner.fields["labels"]).fields if "labels" in owner else {}
+        for label, node in labels.items():
+            locations[label] = node.mark, f"{owner.path_of('labels')}.{label}"
+    for name, leaf in _leaves(deploy.fields[EXTENSION_KEY], "") if EXTENSION_KEY in deploy else ():
+        if _text(leaf):
+            locations[PREFIX + name] = leaf.mark, f"{deploy.path_of(EXTENSION_KEY)}.{name}"
+    return locations
 
 
 def _leaves(node: YamlNode, name: str) -> Iterator[tuple[str, YamlNode]]:
@@ -102,4 +108,105 @@ def _leaves(node: YamlNode, name: str) -> Iterator[tuple[str, YamlNode]]:
 def _text(node: YamlNode) -> str:
     if isinstance(node.value, bool):
         return str(node.value).lower()
-    return ",".join(child.text for child in node.items) if node.items else node.text
+    return ",".join(item.text for item in node.items or [node] if not item.blank)
+
+
+# --- misspelt and misplaced ---------------------------------------------------------------------
+
+#: A key's name without its ``x-``, and what follows the name.
+_KEY_PARTS: Final = re.compile(r"(?:x[\s._-]*)?([a-z]+)(.*)", re.DOTALL)
+
+#: Mappings whose keys are names that the user chose.
+_USER_KEYED: Final = frozenset(
+    {
+        *("services", "networks", "volumes", "secrets", "configs", "depends_on", "environment"),
+        *("labels", "sysctls", "driver_opts", "options", "args", "extra_hosts", "aux_addresses"),
+    }
+)
+
+
+def resembles_extension(key: str) -> bool:
+    """Whether a key is ``x-swarmlet`` in some spelling, or begins with it."""
+    parts = _KEY_PARTS.fullmatch(key.casefold())
+    return parts is not None and (
+        parts[1].startswith("swarmlet") or label_places.resembles_swarmlet(parts[1])
+    )
+
+
+def advise_on_extension(key: str, node: YamlNode, path: KeyPath) -> str:
+    """The right spelling and place for a key like ``x-swarmlet`` in the mapping at ``path``."""
+    of_stack = node.fields.keys() == {ATOMIC}
+    place = _AT_THE_TOP if of_stack else _BELOW_DEPLOY
+    if key == EXTENSION_KEY:
+        return f"{EXTENSION_KEY} belongs {place}"
+    if not node.fields and label_places.how_to_set(label := key.removeprefix("x-")):
+        return f"write {EXTENSION_KEY}: {{{label.removeprefix(PREFIX)}: …}} {place}"
+    is_in_place = not path if of_stack else _is_deploy(path)
+    return f"did you mean {EXTENSION_KEY}?" + ("" if is_in_place else f" It belongs {place}")
+
+
+def advise_on_setting(key: str) -> str:
+    """Where a setting belongs that stands without ``x-swarmlet``; "" if it is none."""
+    if key == ATOMIC:
+        return f"belongs in {EXTENSION_KEY} {_AT_THE_TOP}"
+    is_setting = key in _GROUPS or key in _SERVICE_KEYS
+    return f"belongs in {EXTENSION_KEY}, {_BELOW_DEPLOY}" if is_setting else ""
+
+
+def warn_of_ignored_extensions(document: YamlNode, findings: Diagnostics) -> None:
+    """Name each ``x-`` key of one file that is meant for swarmlet and has no effect.
+
+    What is at the top of the file for aliases to refer to has its effect where they are.
+    """
+    for path, owner, key in _extension_keys(document, (), has_names=False):
+        node = owner.fields[key]
+        if key == EXTENSION_KEY and not path:
+            _check_stack_settings(node, owner.keys[key], findings)
+        elif not (key == EXTENSION_KEY and _is_deploy(path)) and (path or not _is_aliased(node)):
+            message = f"has no effect; {advise_on_extension(key, node, path)}"
+            findings.warn(owner.keys[key], format_path([*path, key]), message)
+
+
+def _extension_keys(
+    node: YamlNode, path: KeyPath, *, has_names: bool
+) -> Iterator[tuple[KeyPath, YamlNode, str]]:
+    """The ``x-`` keys like ``x-swarmlet``, each after the path of its mapping and that mapping."""
+    for index, item in enumerate(node.items):
+        if item.fields:
+            yield from _extension_keys(item, (*path, index), has_names=False)
+    for key, child in node.fields.items():
+        if key.startswith("x-") and not has_names:
+            if resembles_extension(key):
+                yield path, node, key
+        elif child.fields or child.items:
+            of_names = key in _USER_KEYED and not has_names
+            yield from _extension_keys(child, (*path, key), has_names=of_names)
+
+
+def _check_stack_settings(node: YamlNode, mark: SourceLocation, findings: Diagnostics) -> None:
+    if node.aliased or node.blank:
+        return
+    if not isinstance(node.value, dict) and not _is_aliased(node):
+        message = f"has no effect; a mapping is wanted, such as {{{ATOMIC}: true}}"
+        findings.warn(mark, EXTENSION_KEY, message)
+    for key, child in node.fields.items():
+        if key == ATOMIC or _is_aliased(child):
+            continue
+        if advice := advise_on_setting(key):
+            message = f"has no effect here; it {advice}"
+        else:
+            hint = findings.hint(key, [ATOMIC]) or (
+                f"; those of a service belong {_BELOW_DEPLOY}"
+                if child.fields or _similar_key(key, findings)
+                else f"; there is only {ATOMIC}"
+            )
+            message = f"has no effect: a stack has no such setting{hint}"
+        findings.warn(node.keys[key], f"{EXTENSION_KEY}.{key}", message)
+
+
+def _is_deploy(path: KeyPath) -> bool:
+    return len(path) == 3 and (path[0], path[2]) == ("services", "deploy")
+
+
+def _is_aliased(node: YamlNode) -> bool:
+    return node.aliased or any(map(_is_aliased, (*node.items, *node.fields.values())))

@@ -85,6 +85,8 @@ class YamlNode:
     interpolated: bool = False
     #: A problem was found here; whoever reads the tree passes over it.
     bad: bool = False
+    #: An alias refers to it. Only known before variables are filled in.
+    aliased: bool = False
 
     @property
     def items(self) -> "list[YamlNode]":
@@ -100,6 +102,11 @@ class YamlNode:
     def empty(self) -> bool:
         """Whether nothing was written."""
         return self.value is None
+
+    @property
+    def blank(self) -> bool:
+        """Whether it is nothing or an empty text, such as an unset variable leaves."""
+        return self.value is None or self.value == ""
 
     def with_value(self, value: "list[YamlNode] | dict[str, YamlNode]") -> "YamlNode":
         """The same list or mapping with other contents."""
@@ -254,6 +261,7 @@ class _Composer:
             self._report(event, "this alias has no anchor before it")
             return YamlNode(self._mark(event), None, bad=True)
         node, size, levels = self.anchors[event.anchor]
+        node.aliased = True
         self._count_nodes(event, size)
         self._check_depth(event, depth + levels)
         return node

@@ -15,7 +15,8 @@ from swarmlet.model.validate.specs import restart_limit_warning, service_problem
 from swarmlet.stack import schema, values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.dependencies import Dependency, dependencies, to_complete
-from swarmlet.stack.extensions import is_atomic, label_location
+from swarmlet.stack.extensions import ATOMIC, EXTENSION_KEY, label_locations
+from swarmlet.stack.labels import warn_of_ignored_labels
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, sort_diagnostics
 from swarmlet.stack.project import Project
@@ -75,7 +76,7 @@ def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stac
         networks=list(networks.used.values()),
         files=[file for kind in _KINDS for file in files[kind].used.values()],
         after=after,
-        atomic=is_atomic(top),
+        atomic=bool(top.child(EXTENSION_KEY).flag(ATOMIC)),
     )
 
 
@@ -116,6 +117,7 @@ def validate_stack(
     findings.problems.extend(data_problems(stack.files))
     if findings.problems:
         raise StackError(findings.problems_with_warnings)
+    warn_of_ignored_labels(FieldReader(root, "", findings))
     return stack._replace(warnings=sort_diagnostics(findings.warnings))
 
 
@@ -154,13 +156,13 @@ def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: D
         if warning := restart_limit_warning(service_spec):
             policy = reader.child("deploy").child("restart_policy")
             findings.warn(policy.mark("window"), policy.path_of("window"), warning)
-        deploy = reader.child("deploy")
+        locations = label_locations(reader)
         for label, warning in service_labels.warnings(service_spec):
             fallback = services.mark(name), f"{reader.path_of('labels')}.{label}"
-            findings.warn(*(label_location(deploy, label) or fallback), warning)
+            findings.warn(*locations.get(label, fallback), warning)
         for problem in service_problems(service_spec):
             key = next((key for part, key in _KEYS.items() if part in problem.path), "")
-            if location := label_location(deploy, problem.path.removeprefix("Labels.")):
+            if location := locations.get(problem.path.partition("Labels.")[2]):
                 findings.report(*location, problem.message)
             elif key in reader:
                 findings.report(reader.mark(key), reader.path_of(key), problem.message)

@@ -2,7 +2,7 @@
 
 import re
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from typing import Final
@@ -14,6 +14,11 @@ from swarmlet.errors import SwarmletError
 LINE_LIMIT: Final = 120
 #: What is shown in front of it, at least, when the line is cut.
 _BEFORE: Final = 40
+
+#: Comparisons of words for all hints of one stack; each takes up to 0.1 ms.
+_MAX_COMPARISONS: Final = 20_000
+#: Longer words get no hint: the time of a comparison grows with the square of their length.
+_MAX_WORD: Final = 64
 
 
 #: What ends a line in YAML; ``str.splitlines`` knows more of them, and counts other lines then.
@@ -75,12 +80,12 @@ class Diagnostic:
         mark = self.mark
         if mark.line >= len(mark.source.lines):
             return self.line
-        line = _printable(mark.source.lines[mark.line].rstrip())
+        line = mark.source.lines[mark.line].rstrip()
         if not line:
             return self.line
         fits = mark.col + min(mark.length, _BEFORE) <= LINE_LIMIT
         first = 0 if fits else mark.col - _BEFORE
-        part = line[first : first + LINE_LIMIT]
+        part = _printable(line[first : first + LINE_LIMIT])
         column = mark.col - first
         excerpt = "…" * (first > 0) + part + "…" * (first + len(part) < len(line))
         blanks = " " * ((first > 0) + _width(part[:column]))
@@ -99,12 +104,23 @@ class Diagnostic:
         )
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Diagnostics:
     """What was found while a stack was read. With problems nothing is deployed."""
 
     problems: list[Diagnostic] = field(default_factory=list[Diagnostic])
     warnings: list[Diagnostic] = field(default_factory=list[Diagnostic])
+    comparisons: int = 0
+
+    def can_compare(self, count: int) -> bool:
+        """Whether so many more words may be compared for a hint; they count as used then."""
+        has_room = self.comparisons < _MAX_COMPARISONS
+        self.comparisons += count
+        return has_room
+
+    def hint(self, word: str, words: Collection[str]) -> str:
+        """:func:`did_you_mean`, until the hints of this stack have taken their share of time."""
+        return did_you_mean(word, words) if self.can_compare(len(words)) else ""
 
     def report(self, mark: SourceLocation, path: str, message: str) -> None:
         """Note a problem."""
@@ -147,6 +163,8 @@ class StackError(SwarmletError):
 
 def did_you_mean(word: str, words: Iterable[str]) -> str:
     """A question for the end of a message, if one of these is like the word that is not right."""
+    if len(word) > _MAX_WORD:
+        return ""
     by_folded = {_fold_case(candidate): candidate for candidate in words}
     matches = get_close_matches(_fold_case(word), by_folded, n=1)
     return f"; did you mean {by_folded[matches[0]]}?" if matches else ""
@@ -154,6 +172,14 @@ def did_you_mean(word: str, words: Iterable[str]) -> str:
 
 def _fold_case(word: str) -> str:
     return normalize("NFKC", word).casefold()
+
+
+def format_path(path: Sequence[str | int]) -> str:
+    """``services.web.ports[0]``."""
+    text = ""
+    for step in path:
+        text += f"[{step}]" if isinstance(step, int) else (f".{step}" if text else str(step))
+    return text
 
 
 def sort_diagnostics(problems: Iterable[Diagnostic]) -> list[Diagnostic]:

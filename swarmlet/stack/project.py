@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.sizes import quote_input
 from swarmlet.stack import variables
+from swarmlet.stack.extensions import warn_of_ignored_extensions
 from swarmlet.stack.interpolation import PROJECT_NAME, interpolate
 from swarmlet.stack.load import MAX_NODES, YamlNode, display_name, folder_of, load_file
 from swarmlet.stack.merge import merge_documents, merge_trees
@@ -203,6 +204,8 @@ class _ProjectLoader:
                 [Diagnostic(SourceLocation(SourceFile(display_name(file))), "", message)]
             )
         roots = load_file(file, folder, self._findings)
+        for root in roots:
+            warn_of_ignored_extensions(root, self._findings)
         if self._count > 1:  # one alone is within its limit
             self._values += sum(_size(root, {}) for root in roots)
         return merge_documents(
@@ -313,7 +316,7 @@ class ExtendsResolver:
         if file not in self._files:
             self._files[file] = self._services_of(file)
         if service_name.text not in self._files[file].fields:
-            hint = did_you_mean(service_name.text, self._files[file].fields)
+            hint = self._findings.hint(service_name.text, self._files[file].fields)
             raise ValueError(f"there is no service {service_name.text} in {Path(file).name}{hint}")
         if (file, service_name.text) in self._open:
             raise ValueError(f"the service {service_name.text} extends itself")

@@ -8,7 +8,7 @@ from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.stack import values
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import names_to_mapping
-from swarmlet.stack.problems import SourceLocation, did_you_mean
+from swarmlet.stack.problems import SourceLocation
 from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty, standard_fields
 from swarmlet.stack.references import FileObjectKind, build_reference
 from swarmlet.stack.spec_parts import convert_tmpfs, mount_fields, unknown_mount_options
@@ -46,7 +46,7 @@ class MountConverter:
     def _name(self, mount: Json, name: str) -> None:
         """Give a named volume the stack's name, its driver and its labels. Raises ValueError."""
         if name not in self._declared:
-            hint = did_you_mean(name, self._declared)
+            hint = self._volumes.findings.hint(name, self._declared)
             raise ValueError(f'the volume "{name}" is not declared below volumes{hint}')
         reader = self._volumes.child(name)
         if (other := external_name(reader, name)) is not None:
@@ -117,7 +117,7 @@ class NetworkConverter:
         entries = []
         for network in section.fields:
             if network not in self._declared and network != DEFAULT_NETWORK:
-                hint = did_you_mean(network, self._declared)
+                hint = service.findings.hint(network, self._declared)
                 message = f'the network "{network}" is not declared below networks{hint}'
                 section.refuse(network, message)
             elif network in self._read:  # else something is wrong with it, which is told already
@@ -231,7 +231,7 @@ class FileObjectConverter:
         fields = fields or {"source": node.text}
         key = fields.get("source", "")
         if key not in self._declared:
-            hint = did_you_mean(key, self._declared)
+            hint = self._section.findings.hint(key, self._declared)
             noun, nouns = self._kind.noun, self._kind.nouns
             raise ValueError(f'the {noun} "{key}" is not declared below {nouns}{hint}')
         parsed = build_reference(self._kind, fields)

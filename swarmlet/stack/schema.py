@@ -12,8 +12,9 @@ from jsonschema import Draft202012Validator
 from jsonschema.exceptions import ValidationError
 
 from swarmlet.model.quantities import quote_input
+from swarmlet.stack import extensions
 from swarmlet.stack.load import YamlNode, resolve_scalar
-from swarmlet.stack.problems import Diagnostics, SourceLocation, did_you_mean
+from swarmlet.stack.problems import Diagnostics, SourceLocation, format_path
 
 Json = Any
 
@@ -36,8 +37,6 @@ _SWITCHES: Final = {
 _ONLY_SERVICES: Final = frozenset(
     {"image", "command", "environment", "ports", "deploy", "build", "depends_on", "restart"}
 )
-#: Problems after which nobody is asked what was meant: to look for it takes time.
-_MAX_HINTS: Final = 100
 _BITS: Final = re.compile("[0-7]{1,5}")
 
 
@@ -78,6 +77,8 @@ def _report_whitespace_error(
             _ONLY_SERVICES & node.fields.keys()
         ):
             message = f"{key}: belongs beside services:, not below it"
+        case [*parent, str(key)], _ if key == extensions.EXTENSION_KEY and node.fields:
+            message = extensions.advise_on_extension(key, node, parent)
         case [*_, "environment" | "labels" | "sysctls", int()], (key, _):
             message = f"write {key}=VALUE in a list, or leave out the dash"
             if "=" in key:
@@ -89,7 +90,7 @@ def _report_whitespace_error(
         case _:
             return
     if not node.bad:
-        findings.report(_key_mark(root, path), _format_path(path), message)
+        findings.report(_key_mark(root, path), format_path(path), message)
         node.bad = True
 
 
@@ -214,14 +215,6 @@ def _key_mark(root: YamlNode, path: Sequence[str | int]) -> SourceLocation:
     return _find(root, path).mark
 
 
-def _format_path(path: Sequence[str | int]) -> str:
-    """``services.web.ports[0]``."""
-    text = ""
-    for step in path:
-        text += f"[{step}]" if isinstance(step, int) else (f".{step}" if text else str(step))
-    return text
-
-
 # --- the schema's findings ----------------------------------------------------------------------
 
 
@@ -240,15 +233,15 @@ def _report_error(root: YamlNode, error: ValidationError, findings: Diagnostics)
         message = f"{missing}: is missing"
         if missing == "image" and "build" in node.fields:
             message += f", and {schema['x-unused']['build']}"
-        findings.report(_key_mark(root, path), _format_path(path), message)
+        findings.report(_key_mark(root, path), format_path(path), message)
     elif kind == "enum":
-        findings.report(node.mark, _format_path(path), _enum(node, value))
+        findings.report(node.mark, format_path(path), _enum(node, value, findings))
     else:
         expected = f"{value} or more" if kind == "minimum" else schema.get("x-wanted")
         expected = expected or _describe_expected(kind, value)
         mark = _key_mark(root, path) if node.empty or not _scalar(node) else node.mark
         message = f"{expected} is wanted, this is {_describe_value(node)}{_stuck(node, value)}"
-        findings.report(mark, _format_path(path), message)
+        findings.report(mark, format_path(path), message)
 
 
 def _stuck(node: YamlNode, types: Json) -> str:
@@ -275,10 +268,10 @@ def _describe_expected(kind: str, types: Json) -> str:
     return "something else"
 
 
-def _enum(node: YamlNode, allowed: Sequence[str]) -> str:
+def _enum(node: YamlNode, allowed: Sequence[str], findings: Diagnostics) -> str:
     choices = [word for word in allowed if word]  # "" is as good as no key: a variable was empty
     choice = " or ".join(filter(None, (", ".join(choices[:-1]), choices[-1])))
-    return f"{choice} is wanted, this is {_describe_value(node)}{did_you_mean(node.text, choices)}"
+    return f"{choice} is wanted, this is {_describe_value(node)}{findings.hint(node.text, choices)}"
 
 
 def _extra(
@@ -289,26 +282,34 @@ def _extra(
     unused, unsupported = schema.get("x-unused", {}), schema.get("x-never", {})
     patterns = [re.compile(p) for p in schema.get("patternProperties", ())]
     for key, mark in node.keys.items():
-        key_path = _format_path([*path, key])
+        key_path = format_path([*path, key])
         if key in allowed or any(p.search(key) for p in patterns):
             continue
         if key in unused:
             findings.warn(mark, key_path, f"has no effect: {unused[key]}")
         elif key in unsupported:
             findings.report(mark, key_path, f"not supported: {unsupported[key]}")
+        elif message := _explain_misplaced(key, node.fields[key], path):
+            findings.report(mark, key_path, message)
         else:
-            if key[:1].isspace():
-                findings.report(mark, key_path, "begins with a no-break space or its like")
-                continue
-            if right_path := _suggest_path(key, path):
-                findings.report(mark, key_path, f"unknown key here; {key}: {right_path}")
-                continue
-            if "image" in node.fields[key].fields:
-                findings.report(mark, key_path, "a service belongs directly below services:")
-                continue
-            with_hint = len(findings.problems) < _MAX_HINTS
-            hint = did_you_mean(key, [*allowed, *unused, *unsupported]) if with_hint else ""
+            hint = findings.hint(key, [*allowed, *unused, *unsupported])
             findings.report(mark, key_path, f"unknown key{hint}" if hint else _unknown(allowed))
+
+
+def _explain_misplaced(key: str, value: YamlNode, path: Sequence[str | int]) -> str:
+    """What to do about an unknown key that has a meaning elsewhere; "" if it has none."""
+    if key[:1].isspace():
+        return "begins with a no-break space or its like"
+    is_in_service = len(path) > 1 and path[0] == "services" and path[2:] in ([], ["deploy"])
+    as_setting = extensions.advise_on_setting(key) if is_in_service or not path else ""
+    is_autoscaling = key == "scale" and bool(value.fields)
+    if right_path := ("" if is_autoscaling else _suggest_path(key, path)) or as_setting:
+        return f"unknown key here; {key}: {right_path}"
+    if "image" in value.fields:
+        return "a service belongs directly below services:"
+    if extensions.resembles_extension(key):
+        return f"unknown key; {extensions.advise_on_extension(key, value, path)}"
+    return ""
 
 
 @cache

@@ -14,6 +14,7 @@ from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.stack import values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.extensions import convert_extensions
+from swarmlet.stack.labels import warn_of_overridden_labels
 from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty
 from swarmlet.stack.resources import NetworkConverter
 from swarmlet.stack.spec_parts import PortBinding, convert_ports, convert_restart, unknown_port_mode
@@ -55,6 +56,8 @@ class ServiceConverter:
         extra_labels = convert_extensions(self._deploy)
         ports = self._ports()
         labels = self._deploy.pairs("labels") | extra_labels.service | self._address(ports)
+        warn_of_overridden_labels(self._deploy, labels)
+        warn_of_overridden_labels(self._reader, extra_labels.container)
         image = self._reader.text("image") or ""
         template = self._template(extra_labels.container)
         if completes and self._has_only_compose_restart():

@@ -33,7 +33,7 @@ from swarmlet.control.updater import (
 from swarmlet.control.volumes.notes import service_risks, volume_warnings
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, OutOfSequence, Unavailable
 from swarmlet.manager.proposer import retry_on_conflict
-from swarmlet.model import constraints, host_access, service_labels
+from swarmlet.model import constraints, host_access, label_places, service_labels
 from swarmlet.model.ids import generate_name
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.objects import Author, Service
@@ -135,7 +135,8 @@ async def autoscale_dry_run(call: ApiCall) -> ApiResponse:
     service = find_service(await fresh_view(call), call.params["id"])
     trial = await call.body(ServiceSpec)
     raise_problems(await call.step(spec_problems, trial))
-    warnings = [f"{name}: {reason}" for name, reason in service_labels.warnings(trial)]
+    ignored = (*service_labels.warnings(trial), *label_places.service_warnings(trial))
+    warnings = [f"{name}: {reason}" for name, reason in ignored]
     with trio.move_on_after(_DRY_RUN_TIMEOUT):
         report = await call.backend.scaling_report(service.id, trial)
         return ApiResponse(msgspec.to_builtins(replace(report, notes=(*warnings, *report.notes))))

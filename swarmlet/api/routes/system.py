@@ -6,6 +6,7 @@ The first three answer without an engine too: that is when a user asks.
 import math
 import platform
 from collections.abc import Callable, Iterator
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qs
 
@@ -21,6 +22,8 @@ from swarmlet.api.http.exchange import Exchange
 from swarmlet.api.http.http1 import HttpStatistics
 from swarmlet.engine.core.versions import ApiVersion, EngineVersions, format_version
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound, Unavailable
+from swarmlet.model import label_places
+from swarmlet.model.label_places import Place
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import CONTENT_TYPE, MetricSample, MetricsRegistry
@@ -109,9 +112,32 @@ async def get_info(call: ApiCall) -> ApiResponse:
         body = _fallback_info(exc.message)
     view = manager_view(call)
     body["Swarm"] = shapes.swarm_info_to_json(call.backend.local_state(), view)
-    if view is not None and view.cluster and (warnings := shapes.raft_warnings(view.cluster.spec)):
-        body["Warnings"] = [*(body.get("Warnings") or ()), *warnings]
+    if view is not None and view.cluster:
+        warnings = [
+            *shapes.raft_warnings(view.cluster.spec),
+            *islice(_ignored_labels(view), _SHOWN),
+        ]
+        if warnings:
+            body["Warnings"] = [*(body.get("Warnings") or ()), *warnings]
     return ApiResponse(body)
+
+
+#: So many labels without effect are named by ``/info``.
+_SHOWN: Final = 20
+
+
+def _ignored_labels(view: StoreView) -> Iterator[str]:
+    """Warnings that Docker's client cannot be given when it sets these labels."""
+    owners = chain(
+        [("the cluster", view.cluster.spec.labels, Place.CLUSTER)] if view.cluster else [],
+        ((f"node {node.hostname}", node.spec.labels, Place.NODE) for node in view.nodes()),
+        ((f"network {n.spec.name}", n.spec.labels, Place.NETWORK) for n in view.networks()),
+        ((f"secret {s.spec.name}", s.spec.labels, Place.SECRET) for s in view.secrets.all()),
+        ((f"config {c.spec.name}", c.spec.labels, Place.CONFIG) for c in view.configs.all()),
+    )
+    for owner, labels, place in owners:
+        for name, reason in label_places.warnings(labels, place):
+            yield f"WARNING: label {name} of {owner}: {reason}"
 
 
 def manager_view(call: ApiCall) -> StoreView | None:

@@ -7,6 +7,7 @@ import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import polling, tasks
+from swarmlet.cli.common.labels import warn_of_ignored_labels
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError, strip_control_chars
@@ -71,6 +72,7 @@ def update(app: App, /, node: str, **given: Json) -> None:
         return True
 
     edit_node(app, node, edit)
+    warn_of_ignored_labels(app, [label.partition("=")[0] for label in given["label_add"]], "node")
     app.out(node)
 
 

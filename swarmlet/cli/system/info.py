@@ -39,6 +39,8 @@ def info(app: App, style: str) -> None:
     for name, value in facts:
         if value != "":
             app.out(f"{name + ':':<10} {value}")
+    for warning in system_info.get("Warnings") or ():
+        app.warn(str(warning).removeprefix("WARNING: "))
 
 
 @click.command(epilog=example("swarmlet version"))

@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Final
 
 from swarmlet.clock import SECOND
-from swarmlet.model import defaults, host_access, images, placement, service_labels
+from swarmlet.model import defaults, host_access, images, label_places, placement, service_labels
 from swarmlet.model.problems import (
     INT64_MAX,
     NOT_YET,
@@ -178,6 +178,7 @@ def service_warnings(spec: ServiceSpec) -> list[str]:
         _restart_warnings(spec),
         _rerun_warnings(spec),
         (f"Labels.{name}: {why}" for name, why in service_labels.warnings(spec)),
+        (f"Labels.{name}: {why}" for name, why in label_places.service_warnings(spec)),
         _reservation_warnings(spec),
         endpoint_warnings(spec),
         mount_warnings(spec.task_template.container.mounts),

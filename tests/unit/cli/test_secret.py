@@ -38,6 +38,13 @@ def test_create_takes_a_file_or_stdin(api, cli, tmp_path, noun):
     assert second == {"Name": "t", "Labels": {}, "Data": "eA==", "Templating": {"Name": "golang"}}
 
 
+@pytest.mark.parametrize("noun", ["secret", "config"])
+def test_create_warns_of_a_label_without_effect(api, cli, noun):
+    api.on(f"POST /{noun}s/create", (201, {"ID": "f1"}))
+    result = cli(noun, "create", "-l", "swarmlet.schedule=@daily", "site", "-", stdin="x")
+    assert f"swarmlet.schedule: has no effect on {noun}s" in result.err
+
+
 def test_a_secret_on_the_command_line_is_not_taken(api, cli):
     result = cli("secret", "create", "password", "hunter2")
     assert result.status == 2

@@ -1,6 +1,7 @@
 """``x-swarmlet``: the settings of a whole stack, and those that are misspelt or misplaced."""
 
 import pytest
+from swarmlet.model.label_places import SETTINGS, Place
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.problems import StackError
 from swarmlet.stack.project import load_project
@@ -8,6 +9,8 @@ from swarmlet.stack.project import load_project
 from tests.unit.stack.stacks import stack_of
 
 WEB = "services: {web: {image: nginx}}\n"
+STICKY = "{lb: {sticky: client-ip}}"
+BELOW_DEPLOY = "directly below deploy: of a service"
 
 
 def warnings_of(text):
@@ -50,7 +53,117 @@ def test_the_printed_stack_is_still_atomic(tmp_path):
 
 
 def test_other_settings_at_the_top_are_warned_of():
-    assert warnings_of(WEB + "x-swarmlet: {atomc: true, lb: {sticky: client-ip}}") == [
+    text = WEB + "x-swarmlet: {atomc: true, lb: {sticky: client-ip}, colour: red}"
+    assert warnings_of(text) == [
         "x-swarmlet.atomc: has no effect: a stack has no such setting; did you mean atomic?",
-        "x-swarmlet.lb: has no effect: it belongs below deploy.x-swarmlet of a service",
+        f"x-swarmlet.lb: has no effect here; it belongs in x-swarmlet, {BELOW_DEPLOY}",
+        "x-swarmlet.colour: has no effect: a stack has no such setting; there is only atomic",
     ]
+    assert "a mapping is wanted" in warnings_of(WEB + "x-swarmlet: atomic")[0]
+
+
+def service(keys):
+    return f"services: {{web: {{image: nginx, {keys}}}}}\n"
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        service("KEY"),
+        service("deploy: {update_config: {KEY}}"),
+        service("deploy: {resources: {limits: {KEY}}}"),
+        service("healthcheck: {KEY}"),
+        service("ports: [{target: 80, KEY}]"),
+        service("volumes: [{target: /data, volume: {KEY}}]"),
+        service("networks: {default: {KEY}}"),
+        service("build: {KEY}"),
+        WEB + "volumes: {data: {KEY}}",
+        WEB + "networks: {deploy: {KEY}}",
+        WEB + "configs: {page: {content: a, KEY}}",
+        "services: {labels: {image: nginx, KEY}}",
+    ],
+)
+def test_x_swarmlet_at_another_level_is_warned_of(text):
+    expected = f"x-swarmlet: has no effect; x-swarmlet belongs {BELOW_DEPLOY}"
+    warnings = warnings_of(text.replace("KEY", f"x-swarmlet: {STICKY}"))
+    assert any(warning.endswith(expected) for warning in warnings)
+
+
+@pytest.mark.parametrize(
+    "key", ["x-Swarmlet", "x-SWARMLET", "x-swarmlett", "x-swarmet", "x-swamrlet", "x-swarmlet-lb"]
+)
+def test_a_misspelt_extension_is_warned_of(key):
+    assert warnings_of(service(f"deploy: {{{key}: {STICKY}}}")) == [
+        f"services.web.deploy.{key}: has no effect; did you mean x-swarmlet?"
+    ]
+    assert warnings_of(f"{WEB}{key}: {{atomic: true}}") == [
+        f"{key}: has no effect; did you mean x-swarmlet?"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("text", "advice"),
+    [
+        (service(f"deploy: {{x_swarmlet: {STICKY}}}"), "did you mean x-swarmlet?"),
+        (service(f"deploy: {{X-Swarmlet: {STICKY}}}"), "did you mean x-swarmlet?"),
+        (service(f"swarmlet: {STICKY}"), f"did you mean x-swarmlet? It belongs {BELOW_DEPLOY}"),
+        (service("deploy: {swarmlet.schedule: a}"), f"{{schedule: …}} {BELOW_DEPLOY}"),
+        (service("deploy: {schedule: a}"), f"belongs in x-swarmlet, {BELOW_DEPLOY}"),
+        (service("deploy: {scale: {max: 3}}"), f"belongs in x-swarmlet, {BELOW_DEPLOY}"),
+        (service(f"deploy: {{labels: {{x-swarmlet: {STICKY}}}}}"), BELOW_DEPLOY),
+        (service("deploy: {x-swarmlet: {atomic: true}}"), "at the top of the file"),
+        (service("deploy: {x-swarmlet: {priority: 1}}"), "did you mean placement.priority?"),
+        (service("deploy: {x-swarmlet: {images: {keep: 1h}}}"), "(swarmlet update)"),
+        (service("deploy: {x-swarmlet: {update: {steps: [{a: 1}]}}}"), "list of texts is wanted"),
+        (WEB + "volumes: {x-swarmlet: {atomic: true}}", "at the top of the file"),
+        (WEB + "atomic: true", "belongs in x-swarmlet at the top of the file"),
+        (f"services: {{web: {{image: a}}, x-swarmlet: {STICKY}}}", BELOW_DEPLOY),
+    ],
+)
+def test_an_error_names_the_right_spelling_or_place(text, advice):
+    with pytest.raises(StackError) as caught:
+        stack_of(text)
+    [problem] = caught.value.problems
+    assert problem.message.endswith(advice)
+
+
+@pytest.mark.parametrize(
+    "top",
+    [
+        f"x-swarmlet: &shared {STICKY}",
+        f"x-swarmlet-defaults: &shared {STICKY}",
+        f"x-swarmlet: {{atomic: true, web: &shared {STICKY}}}",
+        f"x-deploy: {{x-swarmlet: &shared {STICKY}}}",
+    ],
+)
+def test_an_anchor_at_the_top_is_no_mistake(top, tmp_path):
+    text = f"{top}\n" + service("deploy: {x-swarmlet: {<<: *shared}}")
+    stack = stack_of(text)
+    assert (stack.services[0]["Labels"]["swarmlet.lb.sticky"], stack.warnings) == ("client-ip", [])
+    assert len(warnings_of(f"{top}\n" + service("x-swarmlet: *shared"))) == 1
+    (tmp_path / "x.yml").write_text(text)
+    assert warnings_of(dump_stack(load_project([str(tmp_path / "x.yml")], {}).root)) == []
+
+
+def test_names_of_the_user_are_left_alone():
+    keys = "environment: {x-swarmlet: a, swarmlet: b}, x-swarm: 1, x-notes: {x-swarmlet: 1}"
+    assert warnings_of(f"services: {{swarmlet: {{image: a, {keys}}}}}") == []
+
+
+@pytest.mark.parametrize("empty", ['"${UNSET:-}"', "''", "null", '["${UNSET:-}"]'])
+def test_every_setting_may_be_left_empty(empty):
+    labels = SETTINGS[Place.SERVICE] | SETTINGS[Place.CONTAINER]
+    keys = [name.removeprefix("swarmlet.") for name in labels if name.startswith("swarmlet.")]
+    settings = ", ".join(f"{key}: {empty}" for key in keys)
+    assert stack_of(service(f"deploy: {{x-swarmlet: {{{settings}}}}}")) == stack_of(WEB)
+
+
+@pytest.mark.parametrize("value", ['"${UNSET:-}"', "{scale: , lb: ''}"])
+def test_the_extension_and_its_groups_may_be_left_empty(value):
+    assert stack_of(service(f"deploy: {{x-swarmlet: {value}}}")) == stack_of(WEB)
+
+
+def test_a_label_that_the_extension_overrides_is_warned_of():
+    keys = "labels: [swarmlet.lb.weight=1], deploy: {x-swarmlet: {lb: {weight: 2}}}"
+    [warning] = warnings_of(service(keys))
+    assert warning.endswith("weight: has no effect: another key of the service makes it 2")

@@ -132,6 +132,13 @@ async def test_containers_are_in_the_networks_that_the_cluster_lists(api, backen
     }
 
 
+async def test_a_label_for_services_on_a_plain_container_is_warned_of(api, engine):
+    answers(engine, "/v1.41/containers/create", 201, {"Id": BOX, "Warnings": []})
+    body = {"Image": "a", "Labels": {"swarmlet.shm-size": "1g", "swarmlet.dns": ""}}
+    [warning] = (await ask(api, "POST", "/containers/create", body)).json["Warnings"]
+    assert "swarmlet.shm-size: has no effect on containers outside services" in warning
+
+
 async def test_a_container_has_its_place_before_the_engine_hears_of_it(api, backend, engine, front):
     reply = await create(api, front={"Aliases": ["db"]})
     assert (reply.status, reply.json) == (201, {"Id": BOX, "Warnings": []})

@@ -204,6 +204,14 @@ async def test_an_answer_that_is_cancelled_has_nobody_left_to_fail_for():
     assert scope.cancelled_caught
 
 
+async def test_info_names_labels_of_the_cluster_that_have_no_effect(api):
+    swarm = (await ask(api, "GET", "/swarm")).json
+    swarm["Spec"]["Labels"] = {"swarmlet.image.copies": "3", "swarmlet.images.keep": "1h"}
+    await ask(api, "POST", f"/swarm/update?version={swarm['Version']['Index']}", swarm["Spec"])
+    [warning] = (await ask(api, "GET", "/info")).json["Warnings"]
+    assert warning.endswith("did you mean swarmlet.images.copies?")
+
+
 async def test_info_names_settings_of_raft_that_have_no_effect(api):
     assert not (await ask(api, "GET", "/info")).json.get("Warnings")
     swarm = (await ask(api, "GET", "/swarm")).json

@@ -178,6 +178,17 @@ def _node_routes(api: FakeApi, name: str) -> str:
     return f"POST /nodes/{node['ID']}/update"
 
 
+def test_node_update_warns_of_a_label_without_effect(cli, api):
+    _node_routes(api, "wrk-1")
+    result = cli("node", "update", "--label-add", "swarmlet.gpus=1", "wrk-1")
+    assert "swarmlet.gpus: has no effect on nodes" in result.err
+
+
+def test_info_prints_the_warnings_of_the_daemon(cli, api):
+    api.on("GET /info", {"Warnings": ["WARNING: label swarmlet.a of the cluster"]})
+    assert cli("info").err == "warning: label swarmlet.a of the cluster\n"
+
+
 @pytest.mark.parametrize(
     ("args", "field", "value"),
     [

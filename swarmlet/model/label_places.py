@@ -1,0 +1,194 @@
+"""Where each label of swarmlet has an effect, and the warnings for misspelt or misplaced ones."""
+
+import enum
+import re
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Final
+
+from swarmlet.model import (
+    defaults,
+    forwarding,
+    host_access,
+    images,
+    listeners,
+    placement,
+    scaling,
+    service_labels,
+    volume_requests,
+)
+from swarmlet.model.service_labels import PREFIX
+
+if TYPE_CHECKING:
+    from swarmlet.model.specs import ServiceSpec
+
+
+class Place(enum.Enum):
+    """What has labels. The value is for messages."""
+
+    SERVICE = "services"
+    CONTAINER = "containers"
+    PLAIN_CONTAINER = "containers outside services"
+    CLUSTER = "the cluster"
+    NODE = "nodes"
+    NETWORK = "networks"
+    VOLUME = "volumes"
+    SECRET = "secrets"  # noqa: S105 - no password
+    CONFIG = "configs"
+    IMAGE = "images"
+
+
+_HOST_ACCESS: Final = (
+    host_access.PRIVILEGED,
+    host_access.DEVICES,
+    host_access.GPUS,
+    host_access.SECURITY,
+    host_access.SHM_SIZE,
+)
+
+#: The labels that users set.
+SETTINGS: Final = {
+    Place.SERVICE: frozenset(
+        {
+            *service_labels.LABELS,
+            *_HOST_ACCESS,
+            forwarding.STICKY_LABEL,
+            forwarding.PUBLISH_ADDRESS_LABEL,
+            listeners.OVERRIDE_LABEL,
+            defaults.RERUN_LABEL,
+        }
+    ),
+    Place.CONTAINER: frozenset({*_HOST_ACCESS, forwarding.WEIGHT_LABEL, forwarding.DRAIN_LABEL}),
+    Place.CLUSTER: frozenset(
+        {
+            *(label.name for label in (*placement.CLUSTER_LABELS, *images.CLUSTER_LABELS)),
+            host_access.ALLOWED,
+            defaults.SUSPECT_LABEL,
+            defaults.DOWN_LABEL,
+        }
+    ),
+}
+
+#: The labels that swarmlet writes. They come back from clients that copy or update an object.
+WRITTEN: Final = {
+    Place.SERVICE: {scaling.CURRENT_LABEL},
+    Place.PLAIN_CONTAINER: {
+        "swarmlet.task",
+        "swarmlet.attached",
+        "swarmlet.dns",
+        volume_requests.VERIFY_LABEL,
+    },
+    Place.VOLUME: {
+        volume_requests.ASIDE_LABEL,
+        volume_requests.RESTORED_LABEL,
+        volume_requests.RESTORE_ID_LABEL,
+        volume_requests.VERIFY_LABEL,
+    },
+    Place.SECRET: {"swarmlet.version-of"},
+    Place.CONFIG: {"swarmlet.version-of"},
+}
+
+_HOW_TO_SET: Final = {
+    Place.SERVICE: "set it on the service (--label, deploy.labels)",
+    Place.CONTAINER: "set it on the containers of a service (--container-label, labels)",
+    Place.CLUSTER: "set it for the cluster (swarmlet update)",
+}
+
+#: So many labels of one object are compared with the known ones, up to a millisecond each.
+_MAX_HINTS: Final = 20
+_MAX_COMPARED: Final = 60
+
+#: What other tools call the same thing.
+_SYNONYMS: Final = {"cron": "schedule", "timezone": "zone", "tz": "zone", "autoscale": "scale"}
+
+_SEPARATORS: Final = re.compile(r"[\s._/:-]+")
+#: The first word of a label, and the rest.
+_PARTS: Final = re.compile(r"\s*(?:(?:x|com|io|org)[._-])?([a-z]{7,9})[\s._/:-]+(.*)", re.DOTALL)
+
+
+def _words(name: str) -> tuple[str, ...]:
+    return tuple(_SEPARATORS.split(name.casefold().strip()))
+
+
+#: By their words after the prefix, with dots between them.
+_BY_WORDS: Final = {
+    ".".join(_words(name)[1:]): name
+    for names in SETTINGS.values()
+    for name in sorted(names)
+    if name.startswith(PREFIX)
+}
+
+
+def service_warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    """The labels of a service, its containers and its volumes that have no effect there."""
+    container = spec.task_template.container
+    yield from warnings(spec.labels, Place.SERVICE)
+    yield from warnings((n for n in container.labels if n not in spec.labels), Place.CONTAINER)
+    options = (mount.volume_options for mount in container.mounts if mount.volume_options)
+    yield from warnings(dict.fromkeys(name for o in options for name in o.labels), Place.VOLUME)
+
+
+def warnings(names: Iterable[str], place: Place) -> Iterator[tuple[str, str]]:
+    """The labels that are meant for swarmlet and have no effect here, each with the reason."""
+    for count, name in enumerate(name for name in names if is_ignored(name, place)):
+        yield name, explain(name, place, with_hint=count < _MAX_HINTS)
+
+
+def describe(names: Iterable[str], place: Place) -> list[str]:
+    """The same as lines for a user."""
+    return [f"Labels.{name}: {reason}" for name, reason in warnings(names, place)]
+
+
+def is_ignored(name: str, place: Place) -> bool:
+    """Whether a label is meant for swarmlet, in whatever spelling, and has no effect here."""
+    if name in SETTINGS.get(place, ()) or name in WRITTEN.get(place, ()):
+        return False
+    if name in service_labels.LABELS:
+        return True
+    parts = _PARTS.match(name.casefold())
+    if parts is None:
+        return False
+    # Another tool may have a name like ours; then it hardly has our settings too.
+    return parts[1] == "swarmlet" or (
+        ".".join(_words(parts[2])) in _BY_WORDS and resembles_swarmlet(parts[1])
+    )
+
+
+def explain(name: str, place: Place, *, with_hint: bool = True) -> str:
+    """Why a label has no effect here, with its right place or spelling."""
+    if advice := how_to_set(name):
+        return f"has no effect on {place.value}; {advice}"
+    parts = _PARTS.match(name.casefold())
+    similar = similar_label(parts[2]) if parts and with_hint else ""
+    if not similar:
+        return "swarmlet has no such label"
+    message = f"swarmlet has no such label; did you mean {similar}?"
+    return (
+        message if similar in SETTINGS.get(place, ()) else f"{message} If so, {how_to_set(similar)}"
+    )
+
+
+def how_to_set(name: str) -> str:
+    """Where a label belongs, as advice; "" if swarmlet does not read it."""
+    return next((_HOW_TO_SET[place] for place, names in SETTINGS.items() if name in names), "")
+
+
+def similar_label(setting: str) -> str:
+    """The label that somebody may have meant by this name without the prefix; "" for none."""
+    words = [_SYNONYMS.get(word, word) for word in _words(setting[:_MAX_COMPARED])]
+    text = ".".join(words)
+    # A part left out (priority), or one too many (deploy.schedule).
+    ends_alike = [key for key in _BY_WORDS if key.endswith(f".{text}") or text.endswith(f".{key}")]
+    if text not in _BY_WORDS:
+        text = ends_alike[0] if len(ends_alike) == 1 else _closest(text, _BY_WORDS, 0.8)
+    return _BY_WORDS.get(text, "")
+
+
+def resembles_swarmlet(word: str) -> bool:
+    """Whether a word in lower case is ``swarmlet`` but for one slip."""
+    return 7 <= len(word) <= 9 and bool(_closest(word, ["swarmlet"], 0.85))
+
+
+def _closest(word: str, words: Iterable[str], cutoff: float) -> str:
+    from difflib import get_close_matches  # noqa: PLC0415 - slow to import, and rarely needed
+
+    return "".join(get_close_matches(word, words, n=1, cutoff=cutoff))

@@ -1,0 +1,52 @@
+"""The labels in a stack's tree that are meant for swarmlet and have no effect. Pure."""
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from swarmlet.model import label_places
+from swarmlet.model.label_places import Place
+from swarmlet.stack.merge import pairs_to_mapping
+from swarmlet.stack.reader import FieldReader
+
+_SECTIONS: Final = {
+    "networks": Place.NETWORK,
+    "volumes": Place.VOLUME,
+    "secrets": Place.SECRET,
+    "configs": Place.CONFIG,
+}
+
+
+def warn_of_ignored_labels(top: FieldReader) -> None:
+    """Name each misspelt or misplaced label at its line."""
+    services = top.child("services")
+    for name in services.fields:
+        service = services.child(name)
+        on_service = check_labels(service.child("deploy"), Place.SERVICE)
+        # One mapping of labels may be used for both.
+        check_labels(service, Place.CONTAINER, checked=on_service)
+    for key, place in _SECTIONS.items():
+        section = top.child(key)
+        for name in section.fields:
+            check_labels(section.child(name), place)
+
+
+def warn_of_overridden_labels(owner: FieldReader, in_effect: Mapping[str, str]) -> None:
+    """Name the ``labels`` of one object to which another key gives another value."""
+    written = pairs_to_mapping(owner.fields["labels"]).fields if "labels" in owner else {}
+    for name, node in written.items():
+        if not node.blank and in_effect.get(name, node.text) != node.text:
+            message = f"has no effect: another key of the service makes it {in_effect[name]}"
+            owner.findings.warn(node.mark, f"{owner.path_of('labels')}.{name}", message)
+
+
+def check_labels(
+    owner: FieldReader, place: Place, *, checked: Collection[str] = ()
+) -> Collection[str]:
+    """Warn of the ``labels`` of one object, but for those already ``checked``. Returns all."""
+    marks = pairs_to_mapping(owner.fields["labels"]).keys if "labels" in owner else {}
+    for name, mark in marks.items():
+        if name not in checked and label_places.is_ignored(name, place):
+            with_hint = owner.findings.can_compare(len(label_places.SETTINGS[Place.SERVICE]))
+            message = label_places.explain(name, place, with_hint=with_hint)
+            owner.findings.warn(mark, f"{owner.path_of('labels')}.{name}", message)
+    return marks

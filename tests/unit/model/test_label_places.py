@@ -1,0 +1,109 @@
+"""A label that is meant for swarmlet and has no effect is named, with its spelling or place."""
+
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+import swarmlet
+from swarmlet.model import label_places
+from swarmlet.model.label_places import SETTINGS, WRITTEN, Place
+from swarmlet.model.networks import NetworkSpec
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.validate.network import network_warnings
+from swarmlet.model.validate.specs import service_warnings
+
+from tests.unit.stack.stacks import stack_of
+
+
+def reason(name, place=Place.SERVICE):
+    return dict(label_places.warnings([name], place)).get(name)
+
+
+@pytest.mark.parametrize(
+    ("name", "meant"),
+    [
+        ("swarmlet.cron", "schedule"),
+        ("swarmlet.priority", "placement.priority"),
+        ("swarmlet.lb.stiky", "lb.sticky"),
+        ("Swarmlet.Schedule", "schedule"),
+        ("SWARMLET_SCALE_MAX", "scale.max"),
+        ("swarmlet-schedule", "schedule"),
+        ("swarmlet.scale.down_window", "scale.down-window"),
+        ("swarmlet.scale.downWindow", "scale.down-window"),
+        ("swarmlett.schedule", "schedule"),
+        ("x-swarmlet.schedule", "schedule"),
+        ("io.swarmlet/schedule", "schedule"),
+        ("swarmlet.schedule ", "schedule"),
+        ("swarmlet.swarmlet.schedule", "schedule"),
+    ],
+)
+def test_a_misspelt_label_gets_its_spelling(name, meant):
+    assert reason(name) == f"swarmlet has no such label; did you mean swarmlet.{meant}?"
+
+
+@pytest.mark.parametrize("place", Place)
+def test_unknown_labels_are_all_named_also_without_a_near_match(place):
+    names = [f"swarmlet.zebra{number}" for number in range(50)]
+    assert dict(label_places.warnings(names, place)) == dict.fromkeys(
+        names, "swarmlet has no such label"
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "place", "advice"),
+    [
+        ("swarmlet.schedule", Place.CONTAINER, "on the service"),
+        ("swarmlet.volumes.policy", Place.VOLUME, "on the service"),
+        ("swarmlet.volume.policy", Place.VOLUME, "on the service"),
+        ("swarmlet.lb.weight", Place.NODE, "on the containers of a service"),
+        ("swarmlet.privileged", Place.PLAIN_CONTAINER, "on the service"),
+        ("swarmlet.images.copies", Place.SERVICE, "for the cluster"),
+        ("swarmlet.placement.priority", Place.CLUSTER, "on the service"),
+        ("swarm.cronjob.enable", Place.CONTAINER, "on the service"),
+    ],
+)
+def test_a_misplaced_label_gets_its_place(name, place, advice):
+    assert f"set it {advice}" in reason(name, place)
+
+
+@pytest.mark.parametrize(
+    "name", ["traefik.enable", "swarm.cronjob.schedule", "swarmpit.agent", "swarmnet.zone", "app"]
+)
+def test_labels_of_others_are_left_alone(name):
+    assert reason(name) is None
+
+
+def test_every_label_in_the_source_has_a_place():
+    declaration = re.compile(r'(?:LABEL: Final = |Label\(\s*)"(swarmlet\.[a-z.-]+)"')
+    sources = Path(swarmlet.__file__).parent.rglob("*.py")
+    declared = {name for path in sources for name in declaration.findall(path.read_text())}
+    assert "swarmlet.version-of" in declared
+    assert declared - set().union(*SETTINGS.values(), *WRITTEN.values()) == set()
+
+
+def test_the_api_warns_of_a_service_its_containers_its_volumes_and_a_network():
+    mount = {"Type": "volume", "Target": "/d", "VolumeOptions": {"Labels": {"swarmlet.c": ""}}}
+    container = {"Labels": {"swarmlet.b": "", "swarmlet.gpus": "1"}, "Mounts": [mount]}
+    labels = {"swarmlet.a": "", "swarmlet.scale.current": "1"}
+    spec = {"Labels": labels, "TaskTemplate": {"ContainerSpec": container}}
+    assert service_warnings(msgspec.convert(spec, ServiceSpec)) == [
+        f"Labels.swarmlet.{name}: swarmlet has no such label" for name in "abc"
+    ]
+    assert len(network_warnings(NetworkSpec(name="n", labels={"swarmlet.d": ""}))) == 1
+
+
+def test_a_stack_file_names_each_label_at_its_line():
+    stack = stack_of("""\
+services:
+  web:
+    image: nginx
+    labels: [swarmlet.a=1]
+    deploy: {labels: {swarmlet.b: 1}}
+networks: {front: {labels: [swarmlet.c]}}
+volumes: {data: {labels: {swarmlet.d: 1}}}
+secrets: {key: {content: a, labels: {swarmlet.e: 1}}}
+configs: {page: {content: a, labels: {swarmlet.f: 1}}}
+""")
+    found = [(warning.mark.line + 1, warning.path[-1]) for warning in stack.warnings]
+    assert found == list(zip(range(4, 10), "abcdef", strict=True))
