@@ -39,6 +39,16 @@ class Descriptor(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True
     artifact_type: str = ""
     annotations: dict[str, str] | None = None
 
+    @property
+    def is_attestation(self) -> bool:
+        """Whether this entry of an index describes another one, and is nothing to run."""
+        return bool(self.attested) or (self.platform is not None and self.platform.os == "unknown")
+
+    @property
+    def attested(self) -> str:
+        """The digest of the entry that this attestation is about, if it says."""
+        return (self.annotations or {}).get("vnd.docker.reference.digest", "")
+
 
 class Manifest(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
     """An image with ``config`` and ``layers``, or an index with ``manifests``."""

@@ -1,11 +1,16 @@
-"""``build:`` of services, as arguments of ``docker build``. Pure."""
+"""``build:`` of services, as arguments of ``docker build``, and the order of builds. Pure."""
 
 import posixpath
-from collections.abc import Iterator
-from typing import Final, NamedTuple
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from fnmatch import fnmatchcase
+from typing import Final
 
 from swarmlet.model.images import ImageReference
+from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.quantities import parse_bool
+from swarmlet.stack.dockerfile import used_images
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import did_you_mean
 from swarmlet.stack.project import Project
@@ -14,48 +19,120 @@ from swarmlet.stack.reader import FieldReader, standard_fields
 #: Keys and their options, by the form of their values.
 _TEXTS: Final = {"target": "--target", "network": "--network", "shm_size": "--shm-size"}
 _SWITCHES: Final = {"no_cache": "--no-cache", "pull": "--pull"}
-_LISTS: Final = {"cache_from": "--cache-from", "cache_to": "--cache-to", "ssh": "--ssh"}
-_PAIRS: Final = {"args": "--build-arg", "labels": "--label"}
-_SCALARS: Final = ("context", "dockerfile", "dockerfile_inline", *_TEXTS, *_SWITCHES)
-_KEYS: Final = (*_SCALARS, *_LISTS, *_PAIRS, "platforms")
+_LISTS: Final = {"cache_from": "--cache-from", "cache_to": "--cache-to"}
+_ATTESTATIONS: Final = ("provenance", "sbom")
+_SCALARS: Final = (
+    *("context", "dockerfile", "dockerfile_inline"),
+    *(*_TEXTS, *_SWITCHES, *_ATTESTATIONS),
+)
+_PAIRS: Final = ("args", "labels", "additional_contexts")
+_KEYS: Final = (*_SCALARS, *_LISTS, *_PAIRS, "platforms", "secrets", "ssh", "tags")
+
+#: Keys of a build's secret. Those for its file have no effect in Compose either.
+_SECRET_KEYS: Final = ("source", "target", "uid", "gid", "mode")
+
+_IMAGE_CONTEXT: Final = "docker-image://"
+_UNKNOWN_PART: Final = re.compile(r"\$\{[^}]*\}|\$\w+")
 
 
-class ImageBuild(NamedTuple):
-    """Arguments of ``docker build``, the context last; ``stdin`` is a Dockerfile, or ""."""
+@dataclass(frozen=True)
+class ImageBuild:
+    """Arguments of ``docker build``, the context last; ``stdin`` is a Dockerfile, or "".
+
+    ``tags`` are further names of the image; ``secrets`` are variables for the builder. The other
+    fields repeat what the arguments say. ``dockerfile`` is "" unless it is a file on this machine.
+    """
 
     arguments: tuple[str, ...]
     stdin: str = ""
+    tags: tuple[str, ...] = ()
+    secrets: Mapping[str, str] = field(default_factory=dict[str, str], repr=False)
+    dockerfile: str = field(default="", compare=False)
+    target: str = field(default="", compare=False)
+    args: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
+    contexts: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
+
+    def base_images(self, dockerfile: str | None) -> list[str]:
+        """The images that it builds on. Without its Dockerfile, any argument may name one."""
+        named = {familiar_image_name(name) for name in self.contexts}
+        used = (
+            filter(None, self.args.values())
+            if dockerfile is None
+            else used_images(dockerfile, self.args, self.target)
+        )
+        images = [image for image in used if familiar_image_name(image) not in named]
+        sources = (source.partition(_IMAGE_CONTEXT)[2] for source in self.contexts.values())
+        return [*images, *filter(None, sources)]
+
+
+def builders_of(base: str, builds: Mapping[str, ImageBuild]) -> list[str]:
+    """The builds that make an image. A variable that is left in its name matches anything."""
+    pattern = "" if "@" in base else familiar_image_name(_UNKNOWN_PART.sub("*", base))
+    return [
+        image
+        for image, build in builds.items()
+        if any(fnmatchcase(familiar_image_name(name), pattern) for name in (image, *build.tags))
+    ]
+
+
+# --- reading ------------------------------------------------------------------------------------
 
 
 def extract_builds(project: Project, namespace: str) -> tuple[Project, dict[str, ImageBuild]]:
-    """The project with ``image:`` in place of each ``build:``, and the builds by image."""
+    """The project with ``image:`` in place of each ``build:``, and the builds by image.
+
+    Secrets that only builds use are taken out: the cluster does not get them.
+    """
     section = FieldReader(project.root, "", project.findings).child("services")
+    images = {
+        name: section.child(name).text("image") or f"{namespace}_{name}".lower()
+        for name in section.fields
+        if "build" in section.child(name)
+    }
+    if not images:
+        return project, {}
     builds: dict[str, ImageBuild] = {}
+    owners: dict[str, tuple[str, ImageBuild]] = {}
     services: dict[str, YamlNode] = {}
-    for name, node in section.fields.items():
-        service = section.child(name)
-        if "build" not in service:
-            continue
-        image = service.text("image") or f"{namespace}_{name}".lower()
-        reference, build = ImageReference.parse(image), _read_build(service, project)
-        if reference.digest or not reference.is_valid:
+    for name, image in images.items():
+        service, node = section.child(name), section.fields[name]
+        build = _read_build(service, project, images)
+        if not _is_tag(image):
             service.refuse("build", "needs image: NAME[:TAG], in lower case and without a digest")
-        elif builds.setdefault(image, build) != build:
-            service.refuse("build", f"another service builds {image} in another way")
+        for tag in map(familiar_image_name, (image, *build.tags)):
+            owner, other = owners.setdefault(tag, (name, build))
+            if _recipe(other) != _recipe(build):
+                service.refuse("build", f"service {owner} builds {tag} in another way")
+                break
+        first = images[owners[familiar_image_name(image)][0]]  # it is built once, for all its names
+        tags = (*builds.get(first, build).tags, *build.tags)
+        builds[first] = replace(build, tags=tuple(dict.fromkeys(tags)))
         mark = service.mark("build")
-        fields = {"image": YamlNode(mark, image, image)} | node.fields
+        fields = node.fields | (
+            {} if service.text("image") else {"image": YamlNode(mark, image, image)}
+        )
         keys = {"image": mark} | node.keys
         del fields["build"]
         keys.pop("build", None)
         services[name] = YamlNode(node.mark, fields, keys=keys)
-    if not services:
-        return project, {}
     root, before = project.root, project.root.fields["services"]
-    after = before.with_value(before.fields | services)
-    return project._replace(root=root.with_value(root.fields | {"services": after})), builds
+    changed = {"services": before.with_value(before.fields | services)}
+    if secrets := root.fields.get("secrets"):
+        changed["secrets"] = _without_build_secrets(secrets, section)
+    return project._replace(root=root.with_value(root.fields | changed)), builds
 
 
-def _read_build(service: FieldReader, project: Project) -> ImageBuild:
+def _recipe(build: ImageBuild) -> object:
+    """What decides the image: the order of options does not."""
+    return sorted(build.arguments), build.stdin, build.secrets
+
+
+def _is_tag(image: str) -> bool:
+    reference = ImageReference.parse(image)
+    return reference.is_valid and not reference.digest
+
+
+def _read_build(service: FieldReader, project: Project, images: Mapping[str, str]) -> ImageBuild:
     node, build = service.fields["build"], service.child("build")
     if isinstance(node.value, list):
         service.refuse("build", "a folder, or a mapping with context:, is wanted")
@@ -63,19 +140,37 @@ def _read_build(service: FieldReader, project: Project) -> ImageBuild:
         if problem := _problem(key, value):
             build.refuse(key, problem)
     source = build.fields.get("context", node)
-    context, dockerfile = source.text, build.text("dockerfile")
-    if "://" not in context and not context.startswith("git@"):
-        path = posixpath.join(source.mark.source.folder, posixpath.expanduser(context))
-        context = posixpath.normpath(path)
-        dockerfile = dockerfile and posixpath.join(context, dockerfile)
+    context, dockerfile = _locate(source.text, source), build.text("dockerfile")
+    local_file = ""
+    if not _is_remote(context):
+        local_file = posixpath.join(context, dockerfile or "Dockerfile")
+        dockerfile = dockerfile and local_file
     inline = build.text("dockerfile_inline") or ""
-    platforms = ",".join(build.parse_strings("platforms", str)) or service.text("platform")
+    platforms = ",".join(filter(None, build.parse_strings("platforms", str)))
+    written = build.entries("args").items()
+    args = {name: project.variables.get(name) if text is None else text for name, text in written}
+    contexts = _read_contexts(build, images)
+    variables: dict[str, str] = {}
+    secrets = build.parse_items("secrets", lambda item: _secret_option(item, project, variables))
     options = [
         ("--file", "-" if inline else dockerfile),
-        ("--platform", platforms),
-        *_options(build, project),
+        ("--platform", platforms or service.text("platform")),
+        *_options(build),
+        *_pair_options("--build-arg", args),
+        *_pair_options("--label", build.entries("labels")),
+        *_pair_options("--build-context", contexts),
+        *(("--secret", secret) for secret in secrets),
     ]
-    return ImageBuild((*(f"{name}={value}" for name, value in options if value), context), inline)
+    return ImageBuild(
+        (*(f"{name}={value}" for name, value in options if value), context),
+        inline,
+        tuple(build.parse_strings("tags", _parse_tag)),
+        variables,
+        dockerfile="" if inline else local_file,
+        target=build.text("target") or "",
+        args={name: value for name, value in args.items() if value is not None},
+        contexts=contexts,
+    )
 
 
 def _problem(key: str, value: YamlNode) -> str:
@@ -86,17 +181,112 @@ def _problem(key: str, value: YamlNode) -> str:
         return "a single value is wanted" if isinstance(value.value, list | dict) else ""
     if key in _PAIRS:
         return "a mapping or a list is wanted" if value.text and not value.empty else ""
-    return "a list is wanted" if value.fields else ""
+    return "a list is wanted" if value.fields and key != "ssh" else ""
 
 
-def _options(build: FieldReader, project: Project) -> Iterator[tuple[str, str | None]]:
+def _is_remote(context: str) -> bool:
+    return "://" in context or context.startswith("git@")
+
+
+def _locate(path: str, node: YamlNode) -> str:
+    """A path is meant from the folder of the file that has this node."""
+    if _is_remote(path):
+        return path
+    return posixpath.normpath(posixpath.join(node.mark.source.folder, posixpath.expanduser(path)))
+
+
+def _parse_tag(text: str) -> str | None:
+    if text and not _is_tag(text):
+        raise ValueError("NAME[:TAG] is wanted, in lower case and without a digest")
+    return text or None
+
+
+def _options(build: FieldReader) -> Iterator[tuple[str, str | None]]:
     for key, option in _TEXTS.items():
         yield option, build.text(key)
     for key, option in _SWITCHES.items():
         yield option, "true" if build.read(key, parse_bool) else None
     for key, option in _LISTS.items():
         yield from ((option, text) for text in build.parse_strings(key, str))
-    for key, option in _PAIRS.items():
-        for name, written in build.entries(key).items():
-            value = project.variables.get(name) if written is None and key == "args" else written
-            yield option, name if value is None else f"{name}={value}"
+    for key in _ATTESTATIONS:  # without the option there is none, and old builders do not know it
+        if (text := build.text(key) or "false").lower() != "false":
+            yield f"--{key}", "true" if text.lower() == "true" else text
+    if (ssh := build.fields.get("ssh")) and ssh.fields:
+        keys = {name: path and _locate(path, ssh) for name, path in build.entries("ssh").items()}
+        yield from _pair_options("--ssh", {name: path or None for name, path in keys.items()})
+    else:
+        yield from (("--ssh", text) for text in build.parse_strings("ssh", str))
+
+
+def _pair_options(option: str, pairs: Mapping[str, str | None]) -> Iterator[tuple[str, str]]:
+    for name, value in pairs.items():
+        yield option, name if value is None else f"{name}={value}"
+
+
+def _read_contexts(build: FieldReader, images: Mapping[str, str]) -> dict[str, str]:
+    contexts, key = {}, "additional_contexts"
+    for name, source in build.pairs(key).items():
+        if source.startswith("service:"):
+            if image := images.get(service := source.removeprefix("service:")):
+                contexts[name] = _IMAGE_CONTEXT + image
+            else:
+                hint = did_you_mean(service, images) or "; if it has a profile, add --profile"
+                build.refuse(key, f"there is no service {service} with build:{hint}")
+        elif source:
+            contexts[name] = _locate(source, build.fields[key])
+    return contexts
+
+
+# --- secrets ------------------------------------------------------------------------------------
+
+
+def _secret_name(item: YamlNode) -> str:
+    return item.fields.get("source", item).text
+
+
+def _secret_option(item: YamlNode, project: Project, variables: dict[str, str]) -> str | None:
+    """The value of ``--secret``; data that is in no file is added to ``variables``.
+
+    Raises ValueError.
+    """
+    for key in standard_fields(item).keys() - _SECRET_KEYS:
+        raise ValueError(f"{key} is no key of a secret{did_you_mean(key, _SECRET_KEYS)}")
+    if not (name := _secret_name(item)):
+        if item.items or (item.fields and "source" not in item.fields):
+            raise ValueError("the name of a secret, or a mapping with source:, is wanted")
+        return None
+    declared = FieldReader(project.root, "", project.findings).child("secrets")
+    if name not in declared:
+        hint = did_you_mean(name, declared.fields) or "; declare it under the top-level secrets:"
+        raise ValueError(f"there is no secret {name}{hint}")
+    secret = declared.child(name)
+    ident = _csv(f"id={item.fields.get('target', item).text or name}")
+    if path := secret.text("file"):
+        return f"{ident},{_csv(f'src={path}')}"
+    if variable := secret.text("environment"):
+        if variable not in project.variables:
+            raise ValueError(f"the variable {variable} of secret {name} is not set")
+        data = project.variables[variable]
+    elif (content := secret.text("content")) is not None:
+        data = content
+    else:
+        raise ValueError(
+            f"secret {name} needs file: or environment:; a build cannot read the cluster's secrets"
+        )
+    variables[carrier := f"SWARMLET_BUILD_SECRET_{len(variables)}"] = data
+    return f"{ident},env={carrier}"
+
+
+def _csv(text: str) -> str:
+    return '"' + text.replace('"', '""') + '"' if "," in text or '"' in text else text
+
+
+def _without_build_secrets(secrets: YamlNode, services: FieldReader) -> YamlNode:
+    def names(readers: Iterator[FieldReader]) -> set[str]:
+        return {_secret_name(item) for reader in readers for item, _ in reader.items("secrets")}
+
+    of_builds = names(services.child(name).child("build") for name in services.fields)
+    only_built = of_builds - names(map(services.child, services.fields))
+    if only_built.isdisjoint(secrets.fields):
+        return secrets
+    return secrets.with_value({k: v for k, v in secrets.fields.items() if k not in only_built})

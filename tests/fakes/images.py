@@ -44,6 +44,16 @@ def index_of(**manifests):
     return json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries}).encode()
 
 
+def attested(manifest, statement=b"built at noon"):
+    """The blobs of an attestation of an amd64 manifest, and last the index of both."""
+    proof = image_blobs(statement, architecture="unknown")
+    index = json.loads(index_of(amd64=manifest))
+    about = {"vnd.docker.reference.digest": digest_of(manifest)}
+    unknown = {"architecture": "unknown", "os": "unknown"}
+    index["manifests"] += [descriptor(proof[-1], OCI_MANIFEST, platform=unknown, annotations=about)]
+    return [*proof, json.dumps(index).encode()]
+
+
 def oci_archive(*blobs):
     """The last blob is the image's manifest or index."""
     top = descriptor(blobs[-1], json.loads(blobs[-1])["mediaType"])

@@ -7,7 +7,7 @@ import hashlib
 import os
 import posixpath
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import IO, Final
 
 import msgspec
@@ -16,10 +16,12 @@ from msgspec.structs import replace
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.model import manifests
 from swarmlet.model.images import INDEX_TYPES, MAX_MANIFEST_BYTES
-from swarmlet.model.manifests import Descriptor, Manifest
+from swarmlet.model.manifests import Descriptor, ImagePlatform, Manifest
 
 _CHUNK: Final = 512 * 1024
-_COMPRESSIONS: Final = {b"\x1f\x8b": "+gzip", b"\x28\xb5": "+zstd"}
+GZIP_MAGIC: Final = b"\x1f\x8b"
+_COMPRESSIONS: Final = {GZIP_MAGIC: "+gzip", b"\x28\xb5": "+zstd"}
+_IMAGE_CONFIGS: Final = (manifests.OCI_CONFIG, "application/vnd.docker.container.image.v1+json")
 
 
 class _SavedImage(msgspec.Struct, rename="pascal"):
@@ -38,12 +40,13 @@ class _ImageConfig(msgspec.Struct):
 class ImageArchive:
     """One image. ``blobs`` are places in the file; ``manifests`` has parts before their index.
 
-    Raises InvalidSpec.
+    ``platforms`` are in the form of a service's spec. Raises InvalidSpec.
     """
 
     def __init__(self, file: IO[bytes], name: str) -> None:
         self.blobs: dict[str, range] = {}
         self.manifests: list[bytes] = []
+        self.platforms: list[dict[str, str]] = []
         self._file = file
         try:
             file.seek(0)
@@ -54,7 +57,7 @@ class ImageArchive:
             raise InvalidSpec(
                 f"{name} is no archive of one image",
                 why=str(exc),
-                advice="docker save IMAGE > FILE writes one; do not compress it",
+                advice="docker save IMAGE > FILE writes one; of compressions, only gzip is read",
             ) from exc
 
     def pieces(self, span: range) -> Iterator[bytes]:
@@ -63,42 +66,90 @@ class ImageArchive:
             yield os.pread(self._file.fileno(), min(_CHUNK, span.stop - offset), offset)
 
     def _read_image(self) -> None:
-        if "index.json" in self._members:
-            entries = manifests.parse_manifest(self._document("index.json")).manifests or ()
-            if not entries or len({entry.digest for entry in entries}) != 1:
-                raise ValueError(f"it has {len(entries)} images")
-            if entries[0].media_type in INDEX_TYPES or "manifest.json" not in self._members:
-                if self._add_manifest(entries[0]) is None:
-                    raise ValueError("layers are missing")
-                return
+        has_listing = "manifest.json" in self._members
+        entries = self._index_entries() if "index.json" in self._members else []
+        if len(entries) > 1 or (not entries and not has_listing):
+            raise ValueError(f"it has {len(entries)} images")
+        if entries and (entries[0].media_type in INDEX_TYPES or not has_listing):
+            if self._add_manifest(entries[0]) is None:
+                raise ValueError("layers are missing")
+            return
         images = msgspec.json.decode(self._document("manifest.json"), type=list[_SavedImage])
         if len(images) != 1:
             raise ValueError(f"it has {len(images)} images")
         self._add_saved(images[0])
 
+    def _index_entries(self) -> list[Descriptor]:
+        """The images of the layout. Tools also list their parts and their signatures there."""
+        listed = manifests.parse_manifest(self._document("index.json")).manifests or ()
+        entries = list({entry.digest: entry for entry in listed}.values())
+        if len(entries) < 2:
+            return entries
+        indexes = filter(None, map(self._manifest, entries))
+        parts = {part.digest for index in indexes for part in index.manifests or ()}
+        return [e for e in entries if e.digest not in parts and not self._is_artifact(e)]
+
+    def _is_artifact(self, entry: Descriptor, *, is_part: bool = False) -> bool:
+        manifest = self._manifest(entry)
+        if entry.is_attestation or manifest is None:
+            return entry.is_attestation
+        if manifest.config is None:  # an index of signatures, or of images
+            parts = manifest.manifests or ()
+            return not is_part and all(self._is_artifact(part, is_part=True) for part in parts)
+        return (
+            bool(manifest.subject or manifest.artifact_type)
+            or manifest.config.media_type not in _IMAGE_CONFIGS
+            or any("tar" not in layer.media_type for layer in manifest.layers or ())
+        )
+
+    def _manifest(self, entry: Descriptor) -> Manifest | None:
+        path = _path(entry)
+        return manifests.parse_manifest(self._document(path)) if path in self._members else None
+
     def _add_manifest(self, entry: Descriptor) -> Descriptor | None:
         """None if it is not all here: an engine saves only the platforms that it has."""
-        if _path(entry) not in self._members:
+        manifest = self._manifest(entry)
+        if manifest is None or any(_path(blob) not in self._members for blob in manifest.blobs):
             return None
         data = self._document(_path(entry))
-        manifest = manifests.parse_manifest(data)
-        if any(_path(blob) not in self._members for blob in manifest.blobs):
-            return None
         self.blobs |= {blob.digest: self._span(_path(blob)) for blob in manifest.blobs}
-        if manifest.manifests:
-            present = tuple(filter(None, map(self._add_manifest, manifest.manifests)))
-            if not present:
+        if manifest.config is None:
+            if not (present := self._add_parts(manifest.manifests or ())):
                 return None
             if present != manifest.manifests:
                 data = msgspec.json.encode(replace(manifest, manifests=present))
+        elif manifest.config.media_type in _IMAGE_CONFIGS and not entry.is_attestation:
+            self._add_platform(entry.platform or self._platform(_path(manifest.config)))
         self.manifests.append(data)
         manifests.require_few_blobs(len(self.manifests))
         return replace(entry, digest=manifests.digest_of(data), size=len(data))
+
+    def _add_parts(self, parts: Sequence[Descriptor]) -> tuple[Descriptor, ...]:
+        """The entries of an index that are here. An attestation is of no use without its image."""
+        added = {part.digest: self._add_manifest(part) for part in parts if not part.is_attestation}
+        if not any(added.values()):
+            return ()
+        for part in parts:
+            if part.is_attestation and added.get(part.attested, part):
+                added[part.digest] = self._add_manifest(part)
+        present = ((part, added.get(part.digest)) for part in parts)
+        return tuple(
+            replace(part, digest=new.digest, size=new.size) for part, new in present if new
+        )
+
+    def _platform(self, config: str) -> ImagePlatform:
+        return msgspec.json.decode(self._document(config), type=ImagePlatform)
+
+    def _add_platform(self, platform: ImagePlatform) -> None:
+        entry = {"Architecture": platform.architecture, "OS": platform.os}
+        if platform.os not in {"", "unknown"} and entry not in self.platforms:
+            self.platforms.append(entry)
 
     def _add_saved(self, image: _SavedImage) -> None:
         data = self._document(image.config)
         config = Descriptor(manifests.digest_of(data), len(data), manifests.OCI_CONFIG)
         self.blobs[config.digest] = self._span(image.config)
+        self._add_platform(self._platform(image.config))
         diff_ids = msgspec.json.decode(data, type=_ImageConfig).rootfs.diff_ids or ()
         layers = tuple(
             self._add_layer(*pair) for pair in zip(image.layers or (), diff_ids, strict=True)

@@ -1,6 +1,5 @@
 """``image push``, ``ls``, ``rm`` and ``login``."""
 
-from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -9,7 +8,7 @@ from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.options import FILE, HUSH, FilterValues, ObjectNameType, list_options
 from swarmlet.cli.common.table import Column, print_table
-from swarmlet.cli.errors import BadValue, UsageError
+from swarmlet.cli.errors import UsageError
 from swarmlet.client import quote_segment
 from swarmlet.model.sizes import format_bytes
 
@@ -32,7 +31,7 @@ COLUMNS: Final = (
 )
 @click.option(
     "-i", "--input", "archive", metavar="FILE", type=FILE,
-    help="Read the image from an archive of docker save, or an OCI archive.",
+    help="Read the image from an archive of docker save, or an OCI archive; - is stdin.",
 )  # fmt: skip
 @HUSH
 @click.argument("image")
@@ -44,19 +43,18 @@ def push(app: App, image: str, archive: str | None) -> None:
     continues where it stopped.
     """
     from swarmlet.cli.image import upload
-    from swarmlet.cli.image.archive import ImageArchive
     from swarmlet.cli.image.local_engine import EngineCli
+    from swarmlet.cli.service import registry
 
     reference = upload.parse_target(image)
-    if archive is None:
-        app.out(upload.push_from_engine(app, EngineCli(app), image))
-        return
-    try:
-        file = Path(archive).open("rb")  # noqa: SIM115 - closed below
-    except OSError as exc:
-        raise BadValue(f"cannot read the file {archive}", why=exc.strerror or str(exc)) from exc
-    with file:
-        app.out(upload.ImageUpload(app, reference).run(ImageArchive(file, archive)))
+    source = (
+        upload.archive_file(archive)
+        if archive is not None
+        else upload.saved_image(app, EngineCli(app), image)
+    )
+    with source as saved:
+        app.out(upload.ImageUpload(app, reference).run(saved))
+    registry.warn_of_platform(app, registry.PinnedImage(image, saved.platforms))
 
 
 @click.command(epilog=example("swarmlet image ls", "swarmlet image ls -f name=shop"))
@@ -97,12 +95,14 @@ def _row(image: Json) -> dict[str, str]:
 def rm(app: App, images: tuple[str, ...]) -> None:
     """Remove tags from the cluster's store, and images with their last tag.
 
-    An image that a service runs or can roll back to is refused.
+    An image that a service runs or can roll back to stays, without the tag.
     """
 
     def remove(name: str) -> None:
-        app.client.delete(f"/swarmlet/images/{quote_segment(name)}")
+        answer = app.client.delete(f"/swarmlet/images/{quote_segment(name)}") or {}
         app.out(name)
+        if services := answer.get("KeptFor"):
+            app.note(f"the tag is removed; the image stays for {', '.join(services)}")
 
     for_each_name(app, images, remove)
 

@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+from collections.abc import Mapping
 from pathlib import Path
 from typing import IO
 
@@ -27,16 +28,35 @@ class EngineCli:
                 f"unix://{engine}" if os.access(engine, os.W_OK) else api
             )
 
-    def run(self, *words: str, stdout: IO[bytes] | int = 2, stdin: bytes = b"") -> None:
-        """Run a command, whose messages go to stderr. Raises CliError."""
+    def _command(self, *words: str) -> list[str]:
         if not self.program:
             raise CliError(
                 "neither docker nor podman is installed on this machine",
                 advice="swarmlet image push --input FILE IMAGE pushes an archive without them",
             )
-        command = [self.program, *words]
+        return [self.program, *words]
+
+    def output(self, *words: str) -> str:
+        """What a command prints, also if it fails. Raises CliError."""
+        return subprocess.run(  # noqa: S603 - no shell reads the words
+            self._command(*words),
+            input=b"",
+            capture_output=True,
+            env=self._environment,
+            check=False,
+        ).stdout.decode(errors="replace")
+
+    def run(
+        self,
+        *words: str,
+        stdout: IO[bytes] | int = 2,
+        stdin: bytes = b"",
+        variables: Mapping[str, str] = {},
+    ) -> None:
+        """Run a command, whose messages go to stderr. Raises CliError."""
+        environment = {**self._environment, **variables}
         result = subprocess.run(  # noqa: S603 - no shell reads the words
-            command, input=stdin, stdout=stdout, env=self._environment, check=False
+            self._command(*words), input=stdin, stdout=stdout, env=environment, check=False
         )
         if result.returncode:
             raise CliError(

@@ -1,18 +1,23 @@
 """Uploads an image through the daemon's API: only what is missing, in parallel, and resumably."""
 
+import gzip
 import http.client
 import json
 import os
+import shutil
+import sys
 import tempfile
 import threading
+import zlib
 from collections.abc import Generator, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
-from typing import Final
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import IO, Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import BadValue, CliError
-from swarmlet.cli.image.archive import ImageArchive
+from swarmlet.cli.image.archive import GZIP_MAGIC, ImageArchive
 from swarmlet.cli.image.local_engine import EngineCli
 from swarmlet.client import DaemonUnreachable, RemoteError
 from swarmlet.duplex import DuplexStream
@@ -38,23 +43,58 @@ def parse_target(image: str) -> ImageReference:
     return reference
 
 
-def push_from_engine(app: App, engine: EngineCli, image: str) -> str:
-    """Push an image of the user's engine; returns its name with its digest."""
-    upload = ImageUpload(app, parse_target(image))
-    has_tag = image.endswith(f":{upload.reference.tag}")  # else the engine saves all tags
+def _temporary_file() -> IO[bytes]:
     folder = os.environ.get("TMPDIR") or "/var/tmp"  # noqa: S108 - /tmp is often in memory
     try:
-        file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 - closed below
+        return tempfile.TemporaryFile(dir=folder)
     except OSError as exc:
         raise CliError(
             f"cannot write a temporary file in {folder}",
             why=exc.strerror or str(exc),
             advice="set TMPDIR to a folder with room for the image",
         ) from exc
-    with file:
+
+
+@contextmanager
+def saved_image(app: App, engine: EngineCli, image: str) -> Generator[ImageArchive]:
+    """An image of the user's engine."""
+    has_tag = image.endswith(f":{parse_target(image).tag}")  # else the engine saves all tags
+    with _temporary_file() as file:
         with app.note_if_slow(f"reading {image} from the engine"):
             engine.run("save", image if has_tag else f"{image}:latest", stdout=file)
-        return upload.run(ImageArchive(file, image))
+        yield ImageArchive(file, image)
+
+
+@contextmanager
+def archive_file(path: str) -> Generator[ImageArchive]:
+    """The image in a file, or for ``-`` in stdin. A pipe or a gzip file is copied first."""
+    name = "stdin" if path == "-" else path
+    with ExitStack() as files:
+        try:
+            file: IO[bytes] = (
+                sys.stdin.buffer if path == "-" else files.enter_context(Path(path).open("rb"))
+            )
+            if path == "-" or not file.seekable():
+                file = _copy(file, files.enter_context(_temporary_file()))
+            if os.pread(file.fileno(), len(GZIP_MAGIC), 0) == GZIP_MAGIC:
+                unpacked = files.enter_context(gzip.open(file))
+                file = _copy(unpacked, files.enter_context(_temporary_file()))
+        except (OSError, EOFError, zlib.error) as exc:
+            why = getattr(exc, "strerror", None) or str(exc)
+            raise BadValue(f"cannot read the file {name}", why=why) from exc
+        yield ImageArchive(file, name)
+
+
+def _copy(source: IO[bytes] | gzip.GzipFile, target: IO[bytes]) -> IO[bytes]:
+    shutil.copyfileobj(source, target)
+    target.seek(0)
+    return target
+
+
+class _Response(NamedTuple):
+    status: int
+    headers: http.client.HTTPMessage
+    body: bytes
 
 
 class ImageUpload:
@@ -66,11 +106,14 @@ class ImageUpload:
         self._sent: list[int] = []
         self._stopped = threading.Event()
 
-    def run(self, archive: ImageArchive) -> str:
-        """Return the image's name with its digest, once it has its copies."""
+    def run(self, archive: ImageArchive, *, is_rebuild: bool = False) -> str:
+        """Return the image's name with its digest, once it has its copies.
+
+        ``is_rebuild``: the tag keeps its digest if only the attestations are new.
+        """
         for pause in (*RETRY_PAUSES, None):
             try:
-                self._push(archive)
+                digest = self._push(archive, is_rebuild=is_rebuild)
                 break
             except (DaemonUnreachable, RemoteError) as error:
                 is_refusal = isinstance(error, RemoteError) and error.status != 503
@@ -81,9 +124,9 @@ class ImageUpload:
         name = f"{self.reference.name}:{self.reference.tag}"
         total = sum(map(len, archive.blobs.values()))
         self._app.note(f"{name}: sent {format_bytes(sum(self._sent))} of {format_bytes(total)}")
-        return f"{name}@{manifests.digest_of(archive.manifests[-1])}"
+        return f"{name}@{digest}"
 
-    def _push(self, archive: ImageArchive) -> None:
+    def _push(self, archive: ImageArchive, *, is_rebuild: bool) -> str:
         queue = iter(sorted(archive.blobs, key=lambda digest: -len(archive.blobs[digest])))
 
         def work(_: int) -> None:
@@ -98,16 +141,34 @@ class ImageUpload:
             finally:
                 self._stopped.set()
         with self._connect() as stream, self._app.note_if_slow("copying it to other nodes"):
-            for data in archive.manifests:
-                name = (
-                    self.reference.tag
-                    if data is archive.manifests[-1]
-                    else manifests.digest_of(data)
-                )
-                headers = {"Content-Length": len(data)}
-                response = self._request(stream, "PUT", f"manifests/{name}", headers, [data])
-                if warning := response.headers["Warning"]:
-                    self._app.warn(warning.split('"')[1])
+            *parts, top = archive.manifests
+            if is_rebuild and (earlier := self._same_but_attestations(stream, top)):
+                # The store may have lost a part of it, and closes the connection after a refusal.
+                with suppress(RemoteError), self._connect() as other:
+                    return self._put_manifest(other, self.reference.tag, earlier)
+            for data in parts:
+                self._put_manifest(stream, manifests.digest_of(data), data)
+            return self._put_manifest(stream, self.reference.tag, top)
+
+    def _put_manifest(self, stream: DuplexStream, name: str, data: bytes) -> str:
+        headers = {"Content-Length": len(data)}
+        response = self._request(stream, "PUT", f"manifests/{name}", headers, [data])
+        if warning := response.headers["Warning"]:
+            self._app.warn(warning.split('"')[1])
+        return manifests.digest_of(data)
+
+    def _same_but_attestations(self, stream: DuplexStream, index: bytes) -> bytes | None:
+        """The index that has the tag now, if it runs the same as this one."""
+
+        def outline(data: bytes) -> list[str]:
+            entries = manifests.parse_manifest(data).manifests or ()
+            return sorted("" if entry.is_attestation else entry.digest for entry in entries)
+
+        path = f"manifests/{self.reference.tag}"
+        if "" not in outline(index) or self._request(stream, "HEAD", path).status != 200:
+            return None
+        earlier = self._request(stream, "GET", path).body
+        return earlier if outline(earlier) == outline(index) else None
 
     def _upload(self, stream: DuplexStream, archive: ImageArchive, digest: str) -> None:
         if self._request(stream, "HEAD", f"blobs/{digest}").status == 200:
@@ -142,7 +203,7 @@ class ImageUpload:
         path: str,
         headers: Mapping[str, object] = {},
         body: Iterable[bytes] = (),
-    ) -> http.client.HTTPResponse:
+    ) -> _Response:
         lines = [f"{method} /v2/{self.reference.repository}/{path} HTTP/1.1"]
         lines += [f"{name}: {value}" for name, value in headers.items()]
         with suppress(ConnectionError):  # the answer says why the store takes no more
@@ -155,4 +216,4 @@ class ImageUpload:
         if response.status >= 400 and method != "HEAD":
             message, _, advice = json.loads(data)["errors"][0]["message"].partition("; ")
             raise RemoteError(response.status, message, code="", advice=advice)
-        return response
+        return _Response(response.status, response.headers, data)

@@ -5,11 +5,11 @@ the registry, with the login of the user who asks. What nobody answers is left a
 """
 
 import base64
-import copy
 import json
 import os
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote
@@ -108,12 +108,6 @@ def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> Dig
     return UnresolvedImage(distribution["RegistryError"], pinned) if source == "cache" else pinned
 
 
-def with_platforms(app: App, pinned: str) -> PinnedImage:
-    """An image of the cluster's store, written with its digest."""
-    answer = _resolve_digest(app.client, pinned, {})
-    return PinnedImage(pinned, answer.platforms if isinstance(answer, PinnedImage) else [])
-
-
 def _platform(platform: Json) -> Json:
     return {"Architecture": platform.get("architecture", ""), "OS": platform.get("os", "")}
 
@@ -162,15 +156,31 @@ def require_platform(app: App, spec: Json, image: PinnedImage, *, waits: bool) -
 
     ``waits``: the caller would wait for the tasks. An older daemon does not check.
     """
-    if not image.platforms:
-        return
-    spec = copy.deepcopy(spec)
-    pin_image(spec, image)
     try:
-        app.client.post("/swarmlet/services/check-platform", spec, platform_query(waits=waits))
+        _check_platform(app, spec, image, waits=waits)
     except RemoteError as error:
         if error.status != 404:
             raise
+
+
+def warn_of_platform(app: App, image: PinnedImage) -> None:
+    """Warn if no node can run an image. Only a manager knows."""
+    with suppress(RemoteError):
+        for warning in _check_platform(app, {}, image, waits=False):
+            app.warn(warning)
+
+
+def _check_platform(app: App, spec: Json, image: PinnedImage, *, waits: bool) -> list[str]:
+    if not image.platforms:
+        return []
+    placement = spec.get("TaskTemplate", {}).get("Placement") or {}
+    question = {key: spec[key] for key in ("Name", "Labels", "Mode") if key in spec}
+    question["TaskTemplate"] = {
+        "ContainerSpec": {"Image": image.image},
+        "Placement": placement | {"Platforms": image.platforms},
+    }
+    path = "/swarmlet/services/check-platform"
+    return list(app.client.post(path, question, platform_query(waits=waits))["Warnings"])
 
 
 def platform_query(*, waits: bool) -> dict[str, str]:

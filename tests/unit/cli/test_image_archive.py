@@ -1,16 +1,17 @@
 """The archives that engines write."""
 
 import gzip
+import io
 import json
 import tempfile
 
 import pytest
-from swarmlet.cli.errors import CliError, InvalidSpec
+from swarmlet.cli.errors import BadValue, CliError, InvalidSpec
 from swarmlet.cli.image.archive import ImageArchive
-from swarmlet.cli.image.upload import push_from_engine
-from swarmlet.model.manifests import OCI_LAYER, digest_of, parse_manifest
+from swarmlet.cli.image.upload import archive_file, saved_image
+from swarmlet.model.manifests import OCI_LAYER, OCI_MANIFEST, digest_of, parse_manifest
 
-from tests.fakes.images import image_blobs, index_of, oci_archive, tar_of
+from tests.fakes.images import attested, descriptor, image_blobs, index_of, oci_archive, tar_of
 
 
 def read(data):
@@ -44,5 +45,59 @@ def test_other_files_are_refused():
 
 def test_a_missing_folder_for_the_archive_is_named(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
-    with pytest.raises(CliError, match=r"temporary file in .*missing"):
-        push_from_engine(None, None, "app:1")
+    missing = pytest.raises(CliError, match=r"temporary file in .*missing")
+    with missing, saved_image(None, None, "app:1"):
+        pass
+
+
+def test_an_attestation_without_its_image_is_refused():
+    *_, manifest = blobs = image_blobs(b"layer")
+    proof = attested(manifest)
+    assert len(read(oci_archive(*blobs, *proof)).manifests) == 2
+    with pytest.raises(InvalidSpec) as caught:
+        read(oci_archive(manifest, *proof))
+    assert caught.value.why == "layers are missing"
+
+
+def layout(blobs, *listed, **more):
+    files = {f"blobs/sha256/{digest_of(blob)[7:]}": blob for blob in blobs}
+    entries = [descriptor(data, json.loads(data)["mediaType"]) for data in listed] or None
+    index = json.dumps({"schemaVersion": 2, "manifests": entries}).encode()
+    return tar_of(files | {"index.json": index} | more)
+
+
+def test_parts_and_signatures_beside_an_image_are_no_further_images():
+    amd, arm = image_blobs(b"amd"), image_blobs(b"arm", architecture="arm64")
+    index = index_of(amd64=amd[-1], arm64=arm[-1])
+    signed = json.loads(amd[-1]) | {"subject": descriptor(index, OCI_MANIFEST)}
+    cosigned = json.loads(amd[-1]) | {"layers": [descriptor(b"amd", "application/x.signing+json")]}
+    extras = [json.dumps(manifest).encode() for manifest in (signed, cosigned)]
+    blobs = (*amd, *arm, index, *extras)
+    assert len(read(layout(blobs, *extras, amd[-1], index, arm[-1])).manifests) == 2
+    with pytest.raises(InvalidSpec) as caught:
+        read(layout(blobs, amd[-1], arm[-1], *extras))
+    assert caught.value.why == "it has 2 images"
+
+
+def test_an_empty_index_gives_way_to_the_list_of_docker_save():
+    listing = json.dumps([{"Config": "c", "Layers": ["1"]}]).encode()
+    files = {"1": b"one", "c": image_blobs(b"one")[-2], "manifest.json": listing}
+    assert len(read(layout((), **files)).layers) == 1
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+def test_an_archive_may_be_compressed_and_come_from_stdin(tmp_path, monkeypatch, pack):
+    blobs = image_blobs(b"layer", architecture="s390x")
+    data = pack(oci_archive(*blobs))
+    (tmp_path / "x").write_bytes(data)
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(data)))
+    for path in (f"{tmp_path}/x", "-"):
+        with archive_file(path) as archive:
+            assert b"".join(archive.pieces(archive.blobs[digest_of(b"layer")])) == b"layer"
+            assert archive.platforms == [{"Architecture": "s390x", "OS": "linux"}]
+
+
+def test_a_compressed_archive_that_breaks_off_is_refused(tmp_path):
+    (tmp_path / "x").write_bytes(gzip.compress(oci_archive(*image_blobs(b"layer")))[:-20])
+    with pytest.raises(BadValue, match="cannot read the file"), archive_file(f"{tmp_path}/x"):
+        pass

@@ -36,6 +36,14 @@ def test_builds_become_arguments_with_paths_from_the_stack_file(tmp_path):
         (" a: {build: {target: [x]}}", "a single value"),
         (" a: {build: ., image: --App}", "lower case"),
         (" {a: {build: a, image: x}, b: {build: b, image: x}}", "in another way"),
+        (" {a: {build: a, image: x}, b: {build: b, image: 'docker.io/x:latest'}}", "another way"),
+        (" {a: {build: a, image: x}, b: {build: {context: b, tags: [x]}}}", "in another way"),
+        (" a: {build: {tags: [X]}}", "lower case"),
+        (" a: {build: {additional_contexts: {b: 'service:b'}}}", "no service b with build:"),
+        (" a: {build: {secrets: [s]}}", "there is no secret s"),
+        (" a: {build: {secrets: [{sourc: s}]}}\nsecrets: {s: {file: s}}", "did you mean source"),
+        (" a: {build: {secrets: [s]}}\nsecrets: {s: {external: true}}", "cannot read the cluster"),
+        (" a: {build: {secrets: [s]}}\nsecrets: {s: {environment: C}}", "C of secret s is not set"),
     ],
 )
 def test_a_wrong_build_is_refused_at_its_line(tmp_path, services, expected):
@@ -44,3 +52,50 @@ def test_a_wrong_build_is_refused_at_its_line(tmp_path, services, expected):
     (problem,) = caught.value.problems
     assert "x.yml:2:" in problem.line
     assert expected in problem.message
+
+
+def test_one_image_of_two_services_is_built_once(tmp_path):
+    services = """
+      a: {image: app, build: {args: [A=1, B=2]}}
+      b: {image: "app:latest", build: {args: [B=2, A=1], tags: ["app:2", ""]}}
+    """
+    assert {image: b.tags for image, b in builds_of(tmp_path, services).items()} == {
+        "app": ("app:2",)
+    }
+
+
+def test_keys_of_buildkit_become_options(tmp_path):
+    services = """
+      base: {build: {provenance: false, ssh: [default]}}
+      web:
+        build:
+          provenance: mode=max
+          sbom: true
+          ssh: {default: , deploy: keys/id}
+          additional_contexts: [base=service:base, docs=../docs]
+    """
+    builds = builds_of(tmp_path, services)
+    assert builds["shop_base"].arguments[:-1] == ("--ssh=default",)
+    assert builds["shop_web"].arguments[:-1] == (
+        *("--provenance=mode=max", "--sbom=true", "--ssh=default"),
+        f"--ssh=deploy={tmp_path}/keys/id",
+        "--build-context=base=docker-image://shop_base",
+        f"--build-context=docs={tmp_path.parent}/docs",
+    )
+
+
+def test_a_secret_of_a_build_is_in_no_argument_and_not_for_the_cluster(tmp_path):
+    (tmp_path / "x.yml").write_text("""
+    services:
+      web:
+        build: {secrets: [both, "", {source: token, target: npm}]}
+        secrets: [both]
+    secrets: {both: {file: "a,b"}, token: {environment: TOKEN}}
+    """)
+    project, builds = extract_builds(load_project([f"{tmp_path}/x.yml"], {"TOKEN": "hush"}), "s")
+    assert builds["s_web"].arguments[:-1] == (
+        f'--secret=id=both,"src={tmp_path}/a,b"',
+        "--secret=id=npm,env=SWARMLET_BUILD_SECRET_0",
+    )
+    assert builds["s_web"].secrets == {"SWARMLET_BUILD_SECRET_0": "hush"}
+    assert [file.name for file in validate_stack(project, "s").files] == ["s_both"]
