@@ -2,7 +2,7 @@
 
 The first line has everything; later ones have what changed, a table's row at a time, and what tasks
 use. Rows are flat and ready to be shown: whoever follows needs no other call to draw its screen.
-What refers to another row is its ``id``; images come without their digests, states as the API's
+What refers to another row is its ``id``; images come apart from their digests, states as the API's
 words. Times are nanoseconds since the epoch, amounts bytes and billionths of a core.
 """
 
@@ -15,6 +15,20 @@ from msgspec.structs import astuple
 from swarmlet.clock import SECOND, Instant, Nanos
 
 # --- board --------------------------------------------------------------------------------------
+
+
+#: Characters of a digest, or of a task's identifier, that tell it from its neighbours.
+MARK_LENGTH: Final = 7
+
+
+def image_version(image: str, digest: str) -> str:
+    """``app:latest@1a2b3c4``: an image, told from others that had its name."""
+    return f"{image}@{digest}" if digest else image
+
+
+def task_label(name: str, task_id: str) -> str:
+    """``web.1.q3x0f8c``: a task, told from the others of its slot."""
+    return f"{name}.{task_id[:MARK_LENGTH]}"
 
 
 class BoardRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -76,6 +90,10 @@ class ServiceRow(BoardRow, frozen=True):
     health: HealthSummary | None = None
     stack: str = ""
     before: str = ""
+    #: The first digits of the digests of ``image`` and ``before``; "" if there is none, or if the
+    #: manager is older than release 0.3.
+    digest: str = ""
+    before_digest: str = ""
     update: str = ""
     message: str = ""
     ports: tuple[str, ...] = ()
@@ -88,7 +106,7 @@ class TaskRow(BoardRow, frozen=True):
     """A task. ``slot`` is 0 for those of global services; ``since`` is when its state was reached.
 
     ``current``: it is what its service wants now, not of an older version. ``error`` is why it
-    failed, or why it is pending.
+    failed, why it is pending, or what its failing health check says.
     """
 
     service: str
@@ -99,6 +117,7 @@ class TaskRow(BoardRow, frozen=True):
     node: str = ""
     slot: int = 0
     image: str = ""
+    digest: str = ""
     error: str = ""
     current: bool = True
     #: What its containers may use at most; 0 for no limit.

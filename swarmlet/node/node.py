@@ -48,7 +48,7 @@ from swarmlet.model.forwarding import NetworkRecord, ServiceRecord
 from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT
-from swarmlet.model.objects import AttachedContainer, TaskState
+from swarmlet.model.objects import AttachedContainer, NodeState, TaskState
 from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import NodeSpec, Role, ServiceSpec
 from swarmlet.net.plan import report
@@ -499,7 +499,8 @@ def _raft_metrics(manager: Manager) -> Iterator[MetricSample]:
     yield MetricSample(metrics.RAFT_SYNC_SECONDS, stats.sync_seconds)
     for peer in member.members() if leadership.is_leader else ():
         node = view.node(peer.id)
-        yield MetricSample(metrics.RAFT_LAG, peer.lag, (node.hostname if node else peer.id,))
+        if node is None or node.status.state is not NodeState.DOWN:  # that is another alert
+            yield MetricSample(metrics.RAFT_LAG, peer.lag, (node.hostname if node else peer.id,))
 
 
 def _leader_metrics(leader: Leader) -> Iterator[MetricSample]:

@@ -64,7 +64,7 @@ RAFT_SYNC_SECONDS: Final = Metric(
 )
 RAFT_LAG: Final = Metric(
     "swarmlet_raft_lag_entries",
-    "Entries that a manager has not received yet (leader only).",
+    "Entries that a manager has not received yet, unless it is down (leader only).",
     ("node",),
 )
 

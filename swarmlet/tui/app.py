@@ -328,7 +328,9 @@ class Dashboard:
     async def _follow(self, effect: FollowLog, cancel_scope: trio.CancelScope) -> None:
         def name(task: str, node: str) -> str:
             row = self._state.cluster.tasks.get(task)
-            return tasks.task_name(self._state.cluster, row) if row else f"{task[:12]}@{node[:12]}"
+            return (
+                tasks.unique_name(self._state.cluster, row) if row else f"{task[:12]}@{node[:12]}"
+            )
 
         with cancel_scope:
             name_of = name if effect.kind == "service" else lambda *_: ""

@@ -19,6 +19,7 @@ from swarmlet.control.health import ServiceHealth, evaluate_health, total_comple
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.board import (
+    MARK_LENGTH,
     BoardEvent,
     BoardRow,
     BoardRows,
@@ -27,6 +28,8 @@ from swarmlet.model.board import (
     NodeRow,
     ServiceRow,
     TaskRow,
+    image_version,
+    task_label,
 )
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import STACK_LABEL
@@ -221,6 +224,8 @@ def service_row(
         created=service.created_at,
         stack=spec.labels.get(STACK_LABEL, ""),
         before=short_image(before.task_template.container.image) if before else "",
+        digest=_short_digest(spec.task_template.container.image),
+        before_digest=_short_digest(before.task_template.container.image) if before else "",
         update=update.state if update else "",
         message=update.message if update else "",
         ports=tuple(_port(port) for port in service.ports or spec.ports),
@@ -237,6 +242,10 @@ def _mode(spec: ServiceSpec) -> str:
 def short_image(name: str) -> str:
     """An image as people call it: without its digest."""
     return name.partition("@sha256:")[0]
+
+
+def _short_digest(name: str) -> str:
+    return name.partition("@sha256:")[2][:MARK_LENGTH]
 
 
 def _port(port: PortConfig) -> str:
@@ -258,6 +267,7 @@ def task_row(task: Task, template: TaskTemplate | None) -> TaskRow:
         node=task.node_id,
         slot=task.number,
         image=short_image(task.spec.container.image),
+        digest=_short_digest(task.spec.container.image),
         error=task.status.reason,
         current=template is not None and template.is_up_to_date(task),
         nano_cpus=limits.nano_cpus,
@@ -326,9 +336,16 @@ def _changes(attributes: Mapping[str, str]) -> Iterator[str]:
     if replicas := attributes.get("replicas.new"):
         yield f"scaled from {attributes.get('replicas.old', '0')} to {replicas}"
     if image := attributes.get("image.new"):
-        yield f"image {short_image(attributes.get('image.old', ''))} → {short_image(image)}"
+        yield _image_change(attributes.get("image.old", ""), image)
     if update := attributes.get("updatestate.new"):
         yield _updates(update)
+
+
+def _image_change(old: str, new: str) -> str:
+    names = [short_image(old), short_image(new)]
+    if names[0] == names[1]:
+        names = [image_version(names[0], _short_digest(image)) for image in (old, new)]
+    return f"image {' → '.join(names)}"
 
 
 def _updates(state: str) -> str:
@@ -339,13 +356,13 @@ def _updates(state: str) -> str:
 
 
 def describe_task(task: Task, view: StoreView) -> BoardEvent:
-    """Why a task ended, or waits."""
+    """Why a task ended or waits, or what its health check says."""
     node = view.node(task.node_id)
     slot = task.number or (node.hostname if node else task.node_id)
     return BoardEvent(
-        at=task.ended_at or task.status.at,
+        at=task.ended_at or (task.updated_at if task.status.failed_check else task.status.at),
         kind="task",
-        name=f"{task.service_name}.{slot}",
+        name=task_label(f"{task.service_name}.{slot}", task.id),
         text=f"{task.status.state.api_name}: {task.status.reason.removeprefix('task: ')}",
         bad=True,
     )

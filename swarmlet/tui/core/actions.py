@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from swarmlet.model.board import BoardRow, NodeRow, ServiceRow
+from swarmlet.model.board import BoardRow, NodeRow, ServiceRow, image_version
 from swarmlet.tui.core import amounts
 from swarmlet.tui.core.cluster import ENDED, ClusterModel
 from swarmlet.tui.core.line_editor import TextInput
@@ -97,16 +97,34 @@ def _replicas(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
 
 
 def _images(_: ClusterModel, rows: SelectedRows) -> list[str]:
-    return [f"{row.name} runs {row.image}" for row in rows]
+    return [f"{row.name} is set to {image_version(row.image, row.digest)}" for row in rows]
 
 
 def _rollback_effects(_: ClusterModel, rows: SelectedRows) -> list[str]:
-    def change(row: ServiceRow) -> str:
-        current, before = row.image, row.before
-        same_image = f"its earlier settings, with the same image {current}"
-        return f"{row.name} returns to {before if before != current else same_image}"
+    return [line for row in rows for line in _rollback_effect(row)]
 
-    return [change(row) for row in rows]
+
+def _rollback_effect(row: ServiceRow) -> list[str]:
+    if (row.before, row.before_digest) != (row.image, row.digest):
+        return [
+            f"{row.name} returns to its earlier settings, with another image:",
+            f"  from {image_version(row.image, row.digest)}",
+            f"  to   {image_version(row.before, row.before_digest)}",
+        ]
+    # Without digests nobody knows whether the name meant the same image then.
+    image = "the same image" if row.digest else "an image named"
+    return [f"{row.name} returns to its earlier settings, with {image} {row.image}"]
+
+
+def _task_restart_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+    return [
+        *(
+            f"{tasks.unique_name(cluster, row)} on {tasks.task_node(cluster, row) or 'no node'}, "
+            f"{image_version(row.image, row.digest)}"
+            for row in rows
+        ),
+        "A new task takes its place, perhaps on another node.",
+    ]
 
 
 def _restart_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
@@ -252,7 +270,7 @@ ACTIONS: Final = {
     "restart": RowAction(
         "Restart",
         lambda row, _: ("task", "restart", row.id),
-        lambda *_: ["The task will be stopped and replaced by a new one, perhaps on another node."],
+        _task_restart_effects,
         refuse=lambda _, row: "it has ended" if row.state in ENDED else "",
     ),
     "remove services": RowAction(

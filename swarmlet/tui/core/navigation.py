@@ -133,7 +133,7 @@ def object_page(table: str, row: BoardRow) -> Page:
 def log_page(table: str, row: Any, cluster: ClusterModel, number: int) -> Page:  # noqa: ANN401 - two kinds
     """The page of a service's log, or of a task."""
     kind = table.removesuffix("s")
-    title = tasks.task_name(cluster, row) if table == "tasks" else row.name
+    title = tasks.unique_name(cluster, row) if table == "tasks" else row.name
     reader = Pager(number=number, top=-1)
     return Page(name="log", scope=ListScope(kind, row.id), title=title, reader=reader)
 

@@ -1,5 +1,6 @@
 """The pager for logs and answers: scrolling, filtering, and drawing."""
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -8,7 +9,7 @@ from rich.cells import chop_cells
 
 from swarmlet.tui.core import filters
 from swarmlet.tui.core.state import LinesReceived, Pager, PagerLine
-from swarmlet.tui.core.text import Line, Span, display_width, fit_text, sanitize
+from swarmlet.tui.core.text import Line, Span, display_width, fit_text, keep_end, sanitize
 
 # --- scrolling ----------------------------------------------------------------------------------
 
@@ -19,13 +20,23 @@ SCROLL_COLUMNS: Final = 20
 
 
 def append_lines(reader: Pager, batch: LinesReceived) -> Pager:
-    """A reader with what came."""
-    lines = (reader.lines + batch.lines)[-KEPT:]
-    lost = len(reader.lines) + len(batch.lines) - len(lines)
-    top = reader.top if reader.top < 0 else max(0, reader.top - lost)
+    """A reader with what came, in the order of time. A paused view stays where it is."""
+    lines, top = list(reader.lines), reader.top
+    for line in batch.lines:
+        # The logs of several tasks arrive side by side.
+        position = bisect_right(lines, _time_of(line), key=_time_of)
+        lines.insert(position, line)
+        top += position <= top < len(lines) - 1
+    lost = max(0, len(lines) - KEPT)
+    top = top if top < 0 else max(0, top - lost)
     sources = tuple(dict.fromkeys([*reader.speakers, *(line.who for line in batch.lines)]))
     end_message = batch.ended or reader.ended
-    return replace(reader, lines=lines, top=top, ended=end_message, speakers=sources)
+    return replace(reader, lines=tuple(lines[lost:]), top=top, ended=end_message, speakers=sources)
+
+
+def _time_of(line: PagerLine) -> str:
+    """Lines without a time stay at the end, in the order in which they came."""
+    return line.time or "~"
 
 
 def visible_lines(reader: Pager) -> Sequence[PagerLine]:
@@ -118,7 +129,7 @@ def _lines(
     if reader.times and line.time:
         head.append(Span(f"{line.time[11:23]} ", "dim"))
     if names:
-        head.append(Span(f"{fit_text(line.who, names)} │ ", source_style))
+        head.append(Span(f"{fit_text(keep_end(line.who, names), names)} │ ", source_style))
     text_width = max(8, width - sum(display_width(span.text) for span in head) - 1)
     text, style = sanitize(line.text), "warn" if line.err else ""
     if not reader.wrap:

@@ -7,12 +7,12 @@ from typing import Any, Final, NamedTuple
 from swarmlet.model.board import BoardRow
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.text import (
-    CUT,
     Line,
     Span,
     display_width,
     fit_line,
     fit_text,
+    keep_end,
     sanitize,
     truncate,
 )
@@ -50,6 +50,8 @@ class ColumnSpec(NamedTuple):
     wide: bool = False
     key: Callable[[ClusterModel, Any], Any] | None = None
     high_first: bool = False
+    #: It gets up to a third of the line before any other column grows.
+    grows_first: bool = False
 
 
 def numeric_column(
@@ -150,8 +152,9 @@ def layout_columns(
         visible.remove(max(visible, key=lambda pair: pair[0].rank))
     spare = available - sum(c.min_width + GAP for c, _ in visible)
     widths = {column.title: column.min_width for column, _ in visible}
-    for column, preferred_width in sorted(visible, key=lambda pair: pair[0].rank):
-        extra = max(0, min(spare, min(preferred_width, column.max_width) - column.min_width))
+    claims = [(c, min(w, available // 3)) for c, w in visible if c.grows_first]
+    for column, wanted in (*claims, *sorted(visible, key=lambda pair: pair[0].rank)):
+        extra = max(0, min(spare, min(wanted, column.max_width) - widths[column.title]))
         widths[column.title] += extra
         spare -= extra
     return [(column, widths[column.title]) for column, _ in visible]
@@ -221,11 +224,7 @@ def _row(sheet: TableContent, columns: ColumnLayout, number: int) -> Line:
 
 
 def _cell(text: str, width: int, column: ColumnSpec) -> str:
-    if column.end and display_width(text := sanitize(text)) > width:
-        while text and display_width(text) >= width:
-            text = text[1:]
-        text = CUT + text
-    return fit_text(text, width, right=column.right)
+    return fit_text(keep_end(text, width) if column.end else text, width, right=column.right)
 
 
 def _notes(sheet: TableContent, number: int) -> list[Line]:

@@ -45,6 +45,16 @@ def truncate(text: str, width: int) -> str:
     return set_cell_size(text, width - 1) + CUT if width > 0 else ""
 
 
+def keep_end(text: str, width: int) -> str:
+    """As much of the end of a text as fits, with a mark where it was cut."""
+    text = sanitize(text)
+    if display_width(text) <= width:
+        return text
+    while text and display_width(text) >= width:
+        text = text[1:]
+    return CUT + text
+
+
 def fit_text(text: str, width: int, *, right: bool = False) -> str:
     """A text in exactly so many cells."""
     text = truncate(text, width)

@@ -42,7 +42,7 @@ TABLE: Final[TableSpec] = TableSpec(
             key=lambda _, r: -r.event.at,
         ),
         ColumnSpec("KIND", lambda _, r: Span(r.event.kind, "dim"), 7, 8, 2),
-        ColumnSpec("NAME", lambda _, r: Span(r.event.name, "bold"), 12, 30, 1),
+        ColumnSpec("NAME", lambda _, r: Span(r.event.name, "bold"), 12, 60, 1, grows_first=True),
         ColumnSpec("WHAT", lambda _, r: Span(r.event.text, "bad" if r.event.bad else ""), 16, 200),
     ),
     rows=event_rows,

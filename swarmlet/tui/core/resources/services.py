@@ -4,7 +4,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from swarmlet.model.board import HealthSummary, ResourceUsage, ServiceRow
+from swarmlet.model.board import HealthSummary, ResourceUsage, ServiceRow, image_version
 from swarmlet.tui.core import amounts
 from swarmlet.tui.core.cluster import NOTHING, ClusterModel, TaskSummary, trend
 from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
@@ -54,6 +54,8 @@ def service_severity(cluster: ClusterModel, row: ServiceRow) -> str:
     summary = service_health(cluster, row)
     if row.update in HALTED:
         return "bad"
+    if summary.cause == "check-fails":
+        return "warn"
     if not summary.reason or (is_converged(cluster, row) and row.update not in UPDATING):
         return ""
     return "bad" if summary.cause in ("failing", "failed") else "warn"
@@ -75,10 +77,12 @@ def service_state(cluster: ClusterModel, row: ServiceRow) -> Span:
         direction = "back " if row.update == "rollback_started" else ""
         return Span(f"{bar:─<{BAR}} {direction}{summary.updated}/{row.wanted}", "busy")
     if row.update in HALTED:
-        return Span("update paused", "bad")
+        return Span("update paused" if row.update == "paused" else "rollback paused", "bad")
     if is_job(row) and ready_count(cluster, row) < row.wanted and summary.running:
         return Span(f"{summary.running} running", "busy")
     if is_converged(cluster, row):
+        if summary.cause == "check-fails":
+            return Span("check fails", "warn")
         complete = summary.completed or (summary.ended and not summary.running)
         word = "asleep" if summary.asleep else "complete" if complete else ""
         return Span(word, "dim") if word else Span("")
@@ -107,8 +111,12 @@ def _mode(_: ClusterModel, row: ServiceRow) -> Span:
 
 def _image(_: ClusterModel, row: ServiceRow) -> Span:
     current, before = row.image, row.before
-    if row.update not in UPDATING or before in ("", current):
+    if row.update not in UPDATING or not before:
         return Span(current)
+    if before == current:
+        has_changed = row.digest != row.before_digest
+        change = f"{image_version(current, row.digest)} ← {row.before_digest or 'no digest'}"
+        return Span(change if has_changed else current)
     same_repository = before.rpartition(":")[0] == current.rpartition(":")[0]
     return Span(f"{current} ← {before.rpartition(':')[2] if same_repository else before}")
 
@@ -149,7 +157,8 @@ def service_note(cluster: ClusterModel, row: ServiceRow) -> str:
     """Why it does not run as asked."""
     if not service_severity(cluster, row):
         return ""
-    return row.message if row.update in HALTED else service_health(cluster, row).reason
+    reason = service_health(cluster, row).reason
+    return reason or (row.message if row.update in HALTED else "")
 
 
 def _urgency(cluster: ClusterModel, row: ServiceRow) -> int:

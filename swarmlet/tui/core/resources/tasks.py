@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from swarmlet.model.board import ResourceUsage, TaskRow
+from swarmlet.model.board import ResourceUsage, TaskRow, image_version, task_label
 from swarmlet.tui.core import amounts
 from swarmlet.tui.core.cluster import BROKEN, ENDED, NOTHING, ClusterModel, TaskSummary, first_error
 from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
@@ -31,6 +31,24 @@ def task_name(cluster: ClusterModel, task: TaskRow) -> str:
     """``web.3``; of a global service ``agent.wrk-1``."""
     service = cluster.services.get(task.service)
     return f"{service.name if service else task.service}.{task.slot or task_node(cluster, task)}"
+
+
+def unique_name(cluster: ClusterModel, task: TaskRow) -> str:
+    """Its name with the beginning of its identifier."""
+    return task_label(task_name(cluster, task), task.id)
+
+
+def _image(cluster: ClusterModel, task: TaskRow) -> Span:
+    """With its digest, if its service has had another image of that name."""
+    service = cluster.services.get(task.service)
+    versions = (
+        [(service.image, service.digest), (service.before, service.before_digest)]
+        if service
+        else []
+    )
+    is_ambiguous = any(name == task.image and digest != task.digest for name, digest in versions)
+    text = image_version(task.image, task.digest) if is_ambiguous else task.image
+    return Span(text, "" if task.current else "dim")
 
 
 def task_node(cluster: ClusterModel, task: TaskRow) -> str:
@@ -82,7 +100,7 @@ def _place(task: TaskRow) -> tuple[int, str]:
 
 
 def task_severity(_: ClusterModel, task: TaskRow) -> str:
-    """``bad`` for what failed, ``warn`` for what cannot start."""
+    """``bad`` for what failed, ``warn`` for what cannot start or fails its health check."""
     if task.state in BROKEN:
         return "bad"
     return "warn" if task.error and task.state not in ENDED else ""
@@ -127,14 +145,7 @@ TABLE: Final[TableSpec] = TableSpec(
         ),
         numeric_column("CPU", _cpu, lambda c, t: task_usage(c, t).cpu, min_width=6, rank=4),
         numeric_column("MEM", _memory, lambda c, t: task_usage(c, t).memory, rank=4),
-        ColumnSpec(
-            "IMAGE",
-            lambda _, t: Span(t.image, "" if t.current else "dim"),
-            12,
-            40,
-            6,
-            end=True,
-        ),
+        ColumnSpec("IMAGE", _image, 12, 40, 6, end=True),
         ColumnSpec("ID", lambda _, t: Span(t.id[:SHORT_ID], "dim"), SHORT_ID, rank=8, wide=True),
     ),
     rows=task_rows,

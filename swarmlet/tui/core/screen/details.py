@@ -3,9 +3,17 @@
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
+from textwrap import wrap
 from typing import Final, NamedTuple
 
-from swarmlet.model.board import NetworkRow, NodeRow, ResourceUsage, ServiceRow, TaskRow
+from swarmlet.model.board import (
+    NetworkRow,
+    NodeRow,
+    ResourceUsage,
+    ServiceRow,
+    TaskRow,
+    image_version,
+)
 from swarmlet.tui.core import amounts
 from swarmlet.tui.core.amounts import format_bytes, format_cpu, format_percent
 from swarmlet.tui.core.cluster import NOTHING, ClusterModel, UsagePeriod, trend
@@ -17,6 +25,7 @@ from swarmlet.tui.core.text import (
     chart,
     fit_line,
     join_columns,
+    keep_end,
     line_width,
     rule,
     sanitize,
@@ -27,6 +36,10 @@ from swarmlet.tui.core.text import (
 
 Detail = tuple[str, Span]
 
+#: Cells before the value of a fact, and lines that a reason may take.
+_INDENT: Final = 10
+_REASON_LINES: Final = 3
+
 
 def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Line]:
     """What is known of an object, and beside it what it uses."""
@@ -34,8 +47,9 @@ def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Li
     half = (width - 2) // 2
     notes: list[Detail] = []
     if kind == "service" and (service := cluster.services.get(ident)):
-        facts = list(_service_facts(cluster, service))
-        notes = [(sanitize(topic), Span(line)) for topic, line in service.notes]
+        facts = list(_service_facts(cluster, service, half))
+        notes = [*_service_reasons(cluster, service, width)]
+        notes += [(sanitize(topic), Span(line)) for topic, line in service.notes]
         usage = usage_lines(
             *(cluster, services.service_usage(cluster, service)),
             lambda period: period.services.get(ident, NOTHING),
@@ -49,7 +63,7 @@ def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Li
             *(half, ResourceUsage(cpu=node.nano_cpus, memory=node.memory)),
         )
     elif kind == "task" and (task := cluster.tasks.get(ident)):
-        return _format_facts(list(_task_facts(cluster, task)), width)
+        return _format_facts(list(_task_facts(cluster, task, width)), width)
     elif kind == "network" and (network := cluster.networks.get(ident)):
         return _format_facts(list(_network_facts(cluster, network)), width)
     else:
@@ -67,16 +81,29 @@ def value_of(value: Span) -> Line:
     return (Span(sanitize(value.text), value.style),)
 
 
-def _service_facts(cluster: ClusterModel, row: ServiceRow) -> Iterator[Detail]:
-    before, current = row.before, row.image
-    yield "image", Span(f"{current} (was {before})" if before not in ("", current) else current)
+def _wrapped(key: str, value: Span, width: int) -> Iterator[Detail]:
+    texts = wrap(sanitize(value.text), width - _INDENT, max_lines=_REASON_LINES, placeholder="…")
+    for number, text in enumerate(texts):
+        yield "" if number else key, Span(text, value.style)
+
+
+def _service_reasons(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterator[Detail]:
+    """What needs the whole width: why it does not run as asked, and what its update says."""
+    reason = services.service_note(cluster, row)
+    yield from _wrapped("why", Span(reason, services.service_severity(cluster, row)), width)
+    if row.message != reason:
+        yield from _wrapped("update", Span(row.message), width)
+
+
+def _service_facts(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterator[Detail]:
+    current = image_version(row.image, row.digest)
+    yield "image", Span(keep_end(current, width - _INDENT))
+    if (before := image_version(row.before, row.before_digest)) not in ("", current):
+        yield "before", Span(keep_end(before, width - _INDENT))
     count = services.format_replicas(cluster, row)
     yield "replicas", Span(f"{count.text} {row.mode}", count.style)
-    state = services.service_state(cluster, row)
-    if state.text or row.message:
-        yield "state", Span(f"{state.text} {row.message}".strip(), state.style)
-    if reason := services.service_note(cluster, row):
-        yield "why", Span(reason, services.service_severity(cluster, row))
+    if (state := services.service_state(cluster, row)).text:
+        yield "state", state
     yield "ports", Span(services.format_ports(row) or "–")
     names = [cluster.networks[i].name for i in row.networks if i in cluster.networks]
     yield "networks", Span(" ".join(names) or "–")
@@ -105,7 +132,7 @@ def _network_facts(cluster: ClusterModel, row: NetworkRow) -> Iterator[Detail]:
         yield "kind", Span(kind)
 
 
-def _task_facts(cluster: ClusterModel, task: TaskRow) -> Iterator[Detail]:
+def _task_facts(cluster: ClusterModel, task: TaskRow, width: int) -> Iterator[Detail]:
     state = tasks.task_state(cluster, task)
     location = f" on {tasks.task_node(cluster, task)}" if task.node else ""
     yield (
@@ -115,7 +142,7 @@ def _task_facts(cluster: ClusterModel, task: TaskRow) -> Iterator[Detail]:
         ),
     )
     if error := tasks.task_error(cluster, task):
-        yield "why", Span(error, tasks.task_severity(cluster, task) or "warn")
+        yield from _wrapped("why", Span(error, tasks.task_severity(cluster, task) or "warn"), width)
     usage = tasks.task_usage(cluster, task)
     limit = f" of {amounts.format_bytes(task.memory)}" if task.memory else ""
     yield (
@@ -125,7 +152,7 @@ def _task_facts(cluster: ClusterModel, task: TaskRow) -> Iterator[Detail]:
             f"{amounts.format_bytes(usage.memory)}{limit} memory"
         ),
     )
-    yield "image", Span(task.image)
+    yield "image", Span(image_version(task.image, task.digest))
 
 
 # --- charts -------------------------------------------------------------------------------------

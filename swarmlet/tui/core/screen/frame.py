@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Iterator, Sequence
+from textwrap import wrap
 from typing import Final
 
 from swarmlet.tui.core import actions, amounts, commands, keymap, navigation
@@ -212,7 +213,9 @@ def overlay_dialog(state: DashboardState, screen: Sequence[Line]) -> list[Line]:
 def _question(dialog: Dialog, width: int) -> list[Line]:
     definition = actions.ACTIONS[dialog.action]
     lines: list[Line] = [
-        (Span(sanitize(text), "warn" if text[:1] == "!" else ""),) for text in dialog.told
+        (Span(piece, "warn" if text[:1] == "!" else ""),)
+        for text in dialog.told
+        for piece in wrap(sanitize(text), width - 4, break_on_hyphens=False)
     ]
     lines.append(())
     if dialog.field:

@@ -9,7 +9,9 @@ from swarmlet.tui.core import amounts, pager
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.keys import MouseEvent
 from swarmlet.tui.core.lists import TABLES
+from swarmlet.tui.core.navigation import with_page
 from swarmlet.tui.core.resources import events, services
+from swarmlet.tui.core.resources.nodes import node_severity, node_state
 from swarmlet.tui.core.screen import details, frame
 from swarmlet.tui.core.state import (
     ClickTarget,
@@ -38,6 +40,10 @@ EVENTS: Final = 8
 COUNTED: Final = 500
 #: Events in the last lines where there is no room for a list of them.
 TICKER: Final = 3
+#: The places of two lists on the overview, and the lines above the first row of a list.
+_SERVICES: Final = 0
+_NODES: Final = 1
+_LIST_HEAD: Final = 2
 
 #: First row and number of rows of a list that can be seen.
 Window = tuple[int, int]
@@ -151,16 +157,49 @@ def _overview(state: DashboardState, width: int, height: int) -> Block:
 
 
 def _small_overview(state: DashboardState, width: int, height: int) -> Block:
-    """One list at a time, between a line of charts and the last events."""
+    """Between a line of charts and the last events: the services, and the nodes if there is room.
+
+    Another list that has the focus and finds no room below the services takes their place.
+    """
     cluster, focus = state.displayed_cluster, state.page.focus
-    head = [details.cluster_line(cluster, width)]
+    block = Block([details.cluster_line(cluster, width)], ())
     foot = [*_ticker(cluster), details.task_state_bar(cluster, width)] if height > 14 else []
-    list_block = _list(state, focus, width, height - len(head) - len(foot))
-    rest = height - len(head) - len(foot) - len(list_block.lines)
-    block = _with_header(head, list_block)
+    room = height - 1 - len(foot)
+    lists = {_SERVICES: _list(state, _SERVICES, width, room)}
+    rest = room - len(lists[_SERVICES].lines)
+    if focus == _SERVICES and rest > _LIST_HEAD:
+        lists[_NODES] = _list(_scrolled_to_trouble(state), _NODES, width, rest)
+    elif focus != _SERVICES:
+        focused = _list(state, focus, width, room)
+        lists = (lists if len(focused.lines) <= rest else {}) | {focus: focused}
     windows = [(pane.look.top, pane.height) for pane in state.page.panes]
-    windows[focus] = list_block.windows[0]
-    return Block([*block.lines, *[EMPTY] * rest, *foot], tuple(windows), block.spots)
+    for number, part in lists.items():
+        windows[number] = part.windows[0]
+        below = _with_header(block.lines, part)
+        block = Block(below.lines, (), block.spots + below.spots)
+    rest = height - len(block.lines) - len(foot)
+    filler = [_node_line(cluster, width)] if rest and lists.keys() == {_SERVICES} else []
+    filler += [EMPTY] * (rest - len(filler))
+    return Block([*block.lines, *filler, *foot], tuple(windows), block.spots)
+
+
+def _scrolled_to_trouble(state: DashboardState) -> DashboardState:
+    """The overview with its list of nodes at the first one that has a problem."""
+    panes, cluster = list(state.page.panes), state.displayed_cluster
+    pane = panes[_NODES]
+    top = next((n for n, row in enumerate(pane.rows) if TABLES["nodes"].severity(cluster, row)), 0)
+    panes[_NODES] = replace(pane, look=pane.look._replace(top=top))
+    return with_page(state, replace(state.page, panes=tuple(panes)))
+
+
+def _node_line(cluster: ClusterModel, width: int) -> Line:
+    """The nodes where there is no room for a list; those with problems first."""
+    rows = sorted(cluster.nodes.values(), key=lambda n: (not node_severity(cluster, n), n.name))
+    spans = [Span(" Nodes", "quiet")]
+    for row in rows[:width]:
+        state = node_state(cluster, row)
+        spans += [Span(f"  {sanitize(row.name)} "), state]
+    return fit_line(spans, width)
 
 
 def _ticker(cluster: ClusterModel) -> list[Line]:
@@ -171,7 +210,7 @@ def _ticker(cluster: ClusterModel) -> list[Line]:
         lines.append(
             (Span("! " if event.bad else "  ", "bad"), Span(f"{time_text} ", "dim"), Span(text))
         )
-    return [*lines, *[EMPTY] * (TICKER - len(lines))]
+    return lines
 
 
 # -- the others ------------------------------------------------------------------------------------

@@ -168,7 +168,8 @@ async def test_only_what_changed_is_told_again(backend, dashboard, autojump_cloc
     assert line.rows == BoardRows(tasks=line.rows.tasks, services=line.rows.services)
     assert [row.health.running for row in line.rows.services] == [2]
     [event] = line.events
-    assert (event.name, event.text, event.bad) == ("web.1", "failed: non-zero exit (7)", True)
+    assert (event.text, event.bad) == ("failed: non-zero exit (7)", True)
+        assert re.fullmatch(r"web\.1\.\w{7}", event.name)
     backend.apply(DeleteTasks(ids=(first.id,)))
     gone = await dashboard.until(lambda line: line.gone.tasks)
     assert gone.gone.tasks == (first.id,)

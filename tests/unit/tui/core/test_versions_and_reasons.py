@@ -1,0 +1,103 @@
+"""The dashboard tells versions and tasks apart, and has room for reasons and nodes."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.model.board import Board, BoardEvent, BoardRows, HealthSummary
+from swarmlet.tui.core import pager
+from swarmlet.tui.core.state import LinesReceived, Pager, PagerLine
+from swarmlet.tui.core.text import Span
+from swarmlet.tui.theme import Theme
+
+from tests.fakes import boards
+from tests.unit.tui.user import User
+
+SMALL = (80, 24)
+CHECK = "health check failed (exit code 7): curl: (7) Failed to connect to localhost port 8000"
+
+
+def board(*services, nodes=(), tasks=(), events=()):
+    rows = BoardRows(services=services, nodes=nodes or (boards.node("mgr-1"),), tasks=tasks)
+    return Board(at=boards.NOW, whole=True, rows=rows, events=events)
+
+
+def web(**more):
+    return boards.service("web", 1, "app:latest", **more)
+
+
+@pytest.mark.parametrize(
+    ("digests", "expected"),
+    [
+        (("1111111", "2222222"), "to   app:latest@1111111"),
+        (("1111111", "1111111"), "with the same image app:latest"),
+        (("", ""), "with an image named app:latest"),
+    ],
+)
+def test_a_rollback_promises_the_same_image_only_for_the_same_digest(digests, expected):
+    row = web(before="app:latest", before_digest=digests[0], digest=digests[1])
+    user = User(board(row), "services", SMALL)
+    user.press("b")
+    assert expected in user.text
+    assert ("same image" in user.text) == ("same image" in expected)
+
+
+def test_tasks_of_two_images_with_one_name_show_their_digests():
+    row = web(before="app:latest", before_digest="1111111", digest="2222222", update="updating")
+    old, new = (boards.task(row, n, "mgr-1", digest=str(n) * 7) for n in (1, 2))
+    user = User(board(row, tasks=(old, new)), "tasks")
+    assert "app:latest@1111111" in user.line("web.1")
+    assert "app:latest@2222222" in user.line("web.2")
+    user.press("3")
+    assert "app:latest@2222222 ← 1111111" in user.text
+
+
+def test_the_check_of_a_service_that_still_runs_is_shown_whole():
+    health = HealthSummary(converged=True, running=1, cause="check-fails", reason=CHECK)
+    user = User(board(web(health=health)), "services", SMALL)
+    assert "check fails" in user.line(" web ")
+    assert "port 8000" in user.text
+    user.press("enter")
+    assert "port 8000" in user.text
+
+
+def test_one_long_event_does_not_cut_the_names_of_all():
+    events = (
+        BoardEvent(at=boards.NOW, kind="service", name="mon_prometheus_server", text="created"),
+        BoardEvent(at=boards.NOW, kind="task", name="web.1", text="failed " * 40),
+    )
+    assert "mon_prometheus_server" in User(board(events=events), "events", SMALL).text
+
+
+def lines(who, *seconds):
+    return LinesReceived(0, tuple(PagerLine(f"{who}{s}", who, f"00:00:0{s}") for s in seconds))
+
+
+def test_the_lines_of_several_tasks_are_in_the_order_of_time():
+    reader = pager.append_lines(Pager(top=-1), lines("new", 5, 6))
+    reader = pager.append_lines(reader, lines("old", 1, 2, 5))
+    assert [line.text for line in reader.lines] == ["old1", "old2", "new5", "old5", "new6"]
+    assert reader.top == -1
+
+
+def test_a_paused_log_stays_on_its_line_when_earlier_ones_come():
+    reader = replace(pager.append_lines(Pager(), lines("new", 5, 6, 7)), top=1)
+    reader = pager.append_lines(reader, lines("old", 1, 2, 8))
+    assert reader.lines[reader.top].text == "new6"
+
+
+def test_long_names_of_tasks_keep_the_end_that_tells_them_apart():
+    reader = pager.append_lines(Pager(), lines(f"{'long_' * 8}web.1.q3x0f8c", 1))
+    assert "web.1.q3x0f8c │" in pager.draw_text(reader, 80, 5).lines[0][1].text
+
+
+@pytest.mark.parametrize("services", [1, 12, 16, 17])
+def test_the_small_overview_shows_a_node_that_is_down_in_whatever_room_is_left(services):
+    nodes = (*(boards.node(f"wrk-{n}") for n in range(8)), boards.node("wrk-9", state="down"))
+    rows = (boards.service(f"s{n}", 0, "app:1") for n in range(services))
+    user = User(board(*rows, nodes=nodes), size=SMALL)
+    if services < 17:
+        assert "down" in user.line("wrk-9")
+    assert f"s{services - 1} " in user.text
+
+
+def test_no_span_steers_the_terminal_whoever_made_it():
+    assert Theme(colours=False).encode((Span("a\x1b[2J\x9b\u202eb"),)) == "a [2J  b"
