@@ -4,7 +4,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
 from functools import cached_property
 from pathlib import Path
@@ -12,9 +12,11 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from swarmlet import console
 from swarmlet.cli import contexts
-from swarmlet.cli.errors import NotConfirmed, strip_control_chars
+from swarmlet.cli.errors import NotConfirmed
 from swarmlet.client import TIMEOUT, Client, DaemonAddress
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -93,9 +95,17 @@ class App:
     def out(self, text: str) -> None:
         """Print data: what a pipe wants."""
         if self._capture is None:
-            click.echo(text, color=True)
+            console.echo(text)
         else:
             self._capture.data.append(text)
+
+    def out_document(self, text: str) -> None:
+        """Print JSON or YAML, which a pipe gets unchanged."""
+        console.echo_document(text)
+
+    def out_lines(self, lines: Iterable[bytes], *, err: bool = False) -> None:
+        """Print the lines of a log or a file, which a pipe gets unchanged."""
+        console.write_lines(lines, err=err)
 
     @contextmanager
     def capture_output(self) -> Generator[CapturedOutput]:
@@ -109,12 +119,6 @@ class App:
             self._capture = None
             self.quiet = quiet
 
-    def write_raw(self, data: bytes, *, err: bool = False) -> None:
-        """Hand on what containers say, as it is."""
-        stream = (sys.stderr if err else sys.stdout).buffer
-        stream.write(data)
-        stream.flush()
-
     def set_quiet(self, quiet: bool) -> None:  # noqa: FBT001 - click's callbacks
         """Leave out progress and hints, if that is wanted."""
         self.quiet = self.quiet or quiet
@@ -122,7 +126,7 @@ class App:
     def note(self, text: str) -> None:
         """Print chatter: progress, hints."""
         if not self.quiet:
-            click.echo(text, err=True, color=True)
+            console.echo(text, err=True)
 
     @contextmanager
     def note_if_slow(self, text: str) -> Generator[None]:
@@ -139,15 +143,18 @@ class App:
 
     def warn(self, text: str) -> None:
         """Print one line that the user should not miss."""
-        line = f"{self.colorize('warning:', 'yellow', err=True)} {strip_control_chars(text)}"
+        line = console.join(self.colorize("warning:", "yellow", err=True), " ", one_line(text))
         if self._capture is None:
-            click.echo(line, err=True, color=True)
+            console.echo(line, err=True)
         else:
             self._capture.warnings.append(line)
 
     def colorize(self, text: str, colour: str, *, err: bool = False) -> str:
-        """Colour text if the stream shows colours; the word says it in any case."""
-        return click.style(text, fg=colour) if colour and self.uses_color(err=err) else text
+        """Colour text if the stream shows colours; the word says it in any case.
+
+        To put the result into a longer text, use :func:`swarmlet.console.join`.
+        """
+        return console.style(text, colour) if colour and self.uses_color(err=err) else text
 
     def uses_color(self, *, err: bool = False) -> bool:
         """Whether to colour what goes to stdout (or to stderr)."""
@@ -155,7 +162,7 @@ class App:
 
     def is_terminal(self, *, err: bool = False) -> bool:
         """Whether stdout (or stderr) is a terminal."""
-        return (sys.stderr if err else sys.stdout).isatty()
+        return console.is_terminal(err=err)
 
     def width(self) -> int | None:
         """Columns of the terminal on stdout; None on a pipe: nothing is cut there."""
@@ -171,9 +178,7 @@ class App:
             raise NotConfirmed(
                 question, why="there is no terminal to confirm it", advice="add --yes"
             )
-        if not click.confirm(
-            f"{strip_control_chars(question)}  Continue?", err=True, default=False
-        ):
+        if not console.confirm(f"{question}  Continue?"):
             raise NotConfirmed("nothing was changed", advice="answer y, or add --yes")
 
     def _warn_stale(self, reason: str) -> None:
@@ -217,6 +222,6 @@ def for_each_name(app: App, names: Sequence[str], action: Callable[[str], None])
             if len(names) == 1:
                 raise
             failed.append(error)
-            click.echo(render_error(error, color=app.uses_color(err=True)), err=True, color=True)
+            console.echo(render_error(error, color=app.uses_color(err=True)), err=True)
     if failed:
         raise PartialFailure(f"{len(failed)} of {len(names)} failed", advice="see the errors above")

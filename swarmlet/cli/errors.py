@@ -5,9 +5,11 @@ from typing import ClassVar, Final
 
 import click
 
+from swarmlet import console
 from swarmlet.cli.tree import NO_OPTIONS
 from swarmlet.client import RemoteError
 from swarmlet.errors import SwarmletError
+from swarmlet.plain_text import one_line
 
 
 class CliError(SwarmletError):
@@ -103,14 +105,14 @@ def render_error(error: SwarmletError, *, color: bool) -> str:
     reason = str(getattr(error, "why", ""))
     # How a command is typed is no way out for a file that cannot be read.
     fix = error.advice or ("" if reason and code == UsageError.code else _ADVICE.get(code, ""))
-    head = click.style("error:", fg="red", bold=True) if color else "error:"
-    lines = [f"{head} {strip_control_chars(rewrite_docker_message(error.message))}"]
+    head = console.style("error:", "red", bold=True) if color else "error:"
+    lines = [f" {one_line(rewrite_docker_message(error.message))}"]
     if reason:
-        lines.append(f"  why:  {strip_control_chars(reason)}")
+        lines.append(f"  why:  {one_line(reason)}")
     if fix:
-        lines.append(f"  fix:  {strip_control_chars(fix)}")
+        lines.append(f"  fix:  {one_line(fix)}")
     lines.append(f"  code: {code}   exit status {exit_status_of(error)}")
-    return "\n".join(lines)
+    return console.join(head, "\n".join(lines))
 
 
 def from_click(error: click.ClickException) -> CliError:
@@ -146,21 +148,3 @@ ROOT_OPTIONS: Final = ("-H", "--host", "--context", "--certs", "--color", "--deb
 
 def _tail(command_path: str) -> str:
     return command_path.partition(" ")[2]
-
-
-def strip_control_chars(text: str) -> str:
-    """Text from elsewhere without control characters: nothing may steer the user's terminal."""
-    return "".join(c if c.isprintable() else " " for c in text)
-
-
-#: Colours of a terminal's text, which may pass; nothing else may steer it.
-_COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m|\t)")
-
-
-def sanitize_line(text: bytes) -> bytes:
-    """A line for a terminal: coloured perhaps, but no more than a line."""
-    parts = _COLOUR.split(text.decode(errors="replace").rstrip("\r\n"))
-    sanitized = "".join(
-        part if i % 2 else strip_control_chars(part) for i, part in enumerate(parts)
-    )
-    return (f"{sanitized}\x1b[0m\n" if "\x1b" in sanitized else f"{sanitized}\n").encode()

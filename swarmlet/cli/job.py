@@ -10,11 +10,12 @@ from swarmlet.cli.common.options import DETACH, SERVICE, TIMEOUT, list_options
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import DidNotConverge, strip_control_chars
+from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client import quote_segment
 from swarmlet.errors import NotFound
 from swarmlet.model.cron import parse_zone
 from swarmlet.model.quantities import NANOS, format_duration
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -143,7 +144,7 @@ def _wait_for_run(app: App, name: str, number: int, limit: float | None) -> Json
                 return record
             if job["Waiting"] not in reasons:
                 reasons.add(job["Waiting"])
-                app.note(strip_control_chars(f"  a task waits: {job['Waiting']}"))
+                app.note(one_line(f"  a task waits: {job['Waiting']}"))
         app.sleep(POLL)
     raise DidNotConverge(
         f"run {number} of {name} did not end within {limit:g} s",
@@ -159,7 +160,7 @@ def _print_log(app: App, record: Json) -> None:
     if not _has_log(record):
         app.note("the log is stored when the run has ended; until then use swarmlet service logs")
     for line in (record["Log"] or "").splitlines():
-        app.out(strip_control_chars(line))
+        app.out(one_line(line))
 
 
 def _job_row(job: Json) -> TableRow:

@@ -25,9 +25,10 @@ from swarmlet.cli.common.log_lines import (
 from swarmlet.cli.common.options import SERVICE, STACK, TASK, F
 from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.common.times import to_unix_time
-from swarmlet.cli.errors import BadValue, PartialFailure, sanitize_line, strip_control_chars
+from swarmlet.cli.errors import BadValue, PartialFailure
 from swarmlet.cli.stack.commands import require_stack_services
 from swarmlet.client import quote_segment
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -180,9 +181,7 @@ class LogPrinter:
                 )
                 continue
             err = stream == _STDERR
-            self._app.write_raw(
-                b"".join(self._format_line(line, err=err) for line in group), err=err
-            )
+            self._app.out_lines([self._format_line(line, err=err) for line in group], err=err)
 
     def end(self) -> None:
         """Say what is missing. Raises PartialFailure."""
@@ -195,14 +194,13 @@ class LogPrinter:
     def _format_line(self, line: TaskLogLine, *, err: bool) -> bytes:
         head = self._head(line, err=err) if self._show_names and line.task else ""
         time = line.time + b" " if self._timestamps and line.time else b""
-        text = sanitize_line(line.text) if self._app.is_terminal(err=err) else line.text
-        return head.encode() + time + text
+        return head.encode() + time + line.text
 
     def _head(self, line: TaskLogLine, *, err: bool) -> str:
         """``web.1@wrk-1 | ``, as wide as the widest so far."""
         if line.task not in self._heads:
             colour = COLOURS[len(self._heads) % len(COLOURS)]
-            self._heads[line.task] = (strip_control_chars(self._name(line)), colour)
+            self._heads[line.task] = (one_line(self._name(line)), colour)
         name, colour = self._heads[line.task]
         width = max(len(other) for other, _ in self._heads.values())
         return self._app.colorize(f"{name:<{width}} | ", colour, err=err)

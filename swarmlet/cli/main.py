@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
+from swarmlet import console
 from swarmlet.cli.app import App, example, wants_color
 from swarmlet.cli.common.options import CONTEXT, FOLDER, OpenChoiceType
 from swarmlet.cli.contexts import ConnectionFlags
@@ -216,14 +217,14 @@ def _root(
     if show_version:
         from swarmlet import __version__
 
-        click.echo(f"swarmlet {__version__}")
+        console.echo(f"swarmlet {__version__}")
         context.exit()
     del debug  # run() reads it: it must work for errors in the options too
     app = context.ensure_object(App)
     app.configure(flags=ConnectionFlags(host, certs, context_name), **options)
     context.call_on_close(app.close)
     if context.invoked_subcommand is None:
-        click.echo(context.get_help())
+        console.echo(context.get_help())
         context.exit(0)
 
 
@@ -332,7 +333,7 @@ def run(args: Sequence[str], *, app: App | None = None) -> int:
     except click.exceptions.Exit as done:
         status = done.exit_code
     except (KeyboardInterrupt, click.Abort):
-        click.echo("interrupted", err=True)
+        console.echo("interrupted", err=True)
         status = INTERRUPTED
     except click.ClickException as error:
         status = _fail(from_click(error), args, debug=debug)
@@ -349,10 +350,10 @@ def run(args: Sequence[str], *, app: App | None = None) -> int:
 def _fail(error: SwarmletError, args: Sequence[str], *, debug: bool) -> int:
     color = wants_color(_color_choice(args), terminal=sys.stderr.isatty())
     with contextlib.suppress(OSError):  # the exit status says it too
-        click.echo(render_error(error, color=color), err=True, color=True)
+        console.echo(render_error(error, color=color), err=True)
         cause = error.__cause__ if debug else None
         while cause is not None:
-            click.echo(f"  caused by: {type(cause).__name__}: {cause}", err=True)
+            console.echo(f"  caused by: {type(cause).__name__}: {cause}", err=True)
             cause = cause.__cause__ or cause.__context__
     return exit_status_of(error)
 
@@ -384,7 +385,7 @@ def _crash(error: Exception, args: Sequence[str], *, debug: bool) -> int:
     except OSError:
         advice = "please report it with the output of swarmlet --debug …"
     if debug:
-        click.echo(text, err=True)
+        console.echo(text, err=True)
     cli_error = CliError(
         f"swarmlet itself failed: {type(error).__name__}: {error}",
         why="this is a bug in swarmlet, not a mistake of yours",

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import click
 
+from swarmlet import console
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.labels import warn_of_ignored_labels
@@ -23,7 +24,7 @@ from swarmlet.cli.common.options import (
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.pretty import describe_file_object
 from swarmlet.cli.common.table import Column, print_table
-from swarmlet.cli.errors import BadValue, NoSuchObject, sanitize_line
+from swarmlet.cli.errors import BadValue, NoSuchObject
 from swarmlet.client import quote_segment
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
@@ -113,8 +114,7 @@ def _create(kind: FileObjectKind) -> click.Command:
     ) -> None:
         labels = parse_pairs("--label", label)
         if kind is SECRET and file == "-" and sys.stdin.isatty():
-            typed = click.prompt(name, hide_input=True, confirmation_prompt=True, err=True)
-            data = str(typed).encode()
+            data = console.prompt_hidden(name, twice=True).encode()
         else:
             if file == "-" and sys.stdin.isatty():
                 app.note("type the data, then press ctrl-d on an empty line")
@@ -186,9 +186,7 @@ def _print_pretty(app: App, obj: Json) -> None:
     if "Data" in obj["Spec"]:
         data = base64.b64decode(obj["Spec"]["Data"])
         app.out("Data:")
-        if app.is_terminal():
-            data = b"".join(map(sanitize_line, data.splitlines()))
-        app.write_raw(data)
+        app.out_lines(data.splitlines(keepends=True))
 
 
 def _rm(kind: FileObjectKind) -> click.Command:

@@ -17,6 +17,7 @@ from click.shell_completion import (
     split_arg_string,
 )
 
+from swarmlet import console
 from swarmlet.cli.tree import COMPLETING
 
 
@@ -132,4 +133,4 @@ def print_completions(cli: click.Command, instruction: str) -> None:
     kind = SHELLS.get(instruction.partition("_")[0])
     with suppress(Exception):
         if kind is not None:
-            click.echo(kind(cli, {}, "swarmlet", COMPLETING).complete())
+            console.echo(kind(cli, {}, "swarmlet", COMPLETING).complete())

@@ -22,9 +22,10 @@ from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.polling import RetryingPoller
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import CliError, DidNotConverge, strip_control_chars
+from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.client import quote_segment
 from swarmlet.model.sizes import format_bytes
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -290,7 +291,7 @@ def _run(
     poller, shown = RetryingPoller(app, app.note), ""
     while limit is None or app.monotonic() - start <= limit:
         if status := poller.poll(lambda: app.client.get(f"{_path(volume)}/requests/{ident}")):
-            line = strip_control_chars(f"{volume}: {status['Message']}")
+            line = one_line(f"{volume}: {status['Message']}")
             if status["State"] == "failed":
                 raise CliError(line)
             if status["State"] == "done":

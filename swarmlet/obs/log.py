@@ -5,6 +5,8 @@ import sys
 
 import structlog
 
+from swarmlet.plain_text import escape_controls
+
 
 def configure(*, form: str, level: str) -> None:
     """Set up logging for the daemon. ``form`` is ``console`` or ``json``."""
@@ -21,7 +23,7 @@ def configure(*, form: str, level: str) -> None:
             structlog.contextvars.merge_contextvars,
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso", utc=True),
-            structlog.processors.format_exc_info if form == "json" else _retain_event,
+            structlog.processors.format_exc_info if form == "json" else _escape_controls,
             renderer,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(
@@ -32,7 +34,8 @@ def configure(*, form: str, level: str) -> None:
     )
 
 
-def _retain_event(
+def _escape_controls(
     _logger: object, _method: str, event: structlog.typing.EventDict
 ) -> structlog.typing.EventDict:
-    return event
+    """The console's renderer prints a text without spaces as it is, whoever wrote it."""
+    return {key: escape_controls(v) if isinstance(v, str) else v for key, v in event.items()}

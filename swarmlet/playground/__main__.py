@@ -2,8 +2,7 @@
 
 import sys
 
-import click
-
+from swarmlet import console
 from swarmlet.errors import SwarmletError
 from swarmlet.playground.cli import playground
 
@@ -13,13 +12,13 @@ def main() -> None:
     try:
         playground()
     except SwarmletError as exc:
-        click.echo(f"error: {exc.message}", err=True)
+        console.echo(f"error: {exc.message}", err=True)
         reason = getattr(exc, "why", "")
         if reason:
-            click.echo(f"  why:  {reason}", err=True)
+            console.echo(f"  why:  {reason}", err=True)
         if exc.advice:
-            click.echo(f"  fix:  {exc.advice}", err=True)
-        click.echo(f"  code: {exc.code}   exit status {exc.exit_status}", err=True)
+            console.echo(f"  fix:  {exc.advice}", err=True)
+        console.echo(f"  code: {exc.code}   exit status {exc.exit_status}", err=True)
         sys.exit(exc.exit_status)
 
 

@@ -9,6 +9,7 @@ from typing import Final
 import click
 import msgspec
 
+from swarmlet import console
 from swarmlet.playground import machine, provision
 from swarmlet.playground.layout import DEFAULT_NAME, PlaygroundLayout, check_name
 from swarmlet.playground.playground import Playground, PlaygroundOptions, default_roots
@@ -93,12 +94,12 @@ def up(  # noqa: PLR0913 - one parameter an option
     )
     first = cluster.status()[0]
     option = "" if name == DEFAULT_NAME else f" --name {name}"
-    click.echo(f"\nplayground {name} is up, {first.name} is {first.address}.  Next:\n", err=True)
+    console.echo(f"\nplayground {name} is up, {first.name} is {first.address}.  Next:\n", err=True)
     if daemon:
         command = "docker node ls" if init else "swarmlet init"
-        click.echo(f"    swarmlet playground exec{option} {first.name} -- {command}", err=True)
-    click.echo(f"    swarmlet playground status{option}", err=True)
-    click.echo(f"    swarmlet playground down{option}", err=True)
+        console.echo(f"    swarmlet playground exec{option} {first.name} -- {command}", err=True)
+    console.echo(f"    swarmlet playground status{option}", err=True)
+    console.echo(f"    swarmlet playground down{option}", err=True)
 
 
 @playground.command(epilog=_example("sudo swarmlet playground status --format json"))
@@ -115,9 +116,9 @@ def status(style: str, name: str) -> None:
     """Show the hosts with their states, addresses and sockets."""
     hosts = Playground.open(name).status()
     if style == "json":
-        click.echo(json.dumps(msgspec.to_builtins(hosts, enc_hook=str), indent=1))
+        console.echo(json.dumps(msgspec.to_builtins(hosts, enc_hook=str), indent=1))
     else:
-        click.echo(_table(hosts))
+        console.echo(_table(hosts))
 
 
 @playground.command(
@@ -214,7 +215,7 @@ def partition(groups: tuple[str, ...], name: str) -> None:
 @NAME
 def renumber(host: str, address: str, name: str) -> None:
     """Give a host another address, as a new DHCP lease does, and print it."""
-    click.echo(_open(name).renumber(host, address))
+    console.echo(_open(name).renumber(host, address))
 
 
 @playground.command(
@@ -248,7 +249,7 @@ def load_image(*, tar: Path, hosts: tuple[str, ...], tag: str | None, name: str)
     with ConsoleStepReporter().step(f"loaded {tar.name} on {', '.join(hosts) or 'all hosts'}"):
         names = cluster.load_image(tar, hosts, tag=tag)
     for loaded in names:
-        click.echo(loaded)
+        console.echo(loaded)
 
 
 @playground.command(epilog=_example("sudo swarmlet playground down"))
@@ -258,7 +259,7 @@ def down(name: str) -> None:
     machine.check_root()
     site = PlaygroundLayout(check_name(name), default_roots())
     if not provision.exists(site):
-        click.echo(f"there is no playground {name}; nothing was done", err=True)
+        console.echo(f"there is no playground {name}; nothing was done", err=True)
         return
     with ConsoleStepReporter().step(f"removed playground {name}"):
         provision.destroy(site)

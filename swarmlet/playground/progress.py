@@ -1,10 +1,11 @@
 """Lines that say what is being done: `` ✓ started 5 engines``, on stderr."""
 
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Protocol, TextIO
+from typing import Protocol
+
+from swarmlet import console
 
 
 class StepReporter(Protocol):
@@ -28,15 +29,12 @@ class NullStepReporter:
 class ConsoleStepReporter:
     """One line a step. A terminal sees it appear when the step starts, a pipe when it ends."""
 
-    def __init__(self, stream: TextIO | None = None) -> None:
-        self._stream = stream or sys.stderr
-
     @contextmanager
     def step(self, text: str) -> Iterator[None]:
         """Announce a step, run it, and say how it went."""
         started = time.monotonic()
-        if self._stream.isatty():
-            self._write(f" · {text} …")
+        if console.is_terminal(err=True):
+            console.echo(f" · {text} …", err=True, newline=False)
         try:
             yield
         except BaseException as exc:
@@ -46,12 +44,8 @@ class ConsoleStepReporter:
         self._finish(f" ✓ {text} ({time.monotonic() - started:.1f} s)")
 
     def _finish(self, line: str) -> None:
-        clear = "\r\x1b[K" if self._stream.isatty() else ""
-        self._write(f"{clear}{line}\n")
-
-    def _write(self, text: str) -> None:
-        self._stream.write(text)
-        self._stream.flush()
+        clear = console.TrustedText("\r\x1b[K" if console.is_terminal(err=True) else "")
+        console.echo(console.join(clear, line), err=True)
 
 
 def pluralize(number: int, noun: str) -> str:

@@ -11,7 +11,7 @@ import select
 import shlex
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, assert_never
@@ -29,6 +29,7 @@ from swarmlet.cli.main import cli
 from swarmlet.client import Client, DaemonAddress, TlsAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.model.board import Board
+from swarmlet.plain_text import one_line
 from swarmlet.tui import feed
 from swarmlet.tui.core.cluster import ClusterModel, apply_board
 from swarmlet.tui.core.keys import InputDecoder, MouseEvent
@@ -83,9 +84,12 @@ class _CapturingApp(App):
     def out(self, text: str) -> None:
         self.output.append(text)
 
-    def write_raw(self, data: bytes, *, err: bool = False) -> None:
+    def out_document(self, text: str) -> None:
+        self.output.append(text)
+
+    def out_lines(self, lines: Iterable[bytes], *, err: bool = False) -> None:
         del err
-        self.output.append(data.decode(errors="replace"))
+        self.output.append(b"".join(lines).decode(errors="replace"))
 
     def note(self, text: str) -> None:
         """Progress is seen on the screen."""
@@ -360,7 +364,7 @@ class Dashboard:
         self._suspended = True
         self._keyboard.cancel()
         self._terminal.leave()
-        self._terminal.write(f"$ swarmlet {shlex.join(effect.command)}\n".encode())
+        self._terminal.write(f"$ swarmlet {one_line(shlex.join(effect.command))}\n".encode())
         try:
             done = await trio.run_process(
                 command_argv(self._feed.address, effect.command), stdin=None, check=False

@@ -1,6 +1,5 @@
 """Streams of the API, read in threads: the board, from any manager, and logs."""
 
-import re
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -17,6 +16,7 @@ from swarmlet.cli.errors import rewrite_docker_message
 from swarmlet.client import Client, DaemonAddress, DaemonUnreachable, TlsAddress, quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.board import Board
+from swarmlet.plain_text import remove_escape_sequences
 from swarmlet.tui.core.state import (
     BoardReceived,
     DashboardMessage,
@@ -159,10 +159,6 @@ class BoardSubscription:
 #: Lines of each task with which a log begins.
 LOG_TAIL: Final = 200
 _STDERR: Final = 2
-#: What steers a terminal: colours, the cursor, its title.
-_CONTROL_SEQUENCE: Final = re.compile(
-    r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\-_])"
-)
 
 #: The name of a task, by its identifier and that of its node.
 TaskNamer = Callable[[str, str], str]
@@ -208,7 +204,7 @@ def _source(client: Client, effect: FollowLog) -> log_lines.LogSource:
 
 
 def _pager_line(line: log_lines.TaskLogLine, name: TaskNamer) -> PagerLine:
-    text = _CONTROL_SEQUENCE.sub("", line.text.decode(errors="replace").rstrip("\r\n")).expandtabs()
+    text = remove_escape_sequences(line.text.decode(errors="replace").rstrip("\r\n")).expandtabs()
     err = line.stream in (_STDERR, SYSTEM_ERROR)
     source = name(line.task, line.node) if line.task else ""
     return PagerLine(text, source, line.time.decode(errors="replace"), err)

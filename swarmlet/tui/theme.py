@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from rich.color import ColorSystem
 from rich.style import Style
 
+from swarmlet.plain_text import one_line
 from swarmlet.tui.core.text import LEVELS, Line, display_width
 
 COLOURS: Final = {
@@ -70,8 +71,9 @@ class Theme(NamedTuple):
         )
 
     def printable_spans(self, line: Line) -> Iterable[tuple[str, str]]:
-        """The spans of a line in the characters that the terminal has."""
-        return ((to_ascii(text), style) for text, style in line) if self.ascii else line
+        """The spans of a line in the characters that the terminal has, and without controls."""
+        spans = ((one_line(text), style) for text, style in line)
+        return ((to_ascii(text), style) for text, style in spans) if self.ascii else spans
 
 
 @cache

@@ -4,6 +4,7 @@ import sys
 
 import click
 
+from swarmlet import console
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import CliError
 
@@ -53,5 +54,5 @@ def unlock(app: App) -> None:
 
 def _prompt_for_key() -> str:
     if sys.stdin.isatty():
-        return str(click.prompt("Unlock key", hide_input=True, err=True)).strip()
+        return console.prompt_hidden("Unlock key").strip()
     return sys.stdin.readline().strip()

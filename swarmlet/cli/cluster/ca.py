@@ -10,7 +10,8 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.common.times import parse_duration_option, parse_timeout
-from swarmlet.cli.errors import DidNotConverge, UsageError, strip_control_chars
+from swarmlet.cli.errors import DidNotConverge, UsageError
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -85,9 +86,7 @@ def _show(app: App) -> None:
     app.out(str(app.client.get("/swarm")["TLSInfo"]["TrustRoot"]).rstrip())
     if line := _rotation_status(app):
         app.note(
-            strip_control_chars(
-                f"The CA is being replaced; swarmlet ca --wait shows the progress.\n{line}"
-            )
+            one_line(f"The CA is being replaced; swarmlet ca --wait shows the progress.\n{line}")
         )
 
 
@@ -119,7 +118,7 @@ def _wait(app: App, limit: float | None) -> bool:
             return bool(before)
         if line is not None and line != before:
             before = line
-            app.note(strip_control_chars(line))
+            app.note(one_line(line))
         if limit is not None and app.monotonic() - started > limit:
             raise DidNotConverge(
                 f"the CA was not replaced within {limit:g} s",

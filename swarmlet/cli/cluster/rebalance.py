@@ -10,7 +10,8 @@ from swarmlet.cli.common.options import FORMAT, SERVICE, TIMEOUT
 from swarmlet.cli.common.polling import format_task_count
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import DidNotConverge, UsageError, strip_control_chars
+from swarmlet.cli.errors import DidNotConverge, UsageError
+from swarmlet.plain_text import one_line
 
 _PATH: Final = "/swarmlet/rebalance"
 COLUMNS: Final = (
@@ -45,7 +46,7 @@ def rebalance(
     start, body = app.monotonic(), {"Services": service, "DryRun": flags["dry_run"]}
     plan = app.client.post(_PATH, body)
     for name, reason in plan["Skipped"].items():
-        app.note(strip_control_chars(f"{name} stays: {reason}"))
+        app.note(one_line(f"{name} stays: {reason}"))
     if not plan["Moves"]:
         app.note("Nothing to move.")
     while plan["Moves"]:
@@ -89,7 +90,7 @@ def _wait(app: App, task_ids: set[str], limit: float | None) -> None:
         limit=limit,
     )
     for failure in sorted(failures):
-        app.warn(strip_control_chars(failure))
+        app.warn(failure)
     if failures:
         raise DidNotConverge(
             f"{len(failures)} of {format_task_count(len(task_ids))} did not move",

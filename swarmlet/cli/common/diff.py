@@ -5,9 +5,9 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.errors import strip_control_chars
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -31,14 +31,14 @@ _FORCED: Final = "TaskTemplate.ForceUpdate"
 def show_fields(app: App, changed: Iterable[FieldDiff]) -> None:
     """Print each field with what it was and what it is."""
     for difference in changed:
-        app.out(strip_control_chars(f"  {difference.path}"))
+        app.out(one_line(f"  {difference.path}"))
         for sign, value, colour in (
             ("-", difference.before, "red"),
             ("+", difference.after, "green"),
         ):
             if value is not None:
                 text = json.dumps(value, ensure_ascii=False)
-                app.out(app.colorize(strip_control_chars(f"    {sign} {text}"), colour))
+                app.out(app.colorize(f"    {sign} {text}", colour))
 
 
 def summarize_fields(changed: Iterable[FieldDiff]) -> str:

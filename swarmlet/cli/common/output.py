@@ -30,7 +30,7 @@ def print_objects(app: App, values: list[Json], style: str) -> None:
         for value in values:
             print_object(app, value, style)
     else:
-        app.out(json.dumps(values, indent=4, ensure_ascii=False))
+        app.out_document(json.dumps(values, indent=4, ensure_ascii=False))
 
 
 # --- files --------------------------------------------------------------------------------------

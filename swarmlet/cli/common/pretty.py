@@ -4,8 +4,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from swarmlet.cli.common import ago, services
-from swarmlet.cli.errors import strip_control_chars
 from swarmlet.model import quantities
+from swarmlet.plain_text import one_line
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any
@@ -63,9 +63,7 @@ def describe_file_object(obj: Json) -> list[str]:
 
 def _lines(values: Mapping[str, Json]) -> list[str]:
     return [
-        strip_control_chars(f"{name + ':':<14}{value}")
-        for name, value in values.items()
-        if str(value) != ""
+        one_line(f"{name + ':':<14}{value}") for name, value in values.items() if str(value) != ""
     ]
 
 

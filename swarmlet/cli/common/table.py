@@ -4,9 +4,10 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
+from swarmlet import console
 from swarmlet.cli.app import App
 from swarmlet.cli.common import template
-from swarmlet.cli.errors import strip_control_chars
+from swarmlet.plain_text import one_line
 
 GAP: Final = 3
 #: A shrunk cell keeps this much, or its title.
@@ -65,7 +66,7 @@ def print_table(
     style = style or app.style or "table"
     if ids is not None:
         for ident in ids:
-            app.out(strip_control_chars(ident))
+            app.out(one_line(ident))
     elif style == "json":
         for row in rows:
             app.out(json.dumps(dict(row)))
@@ -81,11 +82,11 @@ def render_table(
     columns: Sequence[Column], rows: Sequence[TableRow], *, width: int | None, color: bool = False
 ) -> list[str]:
     """The lines of a table no wider than ``width``. Nothing wraps; the name shrinks last."""
-    cells = [[strip_control_chars(row.get(c.field, "")) for c in columns] for row in rows]
+    cells = [[one_line(row.get(c.field, "")) for c in columns] for row in rows]
     widths = [max([len(c.title), *(len(line[i]) for line in cells)]) for i, c in enumerate(columns)]
     if width is not None:
         _shrink(columns, widths, width)
-    head = _line([c.title for c in columns], widths, cut=width)
+    head = _line([one_line(c.title) for c in columns], widths, cut=width)
     return [head, *(_line(line, widths, color=color, cut=width) for line in cells)]
 
 
@@ -111,16 +112,12 @@ def _line(
         visible = text if len(text) <= available else text[: available - 1] + "…"
         parts.append(_colorize(visible, color=color) + " " * (width - len(visible)))
         offset += width + GAP
-    return (" " * GAP).join(parts).rstrip()
+    return console.TrustedText((" " * GAP).join(parts).rstrip())  # each cell is one plain line
 
 
 def _colorize(text: str, *, color: bool) -> str:
     colour = COLOURS.get(text.split(" ", 1)[0].lower(), "") if color else ""
-    if not colour:
-        return text
-    import click
-
-    return click.style(text, fg=colour)
+    return console.style(text, colour) if colour else text
 
 
 def _render_template(
@@ -140,4 +137,4 @@ def _render_template(
     widths = [max(len(line[i]) for line in lines if i < len(line)) for i in range(count)]
     for line in lines:
         padded = [text.ljust(w + GAP) for text, w in zip(line, widths, strict=False)]
-        app.out("".join(padded).rstrip())
+        app.out(console.TrustedText("".join(padded).rstrip()))

@@ -10,7 +10,9 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from swarmlet.cli.errors import BadValue, strip_control_chars
+from swarmlet import console
+from swarmlet.cli.errors import BadValue
+from swarmlet.plain_text import one_line
 
 Json = Any
 _ACTION: Final = re.compile(r"\{\{-?\s*(.*?)\s*-?\}\}", re.DOTALL)
@@ -44,8 +46,9 @@ class FormatTemplate:
         self._parts = parts
 
     def render(self, data: Json) -> str:
-        """The text for one object."""
-        return "".join(p if isinstance(p, str) else _text(p(data)) for p in self._parts)
+        """The text for one object. The template itself may have colours, its values may not."""
+        parts = (p if isinstance(p, str) else _text(p(data)) for p in self._parts)
+        return console.TrustedText("".join(parts))
 
 
 def parse_template(source: str) -> FormatTemplate:
@@ -126,9 +129,7 @@ def _function(name: str, args: list[str], source: str) -> PipelineStep:
 
 def _text(value: Json) -> str:
     if isinstance(value, str):
-        return "\t".join(
-            "\n".join(map(strip_control_chars, p.split("\n"))) for p in value.split("\t")
-        )
+        return "\t".join("\n".join(map(one_line, p.split("\n"))) for p in value.split("\t"))
     if value is None:
         return ""
     return json.dumps(value)

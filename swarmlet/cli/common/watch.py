@@ -8,10 +8,11 @@ from typing import Any, Final
 
 import click
 
+from swarmlet import console
 from swarmlet.cli.app import App, CapturedOutput
 from swarmlet.cli.common import template
 from swarmlet.cli.common.polling import RetryingPoller
-from swarmlet.cli.errors import strip_control_chars
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -40,7 +41,7 @@ def _redraw(app: App, read: Callable[[], object]) -> None:
         if output is not None:
             table, warnings[:] = output
         lines = [*table, *warnings]
-        app.write_raw(frame.render(lines, *shutil.get_terminal_size()).encode())
+        console.echo(frame.render(lines, *shutil.get_terminal_size()), newline=False)
         app.sleep(PERIOD)
 
 
@@ -67,8 +68,8 @@ class LiveRegion:
             else lines
         )
         self._height = len(visible)
-        text = "".join(f"{line}\x1b[K\n" for line in visible)
-        return f"{up}\x1b[?7l{text}\x1b[J\x1b[?7h"
+        text = "".join(f"{console.join(line)}\x1b[K\n" for line in visible)
+        return console.TrustedText(f"{up}\x1b[?7l{text}\x1b[J\x1b[?7h")
 
 
 def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[str, Json]) -> None:
@@ -84,11 +85,12 @@ def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[s
         if output is not None:
             if output.warnings != warnings:
                 warnings = output.warnings
-                click.echo("\n".join(warnings or ["the warning does not apply any more"]), err=True)
+                for warning in warnings or ["the warning does not apply any more"]:
+                    console.echo(warning, err=True)
             current = {_ident(row): row for row in map(json.loads, output.data)}
             for row in diff_rows(before, current):
                 if quiet:
-                    app.out(strip_control_chars(_ident(row)))
+                    app.out(one_line(_ident(row)))
                 else:
                     app.out(compiled.render(row) if compiled else json.dumps(row))
             before = current

@@ -10,11 +10,12 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.table import Column, print_table
-from swarmlet.cli.errors import CliError, strip_control_chars
+from swarmlet.cli.errors import CliError
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.model.objects import HEARD_BY_OTHERS, STATE_DIFFERS
+from swarmlet.plain_text import one_line
 
 Json = Any
 T = TypeVar("T")
@@ -60,7 +61,7 @@ def plan(app: App, style: str) -> None:
         print_object(app, response, style)
         return
     for line in str(response["Text"]).splitlines():
-        app.out(strip_control_chars(line))
+        app.out(one_line(line))
 
 
 @click.command(epilog=example("swarmlet network doctor", "swarmlet network doctor --fix"))
@@ -168,7 +169,7 @@ def query_nodes(
             raise answer
         else:
             reports[node.id] = answer
-        app.note(strip_control_chars(f"{done} {node.name} ({number} of {len(nodes)})"))
+        app.note(one_line(f"{done} {node.name} ({number} of {len(nodes)})"))
     return reports, silent
 
 

@@ -10,11 +10,12 @@ from swarmlet.cli.common import polling, tasks
 from swarmlet.cli.common.labels import warn_of_ignored_labels
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError, strip_control_chars
+from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.client import RemoteError, encode_filters, quote_segment
 from swarmlet.errors import OutOfSequence
 from swarmlet.model.naming import NODE_SHUT_DOWN
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -196,7 +197,7 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
         # The last changes of a volume are copied after its tasks have stopped.
         moving = app.client.find(f"/swarmlet/nodes/{node_id}/moving-volumes") or ()
         for line in (line for line in moving if line not in shown):
-            app.note(strip_control_chars(line))
+            app.note(one_line(line))
         shown.update(moving)
         # After its goodbye a node stops its tasks, but cannot report that. Volumes may be left.
         if count and not shown and _has_shut_down(resolve_node(app, node_id)):

@@ -11,12 +11,13 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.options import SERVICE
 from swarmlet.cli.common.table import Column, print_table
-from swarmlet.cli.errors import UsageError, strip_control_chars
+from swarmlet.cli.errors import UsageError
 from swarmlet.cli.service import change, edit, flags
 from swarmlet.client import quote_segment
 from swarmlet.model import scaling
 from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.model.quantities import NANOS, format_duration
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -60,7 +61,7 @@ def autoscale(app: App, /, service: str, *, dry_run: bool, **given: Json) -> Non
         edit.update_spec(details["Spec"], given),
     )
     for note in report["Notes"]:
-        app.warn(strip_control_chars(note))
+        app.warn(note)
     if app.style == "json":
         app.out(json.dumps(report))
         return
@@ -79,11 +80,7 @@ def _print_replay(app: App, steps: Sequence[Json]) -> None:
     app.out("")
     for step in changes:
         clock = time.strftime("%H:%M:%S", time.localtime(step["Time"]))
-        app.out(
-            strip_control_chars(
-                f"{clock}  {step['Before']} -> {step['Replicas']}: {step['Reason']}"
-            )
-        )
+        app.out(one_line(f"{clock}  {step['Before']} -> {step['Replicas']}: {step['Reason']}"))
     replicas = [step["Replicas"] for step in steps]
     actual = [step["Actual"] for step in steps if step["Actual"]]
     ran = f" (while it ran, it had {sum(actual) / len(actual):.1f})" if actual else ""

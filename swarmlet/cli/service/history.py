@@ -12,9 +12,10 @@ from swarmlet.cli.common.diff import show_fields, summarize_fields
 from swarmlet.cli.common.options import FORMAT, SERVICE
 from swarmlet.cli.common.services import SHORT_ID
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.cli.errors import NoSuchObject, UsageError, strip_control_chars
+from swarmlet.cli.errors import NoSuchObject, UsageError
 from swarmlet.client import quote_segment
 from swarmlet.model.spec_diff import FieldDiff
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -87,7 +88,7 @@ def recent_changes(app: App, service: str) -> list[str]:
     """The last changes of a service, a line each; none from a daemon that keeps none."""
     revisions = (app.client.find(_path(service)) or [])[:_LATEST]
     return [
-        strip_control_chars(
+        one_line(
             f"{ago.format_age(revision['At'])} by {_format_author(revision['Author'])}: "
             f"{_summarize(revision)}"
         )
@@ -146,12 +147,12 @@ def _show_details(app: App, changes: Sequence[Json]) -> None:
         parts = {"by": _format_author(author), "from": _place(author), "with": _program(author)}
         heading = " ".join(f"{word} {text}" for word, text in parts.items() if text)
         app.out(
-            strip_control_chars(
+            one_line(
                 f"version {change['Version']['Index']}, {ago.format_age(change['At'])}, {heading}"
             )
         )
         if change["Reason"]:
-            app.out(strip_control_chars(f"  {change['Reason']}"))
+            app.out(one_line(f"  {change['Reason']}"))
         if change["Differences"] is None:
             app.out(f"  {_NOT_STORED}")
         else:

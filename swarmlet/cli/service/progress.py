@@ -9,8 +9,8 @@ from rich.console import Console
 from rich.live import Live as RichLive
 from rich.text import Text
 
-from swarmlet.cli.errors import strip_control_chars
 from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.plain_text import one_line
 
 BAR: Final = 20
 #: Above this many services only the unfinished ones are drawn, as far as they fit.
@@ -50,7 +50,7 @@ class LiveProgress:
 
     def print_line(self, text: str) -> None:
         """Print one line above the bars."""
-        self._console.print(Text(strip_control_chars(text)))
+        self._console.print(Text(one_line(text)))
 
 
 def render_progress(
@@ -72,11 +72,11 @@ def render_progress(
         share = 1.0 if status.desired == 0 else min(1.0, status.progress / status.desired)
         done = int(BAR * share)
         style = "red" if status.failed else ("green" if status.converged else "blue")
-        text.append(f"service {strip_control_chars(status.name):<{name}}  ")
+        text.append(f"service {one_line(status.name):<{name}}  ")
         text.append(full * done + empty * (BAR - done), style=style)
-        text.append(f" {strip_control_chars(status.line)}\n")
+        text.append(f" {one_line(status.line)}\n")
         for problem in status.troubles[:SHOWN_TROUBLES]:
-            text.append(f"  {strip_control_chars(str(problem))}\n", style="yellow")
+            text.append(f"  {one_line(str(problem))}\n", style="yellow")
     if len(visible) < len(statuses):
         text.append(f"… and {len(statuses) - len(visible)} more\n")
     if stable_in is not None:

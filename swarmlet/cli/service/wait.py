@@ -11,8 +11,9 @@ from typing import Any, Final, Protocol, Self
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import POLL, RetryingPoller
-from swarmlet.cli.errors import DidNotConverge, strip_control_chars
+from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem, fetch_progress
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -99,11 +100,11 @@ class PlainProgress:
         key = (problem.task, _DIGITS.sub("", problem.message), problem.times.bit_length())
         if key not in self._printed:
             self._printed.add(key)
-            self._app.note(strip_control_chars(f"  {problem}"))
+            self.print_line(f"  {problem}")
 
     def print_line(self, text: str) -> None:
         """Print one line."""
-        self._app.note(strip_control_chars(text))
+        self._app.note(one_line(text))
 
 
 def wait_for_convergence(  # noqa: PLR0913 - options by keyword

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import click
 
+from swarmlet import console
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import ENV_FILE, FILE, PROFILE
 from swarmlet.cli.errors import BadValue, InvalidSpec
@@ -115,7 +116,7 @@ def report_stack_errors(app: App, *, after: str) -> Generator[None]:
         yield
     except StackError as error:
         for problem in error.problems:
-            click.echo(_highlight(app, problem.render()), err=True, color=True)
+            console.echo(_highlight(app, problem.render()), err=True)
         raise InvalidSpec(
             f"{error.message}, {after}", advice="correct the file; the lines above say where"
         ) from error
@@ -123,7 +124,7 @@ def report_stack_errors(app: App, *, after: str) -> Generator[None]:
 
 def _highlight(app: App, text: str) -> str:
     head, newline, rest = text.partition("\n")
-    return app.colorize(head, "red", err=True) + newline + rest
+    return console.join(app.colorize(head, "red", err=True), newline, rest)
 
 
 @click.command(epilog=example("swarmlet stack validate shop.yml"))
@@ -168,9 +169,9 @@ def config(app: App, /, name: str, **given: Json) -> None:
         app, StackInputs(**given), name or UNNAMED, after="nothing to show", has_name=bool(name)
     )
     if app.style == "json":
-        app.out(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))
+        app.out_document(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))
     else:
-        app.out(dump_stack(loaded.root).rstrip())
+        app.out_document(dump_stack(loaded.root).rstrip())
 
 
 # --- data of secrets and configs ----------------------------------------------------------------

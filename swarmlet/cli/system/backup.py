@@ -12,12 +12,14 @@ from typing import Final
 
 import click
 
+from swarmlet import console
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.membership import ADVERTISE, DATA_PATH, FORMING, LISTEN, print_new_cluster
 from swarmlet.cli.common.options import FILE, FORMAT, YES
 from swarmlet.cli.common.output import check_writable, write_private_file
-from swarmlet.cli.errors import BadValue, NotConfirmed, strip_control_chars
+from swarmlet.cli.errors import BadValue, NotConfirmed
+from swarmlet.plain_text import one_line
 
 _PASSPHRASE: Final = click.option(
     "--passphrase-file",
@@ -102,10 +104,10 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
     }
     with app.note_if_slow("looking for managers of the old cluster, then creating the new one …"):
         done = app.client_with_timeout(timeout=FORMING).post("/swarmlet/restore", body)
-    app.note(f"The cluster is as it was at {strip_control_chars(label.taken)}. Its nodes were:\n")
+    app.note(f"The cluster is as it was at {one_line(label.taken)}. Its nodes were:\n")
     for node in done["Former"]:
         labels = " ".join(f"{name}={value}" for name, value in (node["Labels"] or {}).items())
-        app.note(strip_control_chars(f"    {node['Hostname']}  {node['Role']}  {labels}".rstrip()))
+        app.note(one_line(f"    {node['Hostname']}  {node['Role']}  {labels}".rstrip()))
     app.note("\nOn each of them that still runs: sudo swarmlet leave --force, then join again.\n")
     print_new_cluster(app, str(done["NodeID"]), style=str(rest["style"]) or app.style)
     if (app.client.get("/swarm")["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):
@@ -124,9 +126,7 @@ def _passphrase(file: str | None, *, confirm: bool) -> str:
     if file is not None:
         passphrase = _read(Path(file)).decode(errors="replace").partition("\n")[0].rstrip("\r")
     elif sys.stdin.isatty():
-        passphrase = str(
-            click.prompt("Passphrase", hide_input=True, confirmation_prompt=confirm, err=True)
-        )
+        passphrase = console.prompt_hidden("Passphrase", twice=confirm)
     else:
         raise NotConfirmed(
             "a backup needs a passphrase, because it contains all secrets and the key of the CA",

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from swarmlet import console
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import terminal
 from swarmlet.cli.errors import BadValue
@@ -25,4 +26,6 @@ def dial_stdio(app: App) -> None:
         with app.client.connection_errors():
             sock.connect(str(address))
         connection = DuplexStream(sock)
-        terminal.relay(app.client, connection, app.write_raw, source=sys.stdin.fileno(), bells={})
+        terminal.relay(
+            app.client, connection, console.write_raw, source=sys.stdin.fileno(), bells={}
+        )

@@ -16,7 +16,7 @@ from swarmlet.cli.common import services
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.table import print_table, render_table
 from swarmlet.cli.common.tasks import NameCache, error_of, fetch_tasks
-from swarmlet.cli.errors import BadValue, strip_control_chars
+from swarmlet.cli.errors import BadValue
 from swarmlet.cli.network.doctor import (
     COLUMNS,
     NODE_CHECK_TIMEOUT,
@@ -43,6 +43,7 @@ from swarmlet.host.core.facts import HostFacts
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.model.listeners import OVERRIDE_LABEL
 from swarmlet.model.objects import STATE_DIFFERS
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -344,6 +345,6 @@ def _table(app: App, rows: Sequence[Mapping[str, str]]) -> None:
     for line, row in zip(lines[1:], visible, strict=True):
         app.out(line)
         if row["Fix"]:
-            app.out(f"          fix: {strip_control_chars(row['Fix'])}")
+            app.out(f"          fix: {one_line(row['Fix'])}")
     if hidden := len(rows) - len(visible):
         app.note(f"{hidden} more checks are ok; --format json shows them")

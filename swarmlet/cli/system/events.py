@@ -11,7 +11,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import template
 from swarmlet.cli.common.options import FORMAT, FilterValues, filter_option, filters_query
 from swarmlet.cli.common.times import to_unix_time
-from swarmlet.cli.errors import strip_control_chars
+from swarmlet.plain_text import one_line
 
 Json = Any
 
@@ -46,9 +46,7 @@ def events(app: App, since: str, until: str, wanted: FilterValues, style: str) -
         if compiled:
             app.out(compiled.render(event))
         else:
-            app.out(
-                json.dumps(event) if style == "json" else strip_control_chars(format_event(event))
-            )
+            app.out(json.dumps(event) if style == "json" else one_line(format_event(event)))
 
 
 def _stream_events(app: App, query: Mapping[str, str]) -> Iterator[Json]:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import click
 
+from swarmlet import console
 from swarmlet.api.core.log_lines import MultiplexedLogDecoder
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup, values
@@ -115,13 +116,13 @@ def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
             after.enter_context(terminal.raw_mode(source))
         if tty and sys.stdout.isatty():
             bells[after.enter_context(terminal.watch_resizes())] = partial(_resize, app, path)
-        deliver = app.write_raw if tty else partial(_demultiplex, app, MultiplexedLogDecoder())
+        deliver = console.write_raw if tty else partial(_demultiplex, MultiplexedLogDecoder())
         terminal.relay(app.client, connection, deliver, source=source, bells=bells)
 
 
-def _demultiplex(app: App, frames: MultiplexedLogDecoder, data: bytes) -> None:
+def _demultiplex(frames: MultiplexedLogDecoder, data: bytes) -> None:
     for stream, text in frames.feed(data):
-        app.write_raw(text, err=stream == _STDERR)
+        console.write_raw(text, err=stream == _STDERR)
 
 
 def _resize(app: App, path: str) -> None:

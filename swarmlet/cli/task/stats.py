@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import click
 
+from swarmlet import console
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT, NO_TRUNC, ObjectNameType
 from swarmlet.cli.common.table import Column, TableRow, print_table
@@ -25,7 +26,7 @@ COLUMNS: Final = (
 )
 
 #: To the first cell, and empty from there on.
-_CLEAR_SCREEN: Final = b"\x1b[H\x1b[J"
+_CLEAR_SCREEN: Final = console.TrustedText("\x1b[H\x1b[J")
 
 #: Lines of a terminal that are not for tasks: the titles, the count of the rest, the cursor's.
 _OTHER_LINES: Final = 3
@@ -55,7 +56,7 @@ def stats(app: App, names: tuple[str, ...], style: str, *, no_stream: bool, no_t
         redraw = app.is_terminal() and not no_stream and (style or app.style) in {"", "table"}
         max_rows = shutil.get_terminal_size().lines - _OTHER_LINES if redraw else len(rows)
         if redraw:
-            app.write_raw(_CLEAR_SCREEN)
+            console.echo(_CLEAR_SCREEN, newline=False)
         print_table(app, COLUMNS, rows[:max_rows], style=style, no_trunc=no_trunc)
         if len(rows) > max_rows:
             app.note(f"… and {len(rows) - max_rows} more")

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.tui.core.text import sanitize
+from swarmlet.plain_text import one_line
 
 
 class TextInput(msgspec.Struct, frozen=True):
@@ -44,7 +44,7 @@ _KEYS: Final[dict[str, Callable[[str, str], tuple[str, str]]]] = {
 
 def insert_text(field: TextInput, text: str) -> TextInput:
     """Text typed or pasted."""
-    return TextInput(field.before + sanitize(text), field.after)
+    return TextInput(field.before + one_line(text), field.after)
 
 
 def handle_edit_key(field: TextInput, key: str) -> TextInput | None:

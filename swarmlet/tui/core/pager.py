@@ -7,9 +7,10 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 from rich.cells import chop_cells
 
+from swarmlet.plain_text import one_line
 from swarmlet.tui.core import filters
 from swarmlet.tui.core.state import LinesReceived, Pager, PagerLine
-from swarmlet.tui.core.text import Line, Span, display_width, fit_text, keep_end, sanitize
+from swarmlet.tui.core.text import Line, Span, display_width, fit_text, keep_end
 
 # --- scrolling ----------------------------------------------------------------------------------
 
@@ -131,7 +132,7 @@ def _lines(
     if names:
         head.append(Span(f"{fit_text(keep_end(line.who, names), names)} │ ", source_style))
     text_width = max(8, width - sum(display_width(span.text) for span in head) - 1)
-    text, style = sanitize(line.text), "warn" if line.err else ""
+    text, style = one_line(line.text), "warn" if line.err else ""
     if not reader.wrap:
         yield (*head, Span(text[reader.left :], style))
         return

@@ -5,6 +5,7 @@ from textwrap import wrap
 from typing import Any, Final, NamedTuple
 
 from swarmlet.model.board import BoardRow
+from swarmlet.plain_text import one_line
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.text import (
     Line,
@@ -13,7 +14,6 @@ from swarmlet.tui.core.text import (
     fit_line,
     fit_text,
     keep_end,
-    sanitize,
     truncate,
 )
 
@@ -230,7 +230,7 @@ def _cell(text: str, width: int, column: ColumnSpec) -> str:
 def _notes(sheet: TableContent, number: int) -> list[Line]:
     """What is said below a row: one line, or under the cursor all of it."""
     row, selected = sheet.rows[number], number == sheet.viewport.cursor
-    note = sanitize(sheet.table.note(sheet.cluster, row))
+    note = one_line(sheet.table.note(sheet.cluster, row))
     if not note:
         return []
     style = sheet.table.severity(sheet.cluster, row) or "dim"

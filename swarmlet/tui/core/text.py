@@ -8,6 +8,8 @@ from typing import Final, NamedTuple
 
 from rich.cells import cell_len, set_cell_size
 
+from swarmlet.plain_text import one_line
+
 #: Eighths of a cell, from the bottom; the first is for "nothing at all".
 LEVELS: Final = " ▁▂▃▄▅▆▇█"
 CUT: Final = "…"
@@ -25,13 +27,6 @@ Line = tuple[Span, ...]
 EMPTY: Final[Line] = ()
 
 
-def sanitize(text: str) -> str:
-    """Text that is no more than text: what is not printable becomes a blank."""
-    if text.isprintable():
-        return text
-    return "".join(c if c.isprintable() else " " for c in text)
-
-
 def display_width(text: str) -> int:
     """Cells that a text takes."""
     return len(text) if text.isascii() else cell_len(text)
@@ -39,7 +34,7 @@ def display_width(text: str) -> int:
 
 def truncate(text: str, width: int) -> str:
     """As much of a text as fits, with a mark where it was cut."""
-    text = sanitize(text)
+    text = one_line(text)
     if display_width(text) <= width:
         return text
     return set_cell_size(text, width - 1) + CUT if width > 0 else ""
@@ -47,7 +42,7 @@ def truncate(text: str, width: int) -> str:
 
 def keep_end(text: str, width: int) -> str:
     """As much of the end of a text as fits, with a mark where it was cut."""
-    text = sanitize(text)
+    text = one_line(text)
     if display_width(text) <= width:
         return text
     while text and display_width(text) >= width:
@@ -109,8 +104,8 @@ def join_columns(blocks: Sequence[tuple[Sequence[Line], int]], gap: int = 2) -> 
 
 def rule(title: str, note: str, width: int, *, style: str = "title") -> Line:
     """The head of a section: its title, a line, and what is to be said of all of it."""
-    left = (Span(f" {sanitize(title)} ", style),)
-    right = (Span(f" {sanitize(note)} ", "dim"), Span("─", "line")) if note else ()
+    left = (Span(f" {one_line(title)} ", style),)
+    right = (Span(f" {one_line(note)} ", "dim"), Span("─", "line")) if note else ()
     rest = width - line_width(left) - line_width(right)
     if rest < 0:
         return fit_line(left, width)

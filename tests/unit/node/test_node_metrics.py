@@ -1,6 +1,9 @@
 """What a node counts for those who collect metrics."""
 
-from swarmlet.model.objects import Service, TaskState
+from unittest import mock
+
+import pytest
+from swarmlet.model.objects import NodeState, Service, TaskState
 from swarmlet.model.specs import (
     Replicated,
     ReplicatedJob,
@@ -13,6 +16,7 @@ from swarmlet.obs.metrics import MetricSample
 from swarmlet.state.commands import PutService
 
 from tests.fakes.backend import FakeBackend
+from tests.fakes.world import World, a_node
 
 
 async def test_a_node_in_no_cluster_says_so():
@@ -47,3 +51,14 @@ def test_the_leader_tells_what_is_missing():
         (metrics.TASKS_MOVING,): 0,
         (metrics.TASKS_PREEMPTING,): 0,
     }
+
+
+@pytest.mark.parametrize(("state", "count"), [(NodeState.READY, 1), (NodeState.DOWN, 0)])
+def test_a_manager_that_is_down_is_not_behind(state, count):
+    world = World()
+    world.nodes(a_node("n0"))
+    world.node_state("n0", state)
+    manager = mock.Mock()
+    manager.replica.view = world.store
+    manager.member.members.return_value = [mock.Mock(id="n0", lag=1006)]
+    assert sum(sample[0] is metrics.RAFT_LAG for sample in node._raft_metrics(manager)) == count

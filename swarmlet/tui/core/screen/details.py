@@ -14,6 +14,7 @@ from swarmlet.model.board import (
     TaskRow,
     image_version,
 )
+from swarmlet.plain_text import one_line
 from swarmlet.tui.core import amounts
 from swarmlet.tui.core.amounts import format_bytes, format_cpu, format_percent
 from swarmlet.tui.core.cluster import NOTHING, ClusterModel, UsagePeriod, trend
@@ -28,7 +29,6 @@ from swarmlet.tui.core.text import (
     keep_end,
     line_width,
     rule,
-    sanitize,
     sparkline,
 )
 
@@ -49,7 +49,7 @@ def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Li
     if kind == "service" and (service := cluster.services.get(ident)):
         facts = list(_service_facts(cluster, service, half))
         notes = [*_service_reasons(cluster, service, width)]
-        notes += [(sanitize(topic), Span(line)) for topic, line in service.notes]
+        notes += [(one_line(topic), Span(line)) for topic, line in service.notes]
         usage = usage_lines(
             *(cluster, services.service_usage(cluster, service)),
             lambda period: period.services.get(ident, NOTHING),
@@ -78,11 +78,11 @@ def _format_facts(facts: Sequence[Detail], width: int) -> list[Line]:
 
 def value_of(value: Span) -> Line:
     """A fact's text, which may come from anywhere."""
-    return (Span(sanitize(value.text), value.style),)
+    return (Span(one_line(value.text), value.style),)
 
 
 def _wrapped(key: str, value: Span, width: int) -> Iterator[Detail]:
-    texts = wrap(sanitize(value.text), width - _INDENT, max_lines=_REASON_LINES, placeholder="…")
+    texts = wrap(one_line(value.text), width - _INDENT, max_lines=_REASON_LINES, placeholder="…")
     for number, text in enumerate(texts):
         yield "" if number else key, Span(text, value.style)
 

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Sequence
 from textwrap import wrap
 from typing import Final
 
+from swarmlet.plain_text import one_line
 from swarmlet.tui.core import actions, amounts, commands, keymap, navigation
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.line_editor import TextInput
@@ -19,7 +20,6 @@ from swarmlet.tui.core.text import (
     justify,
     line_width,
     overlay,
-    sanitize,
 )
 
 # --- frame --------------------------------------------------------------------------------------
@@ -38,7 +38,7 @@ def header(state: DashboardState) -> Line:
     """How the cluster is, and how fresh what one sees."""
     width = state.size[0]
     right = (*freshness(state), Span(" "))
-    left = [Span(" swarmlet ", "tab"), Span(f" {sanitize(state.displayed_cluster.name)} ", "bold")]
+    left = [Span(" swarmlet ", "tab"), Span(f" {one_line(state.displayed_cluster.name)} ", "bold")]
     for part in _facts(state.displayed_cluster):
         if line_width(left) + line_width(right) + display_width(part.text) + 2 > width:
             break
@@ -51,7 +51,7 @@ def _facts(cluster: ClusterModel) -> Iterator[Span]:
     managers = [node for node in cluster.nodes.values() if node.manager]
     reachable = sum(node.reachable for node in managers)
     leader = cluster.nodes.get(cluster.raft.leader)
-    yield Span(f"★ {sanitize(leader.name)}", "accent") if leader else Span("no leader", "bad")
+    yield Span(f"★ {one_line(leader.name)}", "accent") if leader else Span("no leader", "bad")
     yield Span(f"{reachable}/{len(managers)} managers", "" if reachable == len(managers) else "bad")
     ready = [node for node in cluster.nodes.values() if node.state == "ready"]
     not_ready = len(cluster.nodes) - len(ready)
@@ -86,8 +86,8 @@ def tabs(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
     if len(state.pages) > 1:
         names = [root.name.capitalize(), *(page.title for page in state.pages[1:])]
         crumbs = [
-            Span(f" {sanitize(' › '.join(names[:-1]))} › ", "dim"),
-            Span(sanitize(names[-1]), "bold"),
+            Span(f" {one_line(' › '.join(names[:-1]))} › ", "dim"),
+            Span(one_line(names[-1]), "bold"),
         ]
         return fit_line(crumbs, width), [
             ClickTarget(0, 0, line_width(crumbs[:1]), KeyPressed("esc"))
@@ -110,7 +110,7 @@ def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
     if state.prompt:
         return _prompt(state), []
     if state.notice:
-        return fit_line((Span(f" {sanitize(state.notice.text)}", state.notice.style),), width), []
+        return fit_line((Span(f" {one_line(state.notice.text)}", state.notice.style),), width), []
     readonly = state.readonly or state.is_offline
     binds = [
         bind
@@ -145,7 +145,7 @@ def _prompt(state: DashboardState) -> Line:
         candidates = (
             commands.completion_candidates(state, state.field.text) if state.field.text else []
         )
-        line.append(Span(f"   {'  '.join(map(sanitize, candidates))}", "dim"))
+        line.append(Span(f"   {'  '.join(map(one_line, candidates))}", "dim"))
     elif not state.field.text:
         line.append(Span("  words, !without, ~pattern, column=word", "dim"))
     return fit_line(line, state.size[0])
@@ -156,7 +156,7 @@ def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
     as_of = amounts.format_duration(int((state.clock - state.heard) * 1e9))
     if state.lost:
         lines = [
-            (Span(sanitize(state.lost.why)),),
+            (Span(one_line(state.lost.why)),),
             (
                 Span(
                     f"This data is {as_of} old. The cluster continues without the dashboard.", "dim"
@@ -167,7 +167,7 @@ def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
         return "No connection", lines
     if not state.cluster.doubt or state.hidden:
         return None
-    lines = [(Span(sanitize(state.cluster.doubt)),), ()]
+    lines = [(Span(one_line(state.cluster.doubt)),), ()]
     lines += [
         _member(state.cluster, node.id) for node in state.cluster.nodes.values() if node.manager
     ]
@@ -188,7 +188,7 @@ def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
 def _member(cluster: ClusterModel, ident: str) -> Line:
     node = cluster.nodes[ident]
     word = Span("answers", "good") if node.reachable else Span("does not answer", "bad")
-    return (Span(f"{sanitize(node.name):<16} {node.addr:<22} ", ""), word)
+    return (Span(f"{one_line(node.name):<16} {node.addr:<22} ", ""), word)
 
 
 # --- confirmation -------------------------------------------------------------------------------
@@ -215,18 +215,18 @@ def _question(dialog: Dialog, width: int) -> list[Line]:
     lines: list[Line] = [
         (Span(piece, "warn" if text[:1] == "!" else ""),)
         for text in dialog.told
-        for piece in wrap(sanitize(text), width - 4, break_on_hyphens=False)
+        for piece in wrap(one_line(text), width - 4, break_on_hyphens=False)
     ]
     lines.append(())
     if dialog.field:
         label = (
-            definition.prompt or f"Type {sanitize(actions.confirmation_text(dialog))} to confirm"
+            definition.prompt or f"Type {one_line(actions.confirmation_text(dialog))} to confirm"
         )
         lines.append((Span(f"{label}: "), *input_line(dialog.field)))
         lines.append((Span(dialog.wrong, "bad"),))
     commands = actions.action_commands(dialog)
     lines += [
-        (Span(f"$ swarmlet {sanitize(shlex.join(command))}", "dim"),)
+        (Span(f"$ swarmlet {one_line(shlex.join(command))}", "dim"),)
         for command in commands[:MAX_COMMANDS_SHOWN]
     ]
     if len(commands) > MAX_COMMANDS_SHOWN:

@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.plain_text import one_line
 from swarmlet.tui.core import amounts, pager
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.keys import MouseEvent
@@ -23,7 +24,7 @@ from swarmlet.tui.core.state import (
     RowClicked,
 )
 from swarmlet.tui.core.table import TableContent, draw_table
-from swarmlet.tui.core.text import EMPTY, Line, Span, boxed, fit_line, join_columns, rule, sanitize
+from swarmlet.tui.core.text import EMPTY, Line, Span, boxed, fit_line, join_columns, rule
 
 # --- layouts ------------------------------------------------------------------------------------
 # How the parts of a page share its room.
@@ -115,7 +116,7 @@ def _summary(pane: Pane, cluster: ClusterModel) -> str:
     if problem_count and not table.stream:
         parts.append(f"{problem_count} with problems")
     if pane.sought:
-        parts.append(f"filter {sanitize(pane.sought)}")
+        parts.append(f"filter {one_line(pane.sought)}")
     if pane.troubled:
         parts.append("only with problems")
     if pane.scope.past:
@@ -198,7 +199,7 @@ def _node_line(cluster: ClusterModel, width: int) -> Line:
     spans = [Span(" Nodes", "quiet")]
     for row in rows[:width]:
         state = node_state(cluster, row)
-        spans += [Span(f"  {sanitize(row.name)} "), state]
+        spans += [Span(f"  {one_line(row.name)} "), state]
     return fit_line(spans, width)
 
 
@@ -206,7 +207,7 @@ def _ticker(cluster: ClusterModel) -> list[Line]:
     lines: list[Line] = []
     for event in islice(reversed(cluster.events), TICKER):
         time_text = events.format_time(event.at, cluster.zone)
-        text = sanitize(f"{event.name} {event.text}")
+        text = one_line(f"{event.name} {event.text}")
         lines.append(
             (Span("! " if event.bad else "  ", "bad"), Span(f"{time_text} ", "dim"), Span(text))
         )
@@ -239,7 +240,7 @@ def _text(state: DashboardState, reader: Pager, width: int, height: int) -> Bloc
     drawn = pager.draw_text(reader, width, height - len(head) - 1)
     parts = [amounts.format_count(len(reader.lines), "line")]
     if reader.sought:
-        parts.append(f"filter {sanitize(reader.sought)}")
+        parts.append(f"filter {one_line(reader.sought)}")
     parts.append(reader.ended or ("following" if reader.top < 0 else "paused: f to follow"))
     title = "Log" if current.name == "log" else current.name.capitalize()
     lines = [*head, rule(title, " · ".join(filter(None, parts)), width), *drawn.lines]

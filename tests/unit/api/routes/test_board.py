@@ -1,6 +1,7 @@
 """``/swarmlet/board``: first everything, then what changes."""
 
 import math
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -169,7 +170,7 @@ async def test_only_what_changed_is_told_again(backend, dashboard, autojump_cloc
     assert [row.health.running for row in line.rows.services] == [2]
     [event] = line.events
     assert (event.text, event.bad) == ("failed: non-zero exit (7)", True)
-        assert re.fullmatch(r"web\.1\.\w{7}", event.name)
+    assert re.fullmatch(r"web\.1\.\w{7}", event.name)
     backend.apply(DeleteTasks(ids=(first.id,)))
     gone = await dashboard.until(lambda line: line.gone.tasks)
     assert gone.gone.tasks == (first.id,)
