@@ -7,6 +7,7 @@ from typing import Any, Final
 from swarmlet.model import host_access, quantities
 from swarmlet.model.quantities import quote_input
 from swarmlet.stack import values
+from swarmlet.stack.labels import read_labels
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import HOSTS
 from swarmlet.stack.reader import (
@@ -57,7 +58,7 @@ class ContainerConverter:
         reader = self._reader
         spec = {
             "Image": reader.text("image") or "",
-            "Labels": reader.pairs("labels")
+            "Labels": read_labels(reader)
             | self._host_access()
             | dict(labels)
             | {NAMESPACE_LABEL: self._namespace},
@@ -127,9 +128,7 @@ class ContainerConverter:
     def _dns(self) -> Json:
         reader = self._reader
         fields = (("Nameservers", "dns"), ("Search", "dns_search"), ("Options", "dns_opt"))
-        return omit_empty(
-            {name: [*filter(None, reader.parse_strings(key, str))] for name, key in fields}
-        )
+        return omit_empty({name: reader.parse_strings(key, str) for name, key in fields})
 
     def _health(self) -> Json:
         reader = self._reader.child("healthcheck")
@@ -153,7 +152,9 @@ class ContainerConverter:
             return []
         if not isinstance(node.value, list):
             return ["CMD-SHELL", node.text]
-        if node.value and node.value[0].text not in _FIRST_WORDS:
+        if all(word.blank for word in node.value):
+            return []
+        if node.value[0].text not in _FIRST_WORDS:
             message = "the first word must be CMD, CMD-SHELL or NONE"
             reader.findings.report(node.value[0].mark, f"{reader.path_of('test')}[0]", message)
         return [argument.text for argument in node.value]
@@ -167,7 +168,11 @@ class ContainerConverter:
             ]
         else:
             pairs = sorted(valid_fields(node.value).items())
-            hosts = [[item.text, name] for name, value in pairs for item in value.items or [value]]
+            hosts = [
+                [item.text, name]
+                for name, value in pairs
+                for item in (value.items if isinstance(value.value, list) else [value])
+            ]
         return [
             f"{address.strip('[] ')} {name}"
             for addresses, name in hosts

@@ -184,7 +184,7 @@ def _extension_keys(
 
 
 def _check_stack_settings(node: YamlNode, mark: SourceLocation, findings: Diagnostics) -> None:
-    if node.aliased or node.blank:
+    if node.aliased or node.blank or node.text.startswith("$"):  # a variable may be empty
         return
     if not isinstance(node.value, dict) and not _is_aliased(node):
         message = f"has no effect; a mapping is wanted, such as {{{ATOMIC}: true}}"

@@ -5,15 +5,28 @@ from typing import Final
 
 from swarmlet.model import label_places
 from swarmlet.model.label_places import Place
+from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping
+from swarmlet.stack.problems import SourceFile, SourceLocation
 from swarmlet.stack.reader import FieldReader
 
+_NONE: Final = YamlNode(SourceLocation(SourceFile("")), None)
 _SECTIONS: Final = {
     "networks": Place.NETWORK,
     "volumes": Place.VOLUME,
     "secrets": Place.SECRET,
     "configs": Place.CONFIG,
 }
+
+
+def read_labels(owner: FieldReader) -> dict[str, str]:
+    """The ``labels`` of a service or its containers, but no setting that a variable left empty."""
+    written = _written(owner).fields
+    return {
+        name: text
+        for name, text in owner.pairs("labels").items()
+        if text or not (written[name].interpolated and label_places.how_to_set(name))
+    }
 
 
 def warn_of_ignored_labels(top: FieldReader) -> None:
@@ -32,8 +45,7 @@ def warn_of_ignored_labels(top: FieldReader) -> None:
 
 def warn_of_overridden_labels(owner: FieldReader, in_effect: Mapping[str, str]) -> None:
     """Name the ``labels`` of one object to which another key gives another value."""
-    written = pairs_to_mapping(owner.fields["labels"]).fields if "labels" in owner else {}
-    for name, node in written.items():
+    for name, node in _written(owner).fields.items():
         if not node.blank and in_effect.get(name, node.text) != node.text:
             message = f"has no effect: another key of the service makes it {in_effect[name]}"
             owner.findings.warn(node.mark, f"{owner.path_of('labels')}.{name}", message)
@@ -43,10 +55,14 @@ def check_labels(
     owner: FieldReader, place: Place, *, checked: Collection[str] = ()
 ) -> Collection[str]:
     """Warn of the ``labels`` of one object, but for those already ``checked``. Returns all."""
-    marks = pairs_to_mapping(owner.fields["labels"]).keys if "labels" in owner else {}
+    marks = _written(owner).keys
     for name, mark in marks.items():
         if name not in checked and label_places.is_ignored(name, place):
             with_hint = owner.findings.can_compare(len(label_places.SETTINGS[Place.SERVICE]))
             message = label_places.explain(name, place, with_hint=with_hint)
             owner.findings.warn(mark, f"{owner.path_of('labels')}.{name}", message)
     return marks
+
+
+def _written(owner: FieldReader) -> YamlNode:
+    return pairs_to_mapping(owner.fields.get("labels", _NONE))

@@ -64,7 +64,7 @@ def _merge(key: str, base: YamlNode, override: YamlNode) -> YamlNode:
         return _without_resets(override)
     if key in _REPLACED:
         return override
-    if override.empty:
+    if override.empty or (override.blank and isinstance(base.value, list | dict)):
         return base
     base, override = _to_common_form(key, base, override)
     if isinstance(base.value, dict) and isinstance(override.value, dict):
@@ -163,10 +163,12 @@ def pairs_to_mapping(node: YamlNode) -> YamlNode:
         return node
     fields, keys = {}, {}
     for entry in node.value:
-        if entry.bad or isinstance(entry.value, list | dict):
+        if entry.bad or entry.value == "" or isinstance(entry.value, list | dict):
             continue
         name, equals, value = entry.text.partition("=")
-        fields[name] = YamlNode(entry.mark, value if equals else None, value)
+        fields[name] = YamlNode(
+            entry.mark, value if equals else None, value, interpolated=entry.interpolated
+        )
         keys[name] = entry.mark
     return YamlNode(node.mark, fields, keys=keys)
 
@@ -175,7 +177,7 @@ def names_to_mapping(node: YamlNode, key: str = "") -> YamlNode:
     """A mapping, also of a list of names. ``key`` leads to it, if it is to be printed."""
     if not isinstance(node.value, list):
         return node
-    marks = {entry.text: entry.mark for entry in node.value if not entry.bad}
+    marks = {entry.text: entry.mark for entry in node.value if not entry.bad and entry.value != ""}
     return YamlNode(
         node.mark, {name: _default_entry(mark, key) for name, mark in marks.items()}, keys=marks
     )

@@ -95,10 +95,8 @@ def _enabled_services(services: YamlNode, profiles: Collection[str]) -> YamlNode
 
     fields = {}
     for name, service in services.fields.items():
-        service_profiles = {
-            profile.text for profile in service.fields.get("profiles", service).items
-        }
-        if not service_profiles:
+        service_profiles = {p.text for p in service.fields.get("profiles", service).items}
+        if service_profiles <= {""}:
             fields[name] = service
         elif EVERY in profiles or not service_profiles.isdisjoint(profiles):
             rest = {key: child for key, child in service.fields.items() if key != "profiles"}
@@ -119,9 +117,7 @@ def _warn_of_unknown_profiles(
 
 
 def _report_no_services(root: YamlNode, services: YamlNode, findings: Diagnostics) -> None:
-    names = {
-        profile.text for s in services.fields.values() for profile in s.fields["profiles"].items
-    }
+    names = {name for s in services.fields.values() for name in string_list(s.fields["profiles"])}
     profile_list = ", ".join(sorted(names))
     message = f"every service has a profile ({profile_list}), and none of them is chosen"
     hint = f"--profile {min(names)} takes its services"
@@ -140,7 +136,7 @@ def string_list(node: YamlNode | None) -> list[str]:
     """A list of texts, or a single one."""
     if node is None:
         return []
-    return [child.text for child in (node.items or [node]) if child.text]
+    return [child.text for child in (node.items or [node]) if child.text and not child.empty]
 
 
 class _ProjectLoader:
@@ -220,6 +216,8 @@ class _ProjectLoader:
         includes = root.fields.get("include")
         trees = []
         for i, entry in enumerate(includes.items if includes else ()):
+            if entry.blank:
+                continue
             try:
                 trees.append(self._include(entry, environ))
             except ValueError as exc:
@@ -242,7 +240,9 @@ class _ProjectLoader:
                 raise ValueError(f"{Path(file).name} includes itself")
         directory_node = entry.fields.get("project_directory")
         project_dir = (
-            str(folder / directory_node.text) if directory_node is not None else folder_of(files[0])
+            str(folder / directory_node.text)
+            if directory_node and not directory_node.blank
+            else folder_of(files[0])
         )
         env_files = [str(folder / text) for text in string_list(entry.fields.get("env_file"))]
         return self.load_files(
@@ -292,7 +292,7 @@ class ExtendsResolver:
     def _resolve(self, file: str, name: str) -> YamlNode:
         node = self._files[file].fields[name]
         extends = node.fields.get("extends")
-        if extends is None:
+        if extends is None or extends.value == "":
             return node
         fields = {key: child for key, child in node.fields.items() if key != "extends"}
         overrides = YamlNode(node.mark, fields, keys=node.keys)

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from functools import partial
+from ipaddress import ip_network
 from typing import Any, Final, NamedTuple
 
 from swarmlet.model.networks import NODE_LOCAL
@@ -82,6 +83,8 @@ def external_name(reader: FieldReader, name: str) -> str | None:
 #: The network of services that name none.
 DEFAULT_NETWORK: Final = "default"
 
+_IPV4_ONLY: Final = "networks that span nodes have IPv4 only"
+
 
 class StackNetwork(NamedTuple):
     """A network that a stack's services join: its name in the cluster, and how to make it.
@@ -152,6 +155,8 @@ class NetworkConverter:
         if name in self._section:
             mark = reader.mark("name") if "name" in reader else self._section.mark(name)
             reader.attempt(mark, reader.path, partial(values.service_name, full_name))
+        if reader.flag("enable_ipv6"):
+            reader.ignore("enable_ipv6", _IPV4_ONLY)
         body = {
             "Name": full_name,
             "Driver": "overlay",
@@ -169,6 +174,9 @@ def _ipam(reader: FieldReader) -> Json:
     ranges = []
     for node, path in reader.items("config"):
         part = FieldReader(node, path, reader.findings)
+        if _is_ipv6(part.text("subnet") or ""):
+            part.ignore("subnet", _IPV4_ONLY)
+            continue
         texts = {
             "Subnet": part.text("subnet"),
             "IPRange": part.text("ip_range"),
@@ -177,6 +185,13 @@ def _ipam(reader: FieldReader) -> Json:
         }
         ranges.append(omit_empty(texts))
     return omit_empty({"Driver": reader.text("driver"), "Config": ranges})
+
+
+def _is_ipv6(subnet: str) -> bool:
+    try:
+        return ip_network(subnet, strict=False).version == 6
+    except ValueError:
+        return False
 
 
 # --- secrets and configs ------------------------------------------------------------------------
@@ -246,6 +261,7 @@ class FileObjectConverter:
             return StackFileObject(self._kind, external)
         full_name = reader.text("name") or f"{self._namespace}_{name}"
         sources = [source for source in DATA_SOURCES if source in reader]
+        sources = [source for source in sources if reader.text(source)] or sources
         if len(sources) != 1:
             expected = ", ".join(f"{source}:" for source in DATA_SOURCES)
             self._section.refuse(name, f"one of {expected} or external: is wanted")

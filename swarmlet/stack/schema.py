@@ -47,9 +47,11 @@ _MISSING_BLANK: Final = re.compile(r"(?:[a-z_]+(?=:)|(?=-))(?P<sign>[:-])(?P<odd
 def validate_schema(root: YamlNode, findings: Diagnostics) -> None:
     """Report what is wrong, and mark it: whoever reads the tree finds the other problems only.
 
-    Texts are numbers and booleans afterwards where those are wanted, and the reverse.
+    Texts are numbers and booleans afterwards where those are wanted, and the reverse. Optional keys
+    and items of lists that are empty are gone.
     """
-    _coerce_tree(root, _schema())
+    coerced = _coerce(root, load_schema())
+    root.value, root.keys = coerced.value, coerced.keys
     errors = list(_validator().iter_errors(root.to_builtins()))
     mistyped = {tuple(error.absolute_path) for error in errors if error.validator == "type"}
     for error in errors:
@@ -57,9 +59,7 @@ def validate_schema(root: YamlNode, findings: Diagnostics) -> None:
     for error in errors:
         # before: no alias, say, or no variable
         already_reported = _find(root, [*error.absolute_path]).bad
-        is_duplicate = (
-            error.validator in ("enum", "const") and tuple(error.absolute_path) in mistyped
-        )
+        is_duplicate = error.validator == "enum" and tuple(error.absolute_path) in mistyped
         if not already_reported and not is_duplicate:
             _report_error(root, error, findings)
     for error in errors:
@@ -95,7 +95,8 @@ def _report_whitespace_error(
 
 
 @cache
-def _schema() -> Json:
+def load_schema() -> Json:
+    """The schema of stack files, without references."""
     text = resources.files("swarmlet.stack").joinpath("schema.json").read_text(encoding="utf-8")
     document = json.loads(text)
     return _inline_refs(document, document)
@@ -103,7 +104,7 @@ def _schema() -> Json:
 
 @cache
 def _validator() -> Draft202012Validator:
-    return Draft202012Validator(_schema())
+    return Draft202012Validator(load_schema())
 
 
 def _inline_refs(part: Json, document: Json) -> Json:
@@ -126,25 +127,42 @@ def _inline_refs(part: Json, document: Json) -> Json:
 # --- values as what is wanted -------------------------------------------------------------------
 
 
-def _coerce_tree(node: YamlNode, schema: Mapping[str, Json]) -> None:
-    """Give scalars the type that is wanted at their place, if they can be read as one."""
+def _coerce(node: YamlNode, schema: Mapping[str, Json]) -> YamlNode:
+    """A node with the types that are wanted at its place. An alias may share the original."""
     if isinstance(node.value, dict):
-        properties, others = schema.get("properties", {}), schema.get("additionalProperties")
-        for key, child in [*node.value.items()]:
-            child_schema = properties.get(key, others)
-            is_empty = child.empty or (key == "atomic" and child.value == "")
-            if key in properties and is_empty and "null" in child_schema.get("type", ()):
-                del node.value[key]  # as good as not there, and other tools refuse it
-            elif child_schema:
-                node.value[key] = _coerce_scalar(child, child_schema)
-    elif isinstance(node.value, list) and (child_schema := schema.get("items")):
-        node.value[:] = [_coerce_scalar(element, child_schema) for element in node.value]
+        return _coerce_mapping(node, schema)
+    if not isinstance(node.value, list):
+        return _coerce_scalar(node, schema)
+    if (item_schema := schema.get("items")) is None:
+        return node
+    items = (item for item in node.value if item.value != "" or item_schema.get("x-empty"))
+    return node.with_value([_coerce(item, item_schema) for item in items])
+
+
+def _coerce_mapping(node: YamlNode, schema: Mapping[str, Json]) -> YamlNode:
+    properties, others = schema.get("properties", {}), schema.get("additionalProperties")
+    fields = {}
+    for key, child in node.fields.items():
+        child_schema = properties.get(key, others)
+        if not (child.blank and not child.bad and _counts_as_absent(key, child, schema)):
+            fields[key] = _coerce(child, child_schema) if child_schema else child
+    return replace(node, value=fields, keys={key: node.keys[key] for key in fields})
+
+
+def _counts_as_absent(key: str, blank: YamlNode, schema: Mapping[str, Json]) -> bool:
+    """Whether a key without a value, or with an empty text, says the same as no key."""
+    if key in schema.get("x-unused", ()) or key in schema.get("x-never", ()):
+        return True
+    if (known := schema.get("properties", {}).get(key)) is None:
+        return schema.get("x-optional-entries", False) is True
+    if blank.empty:
+        return "null" in known.get("type", ())
+    return key not in schema.get("required", ()) and not known.get("x-empty")
 
 
 def _coerce_scalar(node: YamlNode, schema: Mapping[str, Json]) -> YamlNode:
-    if isinstance(node.value, dict | list):
-        _coerce_tree(node, schema)
-        return node
+    if node.value == "" and schema.get("type") == ["object", "null"]:
+        return replace(node, value=None)
     if bits := schema.get("x-bits"):
         return _to_octal(node, tmpfs=bits == "tmpfs")
     types = schema.get("type", ())
@@ -268,8 +286,7 @@ def _describe_expected(kind: str, types: Json) -> str:
     return "something else"
 
 
-def _enum(node: YamlNode, allowed: Sequence[str], findings: Diagnostics) -> str:
-    choices = [word for word in allowed if word]  # "" is as good as no key: a variable was empty
+def _enum(node: YamlNode, choices: Sequence[str], findings: Diagnostics) -> str:
     choice = " or ".join(filter(None, (", ".join(choices[:-1]), choices[-1])))
     return f"{choice} is wanted, this is {_describe_value(node)}{findings.hint(node.text, choices)}"
 
@@ -316,7 +333,7 @@ def _explain_misplaced(key: str, value: YamlNode, path: Sequence[str | int]) -> 
 def _paths_by_key() -> dict[str, list[tuple[str, ...]]]:
     """For each key of a service, the keys that lead to the mappings that have it."""
     paths: dict[str, list[tuple[str, ...]]] = {}
-    service = _schema()["properties"]["services"]["additionalProperties"]
+    service = load_schema()["properties"]["services"]["additionalProperties"]
     pending: list[tuple[tuple[str, ...], Json]] = [((), service)]
     for path, schema in pending:  # the list grows
         for key, child in schema.get("properties", {}).items():

@@ -14,7 +14,7 @@ from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.stack import values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.extensions import convert_extensions
-from swarmlet.stack.labels import warn_of_overridden_labels
+from swarmlet.stack.labels import read_labels, warn_of_overridden_labels
 from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty
 from swarmlet.stack.resources import NetworkConverter
 from swarmlet.stack.spec_parts import PortBinding, convert_ports, convert_restart, unknown_port_mode
@@ -55,7 +55,7 @@ class ServiceConverter:
         """
         extra_labels = convert_extensions(self._deploy)
         ports = self._ports()
-        labels = self._deploy.pairs("labels") | extra_labels.service | self._address(ports)
+        labels = read_labels(self._deploy) | extra_labels.service | self._address(ports)
         warn_of_overridden_labels(self._deploy, labels)
         warn_of_overridden_labels(self._reader, extra_labels.container)
         image = self._reader.text("image") or ""
@@ -69,6 +69,8 @@ class ServiceConverter:
             "TaskTemplate": template,
             "Mode": self._mode(policy, completes=completes),
         }
+        if self._reader.text("restart") == "no" and "restart_policy" not in self._deploy:
+            self._warn_of_restarts(spec["Mode"])
         for key, name in (("update_config", "UpdateConfig"), ("rollback_config", "RollbackConfig")):
             if key in self._deploy:
                 spec[name] = _update(self._deploy.child(key))
@@ -138,11 +140,6 @@ class ServiceConverter:
     def _restart(self) -> Json:
         reader = self._deploy.child("restart_policy")
         if "restart_policy" not in self._deploy:
-            if self._reader.text("restart") == "no":
-                message = "a service goes on; deploy.restart_policy: {condition: none} runs it once"
-                self._reader.findings.warn(
-                    self._reader.mark("restart"), self._reader.path_of("restart"), message
-                )
             return self._reader.read("restart", convert_restart)
         condition = reader.text("condition") or "any"
         if _CONDITIONS.get(self._reader.text("restart") or "", "on-failure") != condition:
@@ -155,6 +152,14 @@ class ServiceConverter:
                 "Window": reader.read("window", quantities.parse_duration),
             }
         )
+
+    def _warn_of_restarts(self, mode: Json) -> None:
+        if not mode.keys() & {"ReplicatedJob", "GlobalJob"}:
+            self._reader.ignore(
+                "restart",
+                "a task that ends is started again, as in Swarm; to run it once, set "
+                "deploy.mode: replicated-job or deploy.restart_policy.condition: none",
+            )
 
     def _has_only_compose_restart(self) -> bool:
         """Whether only ``restart:`` says that a service that others wait for never ends.

@@ -282,6 +282,8 @@ class _EnvFileInliner:
         is_list = isinstance(file_list.value, list)
         loaded = []
         for i, entry in enumerate(file_list.items if is_list else [file_list]):
+            if entry.value == "":
+                continue
             entry_path = f"{path}[{i}]" if is_list else path
             try:
                 loaded.append(self._file(entry, defaults))
@@ -303,9 +305,9 @@ class _EnvFileInliner:
         if required is not None and required.text.lower() in _NO and not file.exists():
             return YamlNode(entry.mark, {})
         form = entry.fields.get("format")
-        if form is not None and form.text != "raw":
+        if form is not None and form.text not in ("raw", ""):
             raise ValueError(f"the only format is raw, not {form.text}")
-        variables = self._variables(str(file), defaults, raw=form is not None)
+        variables = self._variables(str(file), defaults, raw=form is not None and not form.blank)
         defaults |= {name: variable.value or "" for name, variable in variables.items()}
         self._count += len(variables)
         if self._count > MAX_NODES:

@@ -10,7 +10,7 @@ services:
     volumes_from: [db]
     deploy:
       endpoint_mode: dnsrr
-      replicas: ${N}
+      replicas: ${N}x
       x-swarmlet: {lb: {stick: client-ip}, sparkle: true}
   db:
     extends: {file: common.yml, service: db}

@@ -100,6 +100,30 @@ def test_a_service_may_be_called_like_a_key(name):
     )  # fmt: skip
 
 
+def test_a_network_with_ipv6_gets_ipv4_and_warnings():
+    ranges = "[{subnet: 'fd00::/64', gateway: 'fd00::1'}, {subnet: 10.9.0.0/24}]"
+    network = f"{{enable_ipv6: true, ipam: {{config: {ranges}}}}}"
+    stack = stack_of(f"services: {{web: {{image: a}}}}\nnetworks: {{default: {network}}}")
+    assert stack.networks[0].body["IPAM"] == {"Config": [{"Subnet": "10.9.0.0/24"}]}
+    assert [warning.message for warning in stack.warnings] == [
+        "has no effect: networks that span nodes have IPv4 only"
+    ] * 2
+
+
+@pytest.mark.parametrize(
+    ("own", "others", "warnings"),
+    [
+        ("", "depends_on: {a: {condition: service_completed_successfully}}", 0),
+        ("deploy: {mode: replicated-job}", "", 0),
+        ("deploy: {mode: global-job}", "", 0),
+        ("", "depends_on: [a]", 1),
+    ],
+)
+def test_restart_no_is_warned_of_only_where_a_task_is_started_again(own, others, warnings):
+    text = f"services: {{a: {{image: a, restart: 'no', {own}}}, b: {{image: a, {others}}}}}"
+    assert len(stack_of(text).warnings) == warnings
+
+
 def test_ranges_of_one_subnet_are_one():
     one = (
         "services: {a: {image: x}}\nnetworks: {default: {ipam: {config: [{subnet: 10.7.0.0/24}]}}}"

@@ -89,7 +89,7 @@ def test_an_unset_variable_is_empty_and_warned_of_at_its_place():
     )
 
 
-@pytest.mark.parametrize("line", ["init: $NONE", "deploy: {replicas: '$NONE'}"])
+@pytest.mark.parametrize("line", ["init: t$NONE", "deploy: {replicas: 'n$NONE'}"])
 def test_a_problem_names_the_unset_variable_that_it_comes_from(line):
     with pytest.raises(StackError) as caught:
         stack_of(f"services:\n  web:\n    image: a\n    {line}\n")
