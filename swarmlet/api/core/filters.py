@@ -68,8 +68,14 @@ def _matches_prefix(criteria: Filters, key: str, *actual: str) -> bool:
 
 
 def _matches_labels(criteria: Filters, key: str, labels: Mapping[str, str]) -> bool:
-    """Whether all of ``k`` (present) and ``k=v`` (equal) hold."""
-    return all(_has_label(labels, term) for term in criteria.get(key, ()))
+    """Whether all of ``k`` and ``k=`` (present) and ``k=v`` (equal) hold, as in swarmkit."""
+    terms = (term.partition("=") for term in criteria.get(key, ()))
+    return all(name in labels and value in {"", labels[name]} for name, _, value in terms)
+
+
+def _matches_engine_labels(criteria: Filters, labels: Mapping[str, str]) -> bool:
+    """The same for what the engine filters itself. There, ``k=`` asks for an empty value."""
+    return all(_has_label(labels, term) for term in criteria.get("label", ()))
 
 
 def _has_label(labels: Mapping[str, str], term: str) -> bool:
@@ -233,7 +239,7 @@ def matches_event(event: ClusterEvent, criteria: Filters) -> bool:
         and all(
             _matches_prefix(criteria, key, event.id, event.attributes["name"]) for key in _SUBJECTS
         )
-        and _matches_labels(criteria, "label", event.attributes)
+        and _matches_engine_labels(criteria, event.attributes)
     )
 
 
@@ -249,7 +255,7 @@ def matches_network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool
     return (
         _matches_substring(criteria, "id", str(shape["Id"]))
         and _matches_substring(criteria, "name", str(shape["Name"]))
-        and _matches_labels(criteria, "label", shape["Labels"] or {})
+        and _matches_engine_labels(criteria, shape["Labels"] or {})
         and shape["Driver"] in (criteria.get("driver") or {shape["Driver"]})
         and shape["Scope"] in (criteria.get("scope") or {shape["Scope"]})
         and (not types or "custom" in types)
@@ -287,7 +293,7 @@ def parse_flag(criteria: Filters, name: str) -> bool | None:
 
 def excluded_by_labels(labels: Mapping[str, str], criteria: Filters) -> bool:
     """Whether the label filters of a prune leave this object alone."""
-    return not _matches_labels(criteria, "label", labels) or any(
+    return not _matches_engine_labels(criteria, labels) or any(
         _has_label(labels, term) for term in criteria.get("label!", ())
     )
 
