@@ -155,6 +155,8 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
         create_body, extra_endpoints = attachments.create_body(
             body, ident=container.id, names=names, endpoints=allocated
         )
+        if engine_version < _BY_NETWORK:
+            create_body, _ = attachments.before_1_44(create_body)
         return await _create(call, create_body, extra_endpoints, warnings)
 
 
@@ -177,7 +179,9 @@ async def _create(
     except SwarmletError:
         await call.request_engine("DELETE", f"/containers/{container_id}?force=1&v=1")
         raise
-    created["Warnings"] = [*(created.get("Warnings") or ()), *warnings]
+    engine_version = (await call.engine.versions()).newest
+    ignored = attachments.ignored_mac_addresses(extra_endpoints, engine_version)
+    created["Warnings"] = [*(created.get("Warnings") or ()), *warnings, *ignored]
     return ApiResponse(created, answer.status)
 
 

@@ -31,6 +31,9 @@ DNS_LABEL: Final = "swarmlet.dns"
 _INTERFACE: Final = "com.docker.network.endpoint.ifname"
 _SYSCTLS: Final = "com.docker.network.endpoint.sysctls"
 
+#: Engines that speak this use the MAC address in a request to connect a network.
+_CONNECTS_MAC: Final = (1, 54)
+
 #: Limits by device that a container's update may have.
 _DEVICE_LIMITS: Final = (
     "BlkioWeightDevice",
@@ -278,6 +281,17 @@ def before_1_44(body: Mapping[str, Json]) -> tuple[Json, dict[str, Json]]:
     mac = get_field(_object(primary), "MacAddress") or get_field(body, "MacAddress")
     mac_field = {"MacAddress": mac} if mac else {}
     return replace_fields(body, NetworkingConfig=networking, **mac_field), configs
+
+
+def ignored_mac_addresses(connected: Mapping[str, Json], api: ApiVersion) -> list[str]:
+    """A warning for each network that is connected after the create, and loses its MAC address."""
+    features = (
+        ApiFeature(_CONNECTS_MAC, f"a MAC address in network {name}, which is not the first one,")
+        for name, config in connected.items()
+        if get_field(_object(config), "MacAddress")
+    )
+    ignored = versions.unsupported_features(features, _CONNECTS_MAC, api)
+    return [f"{reason}, and has no effect on this node" for reason in ignored]
 
 
 def with_address(config: Json, address: str) -> Json:

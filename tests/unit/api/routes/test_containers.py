@@ -207,6 +207,17 @@ async def test_an_old_engine_is_told_the_mac_address_where_it_looks_for_it(api, 
     assert sent(engine, "/containers/create")["MacAddress"] == "02:42:ac:11:00:08"
 
 
+async def test_a_mac_address_in_an_overlay_is_used_or_warned_of(api, backend, engine, front):
+    backend.add_network("back", attachable=True)
+    answers(engine, "/v1.41/networks/back/connect", 200)
+    first, second = ({"MacAddress": f"02:11:22:33:44:0{number}"} for number in (1, 2))
+    reply = await create(api, front=first, back=second)
+    assert sent(engine, "/containers/create")["MacAddress"] == first["MacAddress"]
+    assert isinstance(reply.json, dict)
+    (warning,) = reply.json["Warnings"]
+    assert warning.startswith("a MAC address in network back, which is not the first one, needs")
+
+
 @pytest.mark.parametrize(
     ("options", "refused"),
     [
