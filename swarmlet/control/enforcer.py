@@ -5,7 +5,7 @@ runs on one that is down goes on there if that comes back in time (:mod:`.lost_n
 nobody waits for it any more: its tasks are ORPHANED, and what they held (addresses above all) is
 free again.
 
-A drain queues the replicas of services with update settings for the :mod:`.migrator`.
+A drain queues the replicas of services with update settings or a proxy for the :mod:`.migrator`.
 """
 
 from collections.abc import Iterable
@@ -33,6 +33,7 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.placement import FORMAT
+from swarmlet.model.proxies import is_behind_proxy
 from swarmlet.model.specs import Availability, TaskSpec
 from swarmlet.model.volume_labels import is_managed
 from swarmlet.state import placement, volumes
@@ -88,7 +89,7 @@ def _drains_gradually(view: StoreView, task: Task) -> bool:
     service = view.service(task.service_id)
     return (
         service is not None
-        and service.spec.update_config is not None
+        and (service.spec.update_config is not None or is_behind_proxy(service.spec))
         and evictions.is_drained(view, task)
         and evictions.is_movable(task)
         and not service.is_canary(task)

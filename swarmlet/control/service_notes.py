@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from swarmlet.control import images, placement_notes, release
+from swarmlet.control import images, placement_notes, release, shutdown_delay
 from swarmlet.control.autoscaler import scaling_notes
 from swarmlet.control.schedules import schedule_notes
 from swarmlet.control.volumes import notes as volume_notes
@@ -27,6 +27,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "release": release.notes,
     "placing": placement_notes.policy_notes,
     "eviction": placement_notes.eviction_notes,
+    "stopping": shutdown_delay.notes,
 }
 
 

@@ -28,6 +28,7 @@ from swarmlet.model.defaults import (
     UpdatePolicy,
     progress_timeout,
     restart_policy,
+    rollback_config,
     update_policy,
 )
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
@@ -166,7 +167,7 @@ def active_policy(service: Service) -> UpdatePolicy:
     """What the user asks of the present update, or of the rollback."""
     status = service.update_status
     if status is not None and status.state in _ROLLBACK_STATES:
-        return update_policy(service.spec.rollback_config)
+        return update_policy(rollback_config(service.spec))
     policy = update_policy(service.spec.update_config)
     return replace(policy, failure_action="rollback") if release.steps_of(service.spec) else policy
 

@@ -14,7 +14,8 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
-from swarmlet.control import forwarding
+from swarmlet.clock import SECOND
+from swarmlet.control import forwarding, shutdown_delay
 from swarmlet.manager.core.drain import DrainTracker
 from swarmlet.manager.core.forwarding_sync import FIRST_SEQ, ForwardingSync, RecordTable
 from swarmlet.manager.replica import Replica, Watch
@@ -77,6 +78,8 @@ class Fanout:
         #: Tasks that still run although they are to stop; by topics, those that are not held yet.
         self._stopping: set[str] = set()
         self._to_withdraw: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
+        #: Those that got their shutdown delay. A new leader gives it anew.
+        self._had_delay: set[str] = set()
         self._expiry = trio.CancelScope()
         self._pacer = Pacer()
         self._readers = trio.Semaphore(_SENDERS)
@@ -255,6 +258,7 @@ class Fanout:
                 self._schedule(task.node_id)
             elif not session.is_up_to_date(current):
                 session.assign(view, current)
+        self._delay_shutdown(view, task)
         if not task.attachments and task.id not in self._table.records:
             return
         if self._table.refresh(view, task.id) and session is not None:
@@ -315,6 +319,21 @@ class Fanout:
         return staged
 
     # --- withdrawals ----------------------------------------------------------------------------
+
+    def _delay_shutdown(self, view: StoreView, task: Task) -> None:
+        """Hold a task that has just left the lists; release all if no task is left to serve."""
+        current, service_id = view.task(task.id), task.service_id
+        if current is None or not forwarding.is_stopping(current):
+            self._had_delay.discard(task.id)
+        elif task.id not in self._had_delay and (delay := shutdown_delay.delay_of(view, current)):
+            self._had_delay.add(task.id)
+            self._withdrawals.delay(service_id, task.id, trio.current_time() + delay / SECOND)
+            self._expiry.deadline = self._withdrawals.wake_at
+        if self._withdrawals.has_delays(service_id) and not shutdown_delay.is_served(
+            view, service_id
+        ):
+            for task_id in self._withdrawals.end_delays(service_id):
+                self._release(task_id)
 
     def _begin_withdrawals(self, view: StoreView) -> None:
         """Hold the tasks that are to stop while a node may send connections to them."""

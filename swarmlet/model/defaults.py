@@ -9,6 +9,7 @@ import msgspec
 
 from swarmlet.clock import SECOND, Nanos
 from swarmlet.model.forwarding import DEFAULT_DRAIN, DRAIN_LABEL, MAX_DRAIN
+from swarmlet.model.proxies import is_behind_proxy
 from swarmlet.model.specs import (
     ClusterSpec,
     ContainerSpec,
@@ -113,6 +114,14 @@ def update_policy(config: UpdateConfig | None) -> UpdatePolicy:
         max_failure_ratio=update.max_failure_ratio,
         start_first=update.order == "start-first",
     )
+
+
+def rollback_config(spec: ServiceSpec) -> UpdateConfig | None:
+    """The settings of rollbacks. Behind a proxy, a service without any keeps its start-first."""
+    inherits = spec.rollback_config is None and update_policy(spec.update_config).start_first
+    if inherits and is_behind_proxy(spec):
+        return UpdateConfig(parallelism=1, order="start-first")
+    return spec.rollback_config
 
 
 def drain_period(container: ContainerSpec) -> Nanos:

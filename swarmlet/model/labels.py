@@ -56,12 +56,14 @@ class ServiceLabel(NamedTuple, Generic[_T]):
 class LabelGroup(NamedTuple):
     """The labels of one feature, and its checks of the whole spec.
 
-    The checks run if the service has one of the labels and none of them is malformed.
+    The checks run if the service has one of the labels or ``applies`` says so, and none of the
+    labels is malformed.
     """
 
     labels: tuple[ServiceLabel[Any], ...]
     problems: SpecCheck = lambda _: ()
     warnings: SpecCheck = lambda _: ()
+    applies: Callable[["ServiceSpec"], bool] = lambda _: False
 
 
 def one_of(*words: str) -> Callable[[str], str]:

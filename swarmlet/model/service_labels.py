@@ -7,7 +7,15 @@ Validation at the API, ``deploy.x-swarmlet`` and the options of ``service create
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from swarmlet.model import placement, prometheus, release, scaling, schedules, volume_labels
+from swarmlet.model import (
+    placement,
+    prometheus,
+    proxies,
+    release,
+    scaling,
+    schedules,
+    volume_labels,
+)
 from swarmlet.model.labels import LabelGroup
 
 if TYPE_CHECKING:
@@ -23,6 +31,7 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     scaling.GROUP,
     release.GROUP,
     placement.GROUP,
+    proxies.GROUP,
 )
 
 LABELS: Final = {label.name: label for group in GROUPS for label in group.labels}
@@ -42,7 +51,11 @@ def warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
 
 
 def _groups_in_use(spec: "ServiceSpec") -> Iterator[LabelGroup]:
-    return (group for group in GROUPS if any(label.name in spec.labels for label in group.labels))
+    return (
+        group
+        for group in GROUPS
+        if any(label.name in spec.labels for label in group.labels) or group.applies(spec)
+    )
 
 
 def _malformed(group: LabelGroup, spec: "ServiceSpec") -> Iterator[tuple[str, str]]:

@@ -3,7 +3,7 @@
 Stopping a task begins with taking it out of every node's maps. Its own node is told to stop it when
 the others have said that their kernels forward accordingly, which takes milliseconds, and a little
 later (:data:`LINGER`); or after :data:`PATIENCE`, since a node that does not answer must not keep a
-task alive. Pure: time is an argument.
+task alive. A task with a shutdown delay is also held for that time. Pure: time is an argument.
 """
 
 import math
@@ -37,7 +37,10 @@ class DrainTracker:
     def __init__(self) -> None:
         self._batches: list[_Batch] = []
         self._deferred: set[str] = set()
-        #: When the next batch expires.
+        #: When the shutdown delays of tasks end, by service; and those tasks.
+        self._delays: dict[str, dict[str, float]] = {}
+        self._delayed: set[str] = set()
+        #: When the next batch or delay expires.
         self.wake_at = math.inf
 
     def begin(self, task_ids: Iterable[str], nodes: Mapping[str, int], now: float) -> None:
@@ -48,9 +51,28 @@ class DrainTracker:
             self._batches.append(_Batch(new, dict(nodes), now + PATIENCE))
             self.wake_at = min(self.wake_at, now + PATIENCE)
 
+    def delay(self, service_id: str, task_id: str, until: float) -> None:
+        """Hold a task until then, whatever nodes confirm."""
+        self._delays.setdefault(service_id, {})[task_id] = until
+        self._delayed.add(task_id)
+        self.wake_at = min(self.wake_at, until)
+
+    def has_delays(self, service_id: str) -> bool:
+        """Whether a task of a service is in its shutdown delay."""
+        return service_id in self._delays
+
+    def end_delays(self, service_id: str, now: float = math.inf) -> list[str]:
+        """End the delays of a service that are over by then; returns their tasks."""
+        delays = self._delays.pop(service_id, {})
+        if rest := {task_id: until for task_id, until in delays.items() if until > now}:
+            self._delays[service_id] = rest
+        ended = [task_id for task_id in delays if task_id not in rest]
+        self._delayed.difference_update(ended)
+        return ended
+
     def is_draining(self, task_id: str) -> bool:
         """Whether a task must not be stopped yet."""
-        return task_id in self._deferred
+        return task_id in self._deferred or task_id in self._delayed
 
     def on_reconnect(self, node_id: str, seq: int) -> None:
         """A node has a new session, in which this message replaces all earlier ones."""
@@ -78,7 +100,14 @@ class DrainTracker:
         """Release the tasks that waited long enough; with them, the nodes that never confirmed."""
         due = [batch for batch in self._batches if batch.deadline <= now]
         self._batches = [batch for batch in self._batches if batch.deadline > now]
-        self.wake_at = min((batch.deadline for batch in self._batches), default=math.inf)
+        delayed = [
+            task_id for ident in list(self._delays) for task_id in self.end_delays(ident, now)
+        ]
+        deadlines = [batch.deadline for batch in self._batches]
+        deadlines += (min(delays.values()) for delays in self._delays.values())
+        self.wake_at = min(deadlines, default=math.inf)
         for batch in due:
             self._deferred.difference_update(batch.task_ids)
+        if delayed:
+            due.append(_Batch(delayed, {}, now))
         return [(batch.task_ids, batch.unconfirmed.keys()) for batch in due]

@@ -136,6 +136,17 @@ def test_a_drain_keeps_a_task_and_tries_other_nodes_while_successors_fail():
     assert world.places() == {"n2": 1}
 
 
+def test_behind_a_proxy_a_drain_is_gradual_without_update_settings():
+    world = lopsided(2, labels={"traefik.enable": "true"})
+    world.drain("n0")
+    counts = set()
+    for _ in range(10):
+        for step in (world.settle, world.obey):
+            step()
+            counts.add(sum(task.is_active for task in world.running()))
+    assert (min(counts), world.places()) == (1, {"n1": 2})
+
+
 def test_a_drain_stops_a_task_whose_successors_cannot_start_beside_it():
     world = lopsided(1, update=START_FIRST, restart=RestartPolicy(condition="none"))
     world.drain("n0")

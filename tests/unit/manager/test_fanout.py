@@ -379,3 +379,51 @@ async def test_a_late_subscriber_gets_what_changed_since_the_shared_snapshot(
         await start(rig, 0, 9, "w2")
         await trio.sleep(1)
     assert agents.records["w2"].tables.tasks.keys() == {f"t{slot}" for slot in range(2, 10)}
+
+
+# --- shutdown delay -----------------------------------------------------------------------------
+
+TRAEFIK = {"traefik.enable": "true"}
+
+
+async def run_two_tasks(rig: Rig, labels: dict[str, str]) -> None:
+    service = a_service("s0", networks=("a",), labels=labels)
+    await rig.proposer.propose(PutService(service=service, expect=0))
+    await start(rig, 0, 1, "w1")
+    await start(rig, 0, 2, "w4")
+
+
+async def stop(rig: Rig, *task_ids: str) -> None:
+    changes = tuple(TaskChange(id=task_id, desired=TaskState.SHUTDOWN) for task_id in task_ids)
+    await rig.proposer.propose(ChangeTasks(changes=changes))
+
+
+@pytest.mark.parametrize(
+    ("labels", "delay"), [(TRAEFIK, 20), ({"swarmlet.lb.shutdown-delay": "1m"}, 60)]
+)
+async def test_a_node_learns_of_a_stop_after_the_shutdown_delay(rig, labels, delay, autojump_clock):
+    """Also a node of the first release, and one that connects again meanwhile."""
+    agents = Subscribers(rig)
+    await run_two_tasks(rig, labels)
+    async with rig.running() as nursery:
+        await agents.connect(nursery)
+        await stop(rig, "t2")
+        nursery.start_soon(agents.session, "w4", 1)
+        await trio.sleep(delay - 1)
+        assert not agents.stopped
+        assert not agents.records["w1"].tables.tasks["t2"].serving
+        await trio.sleep(2)
+        assert agents.stopped == {"t2"}
+
+
+@pytest.mark.parametrize("pause", [0, 3])
+async def test_no_task_is_delayed_when_none_is_left_to_serve(rig, pause, autojump_clock):
+    agents = Subscribers(rig)
+    await run_two_tasks(rig, TRAEFIK)
+    async with rig.running() as nursery:
+        await agents.connect(nursery)
+        await stop(rig, "t1")
+        await trio.sleep(pause)
+        await stop(rig, "t2")
+        await trio.sleep(1)
+        assert agents.stopped == {"t1", "t2"}
