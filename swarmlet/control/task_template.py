@@ -5,8 +5,9 @@ that was never replaced is what it should be, and is left alone. A task of which
 differs (constraints, preferences, platforms) stays as well, where its node meets the new one. So
 does one whose secrets and configs are the same in another order, and one whose spec has other parts
 that say nothing (``Resources: {}``): each client leaves out what it likes. The stock client writes
-``busybox:latest`` where another one said ``busybox``. And no client was shown a name server that is
-no address, as older releases accepted, so the next change of the service loses it.
+``busybox:latest`` where another one said ``busybox``. Each client names the files of a stack in its
+own way. And no client was shown a name server that is no address, as older releases accepted, so
+the next change of its tasks loses it.
 """
 
 from collections import defaultdict
@@ -16,8 +17,8 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.control.filters import is_eligible
-from swarmlet.model.naming import familiar_image_name
-from swarmlet.model.objects import Service, Task
+from swarmlet.model.naming import VERSION_LABEL, familiar_image_name
+from swarmlet.model.objects import Config, Secret, Service, Task
 from swarmlet.model.specs import DnsConfig, ServiceSpec, TaskSpec
 from swarmlet.model.validate.container import is_name_server
 from swarmlet.state.store import StoreView
@@ -75,9 +76,9 @@ class TaskTemplate:
         version = task.spec_version
         if version not in self._equivalent:
             desired = _without_placement(self._service.spec.template)
-            self._equivalent[version] = _without_placement(
-                task.spec
-            ) == desired and self._has_same_endpoint(task)
+            actual = _with_twin_files(self._view, task.spec, self._service.spec.template)
+            is_same = _without_placement(actual) == desired
+            self._equivalent[version] = is_same and self._has_same_endpoint(task)
         return self._equivalent[version]
 
     def _has_same_endpoint(self, task: Task) -> bool:
@@ -101,6 +102,37 @@ def is_same_version(first: ServiceSpec, second: ServiceSpec) -> bool:
     """Whether two specs make the same containers, wherever these run and however reached."""
     one, other = (_without_placement(replace(s.template, networks=())) for s in (first, second))
     return one == other
+
+
+def _with_twin_files(view: StoreView, spec: TaskSpec, desired: TaskSpec) -> TaskSpec:
+    """A spec with the secrets and configs of the desired one where they are twins of its own.
+
+    Of one file of a stack, swarmlet makes ``NAME.DIGEST`` and the stock client makes ``NAME``.
+    """
+    container, wanted = spec.container, desired.container
+    if (container.secrets, container.configs) == (wanted.secrets, wanted.configs):
+        return spec
+    secret_of = {_content(view.secrets.get(r.secret_id)): r for r in wanted.secrets}
+    config_of = {_content(view.configs.get(r.config_id)): r for r in wanted.configs}
+    secret_of.pop(None, None)
+    config_of.pop(None, None)
+    secrets = tuple(
+        replace(secret_of.get(_content(view.secrets.get(r.secret_id)), r), file=r.file)
+        for r in container.secrets
+    )
+    configs = tuple(
+        replace(config_of.get(_content(view.configs.get(r.config_id)), r), file=r.file)
+        for r in container.configs
+    )
+    return replace(spec, container_spec=replace(container, secrets=secrets, configs=configs))
+
+
+def _content(file: Secret | Config | None) -> tuple[str, bytes, bool] | None:
+    """What twins have in common: the name without a digest, and what containers get."""
+    if file is None:
+        return None
+    name = file.spec.labels.get(VERSION_LABEL, file.spec.name)
+    return name, file.data, file.spec.templating is not None
 
 
 def _without_placement(spec: TaskSpec) -> object:

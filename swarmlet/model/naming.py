@@ -8,6 +8,9 @@ STACK_LABEL: Final = "com.docker.stack.namespace"
 #: Label of a stack's service: its image as the stack file has it, without a digest.
 IMAGE_LABEL: Final = "com.docker.stack.image"
 
+#: Label of a version of a stack's secret or config: the name that all its versions have in common.
+VERSION_LABEL: Final = "swarmlet.version-of"
+
 #: The registry that names without one are about.
 _HUB: Final = ("docker.io/", "index.docker.io/")
 

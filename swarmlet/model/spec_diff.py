@@ -13,9 +13,9 @@ _NESTED_DEFAULTS: Final = {"UpdateConfig": _UPDATE_DEFAULTS, "RollbackConfig": _
 _VERBATIM: Final = ("Labels", "Sysctls", "Options")
 #: What a service publishes; nobody cares in which order, and clients differ in it.
 _PORTS: Final = "Ports"
-#: Zero is a value here: no replicas, no delay, no grace; a mode has no fields.
+#: Zero is a value here: no replicas, no delay, no grace, all tasks at once; a mode has no fields.
 _ZEROS: Final = (
-    "Replicas", "MaxConcurrent", "TotalCompletions", "Global", "GlobalJob",
+    "Replicas", "MaxConcurrent", "TotalCompletions", "Global", "GlobalJob", "Parallelism",
     "Delay", "StopGracePeriod", "Window", "Init", "SwapBytes", "MemorySwappiness",
 )  # fmt: skip
 

@@ -14,6 +14,7 @@ from swarmlet.control import lost_nodes
 from swarmlet.control.scaling_edits import shown_spec
 from swarmlet.model import defaults
 from swarmlet.model.forwarding import Attachment
+from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import (
     Cluster,
@@ -212,6 +213,7 @@ def service_spec_to_json(spec: ServiceSpec, *, with_defaults: bool = False) -> J
         if key in document:
             document[key] = _UPDATE | document[key]
             document[key]["MaxFailureRatio"] = _number(document[key]["MaxFailureRatio"])
+    document.setdefault("EndpointSpec", {}).setdefault("Mode", "vip")  # Traefik needs it
     if with_defaults:
         _fill(document, spec)
     return document
@@ -224,6 +226,7 @@ def _task_spec(spec: TaskSpec) -> Json:
     container = document.get("ContainerSpec")
     if container is not None:
         _make_readable(container)
+        _add_empty_parts(document)
         container.setdefault("Isolation", "default")
         if "Privileges" in container:  # pointers that Go shows
             empty_privileges = {"CredentialSpec": None, "SELinuxContext": None}
@@ -238,6 +241,17 @@ def _task_spec(spec: TaskSpec) -> Json:
                     **reference["File"],
                 }
     return document
+
+
+def _add_empty_parts(template: Json) -> None:
+    """Add what the stock client always sends, so that no reader can tell who made a service."""
+    container, resources = template["ContainerSpec"], template.setdefault("Resources", {})
+    if STACK_LABEL in container.get("Labels", ()):
+        container.setdefault("Privileges", {})
+    else:
+        container.setdefault("DNSConfig", {})
+        resources.setdefault("Limits", {})
+        resources.setdefault("Reservations", {})
 
 
 def _make_readable(container: Json) -> None:
@@ -256,7 +270,6 @@ def _fill(document: Json, spec: ServiceSpec) -> None:
     container = template.setdefault("ContainerSpec", {})
     container["StopGracePeriod"] = defaults.stop_grace(spec.task_template.container)
     container.setdefault("DNSConfig", {})
-    template.setdefault("Resources", {"Limits": {}, "Reservations": {}})
     restart = defaults.restart_policy(spec.task_template)
     policy = {
         "Condition": restart.condition,
@@ -266,8 +279,7 @@ def _fill(document: Json, spec: ServiceSpec) -> None:
     template["RestartPolicy"] = policy | ({"Window": restart.window} if restart.window else {})
     if not spec.is_job:  # they may not have these
         document["UpdateConfig"] = _full_update(spec.update_config)
-        document["RollbackConfig"] = _full_update(spec.rollback_config)
-    document["EndpointSpec"] = {"Mode": "vip", **document.get("EndpointSpec", {})}
+        document["RollbackConfig"] = _full_update(defaults.rollback_config(spec))
 
 
 def _full_update(update: UpdateConfig | None) -> Json:
@@ -536,3 +548,17 @@ def strip_client_defaults(spec: ServiceSpec) -> ServiceSpec:
         placement=template.effective_placement,
     )
     return defaults.normalize_spec(replace(spec, task_template=template))
+
+
+def keep_unchanged_parts(spec: ServiceSpec, stored: ServiceSpec) -> ServiceSpec:
+    """A spec with the stored form of each part that clients see as unchanged.
+
+    They send back the empty parts that they were shown. As a change, those would run a job again.
+    """
+    new, old = service_spec_to_json(spec), service_spec_to_json(stored)
+    if new["EndpointSpec"] == old["EndpointSpec"]:
+        spec = replace(spec, endpoint_spec=stored.endpoint_spec)
+    if new["TaskTemplate"] == old["TaskTemplate"]:
+        networks = spec.task_template.networks
+        spec = replace(spec, task_template=replace(stored.task_template, networks=networks))
+    return spec

@@ -230,6 +230,7 @@ async def _write(
         view = call.backend.view()
         service = _unedited_service(view, service.id, version)  # it may have been autoscaled since
         spec, asked = requested, shapes.strip_client_defaults(requested)
+        asked = await call.step(shapes.keep_unchanged_parts, asked, service.spec)
         stored, scaling = scaling_edits.edited_spec(service, asked, call.backend.now())
         notices += scaling_edits.edit_warnings(view, asked, stored)
         changed = with_new_spec(service, stored, view, call.backend.now())

@@ -35,10 +35,19 @@ _MODES: Final = {
     "global-job": {"GlobalJob": {}},
 }
 
+#: What a new section has beside the options, as from the stock client. Without its parallelism, an
+#: update would take all tasks at once.
+_UPDATE: Final = {"Parallelism": 1, "Monitor": 5 * quantities.NANOS}
+_SECTIONS: Final[dict[tuple[str, ...], Json]] = {
+    ("UpdateConfig",): _UPDATE,
+    ("RollbackConfig",): _UPDATE,
+    ("TaskTemplate", "RestartPolicy"): {"Condition": "any", "Delay": 5 * quantities.NANOS},
+}
+
 
 def build_spec(image: str, args: Sequence[str], options: FlagValues) -> Json:
     """The spec of a new service."""
-    container: dict[str, Json] = {"Image": image}
+    container: dict[str, Json] = {"Image": image, "Init": False}
     if args:
         container["Args"] = list(args)
     spec: Json = {
@@ -119,16 +128,16 @@ def image_of(spec: Json) -> str:
 
 
 def _apply_scalars(spec: Json, options: FlagValues) -> None:
-    absent = [section for section in ("UpdateConfig", "RollbackConfig") if not spec.get(section)]
+    absent = [path for path in _SECTIONS if not _ensure_path(spec, path[:-1]).get(path[-1])]
     for scalar in SCALARS:
         text = options.get(param_name(scalar.flag))
         if text is not None:
             _ensure_path(spec, scalar.path[:-1])[scalar.path[-1]] = _read(
                 scalar.flag, scalar.parse, text
             )
-    for section in absent:
-        if spec.get(section):  # without this number it would be all at once
-            spec[section].setdefault("Parallelism", 1)
+    for path in absent:
+        if section := _ensure_path(spec, path[:-1]).get(path[-1]):
+            section.update(_SECTIONS[path] | section)
 
 
 def _apply(spec: Json, options: FlagValues) -> None:

@@ -19,7 +19,8 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import ENV_FILE, FILE, PROFILE
 from swarmlet.cli.errors import BadValue, InvalidSpec
 from swarmlet.cli.secret import create_body, read_data
-from swarmlet.cli.stack.secrets import VERSION_LABEL, DesiredFile
+from swarmlet.cli.stack.secrets import DesiredFile
+from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.stack.builds import ImageBuild, extract_builds

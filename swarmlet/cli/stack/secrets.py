@@ -4,19 +4,17 @@ import copy
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stack import idempotent
 from swarmlet.cli.stack.networks import LABEL
 from swarmlet.client import RemoteError, encode_filters, quote_segment
+from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any
-
-#: Label of a version: the name that its contents have in common (:mod:`swarmlet.cli.stack.config`).
-VERSION_LABEL: Final = "swarmlet.version-of"
 
 
 class DesiredFile(NamedTuple):

@@ -28,7 +28,7 @@ from swarmlet.model.specs import (
 )
 from swarmlet.state.commands import DeleteNetwork
 
-from tests.fakes.world import World, a_config, a_network, a_node, a_secret, a_service
+from tests.fakes.world import World, a_config, a_file, a_network, a_node, a_secret, a_service
 
 OLD, NEW, BROKEN = "app:1", "app:2", "broken"
 START_FIRST = UpdateConfig(parallelism=1, order="start-first")
@@ -587,6 +587,17 @@ def test_a_port_that_somebody_took_is_no_way_back_either(world):
     assert "it cannot be rolled back: port '8080' is already in use by service" in end.message
 
 
+@pytest.mark.parametrize(("labels", "wanted"), [({}, 1), ({"traefik.enable": "true"}, 2)])
+def test_behind_a_proxy_a_rollback_is_start_first_like_the_update(world, labels, wanted):
+    update = UpdateConfig(parallelism=1, order="start-first")
+    deployed(world, 1, update=update, labels=labels)
+    world.update(a_service(replicas=1, image=NEW, update=update, labels=labels))
+    world.finish()
+    world.roll_back()
+    world.settle()
+    assert len(world.wanted()) == wanted
+
+
 def test_a_rollback_keeps_to_its_own_terms(world):
     update = UpdateConfig(parallelism=1, failure_action="rollback", max_failure_ratio=0.5)
     back = UpdateConfig(parallelism=2, order="start-first", monitor=77 * SECOND)
@@ -687,6 +698,40 @@ def test_what_concerns_no_container_restarts_nothing(world, change):
     assert world.found().update_status is None
     world.run()
     assert world.wanted() == before
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["to a version", "from a version"])
+@pytest.mark.parametrize(
+    ("is_version", "data", "stays"), [(True, b"1", True), (True, b"2", False), (False, b"1", False)]
+)
+def test_the_other_clients_copy_of_a_file_restarts_nothing(world, order, is_version, data, stays):
+    for make, store in ((a_secret, world.secrets), (a_config, world.configs)):
+        kind = make.__name__
+        version = make(f"{kind}.ab", data=data)
+        store(make(kind, data=b"1"))
+        labels = {"swarmlet.version-of": kind if is_version else "other"}
+        store(replace(version, spec=replace(version.spec, labels=labels)))
+    first, second = [mounting_files(""), mounting_files(".ab")][::order]
+    world.service(first)
+    world.run()
+    before = {task.id for task in world.wanted()}
+    world.update(second)
+    world.run()
+    assert ({task.id for task in world.wanted()} == before) is stays
+
+
+def mounting_files(suffix):
+    """A service with a secret and a config, at the same places whatever their names end with."""
+    service = a_service(secrets=(f"a_secret{suffix}",), configs=(f"a_config{suffix}",))
+    template = service.spec.task_template
+    ((secret,), (config,)) = template.container.secrets, template.container.configs
+    container = replace(
+        template.container,
+        secrets=(replace(secret, file=a_file("s")),),
+        configs=(replace(config, file=a_file("c")),),
+    )
+    template = replace(template, container_spec=container)
+    return replace(service, spec=replace(service.spec, task_template=template))
 
 
 def test_secrets_and_configs_in_another_order_restart_nothing(world):

@@ -261,6 +261,7 @@ async def test_events_come_in_the_form_that_a_client_accepts(
 # --- swap of services (1.52) ---
 
 LIMITS = {"Limits": {"MemoryBytes": 1 << 30}}
+EMPTY: dict[str, Json] = {"Limits": {}, "Reservations": {}}
 SWAP = {"SwapBytes": 0, "MemorySwappiness": 10}
 
 
@@ -276,7 +277,7 @@ async def resources(api: Api) -> Json:
 
 async def test_a_service_keeps_its_swap(api):
     assert (await ask(api, "POST", "/services/create", service(**LIMITS, **SWAP))).status == 201
-    assert (await resources(api))[1] == LIMITS | SWAP
+    assert (await resources(api))[1] == EMPTY | LIMITS | SWAP
 
 
 @pytest.mark.parametrize(
@@ -292,7 +293,7 @@ async def test_a_client_without_words_for_swap_does_not_take_it_away(api, sent, 
     version, _ = await resources(api)
     path = f"/v1.41/services/web/update?version={version}"
     assert (await ask(api, "POST", path, service(**sent))).status == 200
-    assert (await resources(api))[1] == kept
+    assert (await resources(api))[1] == EMPTY | kept
 
 
 async def test_swap_is_refused_while_a_manager_cannot_store_it(api, backend):

@@ -275,6 +275,13 @@ def test_what_the_server_shows_of_a_spec_says_the_same():
         assert preserve_unmanaged_fields(spec, shown) == comparable(shown)
 
 
+def test_a_second_deployment_keeps_an_update_of_all_tasks_at_once():
+    (spec,) = stack_of(
+        "services: {a: {image: a, deploy: {update_config: {parallelism: 0}}}}"
+    ).services
+    assert preserve_unmanaged_fields(spec, spec)["UpdateConfig"] == {"Parallelism": 0}
+
+
 def test_the_order_of_ports_says_nothing():
     """Docker's client sorts them; others take the file's order."""
     web, dns, any_ = (
