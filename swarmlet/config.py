@@ -82,7 +82,7 @@ def load(flags: Mapping[str, str | None], env: Mapping[str, str], file: Path) ->
 
 def _read(file: Path, fields: tuple[str, ...]) -> dict[str, str]:
     try:
-        data = tomllib.loads(file.read_text())
+        data = tomllib.loads(file.read_text(encoding="utf-8-sig"))
     except FileNotFoundError:
         return {}
     except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as exc:

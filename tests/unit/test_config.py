@@ -36,3 +36,9 @@ def test_an_unknown_word_is_refused_with_those_that_are_known(setting, value, kn
     """Flags are checked by the command line; this is for the environment and the file."""
     with pytest.raises(InvalidInput, match=f"{setting} is '{value}'; {known}"):
         load({}, {f"SWARMLET_{setting.upper()}": value}, tmp_path / "none")
+
+
+def test_a_byte_order_mark_is_no_part_of_the_settings(tmp_path):
+    file = tmp_path / "swarmletd.toml"
+    file.write_text('log_level = "debug"\n', encoding="utf-8-sig")
+    assert load({}, {}, file).config.log_level == "debug"
