@@ -318,14 +318,27 @@ class Redactor:
 
     def __init__(self, private: Iterable[str]) -> None:
         spellings = {s for value in private for s in _spellings(value)}
-        significant = (v for v in spellings if len(v) >= _SHORTEST and v.lower() not in _WORDS)
-        #: Longest first: one may be a part of another.
-        self._private = sorted(significant, key=len, reverse=True)
+        self._private = {v for v in spellings if len(v) >= _SHORTEST and v.lower() not in _WORDS}
+        #: The lengths of the values that begin alike, so that a text is read once for all values.
+        self._lengths: dict[str, set[int]] = {}
+        for value in self._private:
+            self._lengths.setdefault(value[:_SHORTEST], set()).add(len(value))
+
+    def _hide_values(self, text: str) -> str:
+        """Values that overlap are hidden as one."""
+        pieces, end = list[str](), 0
+        for start in range(len(text)):
+            for length in self._lengths.get(text[start : start + _SHORTEST], ()):
+                stop = start + length
+                if end < stop <= len(text) and text[start:stop] in self._private:
+                    if start >= end:
+                        pieces += (text[end:start], HIDDEN)
+                    end = stop
+        return "".join((*pieces, text[end:]))
 
     def redact_text(self, text: str) -> str:
         """A text without them."""
-        for value in self._private:
-            text = text.replace(value, HIDDEN)
+        text = self._hide_values(text)
         for pattern in _SECRET_PATTERNS:
             text = pattern.sub(rf"\1{HIDDEN}", text)
         return text

@@ -164,3 +164,8 @@ def test_a_journal_without_a_word_of_the_daemon_is_said(planted, cli, tmp_path, 
     monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
     found = cli("system", "support-bundle", str(tmp_path / "b.tar.gz"))
     assert "log.txt: the journal has no lines of swarmletd" in found.err
+
+
+def test_values_that_overlap_or_contain_each_other_are_hidden_as_a_whole():
+    cleaner = Redactor(["abcdef", "defghi", "abcd", "bcde", "abcdefghij"])
+    assert cleaner.redact_text("1 abcdefghi 2 abcdabcd") == "1 (hidden) 2 (hidden)(hidden)"
