@@ -44,6 +44,8 @@ MAX_BYTES: Final = 4 * 1024 * 1024
 #: Nodes after aliases are resolved; a stack of a thousand services has about 50,000.
 MAX_NODES: Final = 250_000
 MAX_DEPTH: Final = 40
+#: Documents in one file; each is merged into all those before it.
+MAX_DOCUMENTS: Final = 1000
 
 _TOO_DEEP: Final = re.compile(rf"(?:[\[{{]\s*){{{MAX_DEPTH + 1}}}")
 _INT: Final = re.compile(r"[-+]?[0-9]{1,18}", re.ASCII)
@@ -229,6 +231,8 @@ class _Composer:
                     message = "a mapping with services: is wanted at the top"
                     raise StackError([*self.findings.problems, Diagnostic(root.mark, "", message)])
                 roots.append(root)
+                if len(roots) > MAX_DOCUMENTS:
+                    self._refuse(event, f"more than {MAX_DOCUMENTS} documents in one file")
         if not roots:
             raise _file_error(self.source, "the file is empty")
         return roots

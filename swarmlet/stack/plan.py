@@ -17,7 +17,7 @@ from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.dependencies import Dependency, dependencies, to_complete
 from swarmlet.stack.extensions import ATOMIC, EXTENSION_KEY, label_locations
 from swarmlet.stack.labels import warn_of_ignored_labels
-from swarmlet.stack.load import YamlNode
+from swarmlet.stack.load import MAX_NODES, YamlNode
 from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, sort_diagnostics
 from swarmlet.stack.project import Project
 from swarmlet.stack.reader import FieldReader
@@ -30,6 +30,7 @@ from swarmlet.stack.resources import (
     StackNetwork,
 )
 from swarmlet.stack.service import ServiceConverter
+from swarmlet.stack.spec_parts import count_ports
 
 Json = Any
 
@@ -111,6 +112,7 @@ def validate_stack(
     """
     root, findings, _ = project
     schema.validate_schema(root, findings)
+    _limit_ports(root, findings)
     stack = convert_stack(root, namespace, findings)
     _validate_services(root, stack, namespace, findings)
     _validate_networks(root, stack, namespace, findings)
@@ -119,6 +121,16 @@ def validate_stack(
         raise StackError(findings.problems_with_warnings)
     warn_of_ignored_labels(FieldReader(root, "", findings))
     return stack._replace(warnings=sort_diagnostics(findings.warnings))
+
+
+def _limit_ports(root: YamlNode, findings: Diagnostics) -> None:
+    """Raises StackError if the ranges of all services make more ports than a stack has values."""
+    services, count = FieldReader(root, "", findings).child("services"), 0
+    for name in services.fields:
+        for node, path in services.child(name).items("ports"):
+            if (count := count + count_ports(node)) > MAX_NODES:
+                findings.report(node.mark, path, f"more than {MAX_NODES} ports in one stack")
+                raise StackError(findings.problems)
 
 
 def validate_namespace(name: str) -> str:

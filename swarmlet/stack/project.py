@@ -34,6 +34,13 @@ MAX_FILES: Final = 100
 #: Values in all these files; some are laid over others.
 MAX_READ: Final = 2 * MAX_NODES
 
+#: So many characters of a text count as one more value: aliases can repeat a long text.
+_CHARACTERS: Final = 256
+_TOO_LARGE: Final = (
+    f"more than {MAX_NODES} values, with all that aliases, extends and other files add; "
+    f"{_CHARACTERS} characters of a text count as one"
+)
+
 #: The name of a profile that stands for all.
 EVERY: Final = "*"
 
@@ -83,8 +90,7 @@ def load_project(
         resolved = variables.inline_env_files(enabled, environ, findings)
         root = root.with_value({**root.fields, "services": resolved})
     if _size(root, {}) > MAX_NODES:
-        message = f"more than {MAX_NODES} values, with those of all files that it refers to"
-        raise StackError([*findings.problems, Diagnostic(root.mark, "", message)])
+        raise StackError([*findings.problems, Diagnostic(root.mark, "", _TOO_LARGE)])
     return Project(resolve_paths(root, findings), findings, environ)
 
 
@@ -128,7 +134,8 @@ def _size(node: YamlNode, cache: dict[int, int]) -> int:
     """Values in a tree, aliases resolved."""
     if id(node) not in cache:
         inner = (*node.items, *node.fields.values())
-        cache[id(node)] = 1 + sum(_size(child, cache) for child in inner)
+        own = 1 + len(node.text) // _CHARACTERS
+        cache[id(node)] = own + sum(_size(child, cache) for child in inner)
     return cache[id(node)]
 
 
@@ -270,8 +277,9 @@ class ExtendsResolver:
         self._services_of = services_of
         self._files: dict[str, YamlNode] = {}
         self._resolved: dict[ServiceKey, YamlNode] = {}
-        #: Services that are being extended, the first one first.
-        self._open: list[ServiceKey] = []
+        #: The values in the services that were put together, and the cache that counts them.
+        self._values = 0
+        self._sizes: dict[int, int] = {}
 
     def resolve(self, file: str, services: YamlNode, included: Mapping[str, YamlNode]) -> YamlNode:
         """The services of a file, each whole. They may extend those of files that it includes."""
@@ -282,31 +290,47 @@ class ExtendsResolver:
         return services.with_value(resolved)
 
     def _service(self, file: str, name: str) -> YamlNode:
-        key = (file, name)
-        if key not in self._resolved:
-            self._open.append(key)
-            self._resolved[key] = self._resolve(file, name)
-            self._open.pop()
-        return self._resolved[key]
+        """Follows the chain of services to its end, then puts them together from there."""
+        key: ServiceKey | None = (file, name)
+        chain: dict[ServiceKey, ServiceKey | None] = {}
+        while key is not None and key not in self._resolved:
+            chain[key] = None
+            base = chain[key] = self._find_base(key, chain)
+            key = base
+        for link, base in reversed(chain.items()):
+            node = self._files[link[0]].fields[link[1]]
+            # Without a base it keeps extends:, so that nobody asks for what would come from there.
+            self._resolved[link] = (
+                node if base is None else self._extend(self._resolved[base], node)
+            )
+        return self._resolved[file, name]
 
-    def _resolve(self, file: str, name: str) -> YamlNode:
-        node = self._files[file].fields[name]
-        extends = node.fields.get("extends")
-        if extends is None or extends.value == "":
-            return node
+    def _extend(self, base: YamlNode, node: YamlNode) -> YamlNode:
+        """One service laid over another. Raises StackError when all of them grow too large."""
         fields = {key: child for key, child in node.fields.items() if key != "extends"}
-        overrides = YamlNode(node.mark, fields, keys=node.keys)
+        extended = merge_trees([base, YamlNode(node.mark, fields, keys=node.keys)])
+        self._values += _size(extended, self._sizes)
+        if self._values > MAX_READ:
+            raise StackError([Diagnostic(node.mark, "", _TOO_LARGE)])
+        return extended
+
+    def _find_base(self, key: ServiceKey, chain: Collection[ServiceKey]) -> ServiceKey | None:
+        """The service that one extends; None if there is none, or after a problem was noted."""
+        file, name = key
+        extends = self._files[file].fields[name].fields.get("extends")
+        if extends is None or extends.value == "":
+            return None
         path = f"services.{name}.extends"
         try:
-            return merge_trees([self._base_service(file, extends), overrides])
+            return self._base_key(file, extends, chain)
         except ValueError as exc:
             self._findings.report(extends.mark, path, str(exc))
         except StackError as error:
             self._findings.adopt(error, extends.mark, path)
-        return node  # with its wish, so that nobody asks for what would have come from there
+        return None
 
-    def _base_service(self, file: str, extends: YamlNode) -> YamlNode:
-        """The service that is extended. Raises ValueError, StackError."""
+    def _base_key(self, file: str, extends: YamlNode, chain: Collection[ServiceKey]) -> ServiceKey:
+        """The service that ``extends`` names. Raises ValueError, StackError."""
         service_name = extends.fields.get("service") if extends.fields else extends
         if service_name is None or not service_name.text:
             raise ValueError("the name of a service, or service: and file:, is wanted")
@@ -318,9 +342,9 @@ class ExtendsResolver:
         if service_name.text not in self._files[file].fields:
             hint = self._findings.hint(service_name.text, self._files[file].fields)
             raise ValueError(f"there is no service {service_name.text} in {Path(file).name}{hint}")
-        if (file, service_name.text) in self._open:
+        if (file, service_name.text) in chain:
             raise ValueError(f"the service {service_name.text} extends itself")
-        return self._service(file, service_name.text)
+        return file, service_name.text
 
 
 # --- paths --------------------------------------------------------------------------------------

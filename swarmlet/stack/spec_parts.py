@@ -1,7 +1,6 @@
 """Pieces of a stack's services: nodes of the tree in, parts of ``ServiceSpec`` out. Pure."""
 
 import re
-import shlex
 from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
 
@@ -13,25 +12,33 @@ from swarmlet.stack.reader import standard_fields, valid_fields
 Json = Any
 
 
-#: Docker's client keeps no backslash between double quotes, but for the one that another is before.
-_BACKSLASH: Final = re.compile(r"""\\([^"\\])""", re.DOTALL)
-
+#: The pieces of a command. Blanks end a word; the others add to it.
+_PIECE: Final = re.compile(
+    r"""(?P<gap>[ \t\r\n]+)|"(?P<double>(?:[^"\\]++|\\.)*+)"|'(?P<single>[^']*+)'"""
+    r"""|\\(?P<escaped>.)|(?P<plain>[^ \t\r\n"'\\]+)|(?P<unclosed>.)""",
+    re.DOTALL,
+)
 #: What is between quotes or behind a backslash, or a comment: to the end of its line.
-_COMMENT: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\\.)|(?<!\S)#[^\n]*""", re.DOTALL)
+_COMMENT: Final = re.compile(r"""("(?:[^"\\]++|\\.)*+"|'[^']*+'|\\.)|(?<!\S)#[^\n]*""", re.DOTALL)
+#: Between double quotes Docker's client keeps only what follows a backslash.
+_ESCAPED: Final = re.compile(r"\\(.)", re.DOTALL)
 
 
 def split_command(text: str) -> list[str]:
-    """Words of a command, as Docker's client cuts them; without comments."""
-    try:
-        return shlex.split(_COMMENT.sub(_replacement, text))
-    except ValueError as exc:
-        raise ValueError("a quote is not closed in this command") from exc
+    """Words of a command, as Docker's client cuts them; without comments.
 
-
-def _replacement(match: re.Match[str]) -> str:
-    """What stays of a quoted part, or of a comment."""
-    part = match[1] or ""
-    return _BACKSLASH.sub(r"\1", part) if part.startswith('"') else part
+    Not by :mod:`shlex`, whose time grows with the square of a word's length.
+    """
+    words: list[list[str]] = [[]]
+    for piece in _PIECE.finditer(_COMMENT.sub(lambda match: match[1] or "", text)):
+        kind = piece.lastgroup or ""
+        if kind == "unclosed":
+            raise ValueError("a quote is not closed in this command")
+        if kind == "gap":
+            words.append([])
+        else:
+            words[-1].append(_ESCAPED.sub(r"\1", piece[kind]) if kind == "double" else piece[kind])
+    return ["".join(pieces) for pieces in words if pieces]
 
 
 class PortBinding(NamedTuple):
@@ -59,6 +66,17 @@ def convert_ports(node: YamlNode) -> list[PortBinding]:
         address, text = values.split_port_address(node.text)
         specs = values.parse_short_port(text)
     return [PortBinding(spec, _address(address)) for spec in specs]
+
+
+_RANGE: Final = re.compile(r"([0-9]{1,5})-([0-9]{1,5})")
+
+
+def count_ports(node: YamlNode) -> int:
+    """How many ports an item of ``ports:`` stands for at most, without making them."""
+    texts = (node.fields.get(key, node).text for key in ("target", "published"))
+    ranges = (match.groups() for text in texts for match in _RANGE.finditer(text))
+    widest = max((int(last) - int(first) for first, last in ranges), default=0)
+    return 1 + min(max(widest, 0), values.PORT_RANGE)
 
 
 def unknown_port_mode(node: YamlNode) -> str:
