@@ -21,7 +21,7 @@ from swarmlet.manager.core.forwarding_sync import FIRST_SEQ, ForwardingSync, Rec
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.model import defaults
-from swarmlet.model.objects import NodeState, Task
+from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.pacing import Pacer
 from swarmlet.rpc.core.messages import SessionMessage
 from swarmlet.state import formats
@@ -72,6 +72,8 @@ class Fanout:
         self._sessions: dict[str, tuple[DispatcherSession, ForwardingSync]] = {}
         self._task_backlog: dict[str, Task] = {}
         self._other_backlog: set[str] = set()
+        #: The registry logins of services, as their tasks were last told.
+        self._logins: dict[str, tuple[str, str]] = {}
         #: Tasks that a change concerns, too many to enter the backlog in one step.
         self._dependants: list[list[Task]] = []
         self._withdrawals = DrainTracker()
@@ -232,6 +234,7 @@ class Fanout:
 
     def _refresh(self, view: StoreView, ident: str) -> None:
         """Refresh a record that is not a task's, and queue the records that depend on it."""
+        self._renew_logins(view, ident)
         was_published = self._table.is_published(ident)
         node, joins = view.node(ident), ident in self._joining
         self._joining.discard(ident)
@@ -248,6 +251,17 @@ class Fanout:
         container = view.container(ident)
         if container is not None and (session := self._session_of(container.node_id)):
             session.flush_records()  # its start waits for the record
+
+    def _renew_logins(self, view: StoreView, ident: str) -> None:
+        """Tasks that were assigned but do not run yet may still have to pull."""
+        service, before = view.service(ident), self._logins.pop(ident, None)
+        if service is None or not (service.registry_auth or service.previous_registry_auth):
+            return
+        self._logins[ident] = service.registry_auth, service.previous_registry_auth
+        for task in view.active_tasks(ident) if self._logins[ident] != before else ():
+            session = self._session_of(task.node_id)
+            if task.status.state < TaskState.RUNNING and session and session.is_up_to_date(task):
+                session.mark_task_dirty(task.id)
 
     def _refresh_task(self, view: StoreView, task: Task) -> None:
         session, current = self._session_of(task.node_id), view.task(task.id)

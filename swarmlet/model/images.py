@@ -37,6 +37,9 @@ _REGISTRY: Final = re.compile(r"(https?://)?([a-z0-9][a-z0-9.-]*(?::[0-9]{1,5})?
 
 HUB: Final = "docker.io"
 
+#: What users are told of a tag that was pushed to the cluster.
+FROM_STORE: Final = "its digest is from the cluster's store, and no registry was asked"
+
 OCI_INDEX: Final = "application/vnd.oci.image.index.v1+json"
 INDEX_TYPES: Final = (OCI_INDEX, "application/vnd.docker.distribution.manifest.list.v2+json")
 

@@ -160,11 +160,21 @@ class TaskExecutor:
         with trio.CancelScope() as scope:
             unit.pulling = scope
             try:
-                await self._pulls.fetch(unit.task)
+                await self._pull_with_newest_login(unit)
                 unit.pulled = True
                 unit.observe(image_missing=False)
             finally:
                 unit.pulling = None
+
+    async def _pull_with_newest_login(self, unit: TaskHandle) -> None:
+        """The login may be renewed while the pull waits for its turn."""
+        while True:
+            task = unit.task
+            try:
+                return await self._pulls.fetch(task)
+            except EngineError:
+                if unit.task.registry_auth == task.registry_auth:
+                    raise
 
     async def _create(self, unit: TaskHandle) -> None:
         async with self._creates:

@@ -86,8 +86,10 @@ def _create(context: click.Context, /, image: str, args: tuple[str, ...], **give
     spec = edit.build_spec(image, args, given)
     secret.resolve_references(app, spec)
     headers = edit.registry_headers(image, with_auth=given["with_registry_auth"])
-    _pin(app, {**given, "image": image})(spec)
-    answer = app.client.post("/services/create", spec, headers=headers)
+    _pin(app, {**given, "image": image}, is_new=True)(spec, "")
+    # Who waits for the service wants to hear now that no node can run its image.
+    query = None if given["detach"] else {"requirePlatform": "1"}
+    answer = app.client.post("/services/create", spec, query, headers)
     print_warnings(app, answer)
     app.out(str(answer["ID"]))
     name = spec.get("Name") or answer["ID"]
@@ -123,13 +125,14 @@ def _update(context: click.Context, /, service: str, **given: Json) -> None:
     if given["rollback"]:
         if edit.changes_spec(given):
             app.warn("other changes have no effect with --rollback; give them in a second update")
-        _roll_back(app, service)
-    else:
-        if not edit.changes_spec(given):
-            raise UsageError(
-                "nothing to change", advice="give at least one option; --help lists them"
-            )
+        _roll_back(app, service, with_auth=given["with_registry_auth"])
+    elif edit.changes_spec(given):
         edit_service(app, service, _with_network_ids(app, given))
+    elif given["with_registry_auth"]:
+        _renew_login(app, service)
+        return
+    else:
+        raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     app.out(service)
     _wait_for_service(app, service, detach=given["detach"], timeout=timeout)
 
@@ -145,6 +148,20 @@ update: Final = click.Command(
         "swarmlet service update --env-add DEBUG=1 --constraint-rm node.role==worker web",
     ),
 )
+
+
+def _renew_login(app: App, name: str) -> None:
+    """It is no update: no job runs again, and an update that is paused stays so."""
+    from swarmlet.cli.service import registry
+
+    service = services.get_service(app, name)
+    image = edit.image_of(service["Spec"])
+    if not (headers := registry.auth_header(image)):
+        server = registry.registry_of(image)
+        raise BadValue(f"you have no login for {server}", advice=f"docker login {server}")
+    registry.send_login(app, service, headers)
+    app.out(name)
+    app.note(f"service {name}: login renewed")
 
 
 def _with_network_ids(app: App, options: Json) -> Json:
@@ -176,7 +193,7 @@ def edit_service(app: App, name: str, options: Json) -> None:
         secret.resolve_references(app, spec)
         image = edit.image_of(spec)
         headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
-        pin(spec)
+        pin(spec, edit.image_of(service["Spec"]))
         query = {"version": str(service["Version"]["Index"]), "registryAuthFrom": "spec"}
         try:
             answer = app.client.post(
@@ -192,19 +209,34 @@ def edit_service(app: App, name: str, options: Json) -> None:
             return
 
 
-def _pin(app: App, options: Json) -> Callable[[Json], None]:
-    """Ask once for the digest of a new image; returns what writes the answer into a spec."""
+def _pin(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, str], None]:
+    """Ask once for a new image; returns what writes the answer into a spec that had another."""
     image = options.get("image")
     if image is None:
-        return lambda _: None
+        return lambda _spec, _before: None
     from swarmlet.cli.service import registry
 
     headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
-    images = {} if options.get("no_resolve_image") else {image: headers}
-    answer = registry.resolve_digests(app, {} if "@" in image else images).get(image)
-    if answer is not None:
-        registry.report(app, image, answer)
-    return lambda spec: registry.pin_image(spec, answer)
+    # Of a pinned image only the platforms are unknown, and they matter before a task stops.
+    is_skipped = options.get("no_resolve_image") or (is_new and registry.is_pinned(image))
+    answer = registry.resolve_digests(app, {} if is_skipped else {image: headers}).get(image)
+    cached = answer.cached if isinstance(answer, registry.UnresolvedImage) else None
+
+    def pin(spec: Json, before: str) -> None:
+        """The cache may have an older digest than the service."""
+        keeps_digest = (
+            bool(cached) and registry.is_pinned(before) and registry.same_name(before, image)
+        )
+        if keeps_digest:
+            spec["TaskTemplate"]["ContainerSpec"]["Image"] = before
+        else:
+            registry.pin_image(spec, cached or answer)
+        if answer is not None and image not in reported:
+            reported.add(image)
+            registry.report(app, image, answer, keeps_digest=keeps_digest)
+
+    reported: set[str] = set()
+    return pin
 
 
 def _wait_for_service(app: App, name: str, *, detach: bool, timeout: float | None) -> None:
@@ -291,12 +323,16 @@ def rollback(app: App, service: str, to: int | None, timeout: str, *, detach: bo
     _wait_for_service(app, service, detach=detach, timeout=limit)
 
 
-def _roll_back(app: App, name: str, revision: int | None = None) -> None:
+def _roll_back(
+    app: App, name: str, revision: int | None = None, *, with_auth: bool = False
+) -> None:
     service = services.get_service(app, name)
     target = "previous" if revision is None else str(revision)
     query = {"version": str(service["Version"]["Index"]), "rollback": target}
     path = f"/services/{quote_segment(service['ID'])}/update"
-    print_warnings(app, app.client.post(path, service["Spec"], query))
+    spec = service.get("PreviousSpec", service["Spec"]) if with_auth else service["Spec"]
+    headers = edit.registry_headers(edit.image_of(spec), with_auth=with_auth)
+    print_warnings(app, app.client.post(path, spec, query, headers))
 
 
 @click.command(epilog=example("swarmlet service rm web"))

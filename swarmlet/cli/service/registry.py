@@ -17,6 +17,7 @@ from urllib.parse import quote
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import BadValue
 from swarmlet.client import Client, DaemonTimeout, RemoteError, quote_segment
+from swarmlet.model.images import FROM_STORE
 from swarmlet.model.naming import familiar_image_name
 
 Json = Any
@@ -137,10 +138,8 @@ def report(app: App, image: str, answer: DigestResult, *, keeps_digest: bool = F
     name = familiar_image_name(image)
     if isinstance(answer, PinnedImage):
         if answer.is_pushed:
-            app.note(
-                f"image {name}  is from the cluster's store, no registry was asked "
-                f"(swarmlet image rm {name} removes the tag)"
-            )
+            app.note(f"image {name}: {FROM_STORE} (swarmlet image rm {name} removes the tag)")
+            app.explained.add(FROM_STORE)
         return
     if keeps_digest:
         effect = "the service keeps its old digest"
@@ -180,12 +179,8 @@ def _check_platform(app: App, spec: Json, image: PinnedImage, *, waits: bool) ->
         "Placement": placement | {"Platforms": image.platforms},
     }
     path = "/swarmlet/services/check-platform"
-    return list(app.client.post(path, question, platform_query(waits=waits))["Warnings"])
-
-
-def platform_query(*, waits: bool) -> dict[str, str]:
-    """Who waits for a new service wants it refused if no node can run its image."""
-    return {"requirePlatform": "1"} if waits else {}
+    query = {"requirePlatform": str(int(waits))}
+    return list(app.client.post(path, question, query)["Warnings"])
 
 
 # --- credentials --------------------------------------------------------------------------------
@@ -201,22 +196,25 @@ def registry_of(image: str) -> str:
     return first if has_registry and first != "docker.io" else HUB
 
 
+def send_login(app: App, service: Json, headers: RegistryHeaders) -> None:
+    """Give a service the login in ``headers``, and change nothing else. Raises RemoteError."""
+    app.client.post(f"/swarmlet/services/{quote_segment(service['ID'])}/login", headers=headers)
+
+
 def renew_login(app: App, service: Json, headers: RegistryHeaders) -> bool:
-    """Give a service the login in ``headers`` and change nothing else; False if there is none."""
-    if not headers:
-        return False
-    ident = quote_segment(service["ID"])
+    """Whether there is a login and the service got it. Managers of older releases may refuse."""
     try:
-        app.client.post(f"/swarmlet/services/{ident}/login", headers=headers)
+        if headers:
+            send_login(app, service, headers)
     except RemoteError as error:
-        if error.status != 404:
+        if error.status not in {400, 404}:
             raise
         app.warn(
-            f"service {service['Spec']['Name']} keeps its old login: the daemon has an older "
-            "release; docker service update --with-registry-auth renews it"
+            f"service {service['Spec']['Name']} keeps its old login until it is updated, or "
+            "until swarmlet is upgraded on all managers"
         )
         return False
-    return True
+    return bool(headers)
 
 
 def auth_header(image: str) -> dict[str, str]:

@@ -10,6 +10,7 @@ from swarmlet.cli.image.local_engine import EngineCli
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.stack.config import LoadedStack
+from swarmlet.model.images import FROM_STORE
 from swarmlet.stack.builds import ImageBuild, builders_of
 
 #: Options that only BuildKit has. Docker 20.10 uses it if asked; newer clients need buildx.
@@ -36,6 +37,7 @@ def build_images(
             app.out(f"image {image}  would be built and pushed")
         return {name: None for tags in names.values() for name in tags}
     app.client.get("/swarm")  # a worker says so before the builds
+    app.explained.add(FROM_STORE)
     builder = _Builder(app, builds)
     for image in names:
         builder.build(image, bases[image])

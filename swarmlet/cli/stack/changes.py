@@ -86,23 +86,26 @@ def desired_services(
         if registry.is_pinned(image) and (current is None or same_image):
             continue  # only its platforms are unknown, and they matter before a task stops
         to_resolve[name] = image
-        pinned = (
-            current is not None and same_image and registry.is_pinned(image_of(current["Spec"]))
-        )
-        keeps_digest[image] = keeps_digest.get(image, True) and pinned
+        keeps_digest[image] = keeps_digest.get(image, True) and _has_digest(desired[name])
     answers = registry.resolve_digests(
         app, {image: headers[image] for image in to_resolve.values()}
     )
     for name, image in to_resolve.items():
         answer = answers.get(image)
-        if isinstance(answer, registry.UnresolvedImage) and not keeps_digest[image]:
-            current = existing.get(name)
-            if not (current and keeps_image(desired[name].spec, current["Spec"])):
-                answer = answer.cached or answer
+        if isinstance(answer, registry.UnresolvedImage) and not _has_digest(desired[name]):
+            answer = answer.cached or answer
         desired[name] = desired[name]._replace(digest=answer)
     for image, answer in answers.items():
         registry.report(app, image, answer, keeps_digest=keeps_digest[image])
     return desired
+
+
+def _has_digest(service: DesiredService) -> bool:
+    """Whether a service is pinned to a digest of the image that the file names."""
+    before = (service.existing or {}).get("Spec")
+    return (
+        bool(before) and keeps_image(service.spec, before) and registry.is_pinned(image_of(before))
+    )
 
 
 def require_platforms(app: App, changes: Mapping[str, DesiredService], *, detach: bool) -> None:

@@ -565,6 +565,21 @@ async def test_registry_credentials_reach_the_engine(rig, fake):
     assert fake.auths == ["c2VjcmV0"]
 
 
+async def test_a_pull_is_repeated_if_its_login_was_renewed_meanwhile(rig, fake):
+    fake.registry["web:2"] = ""
+    one = msgspec.structs.replace(task(image="web:2"), registry_auth="expired")
+
+    async def renew_and_refuse():
+        if fake.auths == ["expired"]:
+            rig.assign(msgspec.structs.replace(one, registry_auth="new"))
+            raise Refusal(500, "unauthorized")
+
+    with fake.fault("POST /images/create", renew_and_refuse):
+        rig.assign(one)
+        await rig.until(one, TaskState.RUNNING)
+    assert fake.auths == ["expired", "new"]
+
+
 PINNED = f"reg.example:5000/web:2@sha256:{'a' * 64}"
 
 

@@ -37,7 +37,7 @@ def engine(api, monkeypatch):
     monkeypatch.setattr(ImageUpload, "run", push)
     api.on("POST /swarmlet/images/login", {"EngineSocket": "/nowhere"})
     api.on("GET /swarm", {})
-    api.on("POST /networks/create", (201, {"Id": "net"}))
+    api.on("POST /networks/create", (201, {"Id": "s_default"}))
     api.on("POST /services/create", (201, {"ID": "new"}))
     return commands
 
