@@ -58,6 +58,7 @@ class BlobStore:
 
     def __init__(self, root: Path, clock: Callable[[], float] = time.monotonic) -> None:
         self.clock = clock
+        self.on_damaged: Callable[[], None] = lambda: None
         self._durable, self.ingest = root / "blobs", root / "ingest"
         durable.make_directory(self._durable)
         durable.make_directory(self.ingest)
@@ -190,7 +191,8 @@ class BlobStore:
             self._verified.discard(digest)
             for folder in (self.ingest, self._durable):
                 (folder / digest).unlink(missing_ok=True)
-            return True
+        self.on_damaged()
+        return True
 
     # --- garbage collection ---------------------------------------------------------------------
 

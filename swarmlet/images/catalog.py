@@ -14,7 +14,7 @@ from swarmlet.images import messages
 from swarmlet.images.messages import ImageReply, ImageRequest
 from swarmlet.manager.manager import Manager
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
-from swarmlet.model.images import IMAGES_SINCE
+from swarmlet.model.images import IMAGES_SINCE, ImageReference
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Role
 from swarmlet.pacing import Pacer
@@ -67,11 +67,14 @@ class ImageCatalog:
             await self.remove(request.repository, request.reference, untag_only=True)
         return EmptyResponse()
 
+    def is_manager(self, node_id: str) -> bool:
+        """Whether a node acts as a manager."""
+        node = self.view.node(node_id)
+        return node is not None and roles.effective_role(node) is Role.MANAGER
+
     def require_pusher(self, node_id: str) -> None:
         """Raise NotAllowed or FailedPrecondition unless a node may change the catalog."""
-        node = self.view.node(node_id)
-        is_manager = node is not None and roles.effective_role(node) is Role.MANAGER
-        if not (is_manager or decisions.settings(self.view).worker_push):
+        if not (self.is_manager(node_id) or decisions.settings(self.view).worker_push):
             raise NotAllowed(
                 "this node is a worker, and only managers accept images",
                 advice="push on a manager, or run swarmlet update --image-worker-push true there",
@@ -110,21 +113,41 @@ class ImageCatalog:
         await self.manager.proposer.barrier()
         return self.view.index, await self.pacer.collect(decisions.image_users(self.view))
 
-    async def remove(self, repository: str, reference: str, *, untag_only: bool = False) -> None:
-        """Remove a tag, and with the last one its image. Raises NotFound or FailedPrecondition."""
+    async def remove(
+        self, repository: str, reference: str, *, untag_only: bool = False
+    ) -> list[str]:
+        """Remove a tag, and with the last one its image; returns the services that keep the image.
+
+        Raises NotFound or FailedPrecondition.
+        """
         index, used = await self.used()
         if (image := self.view.images.find(repository, reference)) is None:
             raise _unknown(repository, reference)
-        if reference in image.tags and (untag_only or len(image.tags) > 1):
+        users = sorted({service for ident, service in used if ident == image.id})
+        if reference in image.tags and (untag_only or users or len(image.tags) > 1):
+            if not image.cached:
+                self._require_pinned(repository, reference)
             change = ImageChange(id=image.id, remove_tag=reference)
             await self.manager.proposer.propose(ChangeImages(changes=(change,)))
-        elif users := sorted({service for ident, service in used if ident == image.id}):
+        elif users:
             raise FailedPrecondition(
                 f"services run this image or can roll back to it: {', '.join(users)}",
                 advice="it is removed automatically when no service needs it",
             )
         elif not await self.delete([image.id], index):
             raise FailedPrecondition("the image changed just now", advice="try again")
+        return users
+
+    def _require_pinned(self, repository: str, tag: str) -> None:
+        """A service without a digest would lose its image with the tag."""
+        for service in self.view.services():
+            image = service.spec.template.container.image
+            named, name = ImageReference.parse(image), service.spec.name
+            if (named.repository, named.tag, named.digest) == (repository, tag, ""):
+                raise FailedPrecondition(
+                    f"service {name} finds its image by this tag, because it has no digest",
+                    advice=f"pin it first: swarmlet service update --image {image} {name}",
+                )
 
     async def prune(self, *, tagged: bool) -> list[str]:
         """Delete unused images; with ``tagged`` also those with a tag. Returns which."""

@@ -3,13 +3,16 @@
 It keeps nothing that the next leader needs: transfers resume from the files on disk.
 """
 
+import math
 from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import suppress
 from typing import Final
 
 import structlog
 import trio
 from msgspec.structs import replace
 
+from swarmlet.control import image_holders
 from swarmlet.control import images as decisions
 from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError
 from swarmlet.images import messages
@@ -34,6 +37,9 @@ RETRY_AFTER: Final = 30.0
 #: Seconds for which a request waits before it is answered with "pending".
 LONG_POLL: Final = 5.0
 
+#: Seconds after its last request for which a node counts as leaving, and gets no images.
+LEAVE_WITHIN: Final = 120.0
+
 #: Seconds between two passes of the garbage collector, at most.
 COLLECT_EVERY: Final = 3600
 
@@ -56,6 +62,11 @@ class ImageLeader:
         self._mirror_queue: list[tuple[str, ImageReference]] = []
         #: Recent failures by image, then by node; the node "" is the registry.
         self._failures: dict[str, dict[str, str]] = {}
+        #: By image: holders that are to confirm that they still have its files.
+        self._unconfirmed: dict[str, set[str]] = {}
+        #: Nodes that hand their images over, and those that leave, by the time of the last request.
+        self._handing_over: dict[str, float] = {}
+        self._leaving: dict[str, float] = {}
 
     async def run(self) -> None:
         """Work until the leadership ends."""
@@ -80,11 +91,14 @@ class ImageLeader:
                 return await self._poll(lambda: self._copy_progress(request.image_id))
             case messages.AwaitCached():
                 return await self._poll(lambda: self._cache_progress(request.task_id, node_id))
+            case messages.AwaitHandOver():
+                return await self._hand_over(request, node_id)
             case messages.CommitImage():
                 self._catalog.require_pusher(node_id)
                 _validate(request.image)
                 await self._propose(PutImage(image=replace(request.image, holders=(node_id,))))
                 log.info("image-stored", image=request.image.id, tags=request.image.tags)
+                self._doubt_holders(request.image.id, besides=node_id)
             case messages.CommitCopy():
                 if self._copying.get(request.image_id, ("",))[0] != node_id:
                     raise NotAllowed("this leader did not ask for the copy")
@@ -127,7 +141,68 @@ class ImageLeader:
             self._due.set()
         return ImageProgress(pending=True)
 
+    # --- nodes that go --------------------------------------------------------------------------
+
+    async def _hand_over(self, request: messages.AwaitHandOver, caller: str) -> ImageProgress:
+        node_id, now = request.node_id, trio.current_time()
+        if caller != node_id and not self._catalog.is_manager(caller):
+            raise NotAllowed(f"node {caller} is not a manager")
+        if self._handing_over.get(node_id, -math.inf) + LEAVE_WITHIN < now:
+            for image in self._held_by(node_id):
+                self._doubt_holders(image.id, besides=node_id)
+        self._handing_over[node_id] = now
+        if request.leaves:
+            self._leaving[node_id] = now
+        self._due.set()
+        progress = await self._poll(lambda: self._hand_over_progress(node_id))
+        if not progress.pending:
+            self._handing_over.pop(node_id, None)
+        if request.leaves and not progress.pending:
+            if progress.problem and not request.force:
+                self._leaving.pop(node_id, None)
+            elif changes := tuple(
+                ImageChange(id=image.id, remove_holders=(node_id,))
+                for image in self._held_by(node_id)
+            ):
+                await self._propose(ChangeImages(changes=changes))
+        return progress
+
+    def _held_by(self, node_id: str) -> list[StoredImage]:
+        return [image for image in self._catalog.view.images.ordered() if node_id in image.holders]
+
+    def _leavers(self) -> set[str]:
+        since = trio.current_time() - LEAVE_WITHIN
+        self._leaving = {node: at for node, at in self._leaving.items() if at > since}
+        return set(self._leaving)
+
+    def _hand_over_progress(self, node_id: str) -> ImageProgress:
+        view, leavers = self._catalog.view, self._leavers()
+        held = [image for image in self._held_by(node_id) if not image.cached]
+        for image in held:
+            is_safe = image_holders.has_staying_holder(view, image, leavers | {node_id})
+            if self._unconfirmed_holder(image) or (not is_safe and self._next_holder(image)):
+                return ImageProgress(pending=True)
+        if not (lost := image_holders.last_copies(view, node_id, leavers)):
+            return ImageProgress()
+        reason = next(iter(self._failures.get(lost[0].id, {}).values()), "no other node is ready")
+        if node_id in view.down_nodes():
+            reason = "the node is down"
+        loss = image_holders.describe_loss(view, node_id, lost)
+        return ImageProgress(problem=f"{loss}, and no copy can be made: {reason}")
+
     # --- copies ---------------------------------------------------------------------------------
+
+    def _doubt_holders(self, image_id: str, *, besides: str) -> None:
+        """The catalog does not know of lost files. A holder that is told to copy gets them back."""
+        image = self._catalog.view.images.get(image_id)
+        if image and (others := set(image.holders) - {besides}):
+            self._unconfirmed.setdefault(image_id, set()).update(others)
+
+    def _unconfirmed_holder(self, image: StoredImage) -> str | None:
+        doubted = self._unconfirmed.get(image.id, ())
+        return next(
+            (n for n in decisions.live_holders(self._catalog.view, image) if n in doubted), None
+        )
 
     async def _reconcile(self) -> None:
         collected_at = trio.current_time()
@@ -166,15 +241,20 @@ class ImageLeader:
             if has_slot and (target := self._next_holder(image)):
                 self._copying[image.id] = target, trio.CancelScope()
                 nursery.start_soon(self._copy, image.id)
-            elif surplus := decisions.surplus_holders(view, image):
+            elif self._unconfirmed_holder(image):
+                continue
+            elif surplus := image_holders.surplus_holders(view, image, self._leavers()):
                 yield ImageChange(id=image.id, expect=image.version, remove_holders=surplus)
 
     def _next_holder(self, image: StoredImage) -> str | None:
-        return decisions.next_holder(self._catalog.view, image, self._failures.get(image.id, ()))
+        return self._unconfirmed_holder(image) or image_holders.next_holder(
+            self._catalog.view, image, self._failures.get(image.id, ()), self._leavers()
+        )
 
     async def _copy(self, image_id: str) -> None:
         node_id, scope = self._copying[image_id]
         problem = f"node {node_id} is down"
+        is_check = node_id in self._unconfirmed.get(image_id, ())
         try:
             with scope:
                 for peer in await self._catalog.manager.addresses():
@@ -183,8 +263,23 @@ class ImageLeader:
                         problem = ""
         except SwarmletError as exc:
             problem = exc.message
+        if is_check:
+            await self._settle_doubt(image_id, node_id, has_failed=bool(problem))
         del self._copying[image_id]
         await self._finish(image_id, node_id, problem)
+
+    async def _settle_doubt(self, image_id: str, node_id: str, *, has_failed: bool) -> None:
+        """A holder that cannot confirm its copy is none, unless it is down or the last one."""
+        view, doubted = self._catalog.view, self._unconfirmed[image_id]
+        image = view.images.get(image_id)
+        live = decisions.live_holders(view, image) if image else []
+        if has_failed and node_id in live and len(live) > 1:
+            change = ImageChange(id=image_id, remove_holders=(node_id,))
+            with suppress(SwarmletError):
+                await self._propose(ChangeImages(changes=(change,)))
+        doubted.discard(node_id)
+        if not doubted:
+            del self._unconfirmed[image_id]
 
     async def _cache(self, image_id: str, reference: ImageReference) -> None:
         view, problem = self._catalog.view, "its registry is not cached any more"

@@ -90,6 +90,17 @@ class AwaitCached(ImageMessage, frozen=True, tag="AwaitCached"):
     task_id: str
 
 
+class AwaitHandOver(ImageMessage, frozen=True, tag="AwaitHandOver"):
+    """Reply when nodes that stay hold the images of this node, or cannot.
+
+    A node that ``leaves`` is then no holder any more; with ``force`` also of its last copies.
+    """
+
+    node_id: str
+    leaves: bool = False
+    force: bool = False
+
+
 class ImageProgress(ImageMessage, frozen=True, tag="ImageProgress"):
     """``pending``: ask again. ``problem`` says what did not work."""
 
@@ -132,7 +143,7 @@ class SweepBlobs(ImageMessage, frozen=True, tag="SweepBlobs"):
     """Images were deleted: free their space now (managers)."""
 
 
-LeaderRequest = CommitImage | CommitCopy | AwaitCopies | AwaitCached
+LeaderRequest = CommitImage | CommitCopy | AwaitCopies | AwaitCached | AwaitHandOver
 CatalogRequest = LocateImage | ListImages | CheckPush | RemoveImage | ListHeldBlobs | LeaderRequest
 ImageRequest = CatalogRequest | GetBlob | VerifyBlob | CopyImage | SweepBlobs
 ImageReply = ImageLocation | ImageList | HeldBlobs | ImageProgress | EmptyResponse | ErrorResponse

@@ -69,6 +69,9 @@ ASK_PAUSE: Final = 0.5
 FIRST_SWEEP: Final = 30.0
 SWEEP_EVERY: Final = 600.0
 
+#: Seconds from the loss of a damaged blob to its repair: the pull that found it goes first.
+REPAIR_DELAY: Final = 2.0
+
 #: Seconds for which an idle blob stays on a node that is no holder, and an unfinished push stays.
 CACHE_LIFE: Final = 600.0
 LEASE_LIFE: Final = 3600.0
@@ -133,6 +136,8 @@ class ImageService:
         self._leader: ImageLeader | None = None
         self._connections = trio.CapacityLimiter(MAX_CONNECTIONS)
         self._anonymous: dict[trio.CancelScope, None] = {}
+        self._damaged = trio.Event()
+        blobs.on_damaged = self._repair_soon
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve local clients and sweep, until cancelled."""
@@ -227,15 +232,45 @@ class ImageService:
         """The bytes of this node's blobs."""
         return await _in_thread(self.store.blobs.disk_usage)
 
+    def _repair_soon(self) -> None:
+        """Any thread may call this."""
+        if self._token is not None:
+            with suppress(trio.RunFinishedError):
+                self._token.run_sync_soon(lambda: self._damaged.set())  # noqa: PLW0108 - it is replaced
+
     async def _maintain(self) -> None:
-        await trio.sleep(FIRST_SWEEP)
+        pause = FIRST_SWEEP
         while True:
+            with trio.move_on_after(pause):
+                await self._damaged.wait()
+                await trio.sleep(REPAIR_DELAY)
+            self._damaged, pause = trio.Event(), SWEEP_EVERY
             try:
                 held = await self.sweep(cache_life=CACHE_LIFE)
                 await _in_thread(partial(self.store.repair, held.digests))
             except SwarmletError as exc:
                 log.info("images-not-swept", reason=exc.message)
-            await trio.sleep(SWEEP_EVERY)
+
+    # --- nodes that go --------------------------------------------------------------------------
+
+    async def await_hand_over(
+        self, node_id: str, *, leaves: bool = False, force: bool = False
+    ) -> messages.ImageProgress:
+        """See :class:`.messages.AwaitHandOver`. Raises SwarmletError."""
+        progress = await self.ask(messages.AwaitHandOver(node_id, leaves, force))
+        assert isinstance(progress, messages.ImageProgress)
+        return progress
+
+    async def hand_over(self, node_id: str, seconds: float, *, force: bool = False) -> str:
+        """Have other nodes hold the images of one that leaves; returns what kept them from it.
+
+        Raises SwarmletError if no leader answers.
+        """
+        deadline = trio.current_time() + seconds
+        while (progress := await self.await_hand_over(node_id, leaves=True, force=force)).pending:
+            if trio.current_time() > deadline:
+                return "other nodes are still copying the images of this node"
+        return progress.problem
 
     # --- asking other nodes ---------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from swarmlet.images.messages import CatalogRequest, ImageLocation, ImageReply
 from swarmlet.images.transfer import BlobTransfers
 from swarmlet.model import manifests
 from swarmlet.model.images import MAX_MANIFEST_BYTES
-from swarmlet.model.manifests import Descriptor, ImagePlatform, ManifestInvalid
+from swarmlet.model.manifests import Descriptor, ImagePlatform, Manifest, ManifestInvalid
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Platform
 
@@ -199,7 +199,7 @@ def describe_image(
         blobs |= {blob.digest: blob.size for blob in manifest.blobs}
         for child in manifest.manifests or ():
             platforms += filter(None, [child.platform])
-            if child.digest not in blobs and (child.platform is None or wanted(child.platform)):
+            if child.digest not in blobs and _is_wanted(child, manifest, wanted):
                 blobs[child.digest] = child.size
                 queue.append(manifests.parse_manifest(read(child.digest)))
         manifests.require_few_blobs(max(len(blobs), len(platforms)))
@@ -219,3 +219,10 @@ def describe_image(
         media_type=top.content_type,
         subject=top.subject.digest if top.subject else "",
     )
+
+
+def _is_wanted(entry: Descriptor, index: Manifest, wanted: Callable[[ImagePlatform], bool]) -> bool:
+    """An attestation goes with its image: newer engines pull both."""
+    if entry.is_attestation:
+        entry = next((e for e in index.manifests or () if e.digest == entry.attested), entry)
+    return entry.platform is None or entry.is_attestation or wanted(entry.platform)

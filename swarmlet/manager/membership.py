@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from swarmlet.clock import Rng, WallClock
 from swarmlet.consensus.interface import Consensus, ProposalId, ReadRequester
 from swarmlet.control import roles
+from swarmlet.control.image_holders import require_other_copies
 from swarmlet.control.volumes.protection import require_dispensable
 from swarmlet.errors import (
     Damaged,
@@ -389,6 +390,7 @@ class MembershipServer:
         roles.check_removal(node, force=force)
         if not force:
             require_dispensable(self._replica.view, node_id)
+            require_other_copies(self._replica.view, node_id)
         await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
 
     def _cluster(self) -> Cluster:

@@ -9,7 +9,7 @@ import trio
 
 from swarmlet.clock import Rng
 from swarmlet.engine.client import Engine
-from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
+from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError, Unavailable
 from swarmlet.manager.manager import Manager
 from swarmlet.node import addresses
 from swarmlet.node.state_dir import NodeFileStore
@@ -25,6 +25,10 @@ log = structlog.get_logger()
 
 #: Names the bulk streams of the store, and the version of their messages.
 PURPOSE: Final = "images/1"
+
+#: Seconds for which a node that leaves waits for copies of its images, and for a last answer.
+HAND_OVER_WITHIN: Final = 60.0
+_ANSWER_WITHIN: Final = 10.0
 
 
 class NodeImages:
@@ -83,6 +87,30 @@ class NodeImages:
                 service.leader()
         except SwarmletError as exc:
             log.warning("image-store-unavailable", reason=exc.message, advice=exc.advice)
+
+    async def hand_over(self, *, force: bool) -> None:
+        """Before this node leaves and deletes its store, have other nodes hold its images.
+
+        Raises FailedPrecondition for a last copy, unless ``force``. Without managers it may leave.
+        """
+        manager = self.manager()
+        if self.running is None or (manager and len(manager.replica.view.manager_addrs()) < 2):
+            return  # the cluster ends with its last manager
+        problem = "no manager answers"
+        with trio.move_on_after(HAND_OVER_WITHIN + _ANSWER_WITHIN):
+            try:
+                problem = await self.running.hand_over(self.node_id, HAND_OVER_WITHIN, force=force)
+            except SwarmletError as exc:
+                problem = exc.message
+            else:
+                if problem and not force:
+                    raise FailedPrecondition(
+                        problem,
+                        advice=f"repeat the command when swarmlet node drain --wait {self.node_id} "
+                        "has succeeded on a manager; --force deletes the images",
+                    )
+        if problem:
+            log.warning("images-not-handed-over", reason=problem)
 
     async def service(self) -> "ImageService":
         """The store. Raises SwarmletError if it cannot start."""

@@ -14,15 +14,22 @@ from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.api.http.exchange import HttpRequest
+from swarmlet.control import image_holders
 from swarmlet.control import images as decisions
 from swarmlet.engine.connection import splice
+from swarmlet.engine.core.dialect import EngineRequest
 from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.model.images import STORE_ADDRESSES, STORE_USER, ImageReference
-from swarmlet.model.objects import StoredImage
+from swarmlet.model.objects import Node, StoredImage
+from swarmlet.model.specs import Role
+from swarmlet.state.lookup import find_node
 from swarmlet.state.store import StoreView
 
 #: Seconds for a registry to resolve a tag that is in the cache too. Clients wait five.
-REGISTRY_PATIENCE: Final = 3.0
+REGISTRY_PATIENCE: Final = 4.5
+
+#: Seconds for which the forced removal of a node waits for its images. Clients wait sixty.
+REMOVAL_PATIENCE: Final = 45.0
 
 #: Seconds of silence after which a prune takes an unfinished push.
 ABANDONED_AFTER: Final = 60.0
@@ -34,7 +41,8 @@ ABANDONED_AFTER: Final = 60.0
 async def inspect_distribution(call: ApiCall) -> ApiResponse | None:
     """``GET /distribution/{name}/json``, by which clients pin a tag.
 
-    An image that was pushed counts before a registry, a cached one after it.
+    An image that was pushed counts before a registry. The cache answers for a tag only if its
+    registry fails and the client asks with ``cached``: other clients could not tell the two apart.
     """
     name = call.params["name"]
     try:
@@ -43,17 +51,32 @@ async def inspect_distribution(call: ApiCall) -> ApiResponse | None:
         return None
     if image is None or decisions.image_source(call.backend.view(), _pinned(name, image)) is None:
         return None
-    if image.cached:
-        with suppress(SwarmletError), trio.move_on_after(REGISTRY_PATIENCE):
-            path = f"/distribution/{quote(name, safe='/:@')}/json"
-            return ApiResponse((await call.request_engine("GET", path)).body)
+    source = {"Source": "store"}
+    if image.cached and "@" not in name:
+        if not call.flag("cached"):
+            return None
+        try:
+            return ApiResponse(await ask_registry(call, name))
+        except SwarmletError as exc:
+            source = {"Source": "cache", "RegistryError": exc.message}
     size = image.blobs[image.digest]
     return ApiResponse(
         {
             "Descriptor": {"mediaType": image.media_type, "digest": image.digest, "size": size},
             "Platforms": [{"architecture": p.architecture, "os": p.os} for p in image.platforms],
+            **source,
         }
     )
+
+
+async def ask_registry(call: ApiCall, image: str) -> Json:
+    """What its registry says of an image, asked with the caller's login. Raises SwarmletError."""
+    auth = call.exchange.request.header(b"x-registry-auth")
+    path = f"/distribution/{quote(image, safe='/:@')}/json"
+    with trio.move_on_after(REGISTRY_PATIENCE):
+        headers = {"X-Registry-Auth": auth} if auth else None
+        return await call.engine.call(EngineRequest("GET", path, headers=headers))
+    raise Unavailable(f"no answer within {REGISTRY_PATIENCE:g} s")
 
 
 def _pinned(name: str, image: StoredImage) -> str:
@@ -175,12 +198,12 @@ def _image_to_json(view: StoreView, image: StoredImage) -> Json:
 
 
 async def remove_image(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/images/{name}``."""
+    """``DELETE /swarmlet/images/{name}``. If only the tag goes, ``KeptFor`` names the services."""
     await fresh_view(call)
     reference = ImageReference.parse(call.params["name"])
     catalog = (await call.backend.image_service()).catalog()
-    await catalog.remove(reference.repository, reference.digest or reference.tag)
-    return ApiResponse(status=204)
+    users = await catalog.remove(reference.repository, reference.digest or reference.tag)
+    return ApiResponse({"KeptFor": users}) if users else ApiResponse(status=204)
 
 
 async def prune_images(call: ApiCall) -> ApiResponse:
@@ -190,3 +213,38 @@ async def prune_images(call: ApiCall) -> ApiResponse:
         catalog = (await call.backend.image_service()).catalog()
         deleted = await catalog.prune(tagged=call.checked_flag("all"))
     return ApiResponse({"ImagesDeleted": deleted})
+
+
+# --- nodes that go ------------------------------------------------------------------------------
+
+
+async def await_hand_over(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/nodes/{id}/image-copies``: waits briefly for a drained node's last copies.
+
+    ``Pending``: ask again. ``Problem``: which it keeps. ``Failed``: other nodes could take them.
+    """
+    view = await fresh_view(call)
+    node = find_node(view, call.params["id"])
+    pending, problem = False, ""
+    if any(node.id in image.holders for image in view.images.ordered()):
+        try:
+            progress = await (await call.backend.image_service()).await_hand_over(node.id)
+            pending, problem = progress.pending, progress.problem
+        except Unavailable as exc:  # as from a leader of an older release
+            if lost := image_holders.last_copies(view := call.backend.view(), node.id):
+                problem = f"{image_holders.describe_loss(view, node.id, lost)}: {exc.message}"
+    failed = bool(problem) and any(other.schedulable for other in call.backend.view().nodes())
+    return ApiResponse({"Pending": pending, "Problem": problem, "Failed": failed})
+
+
+async def hand_over_images(call: ApiCall, node: Node) -> list[str]:
+    """Before the forced removal of a worker, save what it still serves. Returns warnings."""
+    view = call.backend.view()
+    if node.role is Role.MANAGER or not any(node.id in i.holders for i in view.images.ordered()):
+        return []
+    if node.id not in view.down_nodes():
+        with suppress(SwarmletError):
+            await (await call.backend.image_service()).hand_over(node.id, REMOVAL_PATIENCE)
+    lost = image_holders.last_copies(call.backend.view(), node.id)
+    loss = image_holders.describe_loss(call.backend.view(), node.id, lost)
+    return [f"{loss}; push again before a task needs another node"] if lost else []

@@ -250,7 +250,10 @@ def _with_port(address: str) -> str:
 
 @click.command(epilog=example("sudo swarmlet leave", "sudo swarmlet leave --force --yes"))
 @click.option(
-    "-f", "--force", is_flag=True, help="Also as a manager, or with the only data of a volume."
+    "-f",
+    "--force",
+    is_flag=True,
+    help="Also as a manager, or with the only copy of a volume or image.",
 )
 @YES
 @pass_app

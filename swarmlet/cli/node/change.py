@@ -150,6 +150,7 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
         if wait:
             _wait_empty(app, name, limit)
             _require_last_copies(app, name)
+            _wait_for_image_copies(app, name, limit)
         app.out(f"Node {name} is {'empty' if wait else 'draining'}.")
 
     for_each_name(app, node, drain_node)
@@ -169,6 +170,26 @@ def _require_last_copies(app: App, name: str) -> None:
                 advice=f"keep the disk of {name}: the tasks wait for it, and no copy takes over",
             )
         app.warn(f"{loss['Message']}; it stays there")
+
+
+def _wait_for_image_copies(app: App, name: str, limit: float | None) -> None:
+    """Wait until nodes that are not drained hold the node's images. Older managers do not say."""
+    path = f"/swarmlet/nodes/{quote_segment(resolve_node(app, name)['ID'])}/image-copies"
+    start = app.monotonic()
+    with app.note_if_slow(f"{name}: copying its images to other nodes"):
+        while (progress := app.client.find(path) or {}).get("Pending"):
+            if limit is not None and app.monotonic() - start > limit:
+                raise DidNotConverge(
+                    f"{name} runs no tasks, but its images are still being copied",
+                    advice="keep it running, and repeat the command",
+                )
+    if progress.get("Failed"):
+        raise DidNotConverge(
+            f"{name} runs no tasks, but {progress['Problem']}",
+            advice=f"keep the disk of {name} and repeat the command, or push the images again",
+        )
+    if progress.get("Problem"):
+        app.warn(progress["Problem"])
 
 
 def _has_shut_down(node: Json) -> bool:
@@ -251,7 +272,9 @@ def rm(app: App, node: tuple[str, ...], *, force: bool) -> None:
     def remove(name: str) -> None:
         node_id = resolve_node(app, name)["ID"]
         losses = volume_losses(app, node_id) if force else []
-        app.client.delete(f"/nodes/{quote_segment(node_id)}", {"force": str(int(force))})
+        answer = app.client.delete(f"/nodes/{quote_segment(node_id)}", {"force": str(int(force))})
+        for warning in (answer or {}).get("Warnings", ()):
+            app.warn(warning)
         for loss in losses:
             app.warn(f"{loss['Message']}; that data is no longer in the cluster")
         app.out(name)

@@ -109,9 +109,11 @@ def reclaimable_space(disk: Json, live: Collection[str], options: PruneOptions) 
         for volume in disk.get("Volumes") or ()
         if options.volumes and _is_prunable_volume(volume, released)
     )
+    own = _sum(image["Size"] - max(image.get("SharedSize") or 0, 0) for image in images)
     return DiskUsage(
         containers=_sum(container.get("SizeRw") for container in prunable),
-        images=_sum(image["Size"] - max(image.get("SharedSize") or 0, 0) for image in images),
+        # The containerd store counts compressed layers for each image, but not in its total.
+        images=own._replace(size=min(own.size, int(disk.get("LayersSize") or own.size))),
         volumes=_sum(_volume(volume)[1] for volume in volumes),
         cache=_sum(
             record.get("Size")

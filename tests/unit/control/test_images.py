@@ -1,10 +1,11 @@
 """The catalog of images, and what the leader decides from it."""
 
 import pytest
-from swarmlet.control import images
+from swarmlet.control import image_holders, images
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model.images import MAX_TAGS, OCI_INDEX, read_settings
 from swarmlet.model.objects import Author, ImageSource, NodeState, StoredImage
-from swarmlet.model.specs import ClusterSpec
+from swarmlet.model.specs import Availability, ClusterSpec
 from swarmlet.model.validate.specs import cluster_problems
 from swarmlet.state import snapshot
 from swarmlet.state.commands import ChangeImages, DeleteImages, PutImage, PutService
@@ -97,7 +98,7 @@ def test_a_lost_holder_is_replaced_and_a_copy_goes_only_when_it_is_back():
 
     def decision():
         (image,) = world.store.images.ordered()
-        return images.next_holder(world.store, image, ()), images.surplus_holders(
+        return image_holders.next_holder(world.store, image, ()), image_holders.surplus_holders(
             world.store, image
         )
 
@@ -109,6 +110,30 @@ def test_a_lost_holder_is_replaced_and_a_copy_goes_only_when_it_is_back():
     assert decision() == (None, ())
     world.node_state("n1", NodeState.READY)
     assert decision() == (None, ("n3",))
+
+
+def test_drained_nodes_are_not_the_only_holders():
+    world = World()
+    drained = (a_node(name, availability=Availability.DRAIN) for name in ("n1", "n2", "n3"))
+    world.nodes(*drained)
+    world.ok(put(A, holders=("n1", "n2")))
+    assert image_holders.next_holder(world.store, *world.store.images.ordered(), ()) is None
+    world.nodes(a_node("n4"))
+    assert image_holders.next_holder(world.store, *world.store.images.ordered(), ()) == "n4"
+    world.ok(put(A, holders=("n4",)))
+    assert image_holders.surplus_holders(world.store, *world.store.images.ordered()) == ("n2",)
+
+
+def test_a_node_is_not_forgotten_with_the_last_copy_of_an_image_that_matters():
+    world = World()
+    world.nodes(a_node("n1", state=NodeState.DOWN), a_node("n2"))
+    world.ok(put(A, holders=("n1",)), put(B, "2", holders=("n1",), cached=True))
+    world.ok(put(C, "3", holders=("n1", "n2")))
+    image_holders.require_other_copies(world.store, "n1")
+    world.service(a_service(image=f"app@{A}"))
+    world.node_state("n2", NodeState.DOWN)
+    with pytest.raises(FailedPrecondition, match=f"has the images app:3, app@{A}"):
+        image_holders.require_other_copies(world.store, "n1")
 
 
 def test_a_service_says_that_no_holder_of_its_image_is_up():

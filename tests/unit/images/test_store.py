@@ -16,12 +16,13 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.errors import NotAllowed, Unavailable
+from swarmlet.errors import FailedPrecondition, NotAllowed, Unavailable
 from swarmlet.images import messages, registry, service, transfer
+from swarmlet.images.store import describe_image
 from swarmlet.images.upstream import UpstreamImage
 from swarmlet.manager.replica import Replica
 from swarmlet.model.images import ImageReference
-from swarmlet.model.manifests import digest_of
+from swarmlet.model.manifests import Descriptor, digest_of
 from swarmlet.model.objects import Node, NodeState, NodeStatus
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
 from swarmlet.rpc.channel import ConnectionLost
@@ -29,7 +30,8 @@ from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.state import commands
 
-from tests.fakes.images import image_blobs, index_of
+from tests.fakes.images import attested, image_blobs, index_of
+from tests.fakes.world import a_service
 from tests.waiting import eventually
 
 LAYER = Random(1).randbytes(1_200_000)
@@ -246,6 +248,95 @@ async def test_a_damaged_copy_is_dropped_and_repaired_from_another_node(rig):
     assert DIGEST not in rig.files("m1")
     await trio.to_thread.run_sync(rig.nodes["m1"].store.repair, [DIGEST])
     assert (rig.root / "m1/blobs" / DIGEST).read_bytes() == LAYER
+
+
+async def test_a_holder_repairs_a_damaged_layer_without_waiting_for_its_sweep(rig, monkeypatch):
+    monkeypatch.setattr(service, "REPAIR_DELAY", 0)
+    rig.set(copies="2")
+    await rig.push(LAYER)
+    file = rig.root / "m1/blobs" / DIGEST
+    file.write_bytes(LAYER[::-1])
+    await trio.to_thread.run_sync(rig.nodes["m1"].store.blobs.remove_if_damaged, DIGEST)
+    with trio.fail_after(service.FIRST_SWEEP - 5):
+        await eventually(file.exists)
+
+
+async def test_a_new_push_refills_a_holder_that_lost_its_files(rig):
+    rig.set(copies="2")
+    await rig.push(LAYER)
+    file = rig.root / holders(rig)[1] / "blobs" / DIGEST
+    file.unlink()
+    await rig.push(LAYER)
+    assert file.read_bytes() == LAYER
+
+
+def holders(rig):
+    return rig.view.images.find("app", "1").holders
+
+
+def has_layer(rig, name):
+    return name in holders(rig) and (rig.root / name / "blobs" / DIGEST).exists()
+
+
+async def test_holders_that_leave_one_after_the_other_pass_the_image_on(rig):
+    await rig.push(LAYER)
+    for _ in NODES[1:]:
+        (name,) = holders(rig)
+        assert not await rig.nodes[name].hand_over(name, 60)
+        assert has_layer(rig, *holders(rig))
+        assert name not in holders(rig)
+    (last,) = holders(rig)
+    assert f"only node {last} has the image app:1" in await rig.nodes[last].hand_over(last, 60)
+    assert has_layer(rig, last)
+
+
+async def test_holders_that_leave_together_do_not_rely_on_each_other(rig):
+    rig.set(copies="2")
+    await rig.push(LAYER)
+    leavers = holders(rig)
+    async with trio.open_nursery() as nursery:
+        for name in leavers:
+            nursery.start_soon(rig.nodes[name].hand_over, name, 60)
+    assert any(has_layer(rig, name) for name in {*NODES} - {*leavers})
+
+
+@pytest.mark.parametrize("fault", ["lost its files", "does not answer"])
+async def test_a_holder_that_leaves_checks_the_other_copy(rig, fault):
+    rig.set(copies="2")
+    await rig.push(LAYER)
+    other = holders(rig)[1]
+    (rig.root / other / "blobs" / DIGEST).unlink()
+    if fault == "does not answer":
+        del rig.nodes[other]
+    assert not await rig.nodes["m1"].hand_over("m1", 60)
+    assert holders(rig)
+    assert all(has_layer(rig, name) for name in holders(rig))
+
+
+async def test_a_worker_cannot_make_another_node_give_up_its_images(rig):
+    await rig.push(LAYER)
+    with pytest.raises(NotAllowed):
+        await rig.nodes["w1"].hand_over("m1", 60, force=True)
+
+
+async def test_the_tag_of_an_image_in_use_goes_unless_a_service_needs_the_tag(rig):
+    await rig.push(LAYER)
+    image, catalog = rig.view.images.find("app", "1"), rig.nodes["m1"].catalog()
+    rig.view.put_service(a_service(image="app:1"))
+    with pytest.raises(FailedPrecondition, match="because it has no digest"):
+        await catalog.remove("app", "1")
+    rig.view.put_service(a_service(image=f"app:1@{image.digest}"))
+    assert await catalog.remove("app", "1") == [a_service().spec.name]
+    assert rig.view.images.get(image.id).tags == ()
+
+
+@pytest.mark.parametrize(("architecture", "count"), [("amd64", 7), ("arm64", 1)])
+def test_the_cache_takes_the_attestations_of_its_platforms(architecture, count):
+    image = image_blobs(LAYER)
+    blobs = {digest_of(blob): blob for blob in (*image, *attested(image[-1]))}
+    root = Descriptor([*blobs][-1], 1)
+    stored = describe_image("app", root, blobs.get, lambda p: p.architecture == architecture)
+    assert len(stored.blobs) == count
 
 
 async def test_a_blob_that_all_nodes_lost_is_asked_for_at_the_next_push(rig):

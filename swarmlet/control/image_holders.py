@@ -1,0 +1,96 @@
+"""Which nodes hold an image, so that none takes the last copy with it when it goes.
+
+A node goes if it is drained, or is among the ``leavers``: the nodes that are leaving the cluster.
+"""
+
+import hashlib
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from swarmlet.control.images import image_users, live_holders, prunable, settings, wanted_copies
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.objects import Node, NodeState, StoredImage
+from swarmlet.model.specs import Availability
+from swarmlet.state.lookup import node_name
+from swarmlet.state.store import StoreView
+
+#: Images that one message names.
+_MAX_NAMED: Final = 5
+
+
+def _is_drained(node: Node) -> bool:
+    return node.spec.availability is Availability.DRAIN
+
+
+def has_staying_holder(view: StoreView, image: StoredImage, leavers: Collection[str]) -> bool:
+    """Whether a node holds the image that is up and does not go."""
+    nodes = map(view.node, live_holders(view, image))
+    return any(node and not _is_drained(node) and node.id not in leavers for node in nodes)
+
+
+def surplus_holders(
+    view: StoreView, image: StoredImage, leavers: Collection[str] = ()
+) -> tuple[str, ...]:
+    """Holders to forget. One that is down stays, because it may come back with the last copy."""
+    nodes = {ident: view.node(ident) for ident in image.holders}
+    ready = [node for node in nodes.values() if node and node.status.state is NodeState.READY]
+    ready.sort(key=lambda node: (node.id in leavers, _is_drained(node)))
+    removed = (ident for ident, node in nodes.items() if not node)
+    return (*removed, *(node.id for node in ready[settings(view).copies :]))
+
+
+def next_holder(
+    view: StoreView, image: StoredImage, avoid: Collection[str], leavers: Collection[str] = ()
+) -> str | None:
+    """The node that shall copy an image now, if any.
+
+    Nodes are ranked by rendezvous hashing of the repository, so that its images share their layers.
+    """
+    live = live_holders(view, image)
+    is_short = sum(node not in leavers for node in live) < wanted_copies(view)
+    if not live or (not is_short and has_staying_holder(view, image, leavers)):
+        return None
+
+    def rank(node: Node) -> tuple[bool, bytes]:
+        return _is_drained(node), hashlib.sha256(f"{image.repository} {node.id}".encode()).digest()
+
+    taken = {*image.holders, *avoid, *leavers}
+    free = [n for n in view.nodes() if n.status.state is NodeState.READY and n.id not in taken]
+    best = min(free, key=rank, default=None)
+    return best.id if best and (is_short or not _is_drained(best)) else None
+
+
+def last_copies(view: StoreView, node_id: str, leavers: Collection[str] = ()) -> list[StoredImage]:
+    """The pushed images, with a tag or in use, that would be gone from the cluster with a node."""
+    images = view.images.ordered()
+    lost = [
+        image
+        for image in images
+        if node_id in image.holders and not image.cached
+        if {*live_holders(view, image)} <= {node_id, *leavers}
+    ]
+    if not lost:
+        return []
+    spare = set(prunable(images, dict(filter(None, image_users(view))), tagged=False))
+    return sorted((i for i in lost if i.id not in spare), key=lambda image: not image.tags)
+
+
+def describe_loss(view: StoreView, node_id: str, images: Sequence[StoredImage]) -> str:
+    """``only node w1 has the image app:2``."""
+    names = [
+        f"{image.repository}:{image.tags[0]}" if image.tags else image.id
+        for image in images[:_MAX_NAMED]
+    ]
+    more = f", and {len(images) - _MAX_NAMED} more" if len(images) > _MAX_NAMED else ""
+    noun = "image" if len(images) == 1 else "images"
+    return f"only node {node_name(view, node_id)} has the {noun} {', '.join(names)}{more}"
+
+
+def require_other_copies(view: StoreView, node_id: str) -> None:
+    """Refuse to forget a node that is down with the last copy. Raises FailedPrecondition."""
+    if lost := last_copies(view, node_id):
+        raise FailedPrecondition(
+            describe_loss(view, node_id, lost),
+            advice="start that node and run swarmlet node drain --wait on it, or push again "
+            "(swarmlet image push); --force goes on without a copy",
+        )
