@@ -5,8 +5,13 @@ from msgspec.structs import replace
 from swarmlet.rpc.core.messages import Assignments
 from swarmlet.state.commands import PutService
 
+from tests.unit.manager.rig import Rig
 
-async def test_a_task_that_has_yet_to_pull_gets_the_new_login(rig, autojump_clock):
+
+async def test_a_task_that_has_yet_to_pull_gets_the_new_login(autojump_clock):
+    rig = Rig()
+    await rig.found()
+    await rig.node("w1")
     await rig.task("t1", "w1")
     async with rig.running() as nursery:
         agent = await rig.agent(nursery)
