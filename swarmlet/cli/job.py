@@ -165,10 +165,11 @@ def _print_log(app: App, record: Json) -> None:
 
 def _job_row(job: Json) -> TableRow:
     last = job["LastRun"]
+    reason = " (time limit)" if last and last.get("TimedOut") else ""
     return {
         **{key: job[key] for key in ("ID", "Name", "Schedule", "Zone", "State")},
         "NextRun": _format_time(job["NextRun"], job["Zone"]),
-        "LastRun": f"{last['State']} {ago.format_age(last['StartedAt'])}" if last else "",
+        "LastRun": f"{last['State']} {ago.format_age(last['StartedAt'])}{reason}" if last else "",
     }
 
 

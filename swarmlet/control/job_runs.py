@@ -11,11 +11,12 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Instant
 from swarmlet.control import restart
-from swarmlet.control.decision import change_commands, earlier, shut_down
+from swarmlet.control.decision import change_commands, earlier, is_far_ahead, shut_down
 from swarmlet.control.filters import is_eligible
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.job_runs import JobRun, RunState
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
+from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import SchedulePolicy
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask
@@ -53,11 +54,13 @@ class RunReconciler:
         done = {task.slot_key for task in results if task.status.state is TaskState.COMPLETE}
         wanted = self._slots() - done if run.state is RunState.RUNNING else set[SlotKey]()
         live = [t for tasks in slots.values() for t in tasks if t.is_active or may_run(view, t)]
-        self._stop_unwanted(run, live, wanted, done)
         vacant = sorted(wanted - {task.slot_key for task in live})
         starts = {key: at for key in vacant if (at := self._next_start(slots[key])) is not None}
         if not live and not starts:
             return self._end(run, results)
+        if run.state is RunState.RUNNING and (limited := self._apply_time_limit(run)) is not run:
+            return limited
+        self._stop_unwanted(run, live, wanted, done)
         later = (at for at in starts.values() if at > self._now)
         self.wake_at = earlier(self.wake_at, min(later, default=None))
         due = [key for key, at in starts.items() if at <= self._now][: self._room(run, len(live))]
@@ -72,6 +75,22 @@ class RunReconciler:
                 )
             )
         return run
+
+    def _apply_time_limit(self, run: JobRun) -> JobRun:
+        """The run, told to stop if its time is up. Waiting and retries count too."""
+        limit = self._policy.timeout
+        if not limit:
+            return run
+        deadline = Instant(run.started_at + limit)
+        if is_far_ahead(deadline, limit, self._now):  # the clock was set back
+            return replace(run, started_at=self._now)
+        if self._now < deadline:
+            self.wake_at = earlier(self.wake_at, deadline)
+            return run
+        message = f"time limit of {format_duration(limit)} exceeded"
+        if reason := waiting_reason(self._view, self._service):
+            message += f" while a task waited: {reason}"
+        return replace(run, state=RunState.STOPPING, timed_out=True, message=message)
 
     def _slots(self) -> set[SlotKey]:
         ident, spec = self._service.id, self._service.spec
@@ -90,22 +109,31 @@ class RunReconciler:
     def _stop_unwanted(
         self, run: JobRun, live: Sequence[Task], wanted: set[SlotKey], done: set[SlotKey]
     ) -> None:
-        """A task that has begun may finish, even if its node was paused or the job has shrunk."""
+        """A task that has begun may finish, even if its node was paused or the job has changed."""
         stops = [
             shut_down(task.id)
             for task in live
-            if task.is_active and task.slot_key not in wanted
+            if task.is_active
             if run.state is RunState.STOPPING
             or task.slot_key in done
-            or task.status.state < TaskState.ASSIGNED
+            or (task.slot_key not in wanted and task.status.state < TaskState.ASSIGNED)
+            or (task.status.state < TaskState.READY and self._is_outdated(task))
         ]
         self.commands += change_commands(stops[: self._limit])
 
+    def _is_outdated(self, task: Task) -> bool:
+        """Whether a task would be made differently now."""
+        service = self._service
+        if task.spec_version == service.spec_version:
+            return False
+        return (task.spec, task.ports) != (service.spec.template, service.ports)
+
     def _next_start(self, attempts: Sequence[Task]) -> Instant | None:
         """When a vacant slot gets a task; None if its retries are used up."""
-        failures = [task.ended_at for task in attempts if restart.ended_by_itself(task)]
-        if len(failures) > self._policy.retries:
+        failed = list(filter(restart.ended_by_itself, attempts))
+        if len(failed) > self._policy.retries:
             return None
+        failures = [task.ended_at for task in failed if not self._is_outdated(task)]
         if not failures or max(failures) > self._now:  # the latter: the clock was set back
             return self._now
         return Instant(max(failures) + restart_policy(self._service.spec.task_template).delay)
@@ -128,7 +156,9 @@ class RunReconciler:
     def _end(self, run: JobRun, results: Sequence[Task]) -> JobRun:
         """The ended run, described by its last task that failed, or else by its last task."""
         stopped = run.state is RunState.STOPPING
-        run = replace(run, state=RunState.STOPPED if stopped else RunState.FAILED)
+        run = replace(
+            run, state=RunState.STOPPED if stopped and not run.timed_out else RunState.FAILED
+        )
         if not results:
             message = run.message if stopped else "no node can run it"
             return replace(run, ended_at=self._now, message=message)
@@ -154,6 +184,12 @@ class RunReconciler:
 def max_runs(policy: SchedulePolicy) -> int:
     """How many runs may go on at the same time."""
     return 2 if policy.overlap == "allow" else 1
+
+
+def waiting_reason(view: StoreView, service: Service) -> str:
+    """Why a task of a job has not started; "" if none gives a reason."""
+    tasks = (t for t in view.active_tasks(service.id) if t.status.state < TaskState.RUNNING)
+    return next((task.status.err for task in tasks if task.status.err), "")
 
 
 def _result_rank(task: Task) -> tuple[bool, bool, int]:

@@ -12,12 +12,13 @@ from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import updater
 from swarmlet.control.decision import Decision, change_commands, earlier, shut_down
-from swarmlet.control.job_runs import RunReconciler, max_runs
+from swarmlet.control.job_runs import RunReconciler, max_runs, waiting_reason
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import schedules
 from swarmlet.model.cron import NEVER
 from swarmlet.model.job_runs import JobRun, RunState, ScheduleStatus
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
+from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import SchedulePolicy, schedule_policy
 from swarmlet.model.specs import Replicated, ServiceMode, ServiceSpec
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
@@ -171,7 +172,11 @@ class SchedulePlan:
             completed_at=now,
             message="the job runs on its schedule",
         )
-        held = (task for task in self._unowned_tasks() if task.desired < TaskState.RUNNING)
+        held = (
+            t
+            for t in self._unowned_tasks()
+            if t.desired < TaskState.RUNNING or t.status.state < TaskState.ASSIGNED
+        )
         self._commands += change_commands([shut_down(task.id) for task in held])
         self._commands.append(
             SetUpdateStatus(id=service.id, expect=service.version, update_status=status)
@@ -206,7 +211,9 @@ class SchedulePlan:
         if is_missed:
             return
         if self._is_blocked():
-            self._skip(due)
+            self._skip(due, "an earlier run had not ended")
+        elif policy.restarts and (self._service.release or updater.is_paused(self._service)):
+            self._skip(due, "a restart would go on with an update that is not decided")
         else:
             self._start(due)
 
@@ -232,12 +239,12 @@ class SchedulePlan:
             self.stop("replaced by the next run")
         return self._add(RunState.RUNNING, due)
 
-    def _skip(self, due: Instant) -> None:
+    def _skip(self, due: Instant, reason: str) -> None:
         last = next(reversed(self._runs.values()), None)
         if last is not None and last.state is RunState.SKIPPED:
             self._runs[last.number] = replace(last, times=last.times + 1)
         else:
-            self._add(RunState.SKIPPED, due, "an earlier run had not ended")
+            self._add(RunState.SKIPPED, due, reason)
 
     def _add(self, state: RunState, due: Instant, message: str = "") -> JobRun:
         tasks = self._view.tasks_of_service(self._service.id)
@@ -280,6 +287,8 @@ def schedule_notes(view: StoreView, service: Service) -> Iterator[str]:
         yield f"{policy.expression}, next {action} at {format_time(due)}"
     elif status.cursor.schedule:
         yield f"{policy.expression} is never due: summer time skips that hour"
+    if policy.timeout and not policy.restarts:
+        yield f"a run is stopped after {format_duration(policy.timeout)}"
     latest = (*status.runs[-1:], status.last(RunState.COMPLETE, RunState.FAILED))
     for run in status.runs:
         if run.is_open or run in latest:
@@ -296,12 +305,6 @@ def _suspension(spec: ServiceSpec, policy: SchedulePolicy) -> tuple[str, str]:
     if policy.suspended:
         return "suspended because it has 0 replicas", f"swarmlet service scale {spec.name}=1"
     return "suspended", f"swarmlet job resume {spec.name}"
-
-
-def waiting_reason(view: StoreView, service: Service) -> str:
-    """Why a task of a job has not started; "" if none gives a reason."""
-    tasks = (t for t in view.active_tasks(service.id) if t.status.state < TaskState.RUNNING)
-    return next((task.status.err for task in tasks if task.status.err), "")
 
 
 def _zone_advice(view: StoreView, policy: SchedulePolicy) -> Iterator[str]:

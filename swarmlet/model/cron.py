@@ -18,6 +18,14 @@ NEVER: Final = 7_258_118_400 * NANOS
 _MAX_LENGTH: Final = 500
 _MAX_INTERVAL: Final = 366 * 86_400
 
+#: The fields from the day of the month backwards: their unit, their size, and the unit's suffix.
+_STEP_FIELDS: Final = (
+    ("days", 31, "d"),
+    ("hours", 24, "h"),
+    ("minutes", 60, "m"),
+    ("seconds", 60, "s"),
+)
+
 _ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -99,6 +107,19 @@ def parse_cron(text: str, zone: dt.tzinfo = dt.UTC) -> CronSchedule:
         return CronSchedule(zone, interval=interval)
     expression = " ".join(words).replace("?", "*")
     return _parse_fields(_ALIASES.get(expression, expression), zone)
+
+
+def step_warning(text: str) -> str:
+    """Why a valid expression such as ``*/90 * * * *`` is no interval; else ""."""
+    words = [word for word in text.split() if "=" not in word]
+    for word, (unit, size, suffix) in zip(words[::-1][2:], _STEP_FIELDS, strict=False):
+        step = word.partition("/")[2]
+        if step.isdecimal() and int(step) > size:
+            return (
+                f"{word} does not mean every {step} {unit}: a step begins anew after {size}; "
+                f'for an interval, write "@every {step}{suffix}"'
+            )
+    return ""
 
 
 def _parse_fields(expression: str, zone: dt.tzinfo) -> CronSchedule:

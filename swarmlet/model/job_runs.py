@@ -34,7 +34,7 @@ class JobRun(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
 
     ``due_at`` is 0 if a user started it. ``times`` counts skipped runs in a row, which share one
     record. ``task_id`` is the task that ``node``, ``exit_code`` and ``log`` come from; ``log`` is
-    None until the leader has read it.
+    None until the leader has read it. ``timed_out``: its time limit stops it, so it fails.
     """
 
     number: int
@@ -48,6 +48,7 @@ class JobRun(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     node: str = ""
     exit_code: int | None = None
     log: str | None = ""
+    timed_out: bool = False
 
     @property
     def is_open(self) -> bool:

@@ -4,9 +4,9 @@ import datetime as dt
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from swarmlet.model.cron import CronSchedule, parse_cron, parse_zone
+from swarmlet.model.cron import CronSchedule, parse_cron, parse_zone, step_warning
 from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
-from swarmlet.model.quantities import parse_bool, parse_count
+from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration
 
 if TYPE_CHECKING:
     from swarmlet.model.specs import ServiceSpec
@@ -36,7 +36,20 @@ OVERLAP: Final = ServiceLabel(
 SUSPEND: Final = ServiceLabel(
     "swarmlet.schedule.suspend", parse_bool, "--schedule-suspend", "", "Start no scheduled runs."
 )
-_OPTIONS: Final = (ZONE, MISSED, OVERLAP, SUSPEND)
+
+
+def _parse_timeout(text: str) -> int:
+    nanos = parse_duration(text)
+    if not NANOS <= nanos <= parse_duration("366d"):
+        raise ValueError("must be between 1s and 366d; for no limit, remove it")
+    return nanos
+
+
+TIMEOUT: Final = ServiceLabel(
+    "swarmlet.schedule.timeout", _parse_timeout, "--schedule-timeout", "TIME",
+    "Stop a run after this time, and count it as failed (default: no limit).",
+)  # fmt: skip
+_OPTIONS: Final = (ZONE, MISSED, OVERLAP, SUSPEND, TIMEOUT)
 
 
 def _parse_replicas(text: str) -> int:
@@ -59,6 +72,7 @@ class SchedulePolicy(NamedTuple):
 
     ``is_cronjob``: they are swarm-cronjob's. ``restarts``: the service is no job, and is restarted
     at the due times, as that tool does. ``tasks`` and ``parallelism`` are for replicated jobs.
+    ``timeout`` is the time limit of a run in nanoseconds, 0 for none.
     """
 
     expression: str
@@ -71,6 +85,7 @@ class SchedulePolicy(NamedTuple):
     tasks: int
     parallelism: int
     retries: int
+    timeout: int
 
 
 def schedule_policy(spec: "ServiceSpec") -> SchedulePolicy | None:
@@ -97,6 +112,7 @@ def schedule_policy(spec: "ServiceSpec") -> SchedulePolicy | None:
         tasks=tasks,
         parallelism=parallelism,
         retries=_retries(spec),
+        timeout=TIMEOUT.get(labels, 0),
     )
 
 
@@ -140,6 +156,12 @@ def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
 
 
 def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    for source in (SCHEDULE, _CRONJOB_SCHEDULE):
+        if source.read(spec.labels) and (reason := step_warning(spec.labels[source.name])):
+            yield source.name, reason
+    policy = schedule_policy(spec)
+    if policy and policy.restarts and policy.timeout:
+        yield TIMEOUT.name, "has no effect: the service is no job, and only restarted"
     if SCHEDULE.name in spec.labels:
         return
     if _CRONJOB_SCHEDULE.name not in spec.labels:

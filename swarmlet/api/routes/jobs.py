@@ -8,6 +8,7 @@ from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.control import schedules
+from swarmlet.control.job_runs import waiting_reason
 from swarmlet.control.schedules import SchedulePlan
 from swarmlet.errors import FailedPrecondition
 from swarmlet.manager.proposer import retry_on_conflict
@@ -39,7 +40,7 @@ async def inspect_job(call: ApiCall) -> ApiResponse:
     service, policy = _find_job(view, call.params["id"])
     status = view.schedule(service.id) or ScheduleStatus()
     runs = [_run_to_json(run) | {"Log": run.log} for run in reversed(status.runs)]
-    details = {"Runs": runs, "Waiting": schedules.waiting_reason(view, service)}
+    details = {"Runs": runs, "Waiting": waiting_reason(view, service)}
     return ApiResponse(_job_to_json(view, service, policy) | details)
 
 
@@ -94,6 +95,9 @@ def _find_job(view: StoreView, reference: str) -> tuple[Service, SchedulePolicy]
 def _job_to_json(view: StoreView, service: Service, policy: SchedulePolicy) -> Json:
     status = view.schedule(service.id) or ScheduleStatus()
     state = "running" if any(run.is_open for run in status.runs) else "scheduled"
+    has_begun = any(task.running_at for task in view.active_tasks(service.id))
+    if state == "running" and not has_begun and waiting_reason(view, service):
+        state = "waiting"
     if schedules.inactive_reason(view, policy):
         state = "inactive"
     elif policy.suspended or status.cursor.suspended:
@@ -120,6 +124,7 @@ def _run_to_json(run: JobRun) -> Json:
         "StartedAt": rfc3339(run.started_at),
         "Duration": max(0, run.ended_at - run.started_at) if run.ended_at else None,
         "Message": run.message,
+        "TimedOut": run.timed_out,
         "TaskID": run.task_id,
         "Node": run.node,
         "ExitCode": run.exit_code,

@@ -358,3 +358,79 @@ def test_a_wrong_label_of_swarm_cronjob_is_only_a_warning():
 def test_a_wrong_label_is_refused_and_explained_if_it_is_stored(service, message):
     assert message in service_problems(service.spec)[0].message
     assert message in notes(world_with(service))[0]
+
+
+NOWHERE = Placement(constraints=("node.labels.typo==1",))
+
+
+@pytest.mark.parametrize("mistake", ["constraint", "pull", "delay"])
+@pytest.mark.parametrize("scheduled", [True, False])
+def test_a_correction_reaches_a_job_that_waits(mistake, scheduled):
+    options = {"total": 1, "labels": labels() if scheduled else {}}
+    options["restart"] = RestartPolicy(condition="on-failure", delay=HOUR * SECOND)
+    world = world_with()
+    world.fates["typo"] = TaskState.PREPARING if mistake == "pull" else TaskState.FAILED
+    placement = NOWHERE if mistake == "constraint" else None
+    world.service(a_job(image="typo", placement=placement, **options))
+    world.run()
+    after(world, HOUR if scheduled else 0)
+    assert not world.running()
+    world.update(a_job(**options))
+    world.run()
+    assert len(world.running()) == 1
+
+
+def test_a_correction_reaches_a_job_that_waited_before_it_got_a_schedule():
+    world = world_with(a_job(total=1, placement=NOWHERE))
+    world.update(a_job(total=1, labels=labels()))
+    world.run()
+    after(world, HOUR)
+    assert states(world) == "running"
+
+
+@pytest.mark.parametrize("placement", [None, NOWHERE])
+def test_a_run_fails_at_its_time_limit_and_the_next_one_starts(placement):
+    world = world_with(a_job(total=1, labels=labels(timeout="10m"), placement=placement))
+    after(world, HOUR)
+    assert world.orchestrate().wake_at == world.now + 600 * SECOND
+    after(world, 599)
+    assert states(world) == "running"
+    after(world, 1)
+    assert not world.wanted()
+    assert "run 1 failed: time limit of 10m exceeded" in notes(world)[-1]
+    assert ("no suitable node" in notes(world)[-1]) == bool(placement)
+    after(world, HOUR - 600)
+    assert states(world) == "failed running"
+
+
+def test_a_run_that_completed_while_no_leader_looked_is_not_late():
+    world = hourly(timeout="10m")
+    after(world, HOUR)
+    world.report(world.running()[0].id, TaskState.COMPLETE)
+    after(world, 700)
+    assert states(world) == "complete"
+
+
+def test_a_clock_that_is_set_back_does_not_lift_the_time_limit():
+    world = hourly(timeout="10m")
+    for time in (HOUR, -2 * HOUR, 600):
+        after(world, time)
+    assert states(world) == "failed"
+
+
+def test_a_scheduled_restart_does_not_continue_a_paused_update():
+    world = world_with(a_service(labels=CRONJOB))
+    world.fates["bad"] = TaskState.FAILED
+    world.update(a_service(labels=CRONJOB, image="bad"))
+    status = world.finish()
+    after(world, HOUR)
+    assert (states(world), world.found().update_status) == ("skipped", status)
+
+
+@pytest.mark.parametrize(
+    ("expression", "advice"),
+    [("*/90 * * * *", "90m"), ("TZ=UTC 0 0 */36 * * *", "36h"), ("*/60 */24 * * *", "")],
+)
+def test_a_step_beyond_its_field_is_warned_of(expression, advice):
+    warnings = service_warnings(a_job(labels=labels(expression)).spec)
+    assert [f"@every {advice}" in warning for warning in warnings] == [True] * bool(advice)
