@@ -20,6 +20,9 @@ MAX_ANSWER: Final = 1 << 20
 #: Characters that are shown of a server's error.
 _MAX_ERROR: Final = 200
 
+#: Some versions of Prometheus list their hints on a query's style among the warnings.
+_HINT: Final = "PromQL info:"
+
 _UNREADABLE: Final = "the answer of Prometheus cannot be read"
 
 _T = TypeVar("_T")
@@ -97,6 +100,7 @@ class _Data(msgspec.Struct, rename="camel"):
 class _Answer(msgspec.Struct):
     data: _Data | None = None
     error: str = ""
+    warnings: list[str] | None = None
 
 
 def instant_value(status: int, body: bytes) -> float:
@@ -129,11 +133,19 @@ def _data(status: int, body: bytes) -> _Data:
     except QueryFailed:
         answer = _Answer()
     if answer.error:
-        reason = "".join(c if c.isprintable() else " " for c in answer.error[:_MAX_ERROR])
-        raise QueryFailed(f"Prometheus refuses the query: {reason}")
+        raise QueryFailed(f"Prometheus refuses the query: {_shortened(answer.error)}")
+    for warning in answer.warnings or ():
+        if not warning.startswith(_HINT):
+            raise QueryFailed(
+                f"the result may be incomplete; Prometheus warns: {_shortened(warning)}"
+            )
     if answer.data is None:
         raise QueryFailed(f"the server's answer (HTTP {status}) is not one of Prometheus")
     return answer.data
+
+
+def _shortened(text: str) -> str:
+    return "".join(c if c.isprintable() else " " for c in text[:_MAX_ERROR])
 
 
 def _only_series(data: _Data) -> _Series:

@@ -1,10 +1,14 @@
 """The Prometheus server that a service names, for all its queries."""
 
-from typing import Final, NamedTuple
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from swarmlet.errors import Unavailable
 from swarmlet.model.labels import LabelGroup, ServiceLabel
+
+if TYPE_CHECKING:
+    from swarmlet.model.specs import ServiceSpec
 
 #: Characters of a query.
 MAX_QUERY: Final = 4_096
@@ -60,4 +64,20 @@ def parse_query(text: str) -> str:
 PROMETHEUS: Final = ServiceLabel(
     "swarmlet.prometheus", parse_server, "--prometheus", "URL", "Prometheus server for queries."
 )
-GROUP: Final = LabelGroup((PROMETHEUS,))
+
+
+def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    server = PROMETHEUS.read(spec.labels)
+    if server is None or server.host == "localhost" or ":" in server.host:
+        return
+    if "." not in server.host.removeprefix("tasks."):
+        yield (
+            PROMETHEUS.name,
+            (
+                f"the managers' hosts must resolve {server.host}, and they do not know services; "
+                f"if it is one, publish its port and write http://127.0.0.1:{server.port}"
+            ),
+        )
+
+
+GROUP: Final = LabelGroup((PROMETHEUS,), warnings=_warnings)

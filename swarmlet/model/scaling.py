@@ -331,6 +331,8 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
             (metric == "cpu" and value >= 20 * NANOS) or (metric == "memory" and 0 < value <= 100)
         ):
             yield name, f"is an absolute amount; did you mean {labels[name]}%?"
+        elif not base and metric == "memory" and 0 < value < 1 << 20 and labels[name].isdecimal():
+            yield name, f"is a number of bytes; did you mean {labels[name]}M?"
         elif limit and value * (1 + TOLERANCE.get(labels, 0.1)) >= limit:
             yield name, "the limit of a task is too low for this target: the service never grows"
 

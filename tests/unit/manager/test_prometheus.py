@@ -45,6 +45,8 @@ WRONG = {
     "cannot be read": vector("many"),
     "single number": answer("matrix", []),
     "refuses the query: parse  error": HEAD + b'{"error": "parse\\u001b error"}',
+    "incomplete; Prometheus warns: store down": HEAD
+    + b'{"warnings": ["PromQL info: a hint", "store down"]}',
     "HTTP 404": b"HTTP/1.1 404 Not Found\r\n\r\n<html>",
     "no complete HTTP answer": b"",
     "larger than": HEAD + b" " * (prometheus.MAX_ANSWER + 1),
