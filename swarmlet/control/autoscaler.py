@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant, format_time
 from swarmlet.control import updater
 from swarmlet.control.policies import PolicyIndex
+from swarmlet.control.task_load import TRAFFIC_METRICS, MetricReading
 from swarmlet.control.traffic import TrafficTable
-from swarmlet.model.objects import ScalingStatus, Service, Task, TaskState
+from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.scaling import (
     MAX_REPLICAS,
@@ -40,34 +41,15 @@ PROBLEM_SPACING: Final = 60.0
 #: If a decision is so many seconds late, the leader stood still, and the windows begin anew.
 _MAX_GAP: Final = 15.0
 
+#: A service whose tasks use this part of their CPU target is at work. Autoscaling keeps them
+#: between that and the whole target.
+_AT_WORK: Final = 0.5
+
 #: Rounding errors must not add a task.
 _EPSILON: Final = 1e-9
 
 
 # --- one metric ---------------------------------------------------------------------------------
-
-
-class MetricReading(NamedTuple):
-    """The ``total`` of a metric over so many ``tasks``.
-
-    ``starting`` tasks take load, but do not count yet. ``error`` says which figures are missing.
-    """
-
-    total: float = 0
-    tasks: int = 0
-    starting: int = 0
-    error: str = ""
-
-    def add(self, task: Task, value: float | None, warmup: float, now: Instant) -> "MetricReading":
-        """The reading with one more task, and its figure if there is one."""
-        total, tasks, starting, error = self
-        if task.status.state is not TaskState.RUNNING:
-            return self
-        if abs(now - task.running_at) < warmup * SECOND:  # the clock may have jumped back
-            return MetricReading(total, tasks, starting + 1, error)
-        if value is None:
-            return MetricReading(total, tasks, starting, "some tasks have no figures")
-        return MetricReading(total + value, tasks + 1, starting, error)
 
 
 def needed_replicas(
@@ -97,8 +79,15 @@ def format_figure(metric: str, value: float, base: float = 0) -> str:
     return f"{number:.0f}" if 100 <= number < 1e12 else f"{number:.3g}"
 
 
-def _describe(target: ScalingTarget, reading: MetricReading, replicas: int) -> str:
+def _is_at_work(target: ScalingTarget, reading: MetricReading) -> bool:
+    """Whether the tasks are not idle by this metric, with or without clients."""
+    threshold = {"cpu": _AT_WORK * target.value, "memory": target.value}.get(target.metric, 0)
+    return reading.total > threshold * reading.tasks
+
+
+def _describe(target: ScalingTarget, load: "ServiceLoad", replicas: int) -> str:
     metric, value, base = target
+    reading = load.readings[metric]
     if not reading.tasks:
         why = reading.error or ("tasks are starting" if reading.starting else "no task runs")
         return f"{metric} unknown ({why})"
@@ -106,6 +95,9 @@ def _describe(target: ScalingTarget, reading: MetricReading, replicas: int) -> s
     remark = f", {reading.starting} starting" if reading.starting else ""
     if metric != "memory" and 0 < replicas < reading.tasks:
         remark += f", {reading.tasks} tasks share the load"
+    if load.serving is not None and load.serving < replicas:
+        average = format_figure(metric, reading.total / min(reading.tasks, load.serving or 1), base)
+        remark += f", {load.serving} of {replicas} tasks run"
     remark += f", {reading.error}" if reading.error else ""
     return f"{metric} {average} per task (target {format_figure(metric, value, base)}{remark})"
 
@@ -121,6 +113,13 @@ class ServiceLoad(NamedTuple):
     sleep_problem: str = ""
     #: Why the service stays awake without traffic.
     needed_for: str = ""
+    #: How many tasks serve, and those of them that are above a target.
+    serving: int | None = None
+    busy: tuple[str, ...] = ()
+    #: Replicas that will serve nobody until a user acts.
+    failing: int = 0
+    #: See :class:`ScalingStatus`; None if there is no news.
+    data_nodes: tuple[str, ...] | None = None
 
 
 class Recommendation(NamedTuple):
@@ -162,7 +161,7 @@ class ServiceScaler:
         self._changes: deque[tuple[float, int]] = deque()
         self._started_at = self._decided_at = self._busy_at = self._problem_at = -math.inf
         self._hold: tuple[Instant, float] | None = None
-        self._unrecorded = 0
+        self._unrecorded = self._failed_queries = 0
 
     def decide(
         self, service: Service, load: ServiceLoad, now: float, timestamp: Instant
@@ -170,10 +169,15 @@ class ServiceScaler:
         """The command for a service under this load; None if there is nothing to record."""
         replicas, before = service.spec.replicas, service.scaling or ScalingStatus()
         manual = self._manual(before, now)
-        updating = updater.in_progress(service)
-        result = self.recommend(replicas, load, now, manual=manual, updating=updating)
+        result = self.recommend(replicas, load, now, manual=manual, held=_held_by_update(service))
         status = replace(before, manual=manual, problem=self._problem(before, result, now))
-        if result.replicas != replicas and not self.policy.paused:
+        if load.data_nodes is not None:
+            status = replace(status, data_nodes=load.data_nodes)
+        if self.policy.paused:  # it still wakes
+            is_needed = result.replicas and not replicas
+            result = result._replace(replicas=self.policy.clamp(1) if is_needed else replicas)
+        if result.replicas != replicas:
+            status = replace(status, busy=load.busy if 0 < result.replicas < replicas else ())
             return _scale_command(replace(service, scaling=status), result, timestamp)
         if status == before:
             return None
@@ -186,35 +190,45 @@ class ServiceScaler:
         now: float,
         *,
         manual: int = 0,
-        updating: bool = False,
+        held: str = "",
     ) -> Recommendation:
-        """The next number of replicas. ``manual``: see :class:`ScalingStatus`."""
+        """The next number of replicas.
+
+        ``manual``: see :class:`ScalingStatus`. ``held`` says why the service must not shrink.
+        """
         policy = self.policy
         if now - self._decided_at > policy.interval + _MAX_GAP or not replicas:
             self._highest.add(replicas, now)
             self._negated_lowest.add(-replicas, now)
             self._started_at = self._busy_at = now
         self._decided_at, self.load = now, load
+        usable = max(0, replicas - load.failing)
         needs = (
-            needed_replicas(target, load.readings[target.metric], replicas, policy.tolerance)
-            for target in policy.targets
+            needed_replicas(t, load.readings[t.metric], usable, policy.tolerance)
+            + replicas
+            - usable
+            for t in policy.targets
         )
         needed = max(needs, default=policy.maximum)
         wanted, remark = self._stabilize(replicas, needed, now)
         query = load.readings.get("query", MetricReading())
-        if query.total > 0 or query.error:
+        self._failed_queries = self._failed_queries + 1 if query.error else 0
+        own_work = (t for t in policy.targets if t.metric not in TRAFFIC_METRICS)
+        if query.error or any(_is_at_work(t, load.readings[t.metric]) for t in own_work):
             self._busy_at = now
-        figures = [_describe(t, load.readings[t.metric], replicas) for t in policy.targets]
+        figures = [_describe(target, load, replicas) for target in policy.targets]
         if not replicas:
-            wanted, remark = (wanted, "") if policy.sleeps and query.total > 0 else (0, "")
+            # Nobody knows whether work waits while the query fails.
+            wakes = query.total > 0 or self._failed_queries >= PROBLEM_DECISIONS
+            wanted, remark = wanted if policy.sleeps and wakes else 0, ""
         elif load.needed_for and self._is_idle(load, now):
             remark = f"stays awake, because {load.needed_for}"
         elif self._is_idle(load, now):
             wanted, figures, remark = 0, [], f"idle for {_duration(policy.idle)}"
-        if (wanted - replicas) * manual < 0:
+        if replicas and (wanted - replicas) * manual < 0:
             wanted, remark = replicas, "held, because it was scaled by hand"
-        elif wanted < replicas and updating:
-            wanted, remark = replicas, "held until the update ends"
+        elif wanted < replicas and held:
+            wanted, remark = replicas, held
         if wanted != replicas:
             self._changes.append((now, replicas))
         problems = [f"{metric}: {r.error}" for metric, r in load.readings.items() if r.error]
@@ -226,7 +240,12 @@ class ServiceScaler:
         return self.latest
 
     def _is_idle(self, load: ServiceLoad, now: float) -> bool:
-        quiet = now - self._busy_at if self.policy.query else math.inf
+        """Whether it has had neither clients nor work. CPU that is unknown may be in use."""
+        cpu = load.readings.get("cpu", MetricReading())
+        if cpu.error or cpu.starting:
+            return False
+        sees_work = load.readings.keys() - TRAFFIC_METRICS
+        quiet = now - self._busy_at if sees_work else math.inf
         return self.policy.sleeps and min(load.idle or 0, quiet) >= self.policy.idle
 
     def _stabilize(self, replicas: int, needed: int, now: float) -> tuple[int, str]:
@@ -276,6 +295,13 @@ class ServiceScaler:
         if result.problem:
             self._problem_at = now
         return result.problem
+
+
+def _held_by_update(service: Service) -> str:
+    """Why an update keeps a service from shrinking, or "". That would remove tasks that work."""
+    if updater.is_paused(service):
+        return "held while the update is paused"
+    return "held until the update ends" if updater.in_progress(service) else ""
 
 
 def affinity_reason(view: StoreView, policies: PolicyIndex, service_id: str) -> str:

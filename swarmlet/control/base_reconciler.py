@@ -1,5 +1,6 @@
 """The base class of reconcilers: it collects the task changes of one service into commands."""
 
+from collections import defaultdict
 from collections.abc import Callable
 from itertools import islice
 from typing import Final
@@ -37,12 +38,13 @@ class BaseReconciler:
         self.limit = limit
         self.view = view
         self.service = service
+        self._stable = service.stable
         self.now = now
         self.wake_at: Instant | None = index.expires_at
         self._new_id = new_id
         self._changes: list[TaskChange] = []
-        self._new: list[NewTask] = []
-        self._canaries: list[NewTask] = []
+        #: By spec version.
+        self._new = defaultdict[int, list[NewTask]](list)
 
     def reconcile(self) -> None:
         """Decide."""
@@ -52,16 +54,15 @@ class BaseReconciler:
         """The decision. Stops come first: a slot must never have two wanted tasks."""
         commands = list(change_commands(self._changes))
         commands += (
-            CreateTasks(service_id=owner.id, spec_version=owner.spec_version, tasks=tuple(tasks))
-            for owner, tasks in ((self.service.stable, self._new), (self.service, self._canaries))
-            if tasks
+            CreateTasks(service_id=self.service.id, spec_version=version, tasks=tuple(tasks))
+            for version, tasks in sorted(self._new.items())
         )
         return commands
 
     @property
     def size(self) -> int:
         """How many tasks the decision changes or creates."""
-        return len(self._changes) + len(self._new) + len(self._canaries)
+        return len(self._changes) + sum(map(len, self._new.values()))
 
     def first_slots(self, condition: SlotCondition) -> list[SlotStatus]:
         """The slots with a condition, up to the limit."""
@@ -76,12 +77,22 @@ class BaseReconciler:
         if task.desired < TaskState.REMOVE:
             self._changes.append(TaskChange(id=task.id, desired=TaskState.REMOVE))
 
-    def add(self, key: SlotKey, *, on_hold: bool = False, not_before: Instant = AT_ONCE) -> None:
-        """Make a task for a slot; one that is held is prepared, and waits to be let go."""
+    def add(
+        self,
+        key: SlotKey,
+        *,
+        on_hold: bool = False,
+        not_before: Instant = AT_ONCE,
+        version: Service | None = None,
+    ) -> None:
+        """Make a task for a slot; one that is held is prepared, and waits to be let go.
+
+        It has the stable version of the service, unless another ``version`` is given.
+        """
         after_lost = lost_nodes.successor_not_before(
             self.view, self.view.tasks_in_slot(key), self.now
         )
-        self._new.append(
+        self._new[(version or self._stable).spec_version].append(
             NewTask(
                 id=self._new_id(),
                 slot=key[1],
@@ -93,7 +104,8 @@ class BaseReconciler:
 
     def add_canary(self, key: SlotKey) -> None:
         """Make a task of a release's new version, beside the stable task of a slot."""
-        self._canaries.append(NewTask(id=self._new_id(), slot=key[1], node_id=key[2]))
+        canary = NewTask(id=self._new_id(), slot=key[1], node_id=key[2])
+        self._new[self.service.spec_version].append(canary)
 
     def requeue_at(self, deadline: Instant | None) -> None:
         """Something is due then; None is never."""

@@ -4,13 +4,13 @@ A canary is an extra task in the slot of a stable one. Only this module raises t
 the steps, and it does neither if a canary has failed.
 """
 
-from itertools import islice
+from itertools import chain, islice
 from math import ceil
 from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import release, updater
+from swarmlet.control import release, restart, updater
 from swarmlet.control.base_reconciler import BaseReconciler
 from swarmlet.control.slot_index import SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotStatus
@@ -18,7 +18,7 @@ from swarmlet.model.objects import Task
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.placement import may_run
 
-#: Canaries whose nodes are examined for a stable task without a place.
+#: Slots that are examined for room for a stable task, or for its failures.
 _MAX_CANDIDATES: Final = 20
 
 
@@ -31,7 +31,7 @@ def check_failures(plan: BaseReconciler) -> AnyCommand | None:
     reason = task.status.reason or "it ended with exit code 0"
     if updater.missed_deadline(task, plan.now):
         reason = updater.late_reason(task)
-    return updater.abort_release(plan.service, f"task {task.id} failed: {reason}")
+    return updater.abort_release(plan.view, plan.service, f"task {task.id} failed: {reason}")
 
 
 def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> AnyCommand | None:
@@ -50,11 +50,27 @@ def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> Any
     vacant = index.slots(SlotCondition.CANARY_VACANT, cutoff)
     for slot in islice(vacant, min(wanted - kept, plan.limit)):
         plan.add_canary(slot.key)
-    if surplus or (state.share < 100 and _make_room(plan)):
+    if surplus or (min(state.share, step.share) < 100 and _make_room(plan)):
         return None
-    waiting = _waiting_for(plan, wanted, step.share)
-    share = state.share if waiting else step.share
+    # Healthy canaries are better than a refusal, unless the step shall keep all clients from them.
+    target = 100 if step.share and _old_version_fails(plan) else step.share
+    waiting = _waiting_for(plan, wanted, target)
+    share = min(state.share, target) if waiting else target
     return release.status_command(service, replace(state, waiting=waiting, share=share))
+
+
+def _old_version_fails(plan: BaseReconciler) -> bool:
+    """Whether no task of the old version runs, because they end by themselves."""
+    index, stable = plan.index, plan.service.stable.spec_version
+    if index.count(SlotCondition.RUNNING):
+        return False
+    slots = chain(index.slots(SlotCondition.STARTING), index.slots(SlotCondition.EMPTY))
+    for slot in islice(slots, _MAX_CANDIDATES):
+        tasks = plan.view.tasks_in_slot(slot.key)
+        ended = (t for t in tasks if t.spec_version <= stable and t.status.state.ended)
+        if (last := restart.newest_attempt(ended)) and restart.ended_by_itself(last):
+            return True
+    return False
 
 
 def _make_room(plan: BaseReconciler) -> bool:

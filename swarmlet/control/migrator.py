@@ -5,6 +5,7 @@ prepared (stop-first), so a node that cannot get the image costs no replica. The
 is in the :class:`~swarmlet.model.objects.Eviction` of the old task.
 """
 
+from collections import defaultdict
 from collections.abc import Callable
 from functools import cached_property
 from itertools import islice
@@ -13,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant
-from swarmlet.control import evictions, lost_nodes, restart, scheduler, updater
+from swarmlet.control import evictions, fallback, lost_nodes, restart, scheduler, updater
 from swarmlet.control.decision import change_commands, earlier, shut_down
 from swarmlet.control.evictions import eviction_of, slot_name
 from swarmlet.control.filters import explain
@@ -67,7 +68,8 @@ class Migrator:
         self._notes: list[TaskAnnotation] = []
         self._inherited: list[TaskAnnotation] = []
         self._changes: list[TaskChange] = []
-        self._new: list[NewTask] = []
+        #: By spec version.
+        self._new = defaultdict[int, list[NewTask]](list)
         self._placed: list[tuple[str, Task]] = []
         self._has_failed = False
         self._expects_room = False
@@ -96,11 +98,12 @@ class Migrator:
 
     def commands(self) -> tuple[AnyCommand, ...]:
         """The decision. A successor without a record would be stopped as one too many."""
-        version, tasks = self._service.stable.spec_version, tuple(self._new)
-        create = CreateTasks(service_id=self._service.id, spec_version=version, tasks=tasks)
         return (
             *evictions.annotation_commands(self._notes),
-            *([create] if tasks else []),
+            *(
+                CreateTasks(service_id=self._service.id, spec_version=version, tasks=tuple(tasks))
+                for version, tasks in self._new.items()
+            ),
             *change_commands(self._changes),
             *evictions.annotation_commands(self._inherited),
         )
@@ -213,15 +216,12 @@ class Migrator:
         if not task.is_active:
             self._finish(task)
             return False
-        in_slot = self._view.tasks_in_slot(task.slot_key)
-        others = (t for t in in_slot if t.id != task.id and not self._service.is_canary(t))
         if eviction.reason is EvictionReason.REBALANCE:
             return self._start_at_target(task, eviction.target)
         if not evictions.is_drained(self._view, task):
             self._notes.append(evictions.advance(task, EvictionState.CANCELLED))
         elif not eviction.message or self._has_passed(eviction.at, RETRY_DELAY):
-            # An update may have started a successor already.
-            starting = next((t.id for t in others if t.is_active and not is_running(t)), "")
+            starting = self._adopt_successor(task)
             if eviction.failures < MAX_FAILURES:
                 self._begin(task, starting or self._create(task), "another node")
             else:
@@ -231,6 +231,34 @@ class Migrator:
                 if not starting:
                     self._create(task, on_hold=True)
         return True
+
+    def _adopt_successor(self, task: Task) -> str:
+        """The successor that an update has made, or "". One without a node may have to give way."""
+        for other in self._view.tasks_in_slot(task.slot_key):
+            is_starting = other.is_active and not is_running(other)
+            if other.id == task.id or not is_starting or self._service.is_canary(other):
+                continue
+            if other.node_id or other.spec_version == self._version_after(task):
+                return other.id
+            self._stop(other)
+        return ""
+
+    def _version_after(self, task: Task) -> int:
+        """The spec version of a task's successor."""
+        old = self._fallback
+        keeps_version = old is not None and task.spec_version <= old.spec_version
+        return (old if old and keeps_version else self._service.stable).spec_version
+
+    @cached_property
+    def _fallback(self) -> Service | None:
+        """The version that works, while an update is paused or none of its tasks runs."""
+        old = fallback.available(self._view, self._service)
+        if old is None or updater.is_paused(self._service):
+            return old
+        tasks = self._view.active_tasks(old.id)
+        return (
+            None if any(t.spec_version > old.spec_version and is_running(t) for t in tasks) else old
+        )
 
     def _start_at_target(self, task: Task, target: str) -> bool:
         load, source = self._nodes.loads.get(target), self._view.node(task.node_id)
@@ -274,12 +302,11 @@ class Migrator:
         desired = TaskState.RUNNING if self._policy.start_first and not on_hold else TaskState.READY
         slot = self._view.tasks_in_slot(task.slot_key)
         after_lost = lost_nodes.successor_not_before(self._view, slot, self._now)
-        self._new.append(
-            NewTask(id=self._new_id(), slot=task.slot, desired=desired, not_before=after_lost)
-        )
+        new = NewTask(id=self._new_id(), slot=task.slot, desired=desired, not_before=after_lost)
+        self._new[self._version_after(task)].append(new)
         if task.usage is not None:
-            self._inherited.append(TaskAnnotation(id=self._new[-1].id, usage=task.usage))
-        return self._new[-1].id
+            self._inherited.append(TaskAnnotation(id=new.id, usage=task.usage))
+        return new.id
 
     def _begin(self, task: Task, successor: str, target: str) -> None:
         message = f"{slot_name(task)} moves from {node_name(self._view, task.node_id)} to {target}"

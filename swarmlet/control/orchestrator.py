@@ -156,7 +156,7 @@ class _ReplicatedReconciler(ServiceReconciler):
         # What does not run goes first.
         order = chain(
             reversed(index.positions(SlotCondition.STARTING)),
-            self._running_surplus(),
+            self._busy_last(self._running_surplus()),
         )
         if is_managed(self.service.spec):  # a slot's number may name its volume: leave no gaps
             filled = map(index.positions, (SlotCondition.STARTING, SlotCondition.RUNNING))
@@ -168,6 +168,17 @@ class _ReplicatedReconciler(ServiceReconciler):
         for position in surplus:
             self.remove_slot(index.at(position).key)
         return -missing <= self.limit
+
+    def _busy_last(self, running: Iterable[SlotPosition]) -> Iterator[SlotPosition]:
+        """The same slots, but those last whose tasks the autoscaler has found busy."""
+        busy = set(self.service.scaling.busy if self.service.scaling else ())
+        spared = []
+        for position in running:
+            if busy and (task := self.index.at(position).task) and task.id in busy:
+                spared.append(position)
+            else:
+                yield position
+        yield from spared
 
     def _running_surplus(self) -> Iterator[SlotPosition]:
         """Running slots, in the reverse of the order in which the scheduler fills nodes."""

@@ -1,9 +1,11 @@
 """Which tasks of a lower priority must stop so that a pending task fits.
 
 The pending task is nominated for their node. That keeps the room for it while they stop; otherwise
-their own successors would take it.
+their own successors would take it. The first task of a service that wakes may also take the room of
+canaries, and of tasks that the autoscaler has added, if their priority is the same.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import cache
 from itertools import islice
@@ -12,7 +14,9 @@ from typing import Final, NamedTuple
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.nodeset import NodeInfo
 from swarmlet.control.policies import PolicyIndex
-from swarmlet.model.objects import Task, TaskState
+from swarmlet.control.restart import runs_once
+from swarmlet.control.sleepers import spare_replicas
+from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.volume_labels import has_local_data
 from swarmlet.state.store import StoreView
 
@@ -43,6 +47,13 @@ class Preemptor:
         self._evicted = evicted
         self._trials = MAX_TRIALS
         self._gain = cache(self._gain_from)
+        self._takes_spares = False
+
+    def take_spares(self, *, allowed: bool) -> None:
+        """Say whether the next task is the first of a service that wakes."""
+        if allowed != self._takes_spares:
+            self._takes_spares = allowed
+            self._gain.cache_clear()
 
     def candidates(self, loads: Iterable[NodeInfo]) -> list[NodeInfo]:
         """The nodes that are worth a trial, by an estimate; the most promising first."""
@@ -85,11 +96,9 @@ class Preemptor:
         """Remove all that may go, then put back what fits: by priority, then by age."""
         trial = after_stops(self._view, load, self._evicted)
         lower = []
-        for task in self._view.tasks_on_node(load.node.id):
-            stays = task.is_active and task.id not in self._evicted
-            if stays and _holds_room(task) and self._gain(task.service_id):
-                trial.add_task(task, -1)
-                lower.append(task)
+        for task in self._possible_victims(load):
+            trial.add_task(task, -1)
+            lower.append(task)
         if self._needs.failed_filter(trial) is not None:
             return None
         victims = []
@@ -102,13 +111,35 @@ class Preemptor:
                 victims.append(task)
         return victims
 
+    def _possible_victims(self, load: NodeInfo) -> Iterator[Task]:
+        evicted = filter(None, map(self._view.task, self._evicted))
+        taken = Counter(task.service_id for task in evicted) if self._takes_spares else Counter()
+        own = self._priority(self._needs.service_id)
+        for task in sorted(self._view.tasks_on_node(load.node.id), key=lambda t: (-t.slot, t.id)):
+            stays = task.is_active and task.id not in self._evicted and _holds_room(task)
+            if not stays or task.job_iteration is not None or not self._gain(task.service_id):
+                continue
+            service = self._view.service(task.service_id)
+            if service is None or self._priority(service.id) < own or service.is_canary(task):
+                yield task
+            elif taken[service.id] < spare_replicas(self._view, service):
+                taken[service.id] += 1
+                yield task
+
+    def _may_give_way(self, service: Service) -> bool:
+        priority, own = self._priority(service.id), self._priority(self._needs.service_id)
+        if self._takes_spares and priority == own and service.id != self._needs.service_id:
+            return bool(service.release or spare_replicas(self._view, service))
+        return priority < own
+
     def _gain_from(self, service_id: str) -> tuple[int, int, int] | None:
         """The priority, processors and memory of a service's tasks, if they may be victims."""
         service, priority = self._view.service(service_id), self._priority(service_id)
         if (
             service is None
-            or priority >= self._priority(self._needs.service_id)
+            or not self._may_give_way(service)
             or service.spec.is_global
+            or runs_once(service.spec)
             or self._is_protected(service_id)
             or has_local_data(service.spec.task_template, service.spec.labels)
         ):

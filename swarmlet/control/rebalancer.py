@@ -7,21 +7,25 @@ raises none that counts more (docs/design/control.md).
 
 from collections import Counter, defaultdict
 from collections.abc import Generator, Iterable, Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import evictions, scheduler, updater
+from swarmlet.control import evictions, scheduler, sleepers, updater
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.nodeset import NodeInfo
 from swarmlet.control.policies import PolicyIndex
 from swarmlet.control.ranking import FULL, NodeRank, pack_order, rank_node, spread_levels
+from swarmlet.control.restart import runs_once
 from swarmlet.model import placement
 from swarmlet.model.constraints import node_attribute
 from swarmlet.model.objects import Eviction, EvictionReason, Service, Task, TaskState
+from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import Resources
 from swarmlet.model.volume_labels import has_local_data
+from swarmlet.state import volumes
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import StoreView
 
@@ -47,6 +51,8 @@ def pin_reason(service: Service) -> str:
         return f"{placement.REBALANCE.name} is false"
     if has_local_data(service.spec.task_template, service.spec.labels):
         return "its data is local"
+    if runs_once(service.spec):
+        return "its restart condition is none, so its tasks run once"
     return "its update has not finished" if _is_updating(service) else ""
 
 
@@ -136,6 +142,8 @@ class _ClusterModel:
         self.spread = Counter[str]()
         self.measured = Counter[str]()
         self._view = view
+        #: What the first task of each sleeping service needs, and the node of its data or "".
+        self._sleepers: list[tuple[TaskRequirements, str]] = []
 
     def build(self) -> Iterator[None]:
         """Read the state in short steps."""
@@ -147,6 +155,27 @@ class _ClusterModel:
                     self.add(load, task, 1)
                     if load.node.schedulable and evictions.is_movable(task):
                         self.running[task.service_id].append(task)
+        for service in list(self._view.services()):
+            if is_asleep(service.spec):
+                yield
+                task = sleepers.first_task(service)
+                home = volumes.affinity(self._view, task)[0] or sleepers.data_node(self._view, task)
+                self._sleepers.append(
+                    (scheduler.requirements(self._view, self.policies, task), home)
+                )
+
+    def last_rooms(self) -> dict[str, list[TaskRequirements]]:
+        """By node, the needs of the sleeping services that could wake on no other one."""
+        rooms = defaultdict[str, list[TaskRequirements]](list)
+        for needs, home in self._sleepers:
+            fitting = (
+                node_id
+                for node_id, load in self.loads.items()
+                if home in {"", node_id} and needs.failed_filter(load) is None
+            )
+            if len(nodes := list(islice(fitting, 2))) == 1:
+                rooms[nodes[0]].append(needs)
+        return rooms
 
     def add(self, load: NodeInfo, task: Task, sign: int) -> None:
         """Put a task on a node, or with -1 take it off."""
@@ -248,6 +277,7 @@ class _ServiceSearch:
         """The best node with room in each zone. Also counts the tasks of the zones."""
         best: dict[_Zone, tuple[NodeRank, str]] = {}
         self._zone_counts.clear()
+        last_rooms = self._cluster.last_rooms()
         for node_id, load in self._cluster.loads.items():
             zone = self._zone(node_id)
             for depth in range(len(zone)):
@@ -255,10 +285,18 @@ class _ServiceSearch:
             is_measured = self._policy.measured or self._cluster.measured[node_id]
             if is_measured and load.utilization(self._probe) > FULL:
                 continue
+            if node_id in last_rooms and self._blocks(load, last_rooms[node_id]):
+                continue
             if self.needs.failed_filter(load) is None:
                 option = rank_node(load, self._probe, self._policy, self.needs.affinities), node_id
                 best[zone] = min(option, best.get(zone, option))
         return best
+
+    def _blocks(self, load: NodeInfo, sleeping: list[TaskRequirements]) -> bool:
+        """Whether one more task on a node would keep one of these services from waking."""
+        later = load.copy()
+        later.add_task(self._probe)
+        return any(needs.failed_filter(later) is not None for needs in sleeping)
 
     def _source(self, node_id: str) -> tuple[_Position, Task] | None:
         """The task that would leave a node, unless others there depend on it."""

@@ -5,6 +5,7 @@ there are.
 """
 
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from itertools import chain, islice
 from typing import Final
 
@@ -92,14 +93,31 @@ class ServiceReconciler(BaseReconciler):
 
     def fill_slot(self, key: SlotKey) -> None:
         """Make the next attempt at a slot whose restart policy allows one."""
-        self._create(key, self._evaluator.next_start(key) or self.now)
+        is_open = updater.is_paused(self.service) or self._is_undecided
+        version = self._evaluator.fallback_for(key) if is_open else None
+        start = self._evaluator.next_start(key, version=version)
+        self._create(key, start or self.now, version=version)
 
-    def _create(self, key: SlotKey, start: Instant, *, predecessor: Task | None = None) -> None:
+    @cached_property
+    def _is_undecided(self) -> bool:
+        """Whether the update is trying its version in some slot, and no task of it runs yet."""
+        count = self.index.count
+        has_result = count(SlotCondition.RUNNING) > count(SlotCondition.OUTDATED)
+        return bool(count(SlotCondition.TRYING)) and not has_result
+
+    def _create(
+        self,
+        key: SlotKey,
+        start: Instant,
+        *,
+        predecessor: Task | None = None,
+        version: Service | None = None,
+    ) -> None:
         is_delayed = start > self.now
         if is_delayed:
             self.requeue_at(start)
         on_hold = is_delayed or self._evaluator.is_occupied(key, predecessor)
-        self.add(key, on_hold=on_hold, not_before=start if is_delayed else AT_ONCE)
+        self.add(key, on_hold=on_hold, not_before=start if is_delayed else AT_ONCE, version=version)
 
     def _count(self, condition: SlotCondition) -> int:
         return self.index.count(condition, self.cutoff)
@@ -107,6 +125,7 @@ class ServiceReconciler(BaseReconciler):
     def _update(self) -> None:
         """Replace what is not up to date, as far as the update goes by now."""
         if updater.is_paused(self.service):
+            self._restore_premature()
             return
         if self.service.release:
             self._update_command = canaries.reconcile(self, self.cutoff, self.new_slots)
@@ -129,12 +148,27 @@ class ServiceReconciler(BaseReconciler):
                 skipped, self._count(SlotCondition.SKIPPED)
             )
         else:
-            slot = next(self.index.slots(SlotCondition.WAITING), None)
+            waiting = SlotCondition.SKIPPED if self._is_untried else SlotCondition.WAITING
+            slot = next(self.index.slots(waiting), None)
             self._update_command = step.report_waiting(slot.beside or slot.task if slot else None)
+
+    def _restore_premature(self) -> None:
+        """Give the old version to slots that got the new one only because they were empty."""
+        for slot in self.first_slots(SlotCondition.PREMATURE):
+            if version := self._evaluator.fallback_for(slot.key):
+                self._replace(_task(slot), version)
+
+    @property
+    def _is_untried(self) -> bool:
+        """Whether no task has a place. To end now would give up a version that works, untested."""
+        skipped = self._count(SlotCondition.SKIPPED)
+        return (
+            0 < skipped == self._count(SlotCondition.IN_SCOPE) and self.service.fallback is not None
+        )
 
     def _is_complete(self) -> bool:
         """Whether the update has reached every slot, and watched it for long enough."""
-        if self.new_slots or self._count(SlotCondition.UNFINISHED):
+        if self.new_slots or self._count(SlotCondition.UNFINISHED) or self._is_untried:
             return False
         until = (
             self.index.last_decided_at(self.cutoff) + updater.active_policy(self.service).monitor
@@ -160,7 +194,10 @@ class ServiceReconciler(BaseReconciler):
     def _advance(self) -> None:
         """Take the next slots: first those that do not run, then as many as there is room for."""
         self._stop_for_replacement()
-        for slot in self.first_slots(SlotCondition.EXPENDABLE):
+        expendable = self.first_slots(SlotCondition.EXPENDABLE)
+        if not self._is_undecided:
+            expendable += self.first_slots(SlotCondition.STAND_IN)
+        for slot in expendable:
             self._replace(_task(slot))
         terms = updater.active_policy(self.service)
         busy = self._count(SlotCondition.BUSY) + self.new_slots
@@ -205,10 +242,10 @@ class ServiceReconciler(BaseReconciler):
                 self.stop(task)
                 self._replaced_slots.add(task.slot_key)
 
-    def _replace(self, task: Task) -> None:
+    def _replace(self, task: Task, version: Service | None = None) -> None:
         self.stop(task)
         self._replaced_slots.add(task.slot_key)
-        self._create(task.slot_key, self.now)
+        self._create(task.slot_key, self.now, version=version)
 
 
 def _task(slot: SlotStatus) -> Task:

@@ -9,7 +9,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant
-from swarmlet.control.task_template import is_same_version
+from swarmlet.control.scaling_edits import keep_range
+from swarmlet.control.task_template import has_same_endpoint, is_same_version
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import Release, Service, UpdateState, UpdateStatus
 from swarmlet.model.quantities import format_duration
@@ -65,6 +66,23 @@ def status_command(service: Service, release: Release | None) -> SetUpdateStatus
     return SetUpdateStatus(id=service.id, expect=service.version, update_status=status)
 
 
+def pass_step(service: Service, release: Release, *, is_tested: bool) -> SetUpdateStatus:
+    """Go on to the next step, and record it if nothing has tested the new version in this one."""
+    status = _status(service, at_step(release, release.step + 1))
+    if not is_tested:
+        status = replace(status, untested_steps=(*status.untested_steps, release.step + 1))
+    return SetUpdateStatus(id=service.id, expect=service.version, update_status=status)
+
+
+def evidence_warning(status: UpdateStatus | None) -> str:
+    """Which steps of the latest release have passed by their time alone; "" if none has."""
+    if status is None or not status.untested_steps:
+        return ""
+    numbers = ", ".join(map(str, dict.fromkeys(status.untested_steps)))
+    steps = "steps" if "," in numbers else "step"
+    return f"{steps} {numbers} passed without evidence: no client connected to the new version"
+
+
 def _status(service: Service, release: Release | None) -> UpdateStatus:
     assert service.update_status is not None
     status = replace(service.update_status, release=release)
@@ -89,6 +107,8 @@ def notes(_view: StoreView, service: Service) -> Iterator[str]:
     status, release, step = service.update_status, service.release, current_step(service)
     if status is not None and status.aborted:
         yield status.message
+    if warning := evidence_warning(status):
+        yield warning
     if release is None or step is None:
         return
     yield f"the new version gets {release.share}% of new connections in {step_name(service)}"
@@ -125,6 +145,7 @@ def follow_update(old: Service, new: Service, view: StoreView, now: Instant) -> 
     if old.previous_spec is not None and (old.release or (same and updating)):
         # A rollback leads to the stable version, whatever was changed on the way.
         stable = replace(old.previous_spec, mode=new.spec.mode)
+        stable = keep_range(old.spec, new.spec, stable) if same else stable
         new = replace(new, previous_spec=stable, previous_registry_auth=old.previous_registry_auth)
     started = UpdateStatus(state=UpdateState.UPDATING, started_at=now, message=IN_PROGRESS)
     if old.release and same:
@@ -179,17 +200,8 @@ def _require_possible(old: ServiceSpec, new: ServiceSpec, view: StoreView) -> No
             f"{STEPS.name}: a manager with an older release of swarmlet cannot update in steps",
             advice=f"upgrade swarmlet on all managers, {skip}",
         )
-    if _endpoint(old) != _endpoint(new):
+    if not has_same_endpoint(old, new):
         raise FailedPrecondition(
             f"service {new.name}: both versions of a release need the same ports and networks",
             advice=f"change them in an update of their own before or after the release, {skip}",
         )
-
-
-def _endpoint(spec: ServiceSpec) -> object:
-    """Ports and networks, without what clients spell differently."""
-    ports = {
-        (port.protocol or "tcp", port.published_port, port.target_port, port.publish_mode == "host")
-        for port in spec.ports
-    }
-    return ports, {(net.target, frozenset(net.aliases)) for net in spec.effective_networks}

@@ -16,11 +16,14 @@ from swarmlet.control.forwarding import is_serving
 from swarmlet.model.objects import Release, Service, Task
 from swarmlet.model.release import (
     DEFAULT_MAX_ERRORS,
+    HEALTH_CHECK_ADVICE,
     MAX_ERRORS,
     NEW_TASKS,
     OLD_TASKS,
     QUERY,
     QUERY_MAX,
+    ReleaseStep,
+    has_health_check,
 )
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.state.commands import AnyCommand
@@ -45,6 +48,16 @@ FAILURE_LIMIT: Final = 3
 MAX_TASKS: Final = 500
 
 _TOO_FEW: Final = "the new version refused or reset connections, but has had too few to be sure"
+_UNTESTED: Final = (
+    "clients use the old version, and none has connected to the new one; "
+    "let them open new connections, or test it yourself and promote it"
+)
+_UNKNOWN_USE: Final = (
+    "the new version has had no client, and it is not known whether the old one has"
+)
+
+#: The old version is in use for so many seconds after its last connection, or for a step's time.
+MIN_IN_USE: Final = 10.0
 
 
 class _Connections(NamedTuple):
@@ -65,20 +78,24 @@ class _ConnectionWindow:
 
     def __init__(self) -> None:
         self.samples: deque[_Connections] = deque(maxlen=WINDOW)
+        #: When it last had a new or an open connection.
+        self.used_at = float("-inf")
         self._last: dict[str, TaskTraffic] = {}
 
-    def add(self, totals: dict[str, TaskTraffic]) -> None:
+    def add(self, totals: dict[str, TaskTraffic], now: float) -> None:
         """Take the totals by task. Those that are new, or have fallen, count from now on."""
         growth = _total(
-            _Connections(now.opened - last.opened, now.failed - last.failed)
-            for ident, now in totals.items()
+            _Connections(total.opened - last.opened, total.failed - last.failed)
+            for ident, total in totals.items()
             if (last := self._last.get(ident))
-            and now.opened >= last.opened
-            and now.failed >= last.failed
+            and total.opened >= last.opened
+            and total.failed >= last.failed
         )
         self._last = totals
         if any(growth):
             self.samples.append(growth)
+        if growth.opened or any(total.open for total in totals.values()):
+            self.used_at = now
 
 
 class ReleaseAnalysis:
@@ -88,11 +105,12 @@ class ReleaseAnalysis:
         self._traffic = traffic
         self._old, self._new = _ConnectionWindow(), _ConnectionWindow()
         self._step: object = None
-        self._elapsed = self._recorded = 0.0
+        self._elapsed = self._recorded = self._step_began_at = 0.0
         self._observed_at: float | None = None
         self._queried_at = float("-inf")
         self._result: float | str = ""
         self._failures = 0
+        self._is_old_measured = False
 
     def due_query(self, view: StoreView, service: Service, now: float) -> str:
         """The query whose result the next observation needs; "" for none."""
@@ -111,20 +129,18 @@ class ReleaseAnalysis:
         if state is None or step is None:
             return None
         self._count_time(service, state, now)
-        unmeasured = self._count_connections(view, service)
+        unmeasured = self._count_connections(view, service, now)
         if failure := self._connection_failure(service) or self._query_failure(service, result):
-            return updater.abort_release(service, failure)
+            return updater.abort_release(view, service, failure)
         if state.waiting:
             return None
         elapsed, inconclusive = min(int(self._elapsed * SECOND), step.duration or 0), ""
         if elapsed == step.duration:
-            has_query = bool(_query_of(service))
-            inconclusive = unmeasured or (_TOO_FEW if self._exceeds_max_errors(service) else "")
-            if has_query and isinstance(self._result, str):
-                inconclusive = self._result
+            inconclusive = unmeasured or self._missing_evidence(service, step, now)
             is_good = isinstance(result, float) and not self._failures
-            if not inconclusive and (is_good or not has_query):
-                return release.status_command(service, release.at_step(state, state.step + 1))
+            if not inconclusive and (is_good or not _query_of(service)):
+                is_tested = is_good or self._has_had_clients or not step.share
+                return release.pass_step(service, state, is_tested=is_tested)
         pause = min(max(self._elapsed / 10, MIN_CHECKPOINT), MAX_CHECKPOINT)
         if inconclusive == state.inconclusive and self._elapsed < self._recorded + pause:
             return None
@@ -134,23 +150,48 @@ class ReleaseAnalysis:
             service, replace(state, elapsed=elapsed, inconclusive=inconclusive, figures=figures)
         )
 
+    @property
+    def _has_had_clients(self) -> bool:
+        return self._new.used_at >= self._step_began_at
+
+    def _missing_evidence(self, service: Service, step: ReleaseStep, now: float) -> str:
+        """Why a step whose time is over cannot pass, or ""."""
+        if _query_of(service) and isinstance(self._result, str) and self._result:
+            return self._result
+        if self._exceeds_max_errors(service):
+            return _TOO_FEW
+        if (
+            self._has_had_clients
+            or not (step.share and service.attachments)
+            or _max_errors(service) >= 1
+        ):
+            return ""
+        seconds = (step.duration or 0) / SECOND
+        if now - self._old.used_at <= max(seconds, MIN_IN_USE):
+            return _UNTESTED
+        is_watched = now - self._step_began_at >= min(seconds, MIN_IN_USE)
+        return "" if is_watched and self._is_old_measured else _UNKNOWN_USE
+
     def _count_time(self, service: Service, state: Release, now: float) -> None:
         step = (state.step, release.steps_of(service.spec))
         if step != self._step:
-            self._step = step
+            self._step, self._step_began_at = step, now
             self._elapsed = self._recorded = state.elapsed / SECOND
         elif self._observed_at is not None and not state.waiting:
             self._elapsed += min(now - self._observed_at, MAX_GAP)
         self._observed_at = None if state.waiting else now
 
-    def _count_connections(self, view: StoreView, service: Service) -> str:
+    def _count_connections(self, view: StoreView, service: Service, now: float) -> str:
         """Returns why the connections of the canaries are unknown, if they are."""
+        serving = _serving_tasks(view, service)
         old, new = (
             {task.id: totals for task in tasks if (totals := self._traffic(task))}
-            for tasks in _serving_tasks(view, service)
+            for tasks in serving
         )
-        self._old.add(old)
-        self._new.add(new)
+        down = view.down_nodes()
+        self._is_old_measured = all(t.id in old or t.node_id in down for t in serving[0])
+        self._old.add(old, now)
+        self._new.add(new, now)
         if new or not service.attachments or _max_errors(service) >= 1:
             return ""
         return "no node reports the connections of the new tasks"
@@ -159,7 +200,8 @@ class ReleaseAnalysis:
         old, new = _total(self._old.samples), _total(self._new.samples)
         excess = new.failed - old.error_rate * new.opened
         if excess >= MIN_ERRORS and self._exceeds_max_errors(service):
-            return self._connection_figures()
+            advice = "" if has_health_check(service.spec) else f"; {HEALTH_CHECK_ADVICE}"
+            return self._connection_figures() + advice
         return ""
 
     def _exceeds_max_errors(self, service: Service) -> bool:

@@ -9,8 +9,14 @@ from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.clock import Instant
-from swarmlet.model.defaults import GUARD_PERIOD, GUARD_STARTS, EffectiveRestartPolicy
+from swarmlet.model.defaults import (
+    GUARD_PERIOD,
+    GUARD_STARTS,
+    EffectiveRestartPolicy,
+    restart_policy,
+)
 from swarmlet.model.objects import Task, TaskState
+from swarmlet.model.specs import ServiceSpec
 
 #: How an attempt ends by itself. SHUTDOWN (we asked) and ORPHANED (its node is gone) are no
 #: failures of the task: nothing is counted for them and nothing waits.
@@ -77,6 +83,11 @@ def should_restart(policy: EffectiveRestartPolicy, last: Task) -> bool:
     if policy.condition == "on-failure":
         return last.status.state is not TaskState.COMPLETE
     return policy.condition == "any"
+
+
+def runs_once(spec: ServiceSpec) -> bool:
+    """Whether the tasks of a service are not meant to be begun a second time."""
+    return spec.is_job or restart_policy(spec.task_template).condition == "none"
 
 
 def _is_exhausted(policy: EffectiveRestartPolicy, history: list[Task], last: Task) -> bool:

@@ -5,6 +5,8 @@ the number a second time, in ``CURRENT_LABEL``. A spec without that label comes 
 in which both agree was edited elsewhere. Only if they differ has somebody scaled by hand.
 """
 
+from collections.abc import Iterator
+
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant
@@ -15,6 +17,7 @@ from swarmlet.model.scaling import (
     CURRENT_LABEL,
     MAX,
     MIN,
+    PAUSED,
     SCALING_FORMAT,
     ScalingPolicy,
     scaling_policy,
@@ -75,8 +78,37 @@ def edited_spec(
     # A start after a stop is no wish for a minimum, and a stop needs no hold.
     manual = (1 if wanted >= before else -1) if wanted and before else 0
     return spec, ScalingStatus(
-        at=now, message=f"{before} -> {wanted}: by hand", manual=manual, manual_at=now
+        at=now,
+        message=f"{before} -> {wanted}: by hand",
+        manual=manual,
+        manual_at=now,
+        data_nodes=service.scaling.data_nodes if service.scaling else (),
     )
+
+
+def replaced_settings(old: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
+    """Warn if an update ends a pause or cuts the replicas: a file lacks what was set by hand."""
+    before, after = scaling_policy(old), scaling_policy(stored)
+    if before is None or after is None:
+        return
+    if before.paused and PAUSED.name not in stored.labels:
+        yield f"autoscaling of {stored.name} resumes; to keep it paused, set {PAUSED.name}=true"
+    is_narrower = before.paused or after.maximum < before.maximum
+    if is_narrower and not after.paused and after.maximum == stored.replicas < old.replicas:
+        yield (
+            f"{stored.name} shrinks from {old.replicas} to {stored.replicas} replicas; "
+            f"to keep them, raise {MAX.name}"
+        )
+
+
+def keep_range(old: ServiceSpec, new: ServiceSpec, stable: ServiceSpec) -> ServiceSpec:
+    """The stable spec of a release, with the range and the pause that an edit has just set."""
+    names = [label.name for label in (MIN, MAX, PAUSED)]
+    edited = [name for name in names if old.labels.get(name) != new.labels.get(name)]
+    labels = {name: value for name, value in stable.labels.items() if name not in edited}
+    labels |= {name: new.labels[name] for name in edited if name in new.labels}
+    changed = replace(stable, labels=labels)
+    return changed if scaling_policy(stable) and scaling_policy(changed) else stable
 
 
 def edit_warnings(view: StoreView, requested: ServiceSpec, stored: ServiceSpec) -> list[str]:

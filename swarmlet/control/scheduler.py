@@ -16,7 +16,7 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant
-from swarmlet.control import evictions
+from swarmlet.control import evictions, sleepers
 from swarmlet.control.decision import Decision, change_commands, shut_down
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
 from swarmlet.control.lost_nodes import is_down
@@ -109,9 +109,9 @@ def may_fit(view: StoreView, policies: PolicyIndex, task: Task, loads: Iterable[
 
 
 def may_preempt(view: StoreView, policies: PolicyIndex, service_id: str) -> bool:
-    """Whether any service has a lower priority than this one."""
+    """Whether any service has a lower priority than this one, or this one is waking."""
     is_higher = policies.policy(service_id).priority > policies.lowest_priority
-    return is_higher and view.format >= placement.FORMAT
+    return (is_higher or sleepers.is_waking(view, service_id)) and view.format >= placement.FORMAT
 
 
 def assigned_status(now: Instant) -> TaskStatus:
@@ -224,6 +224,7 @@ class _SchedulingPass:
         unpinned, has_mounts = [], bool(group[0].spec.container.mounts)
         for task in group:
             data_node, wait = volumes.affinity(self._view, task) if has_mounts else ("", "")
+            data_node = data_node or sleepers.data_node(self._view, task)
             if task.nominated_node:
                 is_allowed = not wait and (task.node_id or data_node) in {"", task.nominated_node}
                 self._schedule_nominated(task, needs, is_allowed=is_allowed)
@@ -306,24 +307,29 @@ class _SchedulingPass:
             self._view, self._nodes.policies, needs, self._evicted
         )
         self._preemptor = preemptor
+        is_first = not any(needs.service_id in load.services for load in self._nodes.loads.values())
+        preemptor.take_spares(allowed=is_first and sleepers.is_waking(self._view, needs.service_id))
         candidates = preemptor.candidates(loads)
         for count, task in enumerate(tasks):
             preemption = preemptor.choose(candidates)
             if preemption is None:
                 return count
             self._nominate(task, preemption)
+            preemptor.take_spares(allowed=False)
         return len(tasks)
 
     def _nominate(self, task: Task, preemption: Preemption) -> None:
         load, victims = preemption
-        host = load.node.hostname
+        host, policy = load.node.hostname, self._nodes.policies.policy
 
         def name(subject: Task) -> str:
-            level = self._nodes.policies.policy(subject.service_id).priority
+            level = policy(subject.service_id).priority
             return f"{evictions.slot_name(subject)} (priority {level})"
 
         for victim in victims:
             message = f"{name(victim)} is preempted on {host} by {name(task)}"
+            if policy(victim.service_id).priority == policy(task.service_id).priority:
+                message += ", which wakes"
             eviction = Eviction(
                 reason=EvictionReason.PREEMPTION, state=EvictionState.DONE, message=message
             )

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from swarmlet.control import images, placement_notes, release, shutdown_delay
+from swarmlet.control import fallback, images, placement_notes, release, shutdown_delay
 from swarmlet.control.autoscaler import scaling_notes
 from swarmlet.control.schedules import schedule_notes
 from swarmlet.control.volumes import notes as volume_notes
@@ -24,6 +24,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "volume": volume_notes.service_lines,
     "schedule": schedule_notes,
     "scaling": scaling_notes,
+    "update": fallback.notes,
     "release": release.notes,
     "placing": placement_notes.policy_notes,
     "eviction": placement_notes.eviction_notes,

@@ -177,4 +177,5 @@ def _inputs(service: Service) -> object:
     spec = service.spec
     template = (service.spec_version, spec.template, service.ports, service.attachments)
     update = (updater.active_policy(service), updater.in_progress(service), not service.release)
-    return template, update, spec.is_global, spec.is_job
+    fallback = service.update_status.fallback if service.update_status else None
+    return template, update, fallback and fallback.spec_version, spec.is_global, spec.is_job

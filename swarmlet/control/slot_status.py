@@ -6,12 +6,12 @@ It depends on no other slot, so it stays valid until one of these changes (:mod:
 
 import enum
 from collections.abc import Iterable, Iterator
-from functools import cache
+from functools import cache, cached_property
 
 import msgspec
 
 from swarmlet.clock import Instant
-from swarmlet.control import lost_nodes, restart, updater
+from swarmlet.control import fallback, lost_nodes, restart, sleepers, updater
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
@@ -69,6 +69,13 @@ class SlotCondition(enum.IntEnum):
     BLOCKED = enum.auto()
     #: Its task is not up to date and does not run, so it is replaced at once.
     EXPENDABLE = enum.auto()
+
+    #: The update's task in it is yet to come up (:mod:`.fallback`).
+    TRYING = enum.auto()
+    #: A task of the old version starts in it. It is expendable once the new version runs anywhere.
+    STAND_IN = enum.auto()
+    #: The update is paused and has not taken it, but its task is a new one that does not run.
+    PREMATURE = enum.auto()
 
     #: The update has reached it, or must.
     IN_SCOPE = enum.auto()
@@ -133,6 +140,7 @@ class SlotEvaluator:
         self._template = TaskTemplate(view, service)
         self._terms = updater.active_policy(service)
         self._updating = updater.in_progress(service)
+        self._fallback = fallback.available(view, service)
 
     def evaluate(self, key: SlotKey, *, feasible: bool = False) -> SlotStatus | None:
         """The status of a slot; None if it has no tasks and is no node that needs one.
@@ -154,16 +162,41 @@ class SlotEvaluator:
         slot.conditions = _intern(frozenset(conditions))
         return slot
 
-    def next_start(self, key: SlotKey, *, from_end: bool = False) -> Instant | None:
+    def next_start(
+        self, key: SlotKey, *, from_end: bool = False, version: Service | None = None
+    ) -> Instant | None:
         """When the restart policy allows the next task of a slot; None is never."""
-        tasks, version = self._view.tasks_in_slot(key), self._service.spec_version
         return restart.next_start(
-            self._policy, tasks, spec_version=version, now=self._now, from_end=from_end
+            restart_policy(version.spec.task_template) if version else self._policy,
+            self._view.tasks_in_slot(key),
+            spec_version=(version or self._service).spec_version,
+            now=self._now,
+            from_end=from_end,
         )
+
+    def fallback_for(self, key: SlotKey) -> Service | None:
+        """The version from before the update, if a slot keeps it."""
+        version = self._fallback
+        if version is None:
+            return None
+        tasks, node = self._stable_tasks(key), self._view.node(key[2])
+        if node is not None and not is_eligible(version.spec.task_template, node):
+            return None
+        last = fallback.last_old_task(version, tasks)
+        if self._updating and last is not None and restart.ended_by_itself(last):
+            return None  # the update may be the cure, and must not wait for this slot
+        return None if fallback.is_taken(self._view, version, tasks) else version
 
     def is_occupied(self, key: SlotKey, *retained: Task | None) -> bool:
         """Whether another task than these may still run in a slot. A dead node does not block."""
-        return any(t not in retained and may_run(self._view, t) for t in self._stable_tasks(key))
+        others = (
+            t for t in self._stable_tasks(key) if t not in retained and may_run(self._view, t)
+        )
+        return any(t.desired < TaskState.REMOVE or not self._wakes_first for t in others)
+
+    @cached_property
+    def _wakes_first(self) -> bool:
+        return sleepers.wakes_beside_last_task(self._service.spec)
 
     def _stable_tasks(self, key: SlotKey) -> list[Task]:
         """The tasks of a slot without canaries, also those of an abandoned release."""
@@ -277,8 +310,12 @@ class SlotEvaluator:
         slot.task = next(iter(wanted_tasks), None)
         if len(wanted_tasks) > 1:
             groups: tuple[list[Task], list[Task]] = ([], [])
+            successors = {t.eviction.successor for t in wanted_tasks if t.eviction and t.is_leaving}
             for task in wanted_tasks:
-                groups[self._template.is_up_to_date(task) and not task.is_leaving].append(task)
+                is_next = self._template.is_up_to_date(task) or (
+                    self._is_fallback(task) and task.id in successors
+                )
+                groups[is_next and not task.is_leaving].append(task)
             old, new = (max(group, key=lost_nodes.survivor_rank, default=None) for group in groups)
             slot.task = new or old
             if old is not None and new is not None and is_running(old) and not is_running(new):
@@ -290,6 +327,9 @@ class SlotEvaluator:
             slot.stops = tuple(
                 shut_down(t.id) for t in wanted_tasks if t not in (slot.task, slot.beside)
             )
+
+    def _is_fallback(self, task: Task) -> bool:
+        return self._fallback is not None and task.spec_version <= self._fallback.spec_version
 
     def _followups(
         self, slot: SlotStatus, task: Task, lost: Iterable[Task]
@@ -315,8 +355,11 @@ class SlotEvaluator:
         self, slot: SlotStatus, last: Task | None, attempts: list[Task]
     ) -> Iterator[SlotCondition]:
         yield SlotCondition.EMPTY
+        version = None if self._updating else self.fallback_for(slot.key)
+        if version is not None:
+            last = fallback.last_old_task(version, self._stable_tasks(slot.key)) or last
         slot.rank = self._rank(slot.key, last)
-        start = self.next_start(slot.key)
+        start = self.next_start(slot.key, version=version)
         if start is None and last is not None and last.status.state is TaskState.COMPLETE:
             return  # its work is done
         # The successor of a rejected task would be rejected while it waits.
@@ -353,8 +396,13 @@ class SlotEvaluator:
         if starting is not None and self._may_keep_waiting(slot, starting):
             if is_unschedulable(starting) and not skipped:
                 yield SlotCondition.WAITING
+            if self._updating and self._fallback and not (skipped or self._is_fallback(starting)):
+                yield SlotCondition.TRYING
             if starting.spec_version != self._service.spec_version:
                 attempts = [*attempts, starting]
+        is_paused = self._fallback is not None and not self._updating
+        if is_paused and down and not self._is_fallback(task) and self.fallback_for(slot.key):
+            yield SlotCondition.PREMATURE
         if not outdated and not down:
             # An attempt that was stopped before it ran proves nothing, and no other will follow.
             attempts = [t for t in attempts if t.is_active or updater.decided_at(t, self._now)]
@@ -434,7 +482,10 @@ class SlotEvaluator:
         elif self._global and not self._takes_tasks(slot.key):
             return
         elif not is_running(task):
-            yield SlotCondition.EXPENDABLE
+            status = self._service.update_status
+            is_recent = status is not None and task.created_at >= status.started_at
+            stands_in = is_recent and self._is_fallback(task)
+            yield SlotCondition.STAND_IN if stands_in else SlotCondition.EXPENDABLE
         elif slot.proof is None:
             yield SlotCondition.QUEUED
         elif self._is_due(slot, self.next_start(slot.key, from_end=True)):

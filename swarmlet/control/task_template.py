@@ -135,6 +135,19 @@ def _content(file: Secret | Config | None) -> tuple[str, bytes, bool] | None:
     return name, file.data, file.spec.templating is not None
 
 
+def has_same_endpoint(first: ServiceSpec, second: ServiceSpec) -> bool:
+    """Whether two specs have the same ports and networks, however clients spell them."""
+    return _endpoint(first) == _endpoint(second)
+
+
+def _endpoint(spec: ServiceSpec) -> object:
+    ports = {
+        (port.protocol or "tcp", port.published_port, port.target_port, port.publish_mode == "host")
+        for port in spec.ports
+    }
+    return ports, {(net.target, frozenset(net.aliases)) for net in spec.effective_networks}
+
+
 def _without_placement(spec: TaskSpec) -> object:
     """What a spec says beside its placement, with its files in an order that clients do not choose.
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from swarmlet.model.networks import is_address
-from swarmlet.model.objects import Task, TaskState
+from swarmlet.model.objects import Task
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.state.store import StoreView
 
@@ -55,7 +55,7 @@ class TrafficTable:
 
     def idle_for(self, view: StoreView, service_id: str, now: float) -> float | None:
         """Seconds without traffic; None if that is unknown, or if a node could not wake it."""
-        tasks = [t for t in view.tasks_of_service(service_id) if t.desired <= TaskState.RUNNING]
+        tasks = [t for t in view.active_tasks(service_id) if t.node_id not in view.down_nodes()]
         figures = [traffic for task in tasks if (traffic := self.of_task(task)) is not None]
         if self.waiting_client(service_id) or any(traffic.open for traffic in figures):
             return 0.0

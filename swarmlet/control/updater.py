@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant
-from swarmlet.control import release, restart
+from swarmlet.control import fallback, release, restart
 from swarmlet.control.decision import is_far_ahead
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
@@ -73,7 +73,8 @@ def with_new_spec(service: Service, spec: ServiceSpec, view: StoreView, now: Ins
         update_status=_status_of_update(service, spec, view, now),
         previous_registry_auth=service.registry_auth,
     )
-    return release.follow_update(service, updated, view, now)
+    updated = release.follow_update(service, updated, view, now)
+    return fallback.with_fallback(view, service, updated, now)
 
 
 def _status_of_update(
@@ -160,7 +161,9 @@ def final_status(status: UpdateStatus, now: Instant) -> UpdateStatus:
     state, message = _ENDS[status.state]
     if status.aborted and status.message.startswith(_ROLLED_BACK):
         message = status.message.partition(_WAITING)[0]  # it ends too soon for clients to see why
-    return replace(status, state=state, completed_at=now, message=message)
+    if warning := release.evidence_warning(status):
+        message += f"; {warning}"
+    return replace(status, state=state, completed_at=now, message=message, fallback=None)
 
 
 def active_policy(service: Service) -> UpdatePolicy:
@@ -253,7 +256,7 @@ class UpdateStep:
         reason = f"due to failure or early termination of task {last.id}{self._error_suffix(last)}"
         status = self._status
         if action == "rollback" and status.state is UpdateState.UPDATING and self._can_roll_back():
-            rollback = _rollback_command(self.service, f"{_ROLLED_BACK} {reason}")
+            rollback = _rollback_command(self._view, self.service, f"{_ROLLED_BACK} {reason}")
             refusal = allocator.allocation_refusal(
                 self._view, rollback.service, self.service, self._now
             )
@@ -318,15 +321,18 @@ class UpdateStep:
         return SetUpdateStatus(id=self.service.id, expect=version, update_status=status)
 
 
-def abort_release(service: Service, reason: str) -> PutService:
+def abort_release(view: StoreView, service: Service, reason: str) -> PutService:
     """Roll back a release that has failed in its present step."""
-    return _rollback_command(service, f"{_ROLLED_BACK} in {release.step_name(service)}: {reason}")
+    message = f"{_ROLLED_BACK} in {release.step_name(service)}: {reason}"
+    return _rollback_command(view, service, message)
 
 
-def _rollback_command(service: Service, message: str) -> PutService:
+def _rollback_command(view: StoreView, service: Service, message: str) -> PutService:
     """The previous spec in the place of this one, which cannot be returned to."""
     assert service.update_status is not None
-    restored = with_previous_spec(service, service.update_status.started_at, message=message)
+    began = service.update_status.started_at
+    restored = with_previous_spec(service, began, message=message)
+    restored = fallback.with_fallback(view, service, restored, began)
     after = replace(restored, previous_spec=None, previous_registry_auth="")
     return PutService(service=after, expect=service.version, author=THE_CLUSTER, reason=message)
 
@@ -339,6 +345,8 @@ def tasks_to_retain(
     if in_progress(service):
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
         needed_tasks.append(deciding_attempt(current_tasks, now))
+    if old_version := service.fallback:
+        needed_tasks.append(fallback.last_old_task(old_version, tasks))
     if service.release:  # the failure of a canary, or the end that the restart policy asks about
         ended = [task for task in tasks if restart.ended_by_itself(task)]
         needed_tasks += [task for task in ended if service.is_canary(task)]

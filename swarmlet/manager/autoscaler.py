@@ -12,9 +12,8 @@ from typing import Final
 import trio
 
 from swarmlet.clock import SECOND, Instant, WallClock, next_tick
-from swarmlet.control import scaling_replay
+from swarmlet.control import scaling_replay, sleepers
 from swarmlet.control.autoscaler import (
-    MetricReading,
     ServiceLoad,
     ServiceScaler,
     affinity_reason,
@@ -22,6 +21,7 @@ from swarmlet.control.autoscaler import (
     wake_command,
 )
 from swarmlet.control.policies import PolicyIndex
+from swarmlet.control.task_load import LoadCounter, MetricReading, failing_slots
 from swarmlet.control.traffic import TrafficTable
 from swarmlet.manager import prometheus
 from swarmlet.manager.proposer import Committer
@@ -154,25 +154,38 @@ class Autoscaler:
         self, service_id: str, scaler: ServiceScaler, usage: Mapping[str, TaskUsage], tick: float
     ) -> None:
         policy = scaler.policy
-        readings = {t.metric: MetricReading() for t in policy.targets if t.metric != "query"}
         query = await self._query(policy)
-        await self._pacer.collect(self._read_tasks(service_id, policy, usage, readings))
+        if (measured := self._replica.view.service(service_id)) is None:
+            self._measuring.discard(service_id)
+            return
+        counter = LoadCounter(self._replica.view, measured, policy, self._now())
+        await self._pacer.collect(self._read_tasks(service_id, usage, counter))
 
         def decide() -> bool:
             view = self._replica.view
             service = view.service(service_id)
             if service is None or scaling_policy(service.spec) != policy:
                 return False
+            readings = counter.readings()
             if query is not None:
                 readings["query"] = query._replace(tasks=query.tasks * (service.spec.replicas or 1))
-            load = ServiceLoad(readings, math.inf)
+            load = ServiceLoad(
+                readings,
+                math.inf,
+                serving=counter.serving,
+                busy=tuple(counter.busy),
+                failing=failing_slots(view, service),
+            )
             is_metered = policy.needs_traffic and is_load_balanced(service.spec)
             if is_metered and policy.sleeps:
                 idle = self._traffic.idle_for(view, service_id, trio.current_time())
-                load = ServiceLoad(readings, idle, self._traffic.sleep_problem(view))
+                load = load._replace(idle=idle, sleep_problem=self._traffic.sleep_problem(view))
             if policy.sleeps:
                 reason = affinity_reason(view, self._placement, service_id)
-                load = load._replace(needed_for=reason or backup_reason(view, service_id))
+                load = load._replace(
+                    needed_for=reason or backup_reason(view, service_id),
+                    data_nodes=sleepers.data_nodes(view, service),
+                )
             command = scaler.decide(service, load, tick, self._now())
             if command := self._wake_command(service_id) or command:
                 self._committer.submit(command)
@@ -197,24 +210,16 @@ class Autoscaler:
         )
 
     def _read_tasks(
-        self,
-        service_id: str,
-        policy: ScalingPolicy,
-        usage: Mapping[str, TaskUsage],
-        readings: dict[str, MetricReading],
+        self, service_id: str, usage: Mapping[str, TaskUsage], counter: LoadCounter
     ) -> Iterator[None]:
-        """Add the tasks to ``readings``, one in each step."""
-        now = self._now()
-        for task in list(self._replica.view.active_tasks(service_id)) if readings else ():
+        """Give the tasks to the counter, one in each step."""
+        for task in list(self._replica.view.active_tasks(service_id)):
             figures: dict[str, float] = {}
             if used := usage.get(task.id):
                 figures |= {"cpu": used.cpu, "memory": used.memory}
             if traffic := self._traffic.of_task(task):
                 figures |= {"connections": traffic.open, "rate": traffic.rate}
-            for metric, reading in readings.items():
-                # A start costs CPU and memory, but it causes no connections.
-                warmup = 0 if traffic and metric in {"connections", "rate"} else policy.warmup
-                readings[metric] = reading.add(task, figures.get(metric), warmup, now)
+            counter.add(task, figures)
             yield
 
     def _record_traffic(self, service_id: str) -> None:

@@ -273,6 +273,14 @@ class Release(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults
     inconclusive: str = ""
 
 
+class Fallback(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The version of a service that worked before an update (:mod:`swarmlet.control.fallback`)."""
+
+    spec: ServiceSpec
+    spec_version: int
+    registry_auth: str = ""
+
+
 class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """The latest update of a service."""
 
@@ -283,6 +291,10 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     release: Release | None = None
     #: This rollback ended a release.
     aborted: bool = False
+    #: Kept until the update has ended well.
+    fallback: Fallback | None = None
+    #: Steps of its release, counted from 1, that have passed by their time alone.
+    untested_steps: tuple[int, ...] = ()
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -296,7 +308,8 @@ class ScalingStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     """The last change of an autoscaled service, and the autoscaler's present ``problem``.
 
     ``manual`` is 1 or -1 while the autoscaler must not undo a change up or down, made by hand at
-    ``manual_at``.
+    ``manual_at``. The ``busy`` tasks go last when it shrinks. ``data_nodes`` has, for each slot of
+    a service that may sleep, the node on which it last ran with local data.
     """
 
     at: Instant = Instant(0)
@@ -304,6 +317,8 @@ class ScalingStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     problem: str = ""
     manual: int = 0
     manual_at: Instant = Instant(0)
+    busy: tuple[str, ...] = ()
+    data_nodes: tuple[str, ...] = ()
 
 
 class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
@@ -356,6 +371,20 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
             spec=msgspec.structs.replace(self.previous_spec, mode=self.spec.mode),
             spec_version=self.release.stable_version,
             registry_auth=self.previous_registry_auth,
+            update_status=None,
+        )
+
+    @property
+    def fallback(self) -> "Service | None":
+        """The service as it worked before its unfinished update, if that is known."""
+        before = self.update_status.fallback if self.update_status else None
+        if before is None:
+            return None
+        return msgspec.structs.replace(
+            self,
+            spec=msgspec.structs.replace(before.spec, mode=self.spec.mode),
+            spec_version=before.spec_version,
+            registry_auth=before.registry_auth,
             update_status=None,
         )
 

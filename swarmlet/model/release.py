@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 MAX_STEPS: Final = 20
 DEFAULT_MAX_ERRORS: Final = 0.05
 
+HEALTH_CHECK_ADVICE: Final = "if it only starts slowly, give it a health check"
+
 #: In a query, these stand for the tasks of each version.
 NEW_TASKS: Final = "{{new}}"
 OLD_TASKS: Final = "{{old}}"
@@ -133,7 +135,22 @@ def _obstacles(spec: "ServiceSpec") -> Iterator[str]:
             )
 
 
+def has_health_check(spec: "ServiceSpec") -> bool:
+    """Whether the spec has or adjusts a health check. Its image may have one all the same."""
+    check = spec.task_template.container.healthcheck
+    return check is not None and check.test[:1] != ("NONE",)
+
+
 def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    has_clients = bool(spec.ports or spec.effective_networks)
+    if STEPS.name in spec.labels and has_clients and not has_health_check(spec):
+        yield (
+            STEPS.name,
+            (
+                "without a health check, here or in the image, new tasks get clients before they "
+                "listen, and a good version may be rolled back"
+            ),
+        )
     for label in (MAX_ERRORS, QUERY, QUERY_MAX):
         if label.name in spec.labels and STEPS.name not in spec.labels:
             yield label.name, f"has no effect without {STEPS.name}"

@@ -10,7 +10,16 @@ from typing import Any, Final
 
 import msgspec
 
-from swarmlet.model.objects import Node, Revision, Service, Task, TaskStatus, UpdateStatus
+from swarmlet.model.job_runs import JobRun
+from swarmlet.model.objects import (
+    Node,
+    Revision,
+    ScalingStatus,
+    Service,
+    Task,
+    TaskStatus,
+    UpdateStatus,
+)
 from swarmlet.model.problems import api_name
 from swarmlet.model.specs import ResourceRequirements, Role
 from swarmlet.model.volumes import BackupSpec, VolumeCopy, VolumeGroup, VolumeOperation
@@ -22,7 +31,9 @@ FIRST: Final = 5
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     Revision: {"replicas": 6},
     Service: {"scaling": 6},
-    UpdateStatus: {"release": 6, "aborted": 6},
+    UpdateStatus: {"release": 6, "aborted": 6, "fallback": 7, "untested_steps": 7},
+    ScalingStatus: {"busy": 7, "data_nodes": 7},
+    JobRun: {"timed_out": 7},
     ResourceRequirements: {"swap_bytes": 6, "memory_swappiness": 6},
     Task: {"eviction": 6, "nominated_node": 6, "usage": 6},
     TaskStatus: {"failed_check": 7},

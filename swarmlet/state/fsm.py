@@ -374,7 +374,7 @@ def _delete_named(store: Store, kind: str, table: NamedTable[_N], ident: str) ->
 def _create_tasks(store: Store, command: CreateTasks, now: Instant) -> Outcome:
     service = store.service(command.service_id)
     if service is not None and service.spec_version != command.spec_version:
-        service = service.stable
+        service = service.fallback or service.stable
     if service is None or service.spec_version != command.spec_version:
         return _STALE
     spec = service.spec.template  # one object for all tasks

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import enforcer, orchestrator, reaper, scheduler
 from swarmlet.control.decision import Decision
+from swarmlet.control.fallback import with_fallback
 from swarmlet.control.health import Steps
 from swarmlet.control.migrator import Migrator
 from swarmlet.control.nodeset import NodeSet
@@ -314,7 +315,8 @@ class World:
     def roll_back(self, service_id: str = "web") -> None:
         """Go back to the previous spec as the API does."""
         old = self.found(service_id)
-        self.ok(PutService(service=with_previous_spec(old, self.now), expect=old.version))
+        new = with_fallback(self.store, old, with_previous_spec(old, self.now), self.now)
+        self.ok(PutService(service=new, expect=old.version))
 
     def found(self, service_id: str = "web") -> Service:
         service = self.store.service(service_id)

@@ -18,6 +18,7 @@ class Disturbed(Releasing):
     """Checked after each command, also as a node sees it that has just lost another one."""
 
     rng = None
+    stands_in = False
 
     def do(self, *commands):
         outcomes = super().do(*commands)
@@ -25,7 +26,14 @@ class Disturbed(Releasing):
             shares = self.shares(unreachable=self.rng.choice(("", *NODES)))
             assert shares.keys() <= {OLD, self.options["image"]}
             allowed = 10 if self.monotonic - self.deployed_at < FIRST_STEP else 50
-            assert shares.get(self.options["image"], 0) <= allowed
+            release = self.found().release
+            stood_in, self.stands_in = self.stands_in, bool(release and release.share == 100)
+            assert shares.get(self.options["image"], 0) <= allowed or self.stands_in
+            if self.stands_in and not stood_in:  # only for an old version that has crashed
+                old = [t for t in self.store.tasks() if t.spec.container.image == OLD]
+                assert any(task.status.state is TaskState.FAILED for task in old)
+                down = self.store.down_nodes()
+                assert not any(t.is_active and t.running_at and t.node_id not in down for t in old)
         return outcomes
 
     def release_next(self):

@@ -6,17 +6,20 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.clock import SECOND
 from swarmlet.control.autoscaler import (
-    MetricReading,
     ServiceLoad,
     ServiceScaler,
     needed_replicas,
     scaling_notes,
 )
+from swarmlet.control.scaling_edits import replaced_settings
 from swarmlet.control.scaling_replay import replay
-from swarmlet.model.objects import ScalingStatus, UpdateState, UpdateStatus
+from swarmlet.control.task_load import LoadCounter, MetricReading
+from swarmlet.model import service_labels
+from swarmlet.model.objects import NodeState, ScalingStatus, UpdateState, UpdateStatus
 from swarmlet.model.scaling import ScalingTarget, scaling_policy
 
-from tests.fakes.scaling import autoscaled
+from tests.fakes.releasing import Releasing
+from tests.fakes.scaling import autoscaled, scale_labels
 from tests.fakes.world import START, World, a_node, a_service
 
 
@@ -131,9 +134,10 @@ def test_a_manual_change_is_not_reversed_during_the_hold(manual, loads, replicas
     assert run.service.scaling.manual == 0
 
 
-def test_during_an_update_it_only_grows():
+@pytest.mark.parametrize("state", ["updating", "paused", "rollback_started", "rollback_paused"])
+def test_during_an_update_it_only_grows(state):
     run = Run(3, min=0, idle="5s", down_window="0s")
-    status = UpdateStatus(state=UpdateState.UPDATING, started_at=START)
+    status = UpdateStatus(state=UpdateState(state), started_at=START)
     run.service = replace(run.service, update_status=status)
     assert run.under(1, 0, 0, 5, idle=math.inf) == [3, 3, 3, 5]
 
@@ -146,6 +150,111 @@ def test_a_stopped_or_paused_service_is_left_alone():
 def test_a_query_wakes_a_service_and_keeps_it_awake():
     run = Run(1, min=0, idle="20s")
     assert run.under(0, None, 0, 0, None, 3, 0, idle=math.inf) == [1, 1, 1, 0, 0, 3, 3]
+
+
+@pytest.mark.parametrize("obstacle", ["pause", "hold"])
+def test_a_query_wakes_it_despite_a(obstacle):
+    run = Run(0, min=0, paused=str(obstacle == "pause").lower())
+    run.service = replace(run.service, scaling=ScalingStatus(manual=-(obstacle == "hold")))
+    assert run.under(0, 1) == [0, 1]
+
+
+def test_a_query_that_keeps_failing_wakes_it():
+    assert Run(0, min=0).under(None, None, 0, None, None, None) == [0, 0, 0, 0, 0, 1]
+
+
+@pytest.mark.parametrize(
+    ("metric", "reading", "replicas"),
+    [
+        ("cpu", MetricReading(SECOND, 1), 1),
+        ("cpu", MetricReading(0.3 * SECOND, 1), 1),
+        ("cpu", MetricReading(starting=1), 1),
+        ("cpu", MetricReading(error="no figures"), 1),
+        ("cpu", MetricReading(0.1 * SECOND, 1), 0),
+        ("memory", MetricReading(2 << 20, 1), 1),
+        ("memory", MetricReading(1 << 20, 1), 0),
+    ],
+)
+def test_a_service_that_works_without_clients_stays_awake(metric, reading, replicas):
+    run = Run(1, min=0, max=1, idle="20s", **{metric: {"cpu": "50%", "memory": "1M"}[metric]})
+    assert run.under(0, 0, 0, 0, idle=math.inf, **{metric: reading})[-1] == replicas
+
+
+def test_replicas_that_a_paused_update_has_broken_are_no_capacity():
+    scaler = ServiceScaler(scaling_policy(autoscaled(2, rate=10).spec))
+    load = ServiceLoad({"rate": MetricReading(19, 1)}, serving=1, failing=1)
+    assert scaler.recommend(2, load, 0)[:2] == (3, "rate 19 per task (target 10, 1 of 2 tasks run)")
+
+
+@pytest.mark.parametrize(
+    ("share", "cpu", "memory"), [(0, 3 * 6, 3 * 6), (10, 3 * 6 + 2, 3 * 6), (100, 300, 300)]
+)
+def test_a_version_counts_no_more_than_its_share_of_the_clients_explains(share, cpu, memory):
+    labels = scale_labels(max=9, cpu=1, memory="1G", rate=1, warmup="0s")
+    world = Releasing(f"{share}%:manual,100%", labels=labels).deploy()
+    readings = count_load(
+        world, lambda task: 100 if world.found().is_canary(task) else 6
+    ).readings()
+    assert (readings["cpu"].total, readings["memory"].total) == (cpu, memory)
+    assert readings["rate"].tasks == len(world.running())
+
+
+def count_load(world, figure):
+    service = world.found()
+    counter = LoadCounter(world.store, service, scaling_policy(service.spec), world.now)
+    for task in world.wanted():
+        counter.add(task, dict.fromkeys(("cpu", "memory", "rate"), figure(task)))
+    return counter
+
+
+def test_a_task_on_a_lost_node_does_not_count():
+    world = Releasing(labels=scale_labels(max=9, rate=1, warmup="0s"))
+    lost = world.running()[0]
+    world.node_state(lost.node_id, NodeState.DOWN)
+    world.run()
+    counter = count_load(world, lambda task: None if task.id == lost.id else 1)
+    assert counter.readings() == {"rate": MetricReading(3, 3)}
+
+
+@pytest.mark.parametrize("slot", [1, 2, 3])
+def test_busy_tasks_go_last(slot):
+    world = Releasing(labels=scale_labels(max=9, rate=10, down_window="0s"))
+    counter = count_load(world, lambda task: 12 * (task.slot == slot))
+    load = ServiceLoad(counter.readings(), busy=tuple(counter.busy))
+    scaler = ServiceScaler(scaling_policy(world.found().spec))
+    for now in (0, 1):
+        world.ok(*filter(None, [scaler.decide(world.found(), load, now, world.now)]))
+        if world.found().spec.replicas < 3:
+            break
+    world.run()
+    assert len(world.running()) == 2
+    assert slot in {task.slot for task in world.running()}
+
+
+def test_an_update_that_ends_a_pause_or_cuts_the_replicas_says_so():
+    paused, filed = (
+        autoscaled(6, max=4, rate=1, paused="true").spec,
+        autoscaled(4, max=4, rate=1).spec,
+    )
+    resumes, shrinks = replaced_settings(paused, filed)
+    assert "resumes" in resumes
+    assert "shrinks from 6 to 4" in shrinks
+    assert not list(replaced_settings(filed, filed))
+
+
+@pytest.mark.parametrize(
+    ("labels", "words"),
+    [
+        (scale_labels(max=2, memory=256), "did you mean 256M?"),
+        ({"swarmlet.prometheus": "http://prometheus:9090"}, "write http://127.0.0.1:9090"),
+        ({"swarmlet.prometheus": "http://tasks.prometheus:9090"}, "they do not know services"),
+        ({"swarmlet.prometheus": "http://metrics.example.org"}, ""),
+        ({"swarmlet.prometheus": "http://[::1]:9090"}, ""),
+    ],
+)
+def test_settings_that_mean_something_else_are_warned_of(labels, words):
+    warnings = [text for _, text in service_labels.warnings(a_service(labels=labels).spec)]
+    assert [words in text for text in warnings] == [True] * bool(words)
 
 
 def test_unknown_traffic_is_not_idleness():

@@ -1,6 +1,7 @@
 """Rebalancing and drains: what moves, at which pace, and what happens if a move fails."""
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.clock import SECOND
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
@@ -299,3 +300,28 @@ def test_without_the_setting_nothing_moves_and_no_timer_runs():
     world = lopsided()
     world.run()
     assert (world.places(), world.timers.wake_at) == ({"n0": 4}, None)
+
+
+RUNS_ONCE = RestartPolicy(condition="none")
+
+
+def test_a_rebalance_leaves_tasks_that_run_once():
+    world = PlacementWorld(1)
+    world.deploy(restart=RUNS_ONCE)
+    world.nodes(a_node("n1"))
+    assert (world.plan().moves, *world.plan().skipped) == ([], "name-web")
+
+
+@pytest.mark.parametrize("is_job", [True, False])
+def test_a_task_that_runs_once_is_not_preempted(is_job):
+    world = PlacementWorld(1)
+    once = a_service(replicas=1, cpus=8, restart=None if is_job else RUNS_ONCE)
+    mode = a_job(total=1).spec.mode if is_job else once.spec.mode
+    world.service(replace(once, spec=replace(once.spec, mode=mode)))
+    world.run()
+    (task,) = world.running()
+    world.deploy("vip", replicas=1, cpus=8, labels=policy(priority=1))
+    assert world.running() == [task]
+    world.report(task.id, TaskState.COMPLETE)
+    world.run()
+    assert world.running("vip")

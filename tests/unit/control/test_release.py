@@ -30,6 +30,7 @@ from swarmlet.tui.core.screen.details import detail_lines
 from swarmlet.tui.core.table import ListScope
 
 from tests.fakes.releasing import NEW, OLD, Releasing
+from tests.fakes.scaling import scale_labels
 from tests.fakes.world import a_job, a_node, a_secret, a_service
 
 AT_ONCE = RestartPolicy(delay=0)
@@ -112,12 +113,87 @@ def test_a_lost_node_is_no_failure_and_each_version_replaces_its_own():
     assert world.shares() == {OLD: 90, NEW: 10}
 
 
-def test_without_the_old_version_the_new_one_gets_nothing_and_no_time_counts():
-    world = Releasing(replicas=1, restart=RestartPolicy(condition="none")).deploy()
+def test_canaries_serve_all_clients_while_the_old_version_crashes():
+    world = Releasing("10%:5s,50%:1m,100%", replicas=1).deploy()
+    world.report(world.task_of(OLD).id, TaskState.FAILED)
+    world.tick(3)
+    assert world.shares() == {NEW: 100}
+    world.tick(4)
+    assert world.shares() == {OLD: 50, NEW: 50}
+
+
+def test_a_step_without_traffic_keeps_clients_away_even_if_the_old_version_crashes():
+    world = Releasing("0%:5s,100%", replicas=1, restart=RestartPolicy(condition="none")).deploy()
     world.report(world.task_of(OLD).id, TaskState.FAILED)
     world.tick(10)
     assert world.shares() == {}
-    assert world.message == "step 1 of 2 (10%) waits for a task of the old version to run"
+    assert world.message == "step 1 of 1 (0%) waits for a task of the old version to run"
+
+
+def test_a_fix_passes_its_steps_while_the_old_version_keeps_crashing():
+    world = Releasing("10%:5s,100%", replicas=1)
+    world.fates[OLD] = TaskState.FAILED
+    world.report(world.task_of(OLD).id, TaskState.FAILED)
+    assert world.deploy().shares() == {NEW: 100}
+    world.tick(20)
+    assert world.finish().state is UpdateState.COMPLETED
+
+
+@pytest.mark.parametrize("steps", ["10%:5s,100%", "100%:5s"])
+@pytest.mark.parametrize("labels", [{}, ASKS])
+def test_a_step_waits_while_only_the_old_version_has_clients(steps, labels):
+    world = Releasing(steps, labels=labels).deploy()
+    world.traffic[OLD] = TaskTraffic(open=1)
+    world.tick(60)
+    assert "cannot be judged: clients use the old version" in world.message
+    world.traffic[NEW] = TaskTraffic(opened=1)
+    world.tick(6)
+    assert world.finish().message == "update completed"
+
+
+def test_a_new_leader_passes_no_step_before_it_knows_who_uses_the_old_version():
+    world = Releasing("10%:5s,100%").deploy()
+    world.traffic[OLD] = TaskTraffic(open=1)
+    world.tick(10)
+    for figures, seconds in ((None, 20), (TaskTraffic(), 3)):
+        world.new_leader()
+        world.traffic[OLD] = figures
+        world.tick(seconds)
+        assert "not known whether the old one has" in world.message
+
+
+def test_each_step_needs_clients_of_its_own():
+    world = Releasing("10%:5s,50%:5s,100%").deploy()
+    for second in range(30):
+        world.traffic = {OLD: TaskTraffic(opened=second), NEW: TaskTraffic(opened=min(second, 2))}
+        world.tick(1)
+    assert world.message.startswith("step 2 of 2 (50%) cannot be judged: clients use the old")
+
+
+def test_a_release_without_any_clients_ends_and_says_that_it_had_no_evidence():
+    world = Releasing("0%:1s,10%:5s,50%:5s,100%").deploy()
+    world.tick(20)
+    warning = "steps 2, 3 passed without evidence: no client connected to the new version"
+    assert world.finish().message == f"update completed; {warning}"
+    assert list(release.notes(world.store, world.found())) == [warning]
+
+
+def test_steps_without_a_health_check_are_warned_of_and_so_is_their_rollback():
+    world = Releasing().deploy()
+    ((_, warning),) = service_labels.warnings(world.found().spec)
+    assert "without a health check" in warning
+    world.tick(1)
+    world.traffic[NEW] = TaskTraffic(opened=9, failed=9)
+    world.tick(1)
+    assert world.message.endswith("if it only starts slowly, give it a health check")
+
+
+def test_a_rollback_keeps_a_range_that_was_raised_during_the_release():
+    world = Releasing(replicas=2, labels=scale_labels(max=2, rate=5)).deploy()
+    world.labels |= scale_labels(max=4)
+    world.deploy(replicas=4).roll_back()
+    world.finish()
+    assert world.images() == {OLD: 4}
 
 
 @pytest.mark.parametrize("replicas", [1, None])

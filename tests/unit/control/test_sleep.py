@@ -5,12 +5,14 @@ from msgspec.structs import replace
 from swarmlet.api.core.board import service_row
 from swarmlet.control.health import evaluate_health
 from swarmlet.control.scaling_edits import edited_spec, keep_replicas
-from swarmlet.model.objects import TaskState, UpdateState
+from swarmlet.control.sleepers import data_nodes
+from swarmlet.model.objects import NodeState, TaskState, UpdateState
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.resources.services import service_state
 
-from tests.fakes.scaling import autoscaled
-from tests.fakes.world import World, a_network, a_node, result_of
+from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume
+from tests.fakes.scaling import autoscaled, rescale, scale_labels
+from tests.fakes.world import World, a_network, a_node, a_service, result_of
 
 
 @pytest.fixture
@@ -67,3 +69,77 @@ def test_without_its_labels_a_sleeping_service_wakes_and_a_stopped_one_does_not(
     service = autoscaled(0, **labels)
     requested = replace(service.spec, labels={"swarmlet.scale.current": "0"})
     assert edited_spec(service, requested, 0)[0].replicas == replicas
+
+
+def test_with_start_first_the_next_task_does_not_wait():
+    world = sleeping_world(update=START_FIRST)
+    for replicas in (1, 0, 1):
+        world.run()
+        rescale(world, replicas)
+        world.settle()
+    assert [task.desired for task in world.wanted()] == [TaskState.RUNNING]
+
+
+def sleeping_world(nodes=1, adapt=lambda service: service, labels=None, **options):
+    world, labels = PlacementWorld(nodes), scale_labels(min=0, max=1) | (labels or {})
+    world.networks(a_network())
+    world.service(
+        adapt(a_service(replicas=0, labels=labels, networks=(a_network().id,), **options))
+    )
+    return world
+
+
+@pytest.mark.parametrize(("minimum", "running"), [(1, (1, 2)), (3, (0, 4))])
+def test_it_takes_back_the_room_that_autoscaling_gave_to_another_service(minimum, running):
+    world = sleeping_world(cpus=4)
+    labels = scale_labels(min=minimum, max=9, cpu="50%")
+    world.deploy("api", replicas=4, cpus=2, labels=labels)
+    rescale(world, 1)
+    world.run()
+    assert (len(world.running()), len(world.running("api"))) == running
+
+
+def test_only_its_first_task_takes_room_from_others():
+    world = sleeping_world(cpus=2, labels=scale_labels(max=3))
+    world.deploy("api", replicas=4, cpus=2, labels=scale_labels(max=9, cpu="50%"))
+    rescale(world, 3)
+    world.run()
+    assert (len(world.running()), len(world.running("api"))) == (1, 3)
+
+
+def test_it_takes_the_room_of_a_canary():
+    world = sleeping_world(cpus=4)
+    options = {"replicas": 1, "cpus": 4, "labels": {"swarmlet.update.steps": "10%:manual,100%"}}
+    world.deploy("api", **options)
+    world.update(a_service("api", image="app:2", **options))
+    world.run()
+    rescale(world, 1)
+    world.run()
+    assert [task.spec.container.image for task in world.running("api")] == ["app:1"]
+    assert world.running()
+
+
+@pytest.mark.parametrize(
+    ("needs", "moves"),
+    [({"cpus": 8}, 0), ({"labels": policy(anti_affinity="name-api")}, 0), ({"cpus": 1}, 1)],
+)
+def test_a_rebalance_leaves_it_a_node_to_wake_on(needs, moves):
+    world = sleeping_world(**needs)
+    world.deploy("api", replicas=2, cpus=4)
+    world.nodes(a_node("n1"))
+    assert len(world.plan().moves) == moves
+
+
+@pytest.mark.parametrize(("state", "node"), [(NodeState.READY, "n0"), (NodeState.DOWN, "n1")])
+def test_it_wakes_where_its_local_volume_is(state, node):
+    world = sleeping_world(adapt=with_volume)
+    rescale(world, 1)
+    world.run()
+    nodes = data_nodes(world.store, world.found())
+    rescale(world, 0, data_nodes=nodes)
+    world.deploy("api")
+    world.nodes(a_node("n1"))
+    world.node_state("n0", state)
+    rescale(world, 1, data_nodes=nodes)
+    world.run()
+    assert world.places() == {node: 1}

@@ -1,0 +1,123 @@
+"""The version that worked before an update, and the slots that keep it.
+
+While an update is paused, or none of its tasks has come up, only the update itself may exchange the
+old version for the new one. A task that is added, moved or replaced for another reason gets the old
+version. A slot that the update has taken keeps the new one: to go back is the user's decision.
+"""
+
+from collections.abc import Collection, Iterable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.clock import SECOND, Instant
+from swarmlet.control import restart
+from swarmlet.control.enforcer import keeps_tasks
+from swarmlet.control.filters import is_eligible
+from swarmlet.control.sleepers import may_sleep
+from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, is_same_version
+from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskState
+from swarmlet.model.volume_labels import has_local_data
+from swarmlet.state.store import StoreView
+
+#: A task whose predecessors failed counts as working once it has run for so long.
+STEADY_AFTER: Final = 60 * SECOND
+
+
+def with_fallback(view: StoreView, old: Service, new: Service, now: Instant) -> Service:
+    """``new``, an update or a rollback of ``old``, with a record of the version that works."""
+    status = new.update_status
+    if status is None or not status.state.in_progress or new.release or new.spec.is_job:
+        return new
+    fallback = _working_version(view, old.stable, now)
+    # All tasks get the ports and networks of the service, whatever their version.
+    if fallback and (
+        is_same_version(fallback.spec, new.spec) or not has_same_endpoint(fallback.spec, new.spec)
+    ):
+        fallback = None
+    return replace(new, update_status=replace(status, fallback=fallback))
+
+
+def _working_version(view: StoreView, service: Service, now: Instant) -> Fallback | None:
+    earlier = service.update_status.fallback if service.update_status else None
+    tasks = view.active_tasks(service.id)
+    if earlier and any(task.spec_version <= earlier.spec_version for task in tasks):
+        return earlier
+    template = TaskTemplate(view, service)
+    own = list(filter(template.is_up_to_date, view.tasks_of_service(service.id)))
+    if earlier:  # the update is not through, so only a task that is up speaks for its version
+        works = any(_is_steady(view, task, now) for task in own)
+    else:
+        has_run = may_sleep(service.spec) or any(task.running_at for task in own)
+        works = has_run and not _keeps_failing(view, own, now)
+    return Fallback(service.spec, service.spec_version, service.registry_auth) if works else earlier
+
+
+def _keeps_failing(view: StoreView, tasks: Collection[Task], now: Instant) -> bool:
+    """Whether these tasks fail again and again, and none runs for longer than between crashes."""
+    if any(_is_steady(view, task, now) for task in tasks):
+        return False
+    return any(_has_failed_twice(view, task) for task in tasks)
+
+
+def _is_steady(view: StoreView, task: Task, now: Instant) -> bool:
+    if not task.is_active or task.status.state is not TaskState.RUNNING:
+        return False
+    return now - task.running_at >= STEADY_AFTER or not _has_failed_twice(view, task)
+
+
+def _has_failed_twice(view: StoreView, task: Task) -> bool:
+    attempts = (t for t in view.tasks_in_slot(task.slot_key) if t.spec_version == task.spec_version)
+    return sum(map(restart.ended_by_itself, attempts)) > 1
+
+
+def available(view: StoreView, service: Service) -> Service | None:
+    """The service as it was before its unfinished update, if tasks can still be made of that."""
+    fallback = service.fallback
+    if fallback is None:
+        return None
+    container = fallback.spec.task_template.container
+    has_files = all(view.secrets.get(file.secret_id) for file in container.secrets) and all(
+        view.configs.get(file.config_id) for file in container.configs
+    )
+    return fallback if has_files else None
+
+
+def last_old_task(fallback: Service, tasks: Iterable[Task]) -> Task | None:
+    """The task of the old version that a slot has, or had last."""
+    old = (
+        t for t in tasks if t.spec_version <= fallback.spec_version and t.desired < TaskState.REMOVE
+    )
+    return max(old, key=lambda task: (task.is_active, task.version, task.id), default=None)
+
+
+def is_taken(view: StoreView, fallback: Service, tasks: list[Task]) -> bool:
+    """Whether the update has stopped the old task of a slot, or may have changed its data."""
+    last = last_old_task(fallback, tasks)
+    if last is None or not (last.is_active or last.running_at):
+        has_data = has_local_data(fallback.spec.task_template, fallback.spec.labels)
+        return has_data and any(t.spec_version > fallback.spec_version for t in _started(tasks))
+    if last.is_active or restart.ended_by_itself(last):
+        return False
+    if last.eviction and last.eviction.state in {EvictionState.STARTED, EvictionState.DONE}:
+        return False
+    node = view.node(last.node_id)
+    return node is not None and keeps_tasks(node) and is_eligible(last.spec, node)
+
+
+def _started(tasks: Iterable[Task]) -> Iterator[Task]:
+    never_started = {TaskState.REJECTED, TaskState.SHUTDOWN}
+    for task in tasks:
+        state = task.status.state
+        if task.running_at or (state >= TaskState.STARTING and state not in never_started):
+            yield task
+
+
+def notes(view: StoreView, service: Service) -> Iterator[str]:
+    """Lines for :mod:`.service_notes`."""
+    if not (service.update_status and service.update_status.state.paused and service.fallback):
+        return
+    if available(view, service):
+        yield "while it is paused, tasks that it has not replaced keep the version that ran before"
+    else:
+        yield "the version that ran before cannot start again: a secret or config of it is gone"

@@ -1,0 +1,165 @@
+"""While an update is paused or undecided, only the update exchanges the version that works."""
+
+from collections import Counter
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control.task_load import failing_slots
+from swarmlet.manager.core.assignments import build_assignment
+from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.specs import Placement, UpdateConfig
+from swarmlet.state.commands import DeleteSecret, PutService
+
+from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume
+from tests.fakes.scaling import rescale, scale_labels
+from tests.fakes.world import a_secret, a_service
+
+GOOD, BAD = "app:1", "app:2"
+STOP_FIRST = UpdateConfig(parallelism=1)
+
+
+class Updating(PlacementWorld):
+    def __init__(self, fate=TaskState.FAILED, **options):
+        super().__init__()
+        self.secrets(a_secret())
+        self.options = {"replicas": 2, "update": START_FIRST, "cpus": 1, **options}
+        self.deploy(**self.options)
+        self.fates[BAD] = fate
+        self.pass_time(1)
+
+    def change(self, image=BAD, **options):
+        self.update(a_service(image=image, **self.options | options))
+        self.run()
+        return self
+
+    def after(self, seconds):
+        for _ in range(seconds):
+            self.pass_time(1)
+            self.run()
+        return Counter(task.spec.container.image for task in self.running())
+
+    @property
+    def state(self):
+        return self.found().update_status.state
+
+
+def crash(world, task):
+    world.report(task.id, TaskState.FAILED)
+
+
+def lose_node(world, task):
+    world.node_state(task.node_id, NodeState.DOWN)
+    world.run()
+    world.report(task.id, TaskState.SHUTDOWN)
+
+
+def drain(world, task):
+    world.drain(task.node_id)
+
+
+def preempt(world, task):
+    there = Placement(constraints=(f"node.id=={task.node_id}",))
+    world.deploy("vip", replicas=1, cpus=8, placement=there, labels=policy(priority=1))
+
+
+@pytest.mark.parametrize("event", [crash, lose_node, drain, preempt])
+@pytest.mark.parametrize("update", [START_FIRST, STOP_FIRST, None])
+def test_a_task_that_a_paused_update_has_left_is_replaced_by_its_own_version(event, update):
+    world = Updating(update=update).change()
+    assert world.state is UpdateState.PAUSED
+    before, task = world.after(1), world.running()[0]
+    event(world, task)
+    assert world.after(30) == before
+    assert task.id not in {other.id for other in world.running()}
+
+
+@pytest.mark.parametrize("event", [lose_node, drain, preempt])
+@pytest.mark.parametrize("slot", [0, 1])
+def test_so_is_one_that_an_undecided_update_has_not_reached(event, slot):
+    world = Updating(TaskState.STARTING, replicas=3).change()
+    task = sorted(world.running(), key=lambda task: task.slot)[slot + 1]
+    event(world, task)
+    assert world.after(30) == {GOOD: 3}
+    del world.fates[BAD]
+    assert world.after(30) == {BAD: 3}
+
+
+def test_a_drain_does_not_take_a_successor_that_fits_nowhere():
+    world = Updating(replicas=1).change(cpus=100)
+    drain(world, world.running()[0])
+    assert world.after(30) == {GOOD: 1}
+    assert world.state is UpdateState.UPDATING
+
+
+@pytest.mark.parametrize("fate", [TaskState.FAILED, TaskState.REJECTED, TaskState.STARTING])
+def test_the_autoscaler_adds_the_version_that_works_and_a_correction_replaces_it(fate):
+    world = Updating(fate).change()
+    rescale(world, 4)
+    assert world.after(10) == {GOOD: 4}
+    world.change("app:3", replicas=4)
+    assert world.after(30) == {"app:3": 4}
+    assert (world.state, world.found().fallback) == (UpdateState.COMPLETED, None)
+
+
+def test_a_slot_that_the_update_has_taken_keeps_trying_the_new_version():
+    world = Updating(update=STOP_FIRST).change()
+    assert world.after(120) == {GOOD: 1}
+    assert failing_slots(world.store, world.found()) == 1
+    del world.fates[BAD]
+    assert world.after(20) == {GOOD: 1, BAD: 1}
+
+
+def test_the_version_that_works_outlasts_further_bad_updates_and_a_paused_rollback():
+    world = Updating().change()
+    world.fates["app:3"] = TaskState.FAILED
+    world.change("app:3").roll_back()
+    world.run()
+    assert world.state is UpdateState.ROLLBACK_PAUSED
+    rescale(world, 4)
+    assert world.after(10)[GOOD] == 3  # a rollback stops first
+
+
+def test_an_update_of_which_no_task_has_had_a_place_does_not_give_up_the_old_version():
+    world = Updating()
+    world.deploy("vip", replicas=3, cpus=8, labels=policy(priority=1))
+    world.change().after(30)
+    assert "waiting for task" in world.found().update_status.message
+    world.deploy("vip", replicas=0)
+    assert world.after(30) == {GOOD: 2}
+
+
+def test_a_version_that_keeps_crashing_is_nothing_to_fall_back_on():
+    world = Updating(replicas=1)
+    for _ in range(2):
+        crash(world, world.running()[0])
+        world.after(6)
+    assert world.change().found().fallback is None
+
+
+@pytest.mark.parametrize(("has_data", "running"), [(False, {GOOD: 1}), (True, {})])
+def test_a_sleeping_version_returns_unless_its_successor_has_touched_the_data(has_data, running):
+    world, adapt = PlacementWorld(), with_volume if has_data else lambda service: service
+    options = {
+        "labels": scale_labels(min=0, max=1, query="up") | {"swarmlet.prometheus": "http://a"}
+    }
+    world.service(adapt(a_service(replicas=0, **options)))
+    world.fates[BAD] = TaskState.FAILED
+    world.update(adapt(a_service(replicas=1, image=BAD, **options)))
+    assert world.finish().state is UpdateState.PAUSED
+    assert Updating.after(world, 10) == running
+
+
+def test_the_old_version_keeps_its_login():
+    world = Updating()
+    service = world.found()
+    world.ok(PutService(service=replace(service, registry_auth="old"), expect=service.version))
+    service = world.change().found()
+    world.ok(PutService(service=replace(service, registry_auth="new"), expect=service.version))
+    assert build_assignment(world.store, world.running()[0]).registry_auth == "old"
+
+
+def test_it_says_when_the_old_version_has_lost_a_secret():
+    world = Updating(secrets=("key",)).change(secrets=())
+    assert "keep the version that ran before" in world.notes()[0]
+    world.ok(DeleteSecret(id="id-key"))
+    assert "cannot start again" in world.notes()[0]
