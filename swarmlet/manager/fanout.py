@@ -260,8 +260,8 @@ class Fanout:
         self._logins[ident] = service.registry_auth, service.previous_registry_auth
         for task in view.active_tasks(ident) if self._logins[ident] != before else ():
             session = self._session_of(task.node_id)
-            if task.status.state < TaskState.RUNNING and session and session.is_up_to_date(task):
-                session.mark_task_dirty(task.id)
+            if session and task.status.state < TaskState.RUNNING:
+                session.resend(task.id)
 
     def _refresh_task(self, view: StoreView, task: Task) -> None:
         session, current = self._session_of(task.node_id), view.task(task.id)

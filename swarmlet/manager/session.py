@@ -130,6 +130,12 @@ class DispatcherSession:
         self._dirty[task_id] = None
         self._wake()
 
+    def resend(self, task_id: str) -> None:
+        """Send a task that the node has once more, although its desired state is the same."""
+        if task_id in self._sent:
+            self._sent[task_id] = TaskState.NEW
+            self.mark_task_dirty(task_id)
+
     def mark_task_removed(self, task_id: str) -> None:
         """Note a task that is gone, or whose service is. Such news may gather."""
         self._gather(task_id, since=self._removed_at)
