@@ -179,6 +179,9 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     automatic = updater.is_automatic_rollback(service)
     if automatic and not reasons:
         reasons = list(_last_failure(view.tasks_of_service(service.id)))
+    elif updater.is_paused(service) and not reasons:  # the old task has kept the slot
+        tasks = view.tasks_of_service(service.id)
+        reasons = list(_last_failure(t for t in tasks if t.spec_version == service.spec_version))
     updated, since, warnings = yield from _survey(TaskTemplate(view, service), steady, slots)
     completed = others["complete"]
     state = _state(service, counts, completed, [reason.cause for reason in reasons])

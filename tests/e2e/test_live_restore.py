@@ -22,12 +22,18 @@ def test_health_is_checked_after_a_crash_of_the_engine(make_playground):
     cluster.create("old", *CHECK, "test ! -e /tmp/sick")
     cluster.wait_running("old", 1)
     (before,) = cluster.containers("old")
-    cluster.create("new", "--health-start-period=10m", *CHECK, "test -e /tmp/well")
+    cluster.create("new", "--health-start-period=10m", *CHECK, "cat /tmp/well")
     (fresh,) = eventually(lambda: cluster.containers("new"), "it has begun")
     os.kill(playground.host("m1").engine_pid or 0, signal.SIGKILL)
     eventually(lambda: playground.host("m1").state == "engine stopped", "the engine is dead")
     playground.start("m1")
 
+    cluster.engine("m1", "exec", fresh["Id"], "mkdir", "/tmp/well")
+    eventually(
+        lambda: "Is a directory" in cluster.swarmlet("m1", "service", "why", "new").stdout,
+        "the output of a check after the crash is shown",
+    )
+    cluster.engine("m1", "exec", fresh["Id"], "rmdir", "/tmp/well")
     cluster.engine("m1", "exec", fresh["Id"], "touch", "/tmp/well")
     cluster.wait_running("new", 1)
     assert [one["Id"] for one in cluster.containers("old")] == [before["Id"]]

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core.healthcheck import ContainerHealth, WasPaused, health_after_check
 from swarmlet.clock import SECOND, Nanos, Seconds, WallClock
-from swarmlet.engine.core.convert import CheckResult, Container, HealthCheck
+from swarmlet.engine.core.convert import NO_EXIT, CheckResult, Container, HealthCheck
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 
 #: Seconds between two looks whether a check has ended: the first, and the longest.
@@ -23,8 +23,6 @@ _NOT_NOW: Final = 409
 #: Bytes of a check's output that are kept, as engines do; and of the header of each of its frames.
 _KEPT_BYTES: Final = 4096
 _FRAME_HEADER: Final = 8
-#: The exit code of a check that timed out or could not start.
-_NO_EXIT: Final = -1
 
 log = structlog.get_logger(__name__)
 
@@ -148,13 +146,12 @@ class HealthChecker:
         self, container: str, check: HealthCheck, running: str | None
     ) -> tuple[int, str, str | None]:
         """The exit code and the output of a check; and if it runs on, its identifier."""
-        timeout = check.timeout / SECOND
-        timed_out = f"Health check exceeded timeout ({timeout:g}s)"
+        timeout, timed_out = check.timeout / SECOND, check.timeout_message
         if running is not None:
             with trio.move_on_after(timeout):
                 await self._exit_code(running)
-                return _NO_EXIT, timed_out, None
-            return _NO_EXIT, timed_out, running
+                return NO_EXIT, timed_out, None
+            return NO_EXIT, timed_out, running
         try:
             ident = await self._engine.create_exec(container, check.command, attach=True)
             async with self._engine.start_attached(ident) as pieces:
@@ -165,8 +162,8 @@ class HealthChecker:
             if exc.status == _NOT_NOW:
                 raise
             # It cannot begin at all: a failure (moby, daemon/health.go).
-            return _NO_EXIT, exc.message, None
-        return _NO_EXIT, timed_out, ident
+            return NO_EXIT, exc.message, None
+        return NO_EXIT, timed_out, ident
 
     async def _exit_code(self, ident: str) -> int:
         pause = FIRST_LOOK

@@ -342,10 +342,10 @@ def _changes(attributes: Mapping[str, str]) -> Iterator[str]:
 
 
 def _image_change(old: str, new: str) -> str:
-    names = [short_image(old), short_image(new)]
-    if names[0] == names[1]:
-        names = [image_version(names[0], _short_digest(image)) for image in (old, new)]
-    return f"image {' → '.join(names)}"
+    if short_image(old) != short_image(new):
+        return f"image {short_image(old)} → {short_image(new)}"
+    before = image_version(short_image(old), _short_digest(old))
+    return f"image {before} → {_short_digest(new) or 'no digest'}"
 
 
 def _updates(state: str) -> str:

@@ -177,7 +177,7 @@ def _with_log_tails(app: App, tasks: Sequence[Json], names: NameCache) -> list[J
         lines = last_lines(app, task["ID"], LINES) if task["ID"] in selected else []
         if lines:
             message = f"{error_of(task)}: {' / '.join(lines)}"
-            task = task | {"Status": task["Status"] | {"Err": message}}  # noqa: PLW2901
+            task = task | {"Status": task["Status"] | {"Err": message, "FailedCheck": ""}}  # noqa: PLW2901
         annotated.append(task)
     return annotated
 

@@ -370,9 +370,18 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
     start_period: Nanos
     start_interval: Nanos = _START_INTERVAL
 
+    @property
+    def timeout_message(self) -> str:
+        """What Docker records of a run that took too long."""
+        return f"Health check exceeded timeout ({self.timeout / 1e9:g}s)"
+
+
+#: The exit code of a check that timed out or could not start.
+NO_EXIT: Final = -1
+
 
 class CheckResult(msgspec.Struct, frozen=True, kw_only=True):
-    """One run of a health check. ``exit_code`` is -1 if it timed out or could not start."""
+    """One run of a health check."""
 
     exit_code: int
     output: str
@@ -441,7 +450,7 @@ def parse_container(details: Json) -> Container:
     state = details.get("State") or {}
     config = details.get("Config") or {}
     health, check = state.get("Health") or {}, _check(config)
-    checks = [_check_result(entry) for entry in health.get("Log") or ()]
+    checks = [_check_result(entry, check) for entry in health.get("Log") or ()]
     started_at = parse_instant(state.get("StartedAt", ""))
     return Container(
         id=details["Id"],
@@ -466,13 +475,12 @@ def parse_container(details: Json) -> Container:
     )
 
 
-def _check_result(entry: Json) -> CheckResult:
-    return CheckResult(
-        exit_code=entry.get("ExitCode", 0),
-        output=entry.get("Output", ""),
-        started_at=parse_instant(entry.get("Start", "")),
-        ended_at=parse_instant(entry.get("End", "")),
-    )
+def _check_result(entry: Json, check: HealthCheck | None) -> CheckResult:
+    code, output = entry.get("ExitCode", 0), entry.get("Output", "")
+    started_at, ended_at = (parse_instant(entry.get(key, "")) for key in ("Start", "End"))
+    if code and not output and check and ended_at - started_at >= check.timeout:
+        code, output = NO_EXIT, check.timeout_message  # Podman does not say so
+    return CheckResult(exit_code=code, output=output, started_at=started_at, ended_at=ended_at)
 
 
 def _health_of(state: Json, check: HealthCheck | None) -> str:

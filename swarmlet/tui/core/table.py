@@ -77,7 +77,7 @@ class TableSpec(NamedTuple):
     words: Callable[[ClusterModel, Any], str]
     #: ``bad`` or ``warn`` if a row needs somebody, else "".
     severity: Callable[[ClusterModel, Any], str]
-    #: What is said below a row.
+    #: What is said below a row; of a stream, the last column where it is cut under the cursor.
     note: Callable[[ClusterModel, Any], str] = lambda *_: ""
     labels: Callable[[Any], dict[str, str]] = lambda _: {}
     #: New rows come first, and a cursor on the first row stays there.
@@ -127,6 +127,8 @@ class TableContent(NamedTuple):
     rows: Sequence[BoardRow]
     viewport: Viewport
     width: int
+    #: Of the last column, once the columns are laid out.
+    last_width: int = 0
 
 
 def content_widths(
@@ -169,6 +171,7 @@ def draw_table(sheet: TableContent, preferred: Sequence[int], height: int) -> Re
         return RenderedTable(
             [head, fit_line((Span(" " * MARGIN + table.empty, "dim"),), width)], 0, []
         )
+    sheet = sheet._replace(last_width=columns[-1][1])
     top = _top(sheet, height - 1)
     lines, numbers = [head], []
     for number in range(top, len(sheet.rows)):
@@ -219,7 +222,7 @@ def _row(sheet: TableContent, columns: ColumnLayout, number: int) -> Line:
     for column, width in columns:
         text, style = column.cell(sheet.cluster, row)
         spans += [Span(_cell(text, width, column), style), Span(" " * GAP)]
-    line = fit_line(spans, sheet.width)
+    line = fit_line(spans[:-1], sheet.width)
     return (Span("".join(span.text for span in line), "cursor"),) if selected else line
 
 
@@ -231,7 +234,8 @@ def _notes(sheet: TableContent, number: int) -> list[Line]:
     """What is said below a row: one line, or under the cursor all of it."""
     row, selected = sheet.rows[number], number == sheet.viewport.cursor
     note = one_line(sheet.table.note(sheet.cluster, row))
-    if not note:
+    is_redundant = sheet.table.stream and (not selected or display_width(note) <= sheet.last_width)
+    if not note or is_redundant:
         return []
     style = sheet.table.severity(sheet.cluster, row) or "dim"
     text_width = max(1, sheet.width - MARGIN - 2)

@@ -70,6 +70,17 @@ def test_an_update_that_gives_up_quotes_the_check(world):
     assert world.found().update_status.message.endswith("in time: health check failed: no")
 
 
+def test_a_paused_update_names_its_failure_though_the_old_task_runs(world):
+    config = UpdateConfig(parallelism=1, order="start-first")
+    world.service(a_service(replicas=1, update=config))
+    world.run()
+    world.update(a_service(replicas=1, image="broken", update=config))
+    world.finish()
+    found = judged(world)
+    assert (found.state, found.counts) == (ServiceState.PAUSED, TaskCounts(1, 1))
+    assert found.main_reason.task.spec.container.image == "broken"
+
+
 def test_the_old_task_counts_until_it_is_replaced(world):
     config = UpdateConfig(parallelism=1, order="start-first")
     world.service(a_service(replicas=2, ports=(PORT,), update=config))

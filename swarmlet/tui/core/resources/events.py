@@ -48,6 +48,7 @@ TABLE: Final[TableSpec] = TableSpec(
     rows=event_rows,
     words=lambda _, r: f"{r.event.kind} {r.event.name} {r.event.text}",
     severity=lambda _, r: "bad" if r.event.bad else "",
+    note=lambda _, r: r.event.text,
     stream=True,
     empty="no events yet",
 )

@@ -107,6 +107,15 @@ def test_a_program_that_exits_is_not_blamed_on_its_check():
     assert reported(failing, replace(failing, state="exited", health="")) == ["down", ""]
 
 
+def test_a_timeout_that_podman_records_without_words_is_named():
+    log = [{"ExitCode": 125, "Start": "2026-01-01T00:00:01Z", "End": "2026-01-01T00:00:03.1Z"}]
+    config = {"Healthcheck": {"Test": ["CMD", "x"], "Timeout": 2 * SECOND}}
+    last = parse_container(
+        {"Id": "c", "Config": config, "State": {"Health": {"Log": log}}}
+    ).last_check
+    assert describe_failure(last, ()) == "health check failed: Health check exceeded timeout (2s)"
+
+
 def test_checks_of_an_earlier_process_do_not_count():
     log = [{"ExitCode": 1, "Start": "2026-01-01T00:00:01Z", "End": "2026-01-01T00:00:02Z"}]
     state = {"StartedAt": "2026-01-01T00:00:00Z", "Health": {"Log": log}}

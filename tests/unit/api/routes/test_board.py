@@ -304,3 +304,15 @@ def test_a_node_that_had_no_name_when_it_joined_is_told_by_the_one_that_it_has(b
     )
     assert api_board.describe_event(joined, backend.store).name == "w1"
     assert api_board.describe_event(joined, Store()).name == node.id[:12]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ("app:1@sha256:" + "a" * 64, "app:2@sha256:" + "b" * 64, "image app:1 → app:2"),
+        ("app:1@sha256:" + "a" * 64, "app:1@sha256:" + "b" * 64, "image app:1@aaaaaaa → bbbbbbb"),
+        ("app:1@sha256:" + "a" * 64, "app:1", "image app:1@aaaaaaa → no digest"),
+    ],
+)
+def test_an_event_tells_two_images_of_one_name_apart(old, new, expected):
+    assert list(api_board._changes({"image.old": old, "image.new": new})) == [expected]

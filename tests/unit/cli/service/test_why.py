@@ -90,3 +90,11 @@ def test_task_why_and_ps_quote_the_check(api, cli):
     api.on("GET /tasks", [task])
     assert cli("task", "why", task["ID"]).out.endswith(f"  {CHECK}\nContainer c\n")
     assert CHECK in cli("task", "ls").out
+
+
+def test_ps_quotes_the_check_once_before_the_end_of_the_log(api, cli, monkeypatch):
+    task = swarm.task(swarm.service("web"), 1, "failed", err="unhealthy")
+    task["Status"]["FailedCheck"] = CHECK
+    api.on("GET /tasks", [task])
+    monkeypatch.setattr("swarmlet.cli.common.log_lines.last_lines", lambda *_: ["bye"])
+    assert f'"{CHECK}; unhealthy: bye"' in cli("task", "ls", "--no-trunc").out

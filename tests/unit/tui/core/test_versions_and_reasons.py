@@ -67,6 +67,12 @@ def test_one_long_event_does_not_cut_the_names_of_all():
     assert "mon_prometheus_server" in User(board(events=events), "events", SMALL).text
 
 
+def test_the_event_under_the_cursor_is_shown_whole():
+    events = (BoardEvent(at=boards.NOW, kind="task", name="web.1", text=CHECK),)
+    assert "8000" in User(board(events=events), "events", SMALL).text
+    assert User(board(events=events), "events", (200, 24)).text.count("8000") == 1
+
+
 def lines(who, *seconds):
     return LinesReceived(0, tuple(PagerLine(f"{who}{s}", who, f"00:00:0{s}") for s in seconds))
 
