@@ -57,7 +57,9 @@ _UNKNOWN_USE: Final = (
 )
 
 #: The old version is in use for so many seconds after its last connection, or for a step's time.
-MIN_IN_USE: Final = 10.0
+MIN_IN_USE: Final = 60.0
+#: A new leader watches for so many seconds, or for a step's time, before it finds it unused.
+MIN_WATCH: Final = 10.0
 
 
 class _Connections(NamedTuple):
@@ -169,7 +171,7 @@ class ReleaseAnalysis:
         seconds = (step.duration or 0) / SECOND
         if now - self._old.used_at <= max(seconds, MIN_IN_USE):
             return _UNTESTED
-        is_watched = now - self._step_began_at >= min(seconds, MIN_IN_USE)
+        is_watched = now - self._step_began_at >= min(seconds, MIN_WATCH)
         return "" if is_watched and self._is_old_measured else _UNKNOWN_USE
 
     def _count_time(self, service: Service, state: Release, now: float) -> None:

@@ -89,6 +89,8 @@ def _status_of_update(
         return None
     old = service.spec
     changed = (old.template, old.ports) != (spec.template, spec.ports)
+    if is_paused(service) and is_asleep(spec) and not changed:
+        return service.update_status  # it would complete without a task, and then wake untested
     template = TaskTemplate(view, replace(service, spec=spec, spec_version=_NO_VERSION))
     wanted_tasks = view.active_tasks(service.id)
     # What ports the service will have is only known once the change is written.

@@ -149,6 +149,14 @@ def test_a_sleeping_version_returns_unless_its_successor_has_touched_the_data(ha
     assert Updating.after(world, 10) == running
 
 
+def test_a_paused_update_stays_paused_when_its_service_is_put_to_sleep_by_hand():
+    labels = scale_labels(min=0, max=2, query="up") | {"swarmlet.prometheus": "http://a"}
+    world = Updating(labels=labels).change().change(replicas=0)
+    assert not world.after(10)
+    rescale(world, 1)
+    assert world.after(10) == {GOOD: 1}
+
+
 def test_the_old_version_keeps_its_login():
     world = Updating()
     service = world.found()
