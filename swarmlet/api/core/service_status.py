@@ -8,7 +8,7 @@ from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import health
 from swarmlet.control.health import SlotProblem, SlotProblemCause, unmet_requirements
-from swarmlet.control.release import STARTING, awaits_promotion
+from swarmlet.control.release import STARTING, awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
 from swarmlet.model.objects import Service, Task
 from swarmlet.state.store import StoreView
@@ -50,9 +50,7 @@ def health_to_json(
         "Reasons": json_array(_reasons(status.reasons, view, detailed=detailed)),
         "RolledBackByItself": status.automatic,
         "Since": rfc3339(status.since) if status.since else "",
-        "Remarks": json_array(
-            {"Node": _host(task, view), "Message": task.status.err} for task in status.remarks
-        ),
+        "Remarks": json_array(_remarks(service, status.remarks, view, detailed=detailed)),
         "UnheardNodes": Counter(_host(task, view) for task in status.unheard),
     }
     if status.failing_checks:
@@ -69,6 +67,16 @@ def health_to_json(
         grouped = sorted(notes, key=lambda note: topics.index(note[0]))
         fields["Notes"] = [{"Topic": topic, "Message": line} for topic, line in grouped]
     yield from json_object(fields)
+
+
+def _remarks(
+    service: Service, tasks: Iterable[Task], view: StoreView, *, detailed: bool
+) -> Iterator[Json]:
+    """What a command warns of when its wait ends. Details have the release's warning as a note."""
+    for task in tasks:
+        yield {"Node": _host(task, view), "Message": task.status.err}
+    if not detailed and (warning := evidence_warning(service.update_status)):
+        yield {"Node": "", "Message": warning}
 
 
 def _reasons(

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 from swarmlet.api.core.board import BoardTables, ServiceRow
+from swarmlet.api.core.service_status import health_to_json
 from swarmlet.control import forwarding, release
 from swarmlet.errors import FailedPrecondition
 from swarmlet.manager.core.assignments import build_assignment
@@ -176,6 +177,9 @@ def test_a_release_without_any_clients_ends_and_says_that_it_had_no_evidence():
     warning = "steps 2, 3 passed without evidence: no client connected to the new version"
     assert world.finish().message == f"update completed; {warning}"
     assert list(release.notes(world.store, world.found())) == [warning]
+    fragments = health_to_json(world.found(), world.store, detailed=False)
+    health = msgspec.json.decode(b"".join(filter(None, fragments)))
+    assert health["Remarks"] == [{"Node": "", "Message": warning}]
 
 
 def test_steps_without_a_health_check_are_warned_of_and_so_is_their_rollback():
