@@ -149,9 +149,10 @@ def _endpoint(spec: ServiceSpec) -> object:
 
 
 def _without_placement(spec: TaskSpec) -> object:
-    """What a spec says beside its placement, with its files in an order that clients do not choose.
+    """What a spec says beside its placement, with its lists in an order that clients do not choose.
 
-    ``docker stack deploy`` names those that are of one secret in a new order each time.
+    ``docker stack deploy`` names the files of one secret in a new order each time, and
+    ``docker service update`` sorts the mounts and others.
     """
     dns = spec.container.dns_config or DnsConfig()
     container = replace(
@@ -160,6 +161,11 @@ def _without_placement(spec: TaskSpec) -> object:
         image=familiar_image_name(spec.container.image),
         secrets=tuple(sorted(spec.container.secrets, key=repr)),
         configs=tuple(sorted(spec.container.configs, key=repr)),
+        mounts=tuple(sorted(spec.container.mounts, key=lambda mount: mount.target)),
+        ulimits=tuple(sorted(spec.container.ulimits, key=lambda limit: limit.name)),
+        groups=tuple(sorted(spec.container.groups)),
+        capability_add=tuple(sorted(spec.container.capability_add)),
+        capability_drop=tuple(sorted(spec.container.capability_drop)),
     )
     return _without_empty(
         msgspec.to_builtins(replace(spec, placement=None, container_spec=container))

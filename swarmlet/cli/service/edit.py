@@ -35,6 +35,9 @@ _MODES: Final = {
     "global-job": {"GlobalJob": {}},
 }
 
+#: Lists that the stock client sorts.
+_SORTED: Final = ("Ulimits", "CapabilityAdd", "CapabilityDrop")
+
 #: What a new section has beside the options, as from the stock client. Without its parallelism, an
 #: update would take all tasks at once.
 _UPDATE: Final = {"Parallelism": 1, "Monitor": 5 * quantities.NANOS}
@@ -244,7 +247,8 @@ def _add(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
         return
     merged = {list_flag.key(item): item for item in parent.get(list_flag.path[-1]) or ()}
     merged |= {list_flag.key(item): item for item in items}
-    parent[list_flag.path[-1]] = list(merged.values())
+    keys = sorted(merged, key=str) if list_flag.path[-1] in _SORTED else merged
+    parent[list_flag.path[-1]] = [merged[key] for key in keys]
 
 
 def _remove(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:

@@ -18,12 +18,14 @@ from swarmlet.model.specs import (
     Availability,
     DnsConfig,
     HealthConfig,
+    Mount,
     Placement,
     PlacementPreference,
     PortConfig,
     Privileges,
     ResourceRequirements,
     RestartPolicy,
+    Ulimit,
     UpdateConfig,
 )
 from swarmlet.state.commands import DeleteNetwork
@@ -718,6 +720,25 @@ def test_the_other_clients_copy_of_a_file_restarts_nothing(world, order, is_vers
     world.update(second)
     world.run()
     assert ({task.id for task in world.wanted()} == before) is stays
+
+
+def test_mounts_and_limits_in_another_order_restart_nothing(world):
+    def service(order):
+        plain = a_service()
+        container = replace(
+            plain.spec.task_template.container,
+            mounts=tuple(Mount(type="tmpfs", target=path) for path in ("/b", "/a")[::order]),
+            ulimits=tuple(Ulimit(name=name, soft=1, hard=1) for name in ("nproc", "core")[::order]),
+        )
+        template = replace(plain.spec.task_template, container_spec=container)
+        return replace(plain, spec=replace(plain.spec, task_template=template))
+
+    world.service(service(1))
+    world.run()
+    before = {task.id for task in world.wanted()}
+    world.update(service(-1))
+    world.run()
+    assert {task.id for task in world.wanted()} == before
 
 
 def mounting_files(suffix):
