@@ -203,12 +203,16 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
 
 
 def _failing_checks(batches: Iterable[Iterable[Task]]) -> Steps[list[SlotProblem]]:
-    found: list[Task] = []
+    found: list[SlotProblem] = []
     for tasks in batches:
-        found += [task for task in tasks if task.status.failed_check and task.is_active]
+        found += _check_problems(tasks)
         yield
-    found.sort(key=attrgetter("slot_key"))
-    return [SlotProblem(SlotProblemCause.CHECK_FAILS, task) for task in found]
+    return sorted(found, key=attrgetter("task.slot_key"))
+
+
+def _check_problems(tasks: Iterable[Task]) -> list[SlotProblem]:
+    failing = (task for task in tasks if task.status.failed_check and task.is_active)
+    return [SlotProblem(SlotProblemCause.CHECK_FAILS, task) for task in failing]
 
 
 def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[SlotProblem]]]:
@@ -458,6 +462,7 @@ def _schedule_health(view: StoreView, service: Service) -> ServiceHealth:
         converged=not reasons and not failed,
         counts=TaskCounts(sum(map(_runs, active)), len(active), completed),
         reasons=reasons,
+        failing_checks=_check_problems(active),
     )
 
 

@@ -148,8 +148,11 @@ def _legacy_health(client: Client, service: Json) -> Json:
 def parse_progress(service: Json) -> ServiceProgress:
     """What a manager says of a service that was asked for with its health."""
     health, spec = service["Health"], service["Spec"]
+    checks = [_parse_problem(check) for check in health.get("FailingChecks", ())]
     if health["State"] == "scheduled":
-        return ServiceProgress(spec["Name"], 0, 0, runs_as_asked=True, idle=True, scheduled=True)
+        return ServiceProgress(
+            spec["Name"], 0, 0, runs_as_asked=True, idle=True, scheduled=True, failing_checks=checks
+        )
     mode, job = spec.get("Mode") or {}, service.get("JobStatus") is not None
     running, desired = health["RunningTasks"], health["DesiredTasks"]
     if job:
@@ -177,7 +180,7 @@ def parse_progress(service: Json) -> ServiceProgress:
         job=job,
         idle=(mode.get("Replicated") or {}).get("Replicas") == 0,
         remarks=_group_warnings(str(spec["Name"]), health["Remarks"]),
-        failing_checks=[_parse_problem(check) for check in health.get("FailingChecks", ())],
+        failing_checks=checks,
         unheard=health["UnheardNodes"],
         since=ago.parse_timestamp(health["Since"]),
         step=service["UpdateStatus"]["Message"] if "Release" in health else "",

@@ -57,6 +57,7 @@ def explanation_lines(
     has_objections = has_conflicts or has_invalid_labels or bool(status.troubles)
     if status.scheduled:
         lines = [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
+        lines += _explain_problems(status)
     elif status.converged and not (has_objections or status.endings or status.rolled_back):
         lines = [_verdict(status, details)]
     else:

@@ -31,6 +31,11 @@ def test_a_failing_check_is_shown_before_it_ends_the_task(api, cli, state, runni
     assert why(cli) == [f"web: {running} of 1 tasks run.", f"  web.1: {CHECK}", CONSEQUENCE]
 
 
+def test_the_failing_check_of_a_scheduled_job_is_shown(api, cli):
+    serve(api, "scheduled", FailingChecks=[FAILING_CHECK])
+    assert why(cli)[1:] == [f"  web.1: {CHECK}"]
+
+
 def test_a_check_that_ended_the_last_task_too_is_quoted_once(api, cli):
     serve(api, "starting", FAILURE, running=0, FailingChecks=[FAILING_CHECK])
     assert "\n".join(why(cli)).count(CHECK) == 1
