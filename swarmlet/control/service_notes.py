@@ -7,14 +7,15 @@ from swarmlet.control import fallback, images, placement_notes, release, shutdow
 from swarmlet.control.autoscaler import scaling_notes
 from swarmlet.control.schedules import schedule_notes
 from swarmlet.control.volumes import notes as volume_notes
-from swarmlet.model import service_labels
+from swarmlet.model import label_places, service_labels
 from swarmlet.model.objects import Service
 from swarmlet.state.store import StoreView
 
 
 def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
-    """An older release stores labels without checking them."""
-    return (f"{name}: {reason}" for name, reason in service_labels.problems(service.spec))
+    """An older release stores labels unchecked, and Docker's client drops some warnings."""
+    found = (*service_labels.problems(service.spec), *label_places.service_warnings(service.spec))
+    return (f"{name}: {reason}" for name, reason in found)
 
 
 #: By topic, a word of at most 8 letters. A source has no lines for a service without its feature.

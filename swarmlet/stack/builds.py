@@ -8,9 +8,11 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from swarmlet.model.images import ImageReference
+from swarmlet.model.label_places import Place
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.quantities import parse_bool
 from swarmlet.stack.dockerfile import used_images
+from swarmlet.stack.labels import check_labels
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import did_you_mean
 from swarmlet.stack.project import Project
@@ -137,8 +139,9 @@ def _read_build(service: FieldReader, project: Project, images: Mapping[str, str
     if isinstance(node.value, list):
         service.refuse("build", "a folder, or a mapping with context:, is wanted")
     for key, value in standard_fields(node).items():
-        if problem := _problem(key, value):
+        if not value.blank and (problem := _problem(key, value)):
             build.refuse(key, problem)
+    check_labels(build, Place.IMAGE)
     source = build.fields.get("context", node)
     context, dockerfile = _locate(source.text, source), build.text("dockerfile")
     local_file = ""

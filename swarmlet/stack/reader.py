@@ -111,7 +111,7 @@ class FieldReader:
             self.findings.report(mark, path, str(exc))
             return None
 
-    def parse_strings(self, key: str, parse: Callable[[str], T]) -> list[T]:
+    def parse_strings(self, key: str, parse: Callable[[str], T | None]) -> list[T]:
         """What the texts of a list stand for, or a single text; without those that are wrong."""
         return self.parse_items(key, lambda node: parse(node.text))
 

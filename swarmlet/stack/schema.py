@@ -317,13 +317,14 @@ def _explain_misplaced(key: str, value: YamlNode, path: Sequence[str | int]) -> 
     """What to do about an unknown key that has a meaning elsewhere; "" if it has none."""
     if key[:1].isspace():
         return "begins with a no-break space or its like"
-    is_in_service = len(path) > 1 and path[0] == "services" and path[2:] in ([], ["deploy"])
-    as_setting = extensions.advise_on_setting(key) if is_in_service or not path else ""
     is_autoscaling = key == "scale" and bool(value.fields)
-    if right_path := ("" if is_autoscaling else _suggest_path(key, path)) or as_setting:
+    if not is_autoscaling and (right_path := _suggest_path(key, path)):
         return f"unknown key here; {key}: {right_path}"
     if "image" in value.fields:
         return "a service belongs directly below services:"
+    is_in_service = len(path) > 1 and path[0] == "services" and path[2:] in ([], ["deploy"])
+    if (is_in_service or not path) and (right_path := extensions.advise_on_setting(key)):
+        return f"unknown key here; {key}: {right_path}"
     if extensions.resembles_extension(key):
         return f"unknown key; {extensions.advise_on_extension(key, value, path)}"
     return ""

@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 import swarmlet
+from swarmlet.control.service_notes import service_notes
 from swarmlet.model import label_places
 from swarmlet.model.label_places import SETTINGS, WRITTEN, Place
 from swarmlet.model.networks import NetworkSpec
@@ -13,6 +14,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.validate.network import network_warnings
 from swarmlet.model.validate.specs import service_warnings
 
+from tests.fakes.world import World, a_service
 from tests.unit.stack.stacks import stack_of
 
 
@@ -91,6 +93,13 @@ def test_the_api_warns_of_a_service_its_containers_its_volumes_and_a_network():
         f"Labels.swarmlet.{name}: swarmlet has no such label" for name in "abc"
     ]
     assert len(network_warnings(NetworkSpec(name="n", labels={"swarmlet.d": ""}))) == 1
+
+
+def test_the_notes_of_a_service_name_its_labels_without_effect():
+    world = World()
+    world.service(a_service(labels={"swarmlet.a": "1"}))
+    notes = service_notes(world.store, world.found())
+    assert ("label", "swarmlet.a: swarmlet has no such label") in notes
 
 
 def test_a_stack_file_names_each_label_at_its_line():

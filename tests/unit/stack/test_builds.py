@@ -99,3 +99,16 @@ def test_a_secret_of_a_build_is_in_no_argument_and_not_for_the_cluster(tmp_path)
     )
     assert builds["s_web"].secrets == {"SWARMLET_BUILD_SECRET_0": "hush"}
     assert [file.name for file in validate_stack(project, "s").files] == ["s_both"]
+
+
+def test_a_key_that_builds_lack_may_be_empty(tmp_path):
+    assert builds_of(tmp_path, " a: {build: {isolation: '${UNSET:-}'}}") == builds_of(
+        tmp_path, " a: {build: .}"
+    )
+
+
+def test_a_label_for_services_on_an_image_is_warned_of(tmp_path):
+    (tmp_path / "x.yml").write_text("services: {a: {build: {labels: [swarmlet.gpus=1]}}}")
+    project, _ = extract_builds(load_project([f"{tmp_path}/x.yml"], {}), "shop")
+    [warning] = project.findings.warnings
+    assert warning.message.startswith("has no effect on images")

@@ -116,6 +116,7 @@ def test_a_misspelt_extension_is_warned_of(key):
         (service("deploy: {x-swarmlet: {images: {keep: 1h}}}"), "(swarmlet update)"),
         (service("deploy: {x-swarmlet: {update: {steps: [{a: 1}]}}}"), "list of texts is wanted"),
         (WEB + "volumes: {x-swarmlet: {atomic: true}}", "at the top of the file"),
+        (WEB + "prometheus: {image: a}", "a service belongs directly below services:"),
         (WEB + "atomic: true", "belongs in x-swarmlet at the top of the file"),
         (f"services: {{web: {{image: a}}, x-swarmlet: {STICKY}}}", BELOW_DEPLOY),
     ],
