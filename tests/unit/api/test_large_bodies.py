@@ -7,7 +7,7 @@ from swarmlet import pacing
 from swarmlet.api import handler
 from swarmlet.api.core import bodies
 from swarmlet.errors import InvalidInput
-from swarmlet.model import service_labels
+from swarmlet.model import label_places
 from swarmlet.model.specs import ContainerSpec, ServiceSpec
 
 from tests.unit.api.http_client import ask
@@ -54,4 +54,6 @@ def test_half_a_character_among_strings_is_refused(body):
 
 def test_only_some_of_many_unknown_labels_get_a_suggestion():
     labels = {f"swarmlet.schedule{number}": "" for number in range(100)}
-    assert len(list(service_labels.warnings(ServiceSpec(labels=labels)))) == 20
+    reasons = [reason for _, reason in label_places.service_warnings(ServiceSpec(labels=labels))]
+    assert len(reasons) == len(labels)
+    assert sum("did you mean" in reason for reason in reasons) == 20
