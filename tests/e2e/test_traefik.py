@@ -1,21 +1,30 @@
-"""Traefik itself, set up as its manual says for a Swarm, finds services and their tasks.
+"""Traefik itself, set up as its manual says for a Swarm, finds tasks and loses no request.
 
 Needs the program ``traefik`` (conda-forge has it).
 """
 
 import http.client
 import shutil
+import threading
 import urllib.request
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import IMAGE, PATIENCE, Cluster, diagnosed, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 SOCKET = "/var/run/docker.sock"
 PORT = 8080
+START_FIRST = (
+    "--update-order=start-first",
+    "--health-cmd=wget -qO- http://127.0.0.1:8000/",
+    "--health-interval=2s",
+)
 
 
 def mounted(source: Path, target: str) -> str:
@@ -31,7 +40,7 @@ def program():
     return Path(found)
 
 
-def run_traefik(cluster: Cluster, program: Path) -> None:
+def run_traefik(cluster: Cluster, program: Path, *more_settings: str) -> None:
     """Run the machine's own program, with the loader that it names, in a service."""
     words = [
         "--constraint=node.role==manager",
@@ -46,13 +55,13 @@ def run_traefik(cluster: Cluster, program: Path) -> None:
         f"--providers.swarm.endpoint=unix://{SOCKET}",
         "--providers.swarm.network=front",
         "--providers.swarm.exposedbydefault=false",
-        "--providers.swarm.refreshseconds=1",
+        *more_settings,
     )
     cluster.create("traefik", *words, command=("/traefik", *settings))
 
 
-def run_page(cluster: Cluster, name: str) -> None:
-    """Run two tasks that Traefik is to find as NAME.example; each answers with its host name."""
+def run_page(cluster: Cluster, name: str, *options: str, replicas: int = 2) -> None:
+    """Run tasks that Traefik is to find as NAME.example; each answers with its host name."""
     serve = "hostname >/tmp/index.html; exec httpd -f -p 8000 -h /tmp"
     labels = {
         "traefik.enable": "true",
@@ -60,17 +69,53 @@ def run_page(cluster: Cluster, name: str) -> None:
         f"traefik.http.services.{name}.loadbalancer.server.port": "8000",
     }
     words = [f"--label={key}={value}" for key, value in labels.items()]
-    cluster.create(name, "--replicas=2", "--network=front", *words, command=("sh", "-c", serve))
+    words += [f"--name={name}", f"--replicas={replicas}", "--network=front", "--init", *options]
+    create = ("service", "create", "--detach", "--no-resolve-image")
+    cluster.swarmlet("m1", *create, *words, IMAGE, "sh", "-c", serve)
+
+
+def fetch(address: str, name: str) -> str:
+    """The page of NAME.example. Raises OSError or HTTPException."""
+    headers = {"Host": f"{name}.example"}
+    request = urllib.request.Request(f"http://{address}:{PORT}/", headers=headers)
+    with urllib.request.urlopen(request, timeout=10) as response:
+        return response.read().decode().strip()
 
 
 def answers(cluster: Cluster, name: str) -> set[str]:
     """What four requests to a worker's published port get; nothing while one fails."""
-    url = f"http://{cluster.address('w1')}:{PORT}/"
-    request = urllib.request.Request(url, headers={"Host": f"{name}.example"})
     try:
-        return {urllib.request.urlopen(request, timeout=5).read().decode() for _ in range(4)}
+        return {fetch(cluster.address("w1"), name) for _ in range(4)}
     except (OSError, http.client.HTTPException):
         return set()
+
+
+@contextmanager
+def visited(cluster: Cluster, names: Iterable[str]) -> Iterator[Counter[str]]:
+    """Ask for each page up to ten times a second; yields the failures."""
+    address, stop, failures = cluster.address("w1"), threading.Event(), Counter[str]()
+
+    def visit(name: str) -> None:
+        while not stop.wait(0.1):
+            try:
+                fetch(address, name)
+            except (OSError, http.client.HTTPException) as exc:
+                failures[f"{name}: {exc}"] += 1
+
+    threads = [threading.Thread(target=visit, args=(name,)) for name in names]
+    for thread in threads:
+        thread.start()
+    try:
+        yield failures
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join()
+
+
+def living(cluster: Cluster, name: str) -> set[str]:
+    """The tasks that run, wanted or not."""
+    return {task["ID"] for task in cluster.tasks(name) if task["Status"]["State"] == "running"}
 
 
 def test_traefik_finds_services_also_after_the_daemon_was_replaced(make_playground, program):
@@ -78,10 +123,39 @@ def test_traefik_finds_services_also_after_the_daemon_was_replaced(make_playgrou
     cluster = Cluster(playground)
     with diagnosed(playground):
         cluster.docker("m1", "network", "create", "-d", "overlay", "front")
-        run_traefik(cluster, program)
+        run_traefik(cluster, program, "--providers.swarm.refreshseconds=1")
         run_page(cluster, "one")
         eventually(lambda: len(answers(cluster, "one")) == 2, "both tasks of one.example")
 
         cluster.bounce_daemon("m1")
         run_page(cluster, "two")
         eventually(lambda: len(answers(cluster, "two")) == 2, "both tasks of two.example")
+
+
+def test_updates_and_a_scale_down_lose_no_request(make_playground, program):
+    """Traefik reads the lists at its default interval, and no service has a label of swarmlet."""
+    playground = make_playground(managers=1, workers=1)
+    cluster = Cluster(playground)
+    replicas = {"single": 1, "together": 2, "shrinks": 2, "vip": 1}
+    with diagnosed(playground):
+        cluster.docker("m1", "network", "create", "-d", "overlay", "front")
+        run_page(cluster, "single", *START_FIRST, replicas=1)
+        run_page(cluster, "together", *START_FIRST, "--update-parallelism=0")
+        run_page(cluster, "shrinks")
+        run_page(cluster, "vip", *START_FIRST, "--label=traefik.swarm.lbswarm=true", replicas=1)
+        old = {task["ID"] for name, n in replicas.items() for task in cluster.wait_running(name, n)}
+        run_traefik(cluster, program)
+        eventually(lambda: all(answers(cluster, name) for name in replicas), "all pages")
+
+        with visited(cluster, replicas) as failures:
+            cluster.docker("m1", "service", "scale", "-d", "shrinks=1")
+            for name in ("single", "together", "vip"):
+                cluster.docker("m1", "service", "update", "-d", "--env-add=VERSION=2", name)
+            eventually(
+                lambda: sum(len(old & living(cluster, name)) for name in replicas) == 1,
+                "all old tasks but one of shrinks have stopped",
+                within=PATIENCE + 20,
+            )
+            for name, count in (replicas | {"shrinks": 1}).items():
+                assert len(answers(cluster, name)) == count, name
+        assert not failures
