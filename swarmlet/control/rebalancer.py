@@ -21,7 +21,9 @@ from swarmlet.control.ranking import FULL, NodeRank, pack_order, rank_node, spre
 from swarmlet.control.restart import runs_once
 from swarmlet.model import placement
 from swarmlet.model.constraints import node_attribute
+from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Eviction, EvictionReason, Service, Task, TaskState
+from swarmlet.model.proxies import shutdown_delay
 from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import Resources
 from swarmlet.model.volume_labels import has_local_data
@@ -53,6 +55,9 @@ def pin_reason(service: Service) -> str:
         return "its data is local"
     if runs_once(service.spec):
         return "its restart condition is none, so its tasks run once"
+    start_first = update_policy(service.spec.update_config).start_first
+    if service.spec.replicas == 1 and not start_first and shutdown_delay(service.spec):
+        return "its proxy would have no task for a while; set the update order to start-first"
     return "its update has not finished" if _is_updating(service) else ""
 
 

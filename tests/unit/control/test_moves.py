@@ -63,6 +63,15 @@ def test_local_data_jobs_and_services_that_opt_out_stay():
     }
 
 
+@pytest.mark.parametrize(("update", "moves"), [(None, 0), (START_FIRST, 1)])
+def test_the_only_task_behind_a_proxy_moves_only_start_first(update, moves):
+    world = PlacementWorld(1)
+    for name in "ab":
+        world.deploy(name, replicas=1, update=update, labels={"traefik.enable": "true"})
+    world.nodes(a_node("n1"))
+    assert len(world.plan().moves) == moves
+
+
 def test_single_replicas_spread_and_pack_again():
     world = PlacementWorld(1)
     for name in "abcd":
