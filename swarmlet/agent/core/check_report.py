@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant, Nanos, Seconds
-from swarmlet.engine.core.convert import CheckResult, Container
+from swarmlet.engine.core.convert import Container, HealthCheckResult
 from swarmlet.plain_text import one_line, remove_escape_sequences
 
 # --- the text -----------------------------------------------------------------------------------
@@ -30,7 +30,7 @@ _SECRET_NAME: Final = re.compile(
 _URL_PASSWORD: Final = re.compile(r"(://[^\s/:@]*:)[^\s/@]+(?=@)")
 
 
-def describe_failure(result: CheckResult, secrets: Iterable[str] | None) -> str:
+def describe_failure(result: HealthCheckResult, secrets: Iterable[str] | None) -> str:
     """A failed check in one line. Its output is withheld if the task's ``secrets`` are unknown."""
     head = "health check failed"
     if result.exit_code > 0:  # else it timed out or could not start, which its output says
@@ -99,7 +99,7 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def next_report(
-    report: CheckReport, container: Container, describe: Callable[[CheckResult], str]
+    report: CheckReport, container: Container, describe: Callable[[HealthCheckResult], str]
 ) -> CheckReport:
     """The report after a look at the container. All times are those of its checks."""
     result = container.last_check

@@ -24,7 +24,7 @@ from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
 from swarmlet.clock import Rng, Seconds, WallClock
 from swarmlet.engine.client import ContainerEvent, Engine
 from swarmlet.engine.core import convert
-from swarmlet.engine.core.convert import CheckResult, Container
+from swarmlet.engine.core.convert import Container, HealthCheckResult
 from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
@@ -138,7 +138,7 @@ class EngineWatcher:
             self._units.wake_slot(unit)
 
     def _update_check_report(self, unit: TaskHandle, container: Container) -> None:
-        def describe(result: CheckResult) -> str:
+        def describe(result: HealthCheckResult) -> str:
             secrets = self._secret_values(unit.task)
             if secrets is not None:
                 secrets += check_report.secret_variables(unit.task.spec.container.env)

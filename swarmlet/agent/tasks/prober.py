@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core.healthcheck import ContainerHealth, WasPaused, health_after_check
 from swarmlet.clock import SECOND, Nanos, Seconds, WallClock
-from swarmlet.engine.core.convert import NO_EXIT, CheckResult, Container, HealthCheck
+from swarmlet.engine.core.convert import NO_EXIT, Container, HealthCheck, HealthCheckResult
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 
 #: Seconds between two looks whether a check has ended: the first, and the longest.
@@ -133,7 +133,7 @@ class HealthChecker:
                 if not passed and self._was_paused(container.id, began_at, self._clock()):
                     began_at = self._clock()  # a check that hangs from now on counts
                     continue
-                probe.result = CheckResult(
+                probe.result = HealthCheckResult(
                     exit_code=code, output=output, started_at=began_at, ended_at=self._clock()
                 )
                 age = Nanos(self._clock() - container.started_at)

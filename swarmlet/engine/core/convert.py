@@ -380,7 +380,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
 NO_EXIT: Final = -1
 
 
-class CheckResult(msgspec.Struct, frozen=True, kw_only=True):
+class HealthCheckResult(msgspec.Struct, frozen=True, kw_only=True):
     """One run of a health check."""
 
     exit_code: int
@@ -413,7 +413,7 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     check: HealthCheck | None = None
     checked_at: Instant = Instant(0)
     #: The latest check of its present or last process.
-    last_check: CheckResult | None = None
+    last_check: HealthCheckResult | None = None
     #: Start and end of the latest checks that failed in a row. Engines keep five.
     failed_checks: tuple[tuple[Instant, Instant], ...] = ()
     started_at: Instant = Instant(0)
@@ -475,12 +475,14 @@ def parse_container(details: Json) -> Container:
     )
 
 
-def _check_result(entry: Json, check: HealthCheck | None) -> CheckResult:
+def _check_result(entry: Json, check: HealthCheck | None) -> HealthCheckResult:
     code, output = entry.get("ExitCode", 0), entry.get("Output", "")
     started_at, ended_at = (parse_instant(entry.get(key, "")) for key in ("Start", "End"))
     if code and not output and check and ended_at - started_at >= check.timeout:
         code, output = NO_EXIT, check.timeout_message  # Podman does not say so
-    return CheckResult(exit_code=code, output=output, started_at=started_at, ended_at=ended_at)
+    return HealthCheckResult(
+        exit_code=code, output=output, started_at=started_at, ended_at=ended_at
+    )
 
 
 def _health_of(state: Json, check: HealthCheck | None) -> str:

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from swarmlet.agent.core import check_report
 from swarmlet.agent.core.check_report import CheckReport, describe_failure, next_report
 from swarmlet.clock import SECOND, Instant, Nanos
-from swarmlet.engine.core.convert import CheckResult, Container, HealthCheck, parse_container
+from swarmlet.engine.core.convert import Container, HealthCheck, HealthCheckResult, parse_container
 
 CHECK = HealthCheck(
     command=("true",),
@@ -19,9 +19,9 @@ CHECK = HealthCheck(
 RUNNING = Container(id="c", task_id="t", state="running", health="healthy", check=CHECK)
 
 
-def result(code: int, output: str = "", second: int = 0) -> CheckResult:
+def result(code: int, output: str = "", second: int = 0) -> HealthCheckResult:
     at = Instant(second * SECOND)
-    return CheckResult(exit_code=code, output=output, started_at=at, ended_at=at)
+    return HealthCheckResult(exit_code=code, output=output, started_at=at, ended_at=at)
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def reported(*containers: Container) -> list[str]:
     return [text for text, _ in itertools.groupby(report.text for report in reports)][1:]
 
 
-def checked(*results: CheckResult) -> list[Container]:
+def checked(*results: HealthCheckResult) -> list[Container]:
     return [replace(RUNNING, last_check=one) for one in results]
 
 
