@@ -37,6 +37,12 @@ MISSED_AT = {
     "repository-for-all": (26, (5,)),
     "repository-made-anew": (446, (5,)),
     "any-snapshot-is-a-backup": (526, (5,)),
+    "no-version-to-fall-back-on": (27, (10,)),
+    "sleep-while-busy": (7, (11,)),
+    "move-what-runs-once": (7, (11,)),
+    "step-without-evidence": (7, (12,)),
+    "run-without-time-limit": (7, (13,)),
+    "waiting-run-keeps-its-spec": (7, (13,)),
 }
 
 #: Seeds that a search tries, if a change of the code has moved the one that it began with.

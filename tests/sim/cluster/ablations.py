@@ -7,7 +7,17 @@ from swarmlet.agent.tasks import executor
 from swarmlet.agent.tasks.store import TaskHandles
 from swarmlet.agent.volumes import backups, restic, storage
 from swarmlet.consensus.core.raft import RaftCore
-from swarmlet.control import lost_nodes, reconciler, roles
+from swarmlet.control import (
+    autoscaler,
+    fallback,
+    lost_nodes,
+    preemption,
+    rebalancer,
+    reconciler,
+    roles,
+)
+from swarmlet.control.job_runs import RunReconciler
+from swarmlet.control.release_analysis import ReleaseAnalysis
 from swarmlet.control.volumes import grouping, planner, protection
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
@@ -96,6 +106,12 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "repository-made-anew": [
         (backups, "_open_as_before", lambda repository, _: repository.open(create=True))
     ],
+    "no-version-to-fall-back-on": [(fallback, "available", lambda *_: None)],
+    "sleep-while-busy": [(autoscaler, "_is_at_work", lambda *_: False)],
+    "move-what-runs-once": [(m, "runs_once", lambda _: False) for m in (preemption, rebalancer)],
+    "step-without-evidence": [(ReleaseAnalysis, "_missing_evidence", lambda *_: "")],
+    "run-without-time-limit": [(RunReconciler, "_apply_time_limit", lambda _, run: run)],
+    "waiting-run-keeps-its-spec": [(RunReconciler, "_is_outdated", lambda *_: False)],
     "any-snapshot-is-a-backup": [
         (restic._Snapshot, "values", _with_unchecked(restic._Snapshot.values))
     ],

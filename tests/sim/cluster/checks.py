@@ -171,6 +171,8 @@ class Checks:
         elif history.continues(self.truth):
             if history is not self.truth and replica.view.volumes:
                 self.world.keeper.on_state(replica.view)
+            if history is not self.truth and self.world.is_automated:
+                self.world.automation.on_state(replica.view)
             self.truth = history
             self.doubted -= self._leaders_of(machine)  # it has won a true election
         elif not self._chosen:

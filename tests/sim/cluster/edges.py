@@ -31,6 +31,7 @@ from swarmlet.rpc.core.messages import Hello
 from tests.sim.cluster.engine import Kernel
 from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.network import Listener, Poller
+from tests.sim.cluster.traffic import MeteringKernel
 
 
 def here():
@@ -85,6 +86,17 @@ async def _poll_as_caller(poller, poll) -> None:
     await _wait_for_poll(poller, poll)
 
 
+def _read_counters(_counters, processes):
+    """A container that computes uses one processor, and the others none."""
+    now, containers = trio.current_time(), here().engine.containers
+    busy = {ident for ident, container in containers.items() if container["Image"] == "computes:1"}
+    tasks = {
+        name: UsageCounters(at=now, cpu=round(now * 1e9) * (process.container_id in busy))
+        for name, process in processes.items()
+    }
+    return UsageCounters(at=now), tasks if here().world.is_automated else {}
+
+
 def _log(_logger, level: str, fields: dict):
     process = PROCESS.get(None)
     if process is not None and process.is_alive and level != "debug":
@@ -136,13 +148,13 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (lifecycle.MembershipOperations, "_require_host_ready", returning(None)),
         (probe, "gather_facts", returning(HostFacts())),
         (listeners, "list_listeners", tuple),
-        (agent, "Forwarder", Kernel),
+        (agent, "Forwarder", MeteringKernel if world.is_automated else Kernel),
         (agent, "ResolverSupervisor", Kernel),
         (peer_health, "probe_peers", returning({})),
         (controller.NetworkManager, "check", returning(NodeCheck())),
         (network_probe.NetworkChecker, "_ping", _pass),
         (monitor, "wait_process_exit", returning(False)),
-        (usage.KernelCounters, "read", lambda *_: (UsageCounters(at=trio.current_time()), {})),
+        (usage.KernelCounters, "read", _read_counters),
         (secrets, "is_in_memory", lambda _: True),
         # What an older release says of itself.
         (session, "Hello", lambda **fields: Hello(**fields | {"reads": here().reads})),

@@ -23,7 +23,17 @@ from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
 
-IMAGES = ("serves:1", "serves:2", "serves:3", "crashes:1", "completes:1", "writes:1", "writes:2")
+IMAGES = (
+    "serves:1",
+    "serves:2",
+    "serves:3",
+    "crashes:1",
+    "completes:1",
+    "writes:1",
+    "writes:2",
+    "computes:1",
+    "refuses:1",
+)
 
 #: The file of a volume.
 WRITES = "writes"
@@ -130,7 +140,7 @@ class MachineEngine(FakeEngine):
 
     async def _work(self, container: dict) -> None:
         pid, kind = container["State"]["Pid"], container["Image"].partition(":")[0]
-        while kind != "serves":
+        while kind not in {"serves", "computes", "refuses"}:
             await trio.sleep(1.0)
             if container["State"]["Pid"] != pid:
                 return

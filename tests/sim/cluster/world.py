@@ -13,6 +13,7 @@ from swarmlet.clock import SECOND, Instant
 from swarmlet.consensus.interface import RaftSettings
 
 from tests.sim.cluster.admin import Admin
+from tests.sim.cluster.automation import Automation
 from tests.sim.cluster.checks import Checks
 from tests.sim.cluster.clock import VirtualClock
 from tests.sim.cluster.edges import replaced, simulated_edges
@@ -54,7 +55,7 @@ FAULTS = (
 TRAPS = ("crash", "power_cut", "full_disk", "isolation")
 
 #: Or it has a theme, with three nodes or more and a quicker pace: actions, faults and traps. The
-#: last one has a volume.
+#: last but one has a volume, and the last one the services that swarmlet itself decides on.
 THEMES = (
     (("shrink_and_grow", "demote_and_promote"), ("long_absence",), TRAPS[3:]),
     (("toggle_role", "change_several_roles"), ("power_cut", "older_release"), TRAPS[:3]),
@@ -63,6 +64,7 @@ THEMES = (
     (("rotate_ca",), ("clock_jump", "boot_with_wrong_clock", "isolation_under_a_slow_clock"), ()),
     (("rotate_ca", "change_lock", "toggle_role"), ("full_disk",), TRAPS[:3]),
     (("drain",), ("long_absence", "absence_of_a_primary", "isolation", "crash"), TRAPS),
+    (("drain", "lead"), ("crash", "power_cut", "isolation", "long_absence"), TRAPS[:2]),
 )
 
 #: The first seeds of so many have the themes, in order.
@@ -96,6 +98,13 @@ RARE_STATES = (
     "last copy",
     "volume made anew",
     "backup verified",
+    "fell asleep",
+    "woke",
+    "grew while paused",
+    "preemption",
+    "rebalance",
+    "step without clients",
+    "run timed out",
 )
 
 #: Log events that are a defect, unless a full disk is ending the daemon.
@@ -118,6 +127,7 @@ class World:
         self.rejoining: set[str] = set()
         self.checks, self.volumes = Checks(self), Volumes(self)
         theme = THEMES[seed % CYCLE] if seed % CYCLE < len(THEMES) else None
+        self.is_automated = theme is THEMES[-1]
         count = rng.choice((3, 3, 4) if theme else (1, 2, 3, 3, 4, 4, 5))
         self.machines = {
             f"n{n}": Machine(self, n, root / f"n{n}") for n in range(1, (nodes or count) + 1)
@@ -128,6 +138,7 @@ class World:
         )
         self.faults, self.admin, self.operator = Faults(self), Admin(self), Operator(self)
         self.writers, self.keeper = Writers(self), VolumeKeeper(self)
+        self.automation = Automation(self)
         self._has_volumes = rng.random() < 0.15
         self._actions, self._faults = self._pick(ACTIONS, 0, 2), self._pick(FAULTS, 1, 3)
         self._pace = rng.choice((0.5, 1.0, 1.0, 2.0))
@@ -135,7 +146,7 @@ class World:
         self._promotions = rng.choice((0, 1, 2, 2, 2, 4))
         if theme:
             self._actions, self._faults, self._traps = map(list, theme)
-            self._has_volumes, self._pace = theme is THEMES[-1], 0.5
+            self._has_volumes, self._pace = theme is THEMES[-2], 0.5
             self._promotions = rng.choice((0, 2, 2, 2))
         self._awaited_logs: dict = {}
 
@@ -239,11 +250,13 @@ class World:
             self.nursery.start_soon(self.operator.run)
             async with trio.open_nursery() as users:
                 self._start_users(users)
-                # Copies, backups and failovers take their time.
-                seconds = self.seconds * (2 if self._has_volumes else 1)
+                # Copies, backups, failovers and sleep take their time.
+                seconds = self.seconds * (2 if self._has_volumes or self.is_automated else 1)
                 await self.faults.run(self._faults, self.clock.now + seconds)
                 users.cancel_scope.cancel()
             self.note(None, "the faults have ended")
+            if self.is_automated:
+                await self.automation.check()
             await check_outcome(self)
             self.stop()
 
@@ -269,7 +282,9 @@ class World:
         self.faults.traps = self._traps
         for _ in range(3):
             nursery.start_soon(self.writers.run)
-        if self.rng.random() < 0.5:
+        if self.is_automated:
+            nursery.start_soon(self.automation.run)
+        elif self.rng.random() < 0.5:
             nursery.start_soon(Deployer(self).run)
         if self._has_volumes:
             nursery.start_soon(self.keeper.run)
