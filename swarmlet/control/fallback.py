@@ -17,6 +17,7 @@ from swarmlet.control.filters import is_eligible
 from swarmlet.control.sleepers import may_sleep
 from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, is_same_version
 from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskState
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volume_labels import has_local_data
 from swarmlet.state.store import StoreView
 
@@ -30,12 +31,21 @@ def with_fallback(view: StoreView, old: Service, new: Service, now: Instant) -> 
     if status is None or not status.state.in_progress or new.release or new.spec.is_job:
         return new
     fallback = _working_version(view, old.stable, now)
-    # All tasks get the ports and networks of the service, whatever their version.
-    if fallback and (
-        is_same_version(fallback.spec, new.spec) or not has_same_endpoint(fallback.spec, new.spec)
-    ):
+    if fallback and is_same_version(fallback.spec, new.spec):
         fallback = None
+    elif fallback and not has_same_endpoint(fallback.spec, new.spec):
+        is_latest = fallback.spec_version == old.spec_version < view.index
+        fallback = _with_endpoint(fallback, new.spec, view.index) if is_latest else None
     return replace(new, update_status=replace(status, fallback=fallback))
+
+
+def _with_endpoint(fallback: Fallback, spec: ServiceSpec, version: int) -> Fallback:
+    """New tasks get the service's ports and networks, and so need a spec version of their own."""
+    template = replace(fallback.spec.task_template, networks=spec.effective_networks)
+    adapted = replace(
+        fallback.spec, task_template=template, networks=(), endpoint_spec=spec.endpoint_spec
+    )
+    return replace(fallback, spec=adapted, spec_version=version)
 
 
 def _working_version(view: StoreView, service: Service, now: Instant) -> Fallback | None:

@@ -12,7 +12,7 @@ from swarmlet.state.commands import DeleteSecret, PutService
 
 from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume
 from tests.fakes.scaling import rescale, scale_labels
-from tests.fakes.world import a_secret, a_service
+from tests.fakes.world import a_network, a_secret, a_service
 
 GOOD, BAD = "app:1", "app:2"
 STOP_FIRST = UpdateConfig(parallelism=1)
@@ -126,6 +126,18 @@ def test_an_update_of_which_no_task_has_had_a_place_does_not_give_up_the_old_ver
     assert "waiting for task" in world.found().update_status.message
     world.deploy("vip", replicas=0)
     assert world.after(30) == {GOOD: 2}
+
+
+def test_the_old_version_joins_the_networks_of_the_update_and_leaves_them_in_a_rollback():
+    world = Updating()
+    world.networks(a_network())
+    world.change(networks=(a_network().id,))
+    rescale(world, 3)
+    assert world.after(10) == {GOOD: 3}
+    assert [len(task.attachments) for task in world.wanted()] == [0, 0, 1]
+    world.roll_back()
+    assert world.after(30) == {GOOD: 2}
+    assert not any(task.attachments for task in world.wanted())
 
 
 def test_a_version_that_keeps_crashing_is_nothing_to_fall_back_on():
