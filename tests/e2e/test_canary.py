@@ -1,6 +1,7 @@
 """Releases in steps on real hosts, counted at a published port."""
 
 import json
+import socket
 import urllib.request
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -83,3 +84,13 @@ def test_blue_green_goes_back_to_the_same_container(web):
     web.swarmlet("m1", "service", "rollback", "web")
     web.wait_containers("web", 1)
     assert (visit(web), web.started("web")) == ({"1": 20}, before)
+
+
+def test_a_step_waits_while_the_only_client_keeps_its_connection_to_the_old_version(web):
+    with socket.create_connection((web.address("m1"), 8080)):
+        release(web, "50%:1s,100%", "--detach")
+        eventually(
+            lambda: "none has connected" in web.swarmlet("m1", "service", "why", "web").stdout,
+            "the step says that it lacks evidence",
+        )
+    eventually(lambda: visit(web) == {"2": 20}, "new connections let it pass")

@@ -96,3 +96,14 @@ def test_a_stack_for_swarm_cronjob_runs_each_due_time_once_over_a_lost_leader(cl
 
 def test_a_new_cluster_never_had_to_wait_for_the_format_of_schedules(cluster):
     assert not any("format-raised" in cluster.log(host) for host in cluster.managers)
+
+
+def test_a_run_that_hangs_fails_at_its_time_limit(cluster):
+    schedule = ("--mode=replicated-job", f"--schedule={RARELY}", "--schedule-timeout=3s")
+    create = ("service", "create", "--no-resolve-image", "--init", "--name=hang", *schedule)
+    cluster.swarmlet("m1", *create, IMAGE, "sleep", "1000")
+    failed = cluster.swarmlet("m1", "job", "run", "hang", check=False)
+    assert failed.returncode == 9
+    assert "time limit of 3s exceeded" in failed.stderr
+    assert "(time limit)" in cluster.swarmlet("m1", "job", "ls").stdout
+    assert not cluster.containers("hang")
