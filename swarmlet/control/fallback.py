@@ -49,13 +49,14 @@ def _with_endpoint(fallback: Fallback, spec: ServiceSpec, version: int) -> Fallb
 
 
 def _working_version(view: StoreView, service: Service, now: Instant) -> Fallback | None:
-    earlier = service.update_status.fallback if service.update_status else None
+    status = service.update_status
+    earlier = status.fallback if status else None
     tasks = view.active_tasks(service.id)
     if earlier and any(task.spec_version <= earlier.spec_version for task in tasks):
         return earlier
     template = TaskTemplate(view, service)
     own = list(filter(template.is_up_to_date, view.tasks_of_service(service.id)))
-    if earlier:  # the update is not through, so only a task that is up speaks for its version
+    if status and (status.state.in_progress or status.state.paused):  # its version is in doubt
         works = any(_is_steady(view, task, now) for task in own)
     else:
         has_run = may_sleep(service.spec) or any(task.running_at for task in own)
