@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from swarmlet.control.images import image_users, live_holders, prunable, settings, wanted_copies
+from swarmlet.control.images import image_users, live_holders, settings, wanted_copies
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import Node, NodeState, StoredImage
 from swarmlet.model.specs import Availability
@@ -62,17 +62,16 @@ def next_holder(
 
 def last_copies(view: StoreView, node_id: str, leavers: Collection[str] = ()) -> list[StoredImage]:
     """The pushed images, with a tag or in use, that would be gone from the cluster with a node."""
-    images = view.images.ordered()
     lost = [
         image
-        for image in images
+        for image in view.images.ordered()
         if node_id in image.holders and not image.cached
         if {*live_holders(view, image)} <= {node_id, *leavers}
     ]
     if not lost:
         return []
-    spare = set(prunable(images, dict(filter(None, image_users(view))), tagged=False))
-    return sorted((i for i in lost if i.id not in spare), key=lambda image: not image.tags)
+    used = dict(filter(None, image_users(view)))
+    return sorted((i for i in lost if i.tags or i.id in used), key=lambda image: not image.tags)
 
 
 def describe_loss(view: StoreView, node_id: str, images: Sequence[StoredImage]) -> str:

@@ -94,12 +94,13 @@ class NodeImages:
         Raises FailedPrecondition for a last copy, unless ``force``. Without managers it may leave.
         """
         manager = self.manager()
-        if self.running is None or (manager and len(manager.replica.view.manager_addrs()) < 2):
+        if not self._root.exists() or (manager and len(manager.replica.view.manager_addrs()) < 2):
             return  # the cluster ends with its last manager
         problem = "no manager answers"
         with trio.move_on_after(HAND_OVER_WITHIN + _ANSWER_WITHIN):
             try:
-                problem = await self.running.hand_over(self.node_id, HAND_OVER_WITHIN, force=force)
+                service = await self.service()
+                problem = await service.hand_over(self.node_id, HAND_OVER_WITHIN, force=force)
             except SwarmletError as exc:
                 problem = exc.message
             else:

@@ -271,6 +271,50 @@ def test_an_image_that_somebody_else_set_goes_back_to_the_files(api, cli, stack)
     assert updated == {"shop_web": f"nginx:latest@{DIGEST}"}
 
 
+def _from(api: FakeApi, source: str) -> None:
+    answer = {"Descriptor": {"digest": OTHER}, "Source": source, "RegistryError": "429"}
+    api.on("GET /distribution/nginx:latest/json", answer)
+
+
+def test_the_cache_serves_only_services_without_a_digest(api, cli, stack):
+    _known(api, "nginx:latest")
+    _known(api, POSTGRES)
+    cli(*stack)
+    old = _deployed(api)
+    api.on("GET /services", [s for name, s in old.items() if name != "shop_api"])
+    _from(api, "cache")
+    assert "cache is used, which may be outdated (429)" in cli(*stack).err
+    assert not _updates(api)
+    assert _image(_sent(api, "POST /services/create")) == f"nginx:latest@{OTHER}"
+
+
+def test_an_update_does_not_go_back_to_the_digest_of_the_cache(api, cli):
+    web = _service(api, f"nginx:latest@{DIGEST}")
+    _from(api, "cache")
+    assert "keeps its old digest" in cli("service", "update", "-d", "--image", "nginx", "web").err
+    assert _image(_sent(api, f"POST /services/{web['ID']}/update")) == f"nginx:latest@{DIGEST}"
+
+
+def test_a_digest_of_the_store_is_said_to_be_one(api, cli, stack):
+    _from(api, "store")
+    assert "swarmlet image rm nginx:latest removes the tag" in cli(*stack).err
+
+
+def test_an_update_to_a_digest_learns_its_platforms(api, cli):
+    web, image = _service(api), f"nginx@{DIGEST}"
+    _known(api, image)
+    assert cli("service", "update", "-d", "--image", image, "web").err == ""
+    template = _sent(api, f"POST /services/{web['ID']}/update")["TaskTemplate"]
+    assert template == {"ContainerSpec": {"Image": image}, "Placement": {"Platforms": [AMD64]}}
+
+
+def test_one_image_for_another_processor_stops_the_whole_deployment(api, cli, stack):
+    _known(api, POSTGRES)
+    api.refuse("POST /swarmlet/services/check-platform", 400, "no node can run it")
+    assert "no node can run it" in cli(*stack).err
+    assert not api.sent("POST /services/create")
+
+
 # -- logins ------------------------------------------------------------------------------------
 
 
@@ -283,6 +327,20 @@ def config(tmp_path, monkeypatch):
 
 def _login(headers: dict[str, str]) -> Json:
     return json.loads(base64.urlsafe_b64decode(headers["X-Registry-Auth"]))
+
+
+def test_a_login_is_sent_although_nothing_else_changes(api, cli, config, stack):
+    config.write_text(json.dumps({"auths": {"reg.example:5000": {"username": "me"}}}))
+    cli(*stack)
+    route = "POST /swarmlet/services/id-of-shop_db/login"
+    api.on("GET /services/shop_db", _deployed(api)["shop_db"])
+    api.on(route, {})
+    assert cli(*stack, "--with-registry-auth").err.count("unchanged, login renewed") == 1
+    assert cli("service", "update", "--with-registry-auth", "shop_db").status == 0
+    assert [_login(request.headers)["username"] for request in api.sent(route)] == ["me", "me"]
+    assert not _updates(api)
+    config.unlink()
+    assert "no login for" in cli("service", "update", "--with-registry-auth", "shop_db").err
 
 
 def test_the_registry_is_asked_with_the_users_login(api, cli, config):
