@@ -42,9 +42,11 @@ ENGINE_RULES_BACK: Final = (
 class SwarmletError(Exception):
     """Something a user can be told: what, and how to go on.
 
-    ``advice`` is one sentence with the way out, or "" when there is none.
+    ``advice`` is one sentence with the way out, or "" when there is none. ``outcome`` says what a
+    command that failed half-way has left.
     """
 
+    outcome: str = ""
     code: ClassVar[str] = "internal"
     http_status: ClassVar[int] = 500
     exit_status: ClassVar[int] = 1

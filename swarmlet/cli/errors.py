@@ -100,7 +100,7 @@ def code_of(error: SwarmletError) -> str:
 
 
 def render_error(error: SwarmletError, *, color: bool) -> str:
-    """An error in four lines: what, why, fix, code. A line with nothing to say is left out."""
+    """An error in lines: what, why, now, fix, code. A line with nothing to say is left out."""
     code = code_of(error)
     reason = str(getattr(error, "why", ""))
     # How a command is typed is no way out for a file that cannot be read.
@@ -109,6 +109,8 @@ def render_error(error: SwarmletError, *, color: bool) -> str:
     lines = [f" {one_line(rewrite_docker_message(error.message))}"]
     if reason:
         lines.append(f"  why:  {one_line(reason)}")
+    if error.outcome:
+        lines.append(f"  now:  {one_line(error.outcome)}")
     if fix:
         lines.append(f"  fix:  {one_line(fix)}")
     lines.append(f"  code: {code}   exit status {exit_status_of(error)}")

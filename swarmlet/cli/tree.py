@@ -154,6 +154,8 @@ ROOT: Final[CommandTree] = {
             "deploy": _entry(
                 "stack.deploy:deploy", "Create or update a stack, and wait until it runs"
             ),
+            "history": _entry("stack.history:history", "Show the deployments of a stack"),
+            "rollback": _entry("stack.rollback:rollback", "Return a stack to an earlier version"),
             "ls": _entry("stack.commands:ls", "List stacks"),
             "ps": _entry("stack.commands:ps", "List the tasks of a stack"),
             "logs": _entry("logs:stack", "Show the logs of all tasks of a stack"),

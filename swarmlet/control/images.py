@@ -13,6 +13,7 @@ from swarmlet.model.images import (
 from swarmlet.model.objects import ImageSource, Node, NodeState, Service, StoredImage
 from swarmlet.model.specs import Availability
 from swarmlet.state.commands import ImageChange
+from swarmlet.state.deployments import earlier_specs
 from swarmlet.state.history import spec_changes
 from swarmlet.state.store import StoreView
 
@@ -106,6 +107,10 @@ def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
             yield None
         for image in map(view.images.resolve, names):
             yield (image.id, service.spec.name) if image else None
+    for stack in list(view.deployments) if view.images else ():
+        for spec in earlier_specs(view, stack):
+            image = view.images.resolve(spec.task_template.container.image)
+            yield (image.id, spec.name) if image else None
 
 
 def index_parts(images: Iterable[StoredImage]) -> set[str]:

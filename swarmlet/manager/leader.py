@@ -22,6 +22,7 @@ from swarmlet.control.liveness import (
     LivenessTimeouts,
     has_newer_certificate,
 )
+from swarmlet.control.stacks.supervisor import DeploymentSupervisor
 from swarmlet.errors import JOIN_ANEW, IdentityInUse, NotAllowed, SwarmletError
 from swarmlet.manager.autoscaler import Autoscaler
 from swarmlet.manager.dispatcher import ANSWER, Dispatcher
@@ -185,10 +186,16 @@ class Leader:
         def enforce(view: StoreView, node_ids: set[str], now: Instant) -> Decision:
             return enforcer.decide(view, node_ids, now, self._now.steady_since)
 
+        deployments = DeploymentSupervisor(lambda: ids.new_id(self._rng))
+
+        def supervise(view: StoreView, stacks: set[str], now: Instant) -> Decision:
+            return deployments.decide(view, stacks, now, self._now.steady_since)
+
         return [
             LoopSpec("orchestrator", note, orchestrate, batch=SERVICES_PER_STEP),
             LoopSpec("enforcer", dirty.dirty_nodes, enforce, batch=NODES_PER_STEP),
             LoopSpec("reaper", dirty.dirty_slots, reaper.decide),
+            LoopSpec("deployments", deployments.dirty, supervise, batch=1),
             _succession(self._rng),
             self._placement.rule,
         ]

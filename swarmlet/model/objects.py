@@ -631,6 +631,7 @@ class Author(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     ``user`` has the process that called, and ``login`` is who logged in to become that user (sudo).
     ``client`` is the name of a certificate, and ``address`` where its holder called from.
     ``program`` is what the client calls itself; ``node_id`` is the node whose API took the call.
+    ``process`` is the number of the calling process there: it tells one command from the next.
     """
 
     user: str = ""
@@ -639,6 +640,7 @@ class Author(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     address: str = ""
     program: str = ""
     node_id: str = ""
+    process: int = 0
 
 
 #: The author of what nobody asked for at that moment: an update that rolls itself back.

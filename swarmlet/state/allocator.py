@@ -159,7 +159,9 @@ def _with_address(store: Store, attachment: Attachment, owner: str) -> Attachmen
     return replace(attachment, network_id=network_id, address=address)
 
 
-def allocation_refusal(view: StoreView, new: Service, old: Service, now: Instant) -> Refusal | None:
+def allocation_refusal(
+    view: StoreView, new: Service, old: Service | None, now: Instant
+) -> Refusal | None:
     """Why a service could not get now what it asks for; nothing is given."""
     requested = _resolve_endpoint(view, new, old, now)
     return requested if isinstance(requested, Refusal) else None

@@ -13,6 +13,7 @@ import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.errors import Damaged
+from swarmlet.model.deployments import Deployment, DeploymentState
 from swarmlet.model.job_runs import JobRun, ScheduleCursor
 from swarmlet.model.lineage import Epoch
 from swarmlet.model.objects import (
@@ -47,7 +48,7 @@ from swarmlet.state import formats
 #: one; any update of a job runs it again; names that differ only in letter case are the same;
 #: a removed service leaves its labels while it has tasks, and many tasks to the reaper. 7: each
 #: leadership begins an epoch; groups of volumes have stamps and a background operation, and one of
-#: them at a time works on a repository.
+#: them at a time works on a repository; stacks have a history of deployments.
 FORMAT: Final = 7
 
 
@@ -107,13 +108,16 @@ class PutService(Command, frozen=True, kw_only=True, gc=False, tag="PutService")
 
     With an author the change is remembered. A log from before authors were named leaves no trace:
     a manager that began from a later snapshot would not have it. ``reason``: see
-    :class:`~swarmlet.model.objects.Revision`.
+    :class:`~swarmlet.model.objects.Revision`. ``deployment`` identifies the deployment of its stack
+    that the write belongs to. With ``keeps_execution`` a job does not run again.
     """
 
     service: Service
     expect: int
     author: Author | None = None
     reason: str = ""
+    deployment: str = ""
+    keeps_execution: bool = False
 
 
 class SetUpdateStatus(Command, frozen=True, kw_only=True, gc=False, tag="SetUpdateStatus"):
@@ -140,6 +144,42 @@ class DeleteService(Command, frozen=True, kw_only=True, gc=False, tag="DeleteSer
     """Remove a service; its tasks are asked to go, by the reaper if they are many."""
 
     id: str
+    author: Author | None = None
+    deployment: str = ""
+
+
+formats.SINCE[PutService] = {"deployment": 7, "keeps_execution": 7}
+formats.SINCE[DeleteService] = {"author": 7, "deployment": 7}
+
+
+class BeginDeployment(Command, frozen=True, kw_only=True, gc=False, tag="BeginDeployment"):
+    """Add a version to the history of a stack, and end the one before it. Since format 7.
+
+    ``expect`` is the version of the newest deployment; None accepts any.
+    """
+
+    stack: str
+    deployment: Deployment
+    expect: int | None = None
+
+
+class SetDeploymentState(Command, frozen=True, kw_only=True, gc=False, tag="SetDeploymentState"):
+    """Record how far the newest deployment of a stack is. The failure of an atomic one is final.
+
+    A success that changed nothing after another success leaves the history.
+    """
+
+    stack: str
+    id: str
+    state: DeploymentState
+    message: str = ""
+    expect: int | None = None
+
+
+class DeleteDeployments(Command, frozen=True, kw_only=True, gc=False, tag="DeleteDeployments"):
+    """Forget the history of a stack."""
+
+    stack: str
 
 
 class PutNetwork(Command, frozen=True, kw_only=True, gc=False, tag="PutNetwork"):
@@ -377,6 +417,9 @@ AnyCommand = (
     | SetUpdateStatus
     | ScaleService
     | DeleteService
+    | BeginDeployment
+    | SetDeploymentState
+    | DeleteDeployments
     | PutNetwork
     | DeleteNetwork
     | PutSecret

@@ -29,19 +29,30 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.specs import Resources, TaskSpec
-from swarmlet.state import allocator, history, ingress, placement, schedules, secrets, volumes
+from swarmlet.state import (
+    allocator,
+    deployments,
+    history,
+    ingress,
+    placement,
+    schedules,
+    secrets,
+    volumes,
+)
 from swarmlet.state import attachments as state_attachments
 from swarmlet.state.commands import (
     AnnotateTasks,
     AnyCommand,
     AttachContainer,
     Batch,
+    BeginDeployment,
     BeginEpoch,
     ChangeImages,
     ChangeNodes,
     ChangeTasks,
     CreateTasks,
     DeleteConfig,
+    DeleteDeployments,
     DeleteImages,
     DeleteNetwork,
     DeleteNode,
@@ -63,6 +74,7 @@ from swarmlet.state.commands import (
     ReportContainers,
     ReportTasks,
     ScaleService,
+    SetDeploymentState,
     SetUpdateStatus,
     TaskChange,
     UpdateSchedule,
@@ -185,16 +197,18 @@ def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
             "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
             f"service {name_taken} already exists",
         )
-    missing = secrets.missing_references(store, new, old)
-    if missing is not None:
-        return missing
+    refusal = deployments.write_refusal(store, command)
+    if refusal := refusal or secrets.missing_references(store, new, old):
+        return refusal
     endpoint = allocator.allocate_endpoint(store, new, old)
     if isinstance(endpoint, Refusal):
         return endpoint
     fields = _metadata(store, new, old, now)
     fields["attachments"], fields["ports"] = endpoint
     fields["spec_version"] = fields["written"] = store.index
-    if old is not None and not _restarts(store, old, new) and not _starts_update(old, new):
+    if old is not None and (
+        command.keeps_execution or not (_restarts(store, old, new) or _starts_update(old, new))
+    ):
         fields["spec_version"] = old.spec_version
     fields["job_status"] = _execution(
         new, old, now, starts_update=fields["spec_version"] == store.index
@@ -209,6 +223,7 @@ def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
         _announce_release(store, old, new)
     if command.author is not None:
         history.record_revision(store, new, old, command.author, command.reason)
+    deployments.record_write(store, command, old, new.spec)
     return None
 
 
@@ -287,7 +302,10 @@ def _delete_service(store: Store, command: DeleteService, now: Instant) -> Outco
     old = store.service(command.id)
     if old is None:
         return Refusal(NotFound.code, f"service {command.id} not found")
+    if refusal := deployments.write_refusal(store, command):
+        return refusal
     store.delete_service(command.id)
+    deployments.record_write(store, command, old, None)
     tasks = store.tasks_of_service(command.id)
     if store.effective_format > 5 and tasks:
         store.tombstones[command.id] = old.spec.labels
@@ -596,6 +614,9 @@ _HANDLERS: Final[dict[type[AnyCommand], Callable[[Store, Any, Instant], Outcome]
     SetUpdateStatus: _set_update_status,
     ScaleService: _scale_service,
     DeleteService: _delete_service,
+    BeginDeployment: deployments.begin,
+    SetDeploymentState: deployments.set_state,
+    DeleteDeployments: deployments.delete,
     PutNetwork: _put_network,
     DeleteNetwork: _delete_network,
     PutSecret: _put_secret,

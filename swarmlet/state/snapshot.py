@@ -12,6 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.errors import Damaged
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.job_runs import ScheduleStatus
 from swarmlet.model.lineage import Epoch
 from swarmlet.model.objects import (
@@ -61,10 +62,18 @@ class Snapshot(msgspec.Struct, Generic[_T], frozen=True, array_like=True, gc=Fal
     schedules: dict[str, ScheduleStatus] = {}
     volumes: list[VolumeGroup] = msgspec.field(default_factory=list[VolumeGroup])
     epochs: list[Epoch] = msgspec.field(default_factory=list[Epoch])
+    deployments: dict[str, tuple[Deployment, ...]] = {}
 
 
 #: Tables that are not in the first release: the format that each came with.
-TABLES_SINCE: Final = {"tombstones": 6, "images": 6, "schedules": 6, "volumes": 6, "epochs": 7}
+TABLES_SINCE: Final = {
+    "tombstones": 6,
+    "images": 6,
+    "schedules": 6,
+    "volumes": 6,
+    "epochs": 7,
+    "deployments": 7,
+}
 
 #: Tasks are decoded one by one: each comes with a copy of its spec, which is dropped at once.
 _decoder: Final = msgspec.msgpack.Decoder(Snapshot[msgspec.Raw])
@@ -166,6 +175,7 @@ def _from_store(store: Store) -> Snapshot[Task]:
         schedules=dict(sorted(store.schedules.items())),
         volumes=store.volumes.ordered(),
         epochs=list(store.epochs),
+        deployments=dict(sorted(store.deployments.items())),
     )
 
 
@@ -224,6 +234,7 @@ def restore_store(data: bytes) -> Store:
         store.put_service(service)
     store.restore_histories(snapshot.histories)
     store.schedules.update(snapshot.schedules)
+    store.deployments.update(snapshot.deployments)
     store.epochs = tuple(snapshot.epochs)
     store.tombstones.update(snapshot.tombstones)
     store.replace_volumes((), snapshot.volumes)

@@ -11,6 +11,7 @@ from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from swarmlet.clock import Instant
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.job_runs import ScheduleStatus
@@ -217,6 +218,11 @@ class StoreView(Protocol):
         ...
 
     @property
+    def deployments(self) -> Mapping[str, tuple[Deployment, ...]]:
+        """The versions of each stack, the oldest first."""
+        ...
+
+    @property
     def images(self) -> ImageTable:
         """The catalog of the image store."""
         ...
@@ -278,7 +284,16 @@ class StoreView(Protocol):
 class ChangeSet:
     """What one applied entry touched: identifiers, by table. Watchers accumulate these."""
 
-    __slots__ = ("cluster", "containers", "networks", "nodes", "services", "tasks", "volumes")
+    __slots__ = (
+        "cluster",
+        "containers",
+        "networks",
+        "nodes",
+        "services",
+        "stacks",
+        "tasks",
+        "volumes",
+    )
 
     def __init__(self) -> None:
         self.cluster = False
@@ -286,6 +301,7 @@ class ChangeSet:
         self.networks: set[str] = set()
         self.nodes: set[str] = set()
         self.services: set[str] = set()
+        self.stacks: set[str] = set()
         self.volumes: set[str] = set()
         self.tasks: dict[str, Task] = {}  # the task as it is after the change, or was when deleted
 
@@ -296,6 +312,7 @@ class ChangeSet:
         self.networks |= other.networks
         self.nodes |= other.nodes
         self.services |= other.services
+        self.stacks |= other.stacks
         self.tasks |= other.tasks
         self.volumes |= other.volumes
 
@@ -318,6 +335,7 @@ def full_change_set(view: StoreView) -> ChangeSet:
         change.nodes.add(node.id)
         change.containers.update(container.id for container in view.containers_on_node(node.id))
     change.services.update(service.id for service in view.services())
+    change.stacks.update(view.deployments)
     change.volumes.update(group.id for group in view.volumes.ordered())
     return change
 
@@ -336,6 +354,7 @@ class Store:
         self.secrets: NamedTable[Secret] = NamedTable(self._record_write)
         self.configs: NamedTable[Config] = NamedTable(self._record_write)
         self.epochs: tuple[Epoch, ...] = ()
+        self.deployments: dict[str, tuple[Deployment, ...]] = {}
         self.images = ImageTable()
         self.volumes = VolumeTable()
         self._networks: dict[str, Network] = {}

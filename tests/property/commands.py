@@ -5,9 +5,11 @@ from typing import TypeVar
 import msgspec
 from hypothesis import strategies as st
 from swarmlet.clock import SECOND, Instant
+from swarmlet.model.deployments import Deployment
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor
 from swarmlet.model.lineage import Epoch
+from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import (
     THE_CLUSTER,
     ApiClient,
@@ -43,6 +45,7 @@ from swarmlet.state.commands import (
     AnnotateTasks,
     AnyCommand,
     AttachContainer,
+    BeginDeployment,
     BeginEpoch,
     ChangeImages,
     ChangeNodes,
@@ -50,6 +53,7 @@ from swarmlet.state.commands import (
     ContainerReport,
     CreateTasks,
     DeleteConfig,
+    DeleteDeployments,
     DeleteImages,
     DeleteNetwork,
     DeleteNode,
@@ -71,6 +75,7 @@ from swarmlet.state.commands import (
     ReportContainers,
     ReportTasks,
     ScaleService,
+    SetDeploymentState,
     SetUpdateStatus,
     TaskAnnotation,
     TaskChange,
@@ -111,7 +116,7 @@ statuses = st.builds(
 labels = st.dictionaries(st.sampled_from(["zone", "disk"]), st.sampled_from(["a", "b"]))
 
 service_labels = st.dictionaries(
-    st.sampled_from(["zone", "swarmlet.shm-size"]), st.sampled_from(["1g", "2g"])
+    st.sampled_from(["zone", "swarmlet.shm-size", STACK_LABEL]), st.sampled_from(["1g", "2g"])
 )
 
 placements = st.builds(
@@ -307,7 +312,11 @@ _put_services = st.builds(
     service=updating,
     expect=expects,
     author=st.sampled_from([None, THE_CLUSTER, Author(user="ann", node_id="n1")]),
+    deployment=st.sampled_from(["", "", "d0"]),
 )
+#: The values of ``service_labels`` are also the names of stacks.
+_stacks = st.sampled_from(["1g", "2g"])
+_deployment_ids = st.sampled_from(["d0", "d1"])
 _image_ids = st.sampled_from(["app@sha256:1", "app@sha256:2", "db@sha256:1"])
 _tags = st.sampled_from(["1", "latest"])
 _images = st.builds(
@@ -357,7 +366,14 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
         replicas=st.integers(0, 3),
         status=st.just(ScalingStatus(message="busy")),
     ),
-    st.builds(DeleteService, id=service_ids),
+    st.builds(DeleteService, id=service_ids, author=st.sampled_from([None, Author(user="ann")])),
+    st.builds(
+        BeginDeployment,
+        stack=_stacks,
+        deployment=st.builds(Deployment, id=_deployment_ids, atomic=st.booleans()),
+    ),
+    st.builds(SetDeploymentState, stack=_stacks, id=_deployment_ids),
+    st.builds(DeleteDeployments, stack=_stacks),
     st.builds(PutNetwork, network=networks),
     st.builds(PutNetwork, network=networks),
     st.builds(DeleteNetwork, id=networks.map(lambda network: network.id)),

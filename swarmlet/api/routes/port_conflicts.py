@@ -34,7 +34,7 @@ async def resolve_port_conflicts(
     return spec, _warn_or_refuse(spec, new, hosts)
 
 
-async def check_rollback(backend: Backend, spec: ServiceSpec, old: Service) -> list[str]:
+async def check_rollback(backend: Backend, spec: ServiceSpec, old: Service | None) -> list[str]:
     """Warnings for a return to an earlier spec: programs may have got its ports since then.
 
     Raises FailedPrecondition for a port by which operators reach the nodes.

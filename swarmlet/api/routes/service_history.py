@@ -3,12 +3,13 @@
 import pwd
 import socket
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from swarmlet.api import streaming
 from swarmlet.api.core import shapes
@@ -51,12 +52,15 @@ def _shape(step: SpecChange, view: StoreView) -> Json:
         "At": shapes.rfc3339(revision.at),
         "Action": "create" if step.created else "rollback" if revision.reason else "update",
         "Reason": revision.reason,
-        "Author": None if revision.author == THE_CLUSTER else _author(revision.author, view),
-        "Differences": None if changes is None else json_array(map(_difference, changes)),
+        "Author": author_to_json(revision.author, view),
+        "Differences": None if changes is None else json_array(map(difference_to_json, changes)),
     }
 
 
-def _author(author: Author, view: StoreView) -> Json:
+def author_to_json(author: Author, view: StoreView) -> Json:
+    """Who asked for a change; None for the cluster itself."""
+    if author == THE_CLUSTER:
+        return None
     node = view.node(author.node_id)
     return {
         "User": author.user,
@@ -72,11 +76,17 @@ def _author(author: Author, view: StoreView) -> Json:
 def _differences(step: SpecChange) -> Iterator[FieldDiff] | None:
     if step.after is None or (step.before is None and not step.created):
         return None
-    before = comparable(shapes.service_spec_to_json(step.before)) if step.before else None
-    return diff_specs(before, comparable(shapes.service_spec_to_json(step.after)))
+    return spec_differences(step.before, step.after)
 
 
-def _difference(difference: FieldDiff) -> Json:
+def spec_differences(before: ServiceSpec | None, after: ServiceSpec) -> Iterator[FieldDiff]:
+    """The fields in which two specs differ, as the API spells them."""
+    old = comparable(shapes.service_spec_to_json(before)) if before else None
+    return diff_specs(old, comparable(shapes.service_spec_to_json(after)))
+
+
+def difference_to_json(difference: FieldDiff) -> Json:
+    """A changed field with both of its values."""
     return {"Path": difference.path, "Before": difference.before, "After": difference.after}
 
 
@@ -118,6 +128,7 @@ _names: Final[dict[int, str]] = {0: "root"}
 class _Process(NamedTuple):
     """Whose process is at the other end, and who logged in to start it (sudo keeps that)."""
 
+    pid: int
     uid: int
     login: int
 
@@ -125,23 +136,20 @@ class _Process(NamedTuple):
 async def identify_author(call: ApiCall) -> Author:
     """Who asks for a change of a service, and with which program."""
     program = call.exchange.request.header(b"user-agent")[:_PROGRAM_CHARS]
-    return Author(
-        **await _identify_caller(call.exchange.connection),
-        program=program,
-        node_id=call.backend.local_state().node_id,
-    )
+    caller = await _identify_caller(call.exchange.connection)
+    return replace(caller, program=program, node_id=call.backend.local_state().node_id)
 
 
-async def _identify_caller(stream: trio.abc.Stream) -> Mapping[str, str]:
+async def _identify_caller(stream: trio.abc.Stream) -> Author:
     if isinstance(stream, HalfCloseableTlsStream):
-        return {"client": stream.client, "address": stream.address}
+        return Author(client=stream.client, address=stream.address)
     process = _process(stream)
     if process is None:
-        return {}
+        return Author()
     user = await _name(process.uid)
     if process.login in {process.uid, _NO_LOGIN}:
-        return {"user": user}
-    return {"user": user, "login": await _name(process.login)}
+        return Author(user=user, process=process.pid)
+    return Author(user=user, login=await _name(process.login), process=process.pid)
 
 
 def _process(stream: trio.abc.Stream) -> _Process | None:
@@ -154,7 +162,7 @@ def _process(stream: trio.abc.Stream) -> _Process | None:
         login = int(Path(f"/proc/{pid}/loginuid").read_bytes())
     except (OSError, ValueError):  # it has ended, or this kernel keeps no such record
         login = _NO_LOGIN
-    return _Process(uid, login)
+    return _Process(pid, uid, login)
 
 
 async def _name(uid: int) -> str:

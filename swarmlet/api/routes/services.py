@@ -161,8 +161,9 @@ async def create_service(call: ApiCall) -> ApiResponse:
     service = Service(
         id=ident, spec=shapes.strip_client_defaults(spec), registry_auth=_registry_auth(call)
     )
+    author = await service_history.identify_author(call)
     await backend.propose(
-        PutService(service=service, expect=0, author=await service_history.identify_author(call))
+        PutService(service=service, expect=0, author=author, deployment=_deployment(call))
     )
     warnings = [*await _warnings(call, spec), *notices]
     extra = {"Warnings": warnings} if warnings else {}
@@ -236,7 +237,13 @@ async def _write(
         changed = with_new_spec(service, stored, view, call.backend.now())
         changed = replace(changed, registry_auth=_auth_of_update(call, service), scaling=scaling)
     await call.backend.propose(
-        PutService(service=changed, expect=service.version, author=author, reason=reason)
+        PutService(
+            service=changed,
+            expect=service.version,
+            author=author,
+            reason=reason,
+            deployment=_deployment(call),
+        )
     )
     notices += await call.step(_changed_volumes, service, changed.spec)
     return ApiResponse({"Warnings": [*await _warnings(call, spec), *notices] or None})
@@ -318,8 +325,16 @@ async def _require_privileges_allowed(call: ApiCall, spec: ServiceSpec) -> None:
 async def remove_service(call: ApiCall) -> ApiResponse:
     """``DELETE /services/{id}``."""
     service = find_service(await fresh_view(call), call.params["id"])
-    await call.backend.propose(DeleteService(id=service.id))
+    author = await service_history.identify_author(call)
+    await call.backend.propose(
+        DeleteService(id=service.id, author=author, deployment=_deployment(call))
+    )
     return ApiResponse()
+
+
+def _deployment(call: ApiCall) -> str:
+    """The deployment of a stack that a write belongs to; "" if its client announced none."""
+    return call.exchange.request.header(b"swarmlet-deployment")
 
 
 def _rollback(call: ApiCall) -> str:

@@ -28,6 +28,11 @@ _SHOWN_WITH_VALUES: Final = {
 _FORCED: Final = "TaskTemplate.ForceUpdate"
 
 
+def parse_fields(differences: Iterable[Json]) -> list[FieldDiff]:
+    """The changed fields as the API sends them."""
+    return [FieldDiff(field["Path"], field["Before"], field["After"]) for field in differences]
+
+
 def show_fields(app: App, changed: Iterable[FieldDiff]) -> None:
     """Print each field with what it was and what it is."""
     for difference in changed:

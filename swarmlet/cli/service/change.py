@@ -32,6 +32,7 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
     unchanged: Container[str] = (),
     scaling: bool = False,
     is_default_timeout: bool = False,
+    check: Callable[[], None] = lambda: None,
 ) -> list[str]:
     """Wait for services, unless ``-d`` was given. Returns the names of those still in a release.
 
@@ -49,6 +50,7 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
         unchanged=unchanged,
         scaling=scaling,
         is_default_timeout=is_default_timeout,
+        check=check,
     )
     for status in statuses:
         if status.scheduled:

@@ -8,13 +8,12 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.diff import show_fields, summarize_fields
+from swarmlet.cli.common.diff import parse_fields, show_fields, summarize_fields
 from swarmlet.cli.common.options import FORMAT, SERVICE
 from swarmlet.cli.common.services import SHORT_ID
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import NoSuchObject, UsageError
 from swarmlet.client import quote_segment
-from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.plain_text import one_line
 
 Json = Any
@@ -89,7 +88,7 @@ def recent_changes(app: App, service: str) -> list[str]:
     revisions = (app.client.find(_path(service)) or [])[:_LATEST]
     return [
         one_line(
-            f"{ago.format_age(revision['At'])} by {_format_author(revision['Author'])}: "
+            f"{ago.format_age(revision['At'])} by {format_author(revision['Author'])}: "
             f"{_summarize(revision)}"
         )
         for revision in revisions
@@ -100,14 +99,14 @@ def _row(change: Json) -> TableRow:
     return {
         "Version": str(change["Version"]["Index"]),
         "When": ago.format_age(change["At"]),
-        "Who": _format_author(change["Author"]),
+        "Who": format_author(change["Author"]),
         "From": _place(change["Author"]),
         "With": _program(change["Author"]),
         "Change": _summarize(change),
     }
 
 
-def _format_author(author: Json) -> str:
+def format_author(author: Json) -> str:
     """``root (ann)``: ann, by sudo."""
     if author is None:
         return "the cluster"
@@ -126,26 +125,27 @@ def _program(author: Json) -> str:
     return str((author or {"Program": ""})["Program"]).partition(" ")[0]
 
 
-def _fields(change: Json) -> list[FieldDiff]:
-    return [
-        FieldDiff(difference["Path"], difference["Before"], difference["After"])
-        for difference in change["Differences"]
-    ]
+def describe_origin(author: Json) -> str:
+    """``by root from node1 with swarmlet/0.3.0``."""
+    parts = {"by": format_author(author), "from": _place(author), "with": _program(author)}
+    return " ".join(f"{word} {text}" for word, text in parts.items() if text)
 
 
 def _summarize(change: Json) -> str:
     if change["Action"] == "create":
         return "created"
-    summary = _NOT_STORED if change["Differences"] is None else summarize_fields(_fields(change))
+    summary = (
+        _NOT_STORED
+        if change["Differences"] is None
+        else summarize_fields(parse_fields(change["Differences"]))
+    )
     return f"rolled back: {summary}" if change["Action"] == "rollback" else summary
 
 
 def _show_details(app: App, changes: Sequence[Json]) -> None:
     """Each change with its fields, under a line that says whose it is."""
     for change in changes:
-        author = change["Author"]
-        parts = {"by": _format_author(author), "from": _place(author), "with": _program(author)}
-        heading = " ".join(f"{word} {text}" for word, text in parts.items() if text)
+        heading = describe_origin(change["Author"])
         app.out(
             one_line(
                 f"version {change['Version']['Index']}, {ago.format_age(change['At'])}, {heading}"
@@ -156,4 +156,4 @@ def _show_details(app: App, changes: Sequence[Json]) -> None:
         if change["Differences"] is None:
             app.out(f"  {_NOT_STORED}")
         else:
-            show_fields(app, _fields(change))
+            show_fields(app, parse_fields(change["Differences"]))

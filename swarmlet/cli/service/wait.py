@@ -117,6 +117,7 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     unchanged: Container[str] = (),
     scaling: bool = False,
     is_default_timeout: bool = False,
+    check: Callable[[], None] = lambda: None,
 ) -> list[ServiceProgress]:
     """Wait until all services have converged and stayed so. Raises DidNotConverge.
 
@@ -125,6 +126,7 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     stayed up already if their tasks are old enough; what is undone there was another's.
     A release is followed to its end or to a manual step, unless the command is only ``scaling``.
     With a timeout that the user gave, the wait includes the replicas that have no place.
+    ``check`` is called in each round, and may end the wait with DidNotConverge.
     """
     if not ids:
         return []
@@ -132,7 +134,7 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     watch = _ConvergenceWatcher(app, ids, until, unchanged, scaling=scaling, needs_all=needs_all)
     with _view(app) as view:
         try:
-            statuses = watch.run(view, timeout)
+            statuses = watch.run(view, timeout, check)
         except KeyboardInterrupt:
             view.print_line(f"the change continues; follow it with: {follow}")
             raise
@@ -265,7 +267,9 @@ class _ConvergenceWatcher:
         self._shortages: dict[tuple[str, str], Sequence[str]] = {}
         self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
 
-    def run(self, view: ProgressView, timeout: float | None) -> list[ServiceProgress]:
+    def run(
+        self, view: ProgressView, timeout: float | None, check: Callable[[], None]
+    ) -> list[ServiceProgress]:
         statuses: list[ServiceProgress] = []
         retry = RetryingPoller(self.app, view.print_line)
         while True:
@@ -279,7 +283,9 @@ class _ConvergenceWatcher:
                 self._failed_checks |= {
                     s.name: s.failing_checks[0] for s in latest if s.failing_checks and s.updating
                 }
-                if self._is_stable(statuses, now, view):
+                is_stable = self._is_stable(statuses, now, view)
+                self._run_check(check, statuses)
+                if is_stable:
                     return statuses
             if timeout is None:
                 self._require_progress(statuses)
@@ -288,6 +294,18 @@ class _ConvergenceWatcher:
                 self._culprit = culprit.name if culprit else ""
                 raise _timeout_error(statuses, culprit, timeout, self._problems.get(self._culprit))
             self.app.sleep(POLL)
+
+    def _run_check(self, check: Callable[[], None], statuses: Sequence[ServiceProgress]) -> None:
+        """Add the known reason to an error that begins with the name of a service."""
+        try:
+            check()
+        except DidNotConverge as error:
+            for status in statuses:
+                if error.message.startswith((f"{status.name}:", f"{status.name} ")):
+                    self._culprit = status.name
+                    reason = _reason(status, self._problems.get(status.name))
+                    error.why = "" if reason in error.message else reason
+            raise
 
     def _require_progress(self, statuses: Sequence[ServiceProgress]) -> None:
         for status in statuses:

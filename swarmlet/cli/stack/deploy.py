@@ -21,6 +21,7 @@ from swarmlet.cli.stack import rollout as stack_rollout
 from swarmlet.cli.stack.build import build_images
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.config import LoadedStack, StackInputs, load_stack
+from swarmlet.cli.stack.deployment import RecordedDeployment
 from swarmlet.client import quote_segment
 from swarmlet.model import host_access
 from swarmlet.stack.dependencies import Dependency, deployment_stages
@@ -36,6 +37,7 @@ Json = Any
     epilog=example(
         "swarmlet stack deploy -c shop.yml shop",
         "swarmlet stack deploy -c shop.yml --diff shop",
+        "swarmlet stack deploy -c shop.yml --atomic shop",
         "swarmlet stack deploy -c - --prune shop < shop.yml",
     )
 )
@@ -51,6 +53,10 @@ Json = Any
     is_flag=True,
     help="Build the images of services with build:, and push them to the cluster.",
 )
+@click.option(
+    "--atomic/--no-atomic", default=None,
+    help="Take all services back if one fails. Default: x-swarmlet.atomic of the file.",
+)  # fmt: skip
 @click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
 @click.option("--diff", is_flag=True, help="Like --dry-run, with each field that would change.")
 @click.option(
@@ -104,36 +110,46 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         for service_name in obsolete if how["prune"] else ():
             app.out(f"service {service_name}  would be removed")
         return
-    first = {
-        service_name: obsolete.pop(service_name)
-        for service_name in set(chain(*ports.values())) & obsolete.keys()
-    }
-    _leave(app, first, prune=True)
+    port_owners = sorted(set(chain(*ports.values())) & obsolete.keys())
+    first = {service_name: obsolete.pop(service_name) for service_name in port_owners}
+    atomic = stack.atomic if how["atomic"] is None else how["atomic"]
+    record = RecordedDeployment(app, name, atomic=atomic)
+    record.begin([*desired], limit)
     after = with_port_dependencies(stack.after, ports)
     rollout = stack_rollout.Rollout(
-        app, name, desired, after, limit, is_default_timeout=is_default_timeout
+        app, record, desired, after, limit, is_default_timeout=is_default_timeout
     )
-    ids = rollout.run()
-    _leave(app, obsolete, prune=how["prune"])
-    if how["detach"]:
-        app.note(f"follow it with: swarmlet stack ps {name}")
-        return
-    releasing = wait_unless_detached(
-        app,
-        ids,
-        detach=False,
-        timeout=rollout.remaining,
-        follow=f"swarmlet stack ps {name}",
-        unchanged=rollout.unchanged,
-        is_default_timeout=is_default_timeout,
-    )
+    with record.explaining_failure(is_default_timeout=is_default_timeout):
+        _leave(app, record, first, prune=True)
+        ids = rollout.run()
+        _leave(app, record, obsolete, prune=how["prune"])
+        record.mark_sent()
+        if how["detach"]:
+            app.note(f"follow it with: swarmlet stack ps {name}")
+            return
+        releasing = wait_unless_detached(
+            app,
+            ids,
+            detach=False,
+            timeout=rollout.remaining,
+            follow=f"swarmlet stack ps {name}",
+            unchanged=rollout.unchanged,
+            is_default_timeout=is_default_timeout,
+            check=record.check,
+        )
+        if not releasing:
+            record.mark_succeeded()
+    _conclude(app, name, len(ids), releasing, seconds=app.monotonic() - start)
+
+
+def _conclude(app: App, name: str, count: int, releasing: Sequence[str], *, seconds: float) -> None:
+    """Remove the secrets and configs that no version needs, and say where the stack stands."""
     services = list_stack_services(app, name)
     secrets.prune_files(app, name, services)
-    count = f"{len(ids)} service{'s' if len(ids) != 1 else ''}"
     if releasing:
         app.note(f"{name}: waits for the promotion of {', '.join(releasing)}")
     else:
-        app.note(f"{name}: {count} converged in {app.monotonic() - start:.0f} s")
+        app.note(f"{name}: {count} service{'s' * (count != 1)} converged in {seconds:.0f} s")
     for line in describe_published_ports(services):
         app.note(line)
 
@@ -150,12 +166,14 @@ def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> li
     )
 
 
-def _leave(app: App, obsolete: Mapping[str, Json], *, prune: bool) -> None:
+def _leave(
+    app: App, record: RecordedDeployment, obsolete: Mapping[str, Json], *, prune: bool
+) -> None:
     """Remove services that are not in the files any more, or name them."""
     for name, service in obsolete.items():
         if prune:
             if idempotent.remove_if_present(
-                app.client, f"/services/{quote_segment(service['ID'])}"
+                app.client, f"/services/{quote_segment(service['ID'])}", record.headers
             ):
                 app.note(f"service {name}  removed")
         else:

@@ -29,10 +29,10 @@ def create_or_get(
         return None, existing
 
 
-def remove_if_present(client: Client, path: str) -> bool:
+def remove_if_present(client: Client, path: str, headers: Mapping[str, str] | None = None) -> bool:
     """Remove an object; whether it was there still. Raises RemoteError."""
     try:
-        client.delete(path)
+        client.call("DELETE", path, headers=headers)
     except RemoteError as error:
         if error.status != 404:
             raise

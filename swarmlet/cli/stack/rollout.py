@@ -14,6 +14,7 @@ from swarmlet.cli.service.wait import wait_for_convergence
 from swarmlet.cli.stack import idempotent
 from swarmlet.cli.stack.changes import DesiredService
 from swarmlet.cli.stack.commands import list_stack_services
+from swarmlet.cli.stack.deployment import RecordedDeployment
 from swarmlet.client import RemoteError, quote_segment
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 
@@ -37,7 +38,7 @@ class Rollout:
     def __init__(
         self,
         app: App,
-        stack: str,
+        record: RecordedDeployment,
         changes: Mapping[str, DesiredService],
         after: Mapping[str, Sequence[Dependency]],
         limit: float | None,
@@ -45,7 +46,8 @@ class Rollout:
         is_default_timeout: bool,
     ) -> None:
         self._app = app
-        self._stack = stack
+        self._record = record
+        self._stack = record.stack
         self._changes = changes
         self._dependencies = after
         self._ends = None if limit is None else app.monotonic() + limit
@@ -94,6 +96,7 @@ class Rollout:
                 until=is_satisfied,
                 unchanged=self.unchanged,
                 is_default_timeout=self._is_default_timeout,
+                check=self._record.check,
             )
         except DidNotConverge as error:
             waiting = sorted(
@@ -101,6 +104,8 @@ class Rollout:
                 for other, waits in self._dependencies.items()
                 if name in {w.service for w in waits}
             )
+            if self._record.atomic:
+                raise
             if any(dependency.required for dependency in needs):
                 effect = "depends on it and was" if len(waiting) == 1 else "depend on it and were"
                 raise DidNotConverge(
@@ -120,11 +125,12 @@ class Rollout:
     def _apply(self, name: str) -> str:
         """Create or update one service; returns its identifier."""
         app, change = self._app, self._changes[name]
+        headers = {**change.headers, **self._record.headers}
         if change.existing is None:
             registry.pin_image(change.spec, change.digest)
             lookup = partial(self._find_service, name)
             created, existing = idempotent.create_or_get(
-                app.client, "/services/create", change.spec, lookup, change.headers
+                app.client, "/services/create", change.spec, lookup, headers
             )
             if created is not None:
                 print_warnings(app, created)
@@ -144,13 +150,15 @@ class Rollout:
                 "registryAuthFrom": "spec",
             }
             try:
-                answer = app.client.post(f"{path}/update", desired, query, change.headers)
+                answer = app.client.post(f"{path}/update", desired, query, headers)
             except RemoteError as error:
                 if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
                     raise
                 change = change._replace(existing=app.client.get(path))
             else:
                 print_warnings(app, answer)
+                if "JobStatus" not in change.existing:
+                    self._record.updated.append(name)
                 app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")
                 break
         return str(change.existing["ID"])

@@ -111,13 +111,15 @@ def remove_files(app: App, files: Sequence[tuple[FileObjectKind, Json]]) -> None
 
 
 def prune_files(app: App, stack: str, services: Sequence[Json]) -> None:
-    """Remove versions that no service of the stack has, nor would have after a rollback."""
+    """Remove versions that no service of the stack has, nor would have after any rollback."""
     specs = [service.get(key) or {} for service in services for key in ("Spec", "PreviousSpec")]
     containers = [(spec.get("TaskTemplate") or {}).get("ContainerSpec") or {} for spec in specs]
-    for kind, obj in list_stack_files(app, stack):
+    files = list_stack_files(app, stack)
+    earlier = app.client.find(f"/swarmlet/stacks/{quote_segment(stack)}/files") if files else None
+    for kind, obj in files:
         used_ids = {
             file[kind.ident] for container in containers for file in container.get(kind.field) or ()
-        }
+        }.union(earlier or ())
         if VERSION_LABEL in obj["Spec"]["Labels"] and obj["ID"] not in used_ids:
             with suppress(RemoteError):  # a service of others has it
                 remove_files(app, [(kind, obj)])

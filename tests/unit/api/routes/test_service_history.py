@@ -96,7 +96,7 @@ async def test_a_client_may_call_itself_only_so_much(api):
 
 async def test_who_became_root_by_sudo_is_named(api, monkeypatch):
     monkeypatch.setattr(
-        service_history, "_process", lambda _: service_history._Process(0, 4_000_000)
+        service_history, "_process", lambda _: service_history._Process(7, 0, 4_000_000)
     )
     await create(api)
     [change] = await history(api)

@@ -68,6 +68,10 @@ def _tasks(member: Json, age: float = 3) -> list[Json]:
     return [swarm.task(member, slot + 1, age=age) for slot in range(count)]
 
 
+def _service_writes(api: FakeApi) -> list[Json]:
+    return [r for r in api.requests if r.method == "POST" and not r.path.startswith("/swarmlet/")]
+
+
 def _shop() -> tuple[Json, Json]:
     return _member("web", "nginx:1.29", replicas=2), _member("db", "postgres:17")
 
@@ -169,7 +173,7 @@ def test_deploying_the_same_again_changes_nothing(api, cli, shop):
     assert result.status == 0
     assert result.err.count("unchanged") == 2
     assert "watching" not in result.err
-    assert not [r for r in api.requests if r.method == "POST"]
+    assert not _service_writes(api)
 
 
 @pytest.mark.parametrize(
@@ -217,7 +221,7 @@ def test_deploying_a_change_updates_that_service_only(api, cli, shop):
     web, db = _member("web", "nginx:1.28", replicas=2), _member("db", "postgres:17")
     _running(api, web, db)
     assert cli("stack", "deploy", "-d", "-c", shop, "shop").status == 0
-    [sent] = [r for r in api.requests if r.method == "POST"]
+    [sent] = _service_writes(api)
     assert sent.path == f"/services/{web['ID']}/update"
     assert sent.query == {"version": "11", "registryAuthFrom": "spec"}
     assert sent.body["TaskTemplate"]["ContainerSpec"]["Image"] == "nginx:1.29"
@@ -324,7 +328,7 @@ def test_a_port_that_others_have_is_told_before_anything_is_made(api, cli):
     result = cli("stack", "deploy", "-c", "-", "shop", stdin=text)
     assert result.status == 8
     assert "port 80/tcp of shop_web is taken by other_web" in result.err
-    assert not [r for r in api.requests if r.method == "POST"]
+    assert not _service_writes(api)
 
 
 def test_a_port_moves_from_one_service_to_another(api, cli):
@@ -454,7 +458,7 @@ def test_powers_that_the_cluster_does_not_give_are_done_without(api, cli):
     text = "services: {web: {image: x, privileged: true, shm_size: 64m}}"
     options = ("stack", "deploy", "-d", "--resolve-image", "never", "-c", "-", "shop")
     assert "service shop_web runs without privileged" in cli(*options, stdin=text).err
-    [sent] = [r for r in api.requests if r.method == "POST"]
+    [sent] = _service_writes(api)
     assert sent.body["TaskTemplate"]["ContainerSpec"]["Labels"]["swarmlet.shm-size"] == "64m"
     assert "swarmlet.privileged" not in sent.body["TaskTemplate"]["ContainerSpec"]["Labels"]
 
@@ -557,7 +561,7 @@ def test_what_others_make_must_exist_and_all_that_does_not_is_named(api, cli):
     result = cli("stack", "deploy", "-c", "-", "shop", stdin=text)
     assert "network theirs, secret key, config page do not exist, nothing was" in result.err
     assert "swarmlet network create theirs, swarmlet secret create key FILE" in result.err
-    assert not [r for r in api.requests if r.method == "POST"]
+    assert not _service_writes(api)
 
 
 def test_a_network_with_other_settings_is_named_and_stays(api, cli):
@@ -587,7 +591,8 @@ def test_rm_removes_networks_after_services(api, cli):
     api.on(f"DELETE /networks/{network['Id']}", (204, None))
     assert cli("stack", "rm", "--yes", "shop").err == "Removing network shop_default\n"
     paths = [r.path for r in api.requests if r.method == "DELETE"]
-    assert paths == [f"/services/{web['ID']}", *[f"/networks/{network['Id']}"] * 2]
+    history, removal = "/swarmlet/stacks/shop/deployments", f"/networks/{network['Id']}"
+    assert paths == [f"/services/{web['ID']}", removal, history, removal]
 
 
 NEVER_REACHED = """

@@ -1,0 +1,220 @@
+"""A deployment as the cluster records it: announces it, reports on it, and explains a failure."""
+
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.polling import POLL, RetryingPoller
+from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
+from swarmlet.cli.stack import rollback
+from swarmlet.cli.stack.commands import list_stack_services
+from swarmlet.cli.stack.history import stack_path
+from swarmlet.client import RemoteError
+from swarmlet.errors import FailedPrecondition, SwarmletError
+
+Json = Any
+
+#: Seconds between two reports that more services will be sent. The leader waits for three.
+HEARTBEAT: Final = 10.0
+
+#: Names that an error lists; the others are counted.
+_MAX_NAMES: Final = 20
+
+
+class RecordedDeployment:
+    """One run of ``stack deploy``. Managers of older releases record nothing; its ``id`` is ""."""
+
+    def __init__(self, app: App, stack: str, *, atomic: bool) -> None:
+        self.id = ""
+        #: The services that were updated, for a cluster that keeps no history.
+        self.updated: list[str] = []
+        self._app = app
+        self.stack = stack
+        self.atomic = atomic
+        self._is_applying = True
+        self._reported_at = app.monotonic()
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """What makes a write of a service a part of this deployment."""
+        return {"Swarmlet-Deployment": self.id} if self.id else {}
+
+    @property
+    def _path(self) -> str:
+        return stack_path(self.stack, f"deployments/{self.id}")
+
+    def begin(self, services: Sequence[str], timeout: float | None) -> None:
+        """Announce the deployment. Raises FailedPrecondition if it cannot be atomic."""
+        body = {"Services": services, "Atomic": self.atomic, "Timeout": int((timeout or 0) * 1e9)}
+        try:
+            self.id = str(self._app.client.post(stack_path(self.stack, "deployments"), body)["ID"])
+        except RemoteError as error:
+            if error.status not in {404, 501}:
+                raise
+            if self.atomic:
+                raise FailedPrecondition(
+                    "a manager with an older release of swarmlet cannot take a deployment back; "
+                    "no service was changed",
+                    advice="upgrade swarmlet on all managers, or deploy with --no-atomic",
+                ) from error
+
+    def check(self) -> None:
+        """Call it while waiting. Raises DidNotConverge if an atomic deployment has ended badly."""
+        if self._is_applying and self._app.monotonic() - self._reported_at > HEARTBEAT:
+            self._report("applying")
+        record = self._fetch() if self.atomic else None
+        if record is not None and record["State"] == "failed":
+            raise DidNotConverge(record["Message"])
+        if record is not None and record["State"] == "superseded":
+            raise DidNotConverge(f"somebody else changed {self.stack} during this deployment")
+
+    def mark_sent(self) -> None:
+        """All services are written: from now on the cluster needs no client."""
+        self._is_applying = False
+        self._confirm("converging")
+
+    def mark_succeeded(self) -> None:
+        """All services run. Raises DidNotConverge if the cluster has decided otherwise."""
+        self._confirm("succeeded")
+
+    def _confirm(self, state: str) -> None:
+        poller = RetryingPoller(self._app, self._app.note)
+        while self.id and not poller.poll(lambda: self._send(state)):
+            self._app.sleep(POLL)
+        self.check()
+
+    def _send(self, state: str, message: str = "") -> bool:
+        """Returns True once the cluster has answered. It ignores reports that come too late."""
+        self._reported_at = self._app.monotonic()
+        try:
+            self._app.client.post(self._path, {"State": state, "Message": message})
+        except RemoteError as error:
+            if error.status == 503:
+                raise
+        return True
+
+    def _report(self, state: str, message: str = "") -> None:
+        with suppress(SwarmletError):
+            if self.id:
+                self._send(state, message)
+
+    def _fetch(self) -> Json:
+        """The record; None if it cannot be read now."""
+        with suppress(SwarmletError):
+            return self._app.client.find(self._path) if self.id else None
+        return None
+
+    # -- failures ----------------------------------------------------------------------------------
+
+    @contextmanager
+    def explaining_failure(self, *, is_default_timeout: bool) -> Generator[None]:
+        """Record an error of the block, and add to it what has become of the stack."""
+        try:
+            yield
+        except KeyboardInterrupt:
+            if self._is_applying:
+                self._report("failed", "it was interrupted before it sent all services")
+            if self.atomic:
+                condition = "" if self._is_applying else " if a service fails"
+                self._app.note(f"the cluster takes the deployment back{condition}")
+            raise
+        except SwarmletError as error:
+            record = self._fetch() or {}
+            may_go_on = is_default_timeout and not self._is_applying and record.get("InRelease")
+            if self.atomic and may_go_on and isinstance(error, DidNotConverge):
+                _extend(error, "the release goes on, and the cluster takes all back if it fails")
+                raise
+            reason = filter(None, (error.message, getattr(error, "why", "")))
+            self._report("failed", rewrite_docker_message(": ".join(reason)))
+            if self.atomic and record.get("State") == "failed" and isinstance(error, RemoteError):
+                # The cluster was first: its rollback removed a service, or refused a write.
+                cause = DidNotConverge(record["Message"])
+                self._explain(cause)
+                raise cause from error
+            self._explain(error)
+            raise
+
+    def _explain(self, error: SwarmletError) -> None:
+        try:
+            if not self.id:
+                self._explain_without_history(error)
+                return
+            record = self._app.client.find(self._path)
+            if record is not None and record["State"] == "failed":
+                explain = self._explain_rollback if self.atomic else self._explain_leftovers
+                explain(error, record["Version"])
+            elif self.atomic:
+                _extend(error, "nothing was taken back", self._history_advice)
+        except SwarmletError:
+            advice = self._history_advice if self.id else ""
+            _extend(error, f"the state of {self.stack} is not known", advice)
+
+    def _explain_without_history(self, error: SwarmletError) -> None:
+        changed = [
+            service["Spec"]["Name"]
+            for service in (list_stack_services(self._app, self.stack) if self.updated else ())
+            if service["Spec"]["Name"] in self.updated
+            and not service.get("UpdateStatus", {}).get("State", "").startswith("rollback")
+        ]
+        undo = "; ".join(f"swarmlet service rollback {name}" for name in changed)
+        _extend(error, _stays_changed(changed), undo and f"to undo that: {undo}")
+
+    @property
+    def _history_advice(self) -> str:
+        return f"see swarmlet stack history {self.stack}"
+
+    def _explain_leftovers(self, error: SwarmletError, version: int) -> None:
+        steps = rollback.request(self._app, self.stack, version - 1, dry_run=True)["Steps"]
+        changed = rollback.names_of(steps, "update", "create", "remove")
+        if not changed:
+            _extend(error, rollback.describe_jobs(steps))
+            return
+        history = self._app.client.get(stack_path(self.stack, "deployments"))
+        good = (e["Version"] for e in history if e["State"] in {"succeeded", "unrecorded"})
+        target = next((number for number in good if number < version), version - 1)
+        undo = f"rollback --to {target}" if target else "rm"
+        _extend(
+            error,
+            _stays_changed(changed),
+            f"to undo the deployment: swarmlet stack {undo} {self.stack} ({rollback.LIMITS})",
+        )
+
+    def _explain_rollback(self, error: SwarmletError, version: int) -> None:
+        """Wait until the cluster has taken the deployment back."""
+        app, stack = self._app, self.stack
+        app.note(f"{stack}: version {version} failed; taking it back")
+        if isinstance(error, DidNotConverge):  # its advice is for a service that stays as it is
+            error.advice = "correct the cause, and deploy again"
+        undo = rollback.wait_for_successor(app, stack, version)
+        if undo["ReturnsTo"] is None:
+            _extend(
+                error, "another deployment began before it was taken back", self._history_advice
+            )
+            return
+        outcome = rollback.follow(app, stack, undo["ID"], timeout=None)
+        target = undo["ReturnsTo"]
+        if outcome["State"] != "succeeded":
+            failure = outcome["Message"] or "another deployment began"
+            _extend(error, f"taking it back failed too: {failure}", self._history_advice)
+            return
+        steps = rollback.request(app, stack, target, dry_run=True)["Steps"]
+        result = f"{stack} is back at version {target}" if target else "its services were removed"
+        rest = (
+            f"swarmlet stack ps {stack} shows the failed tasks"
+            if target
+            else f"swarmlet stack rm {stack} removes what is left"
+        )
+        _extend(error, f"{result}; {rollback.describe_jobs(steps) or rollback.LIMITS}", rest)
+
+
+def _stays_changed(names: Sequence[str]) -> str:
+    rest = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
+    verb = "stays" if len(names) == 1 else "stay"
+    return f"{', '.join(names[:_MAX_NAMES])}{rest} {verb} changed" if names else ""
+
+
+def _extend(error: SwarmletError, outcome: str, advice: str = "") -> None:
+    """Say in an error what has become of the stack, and what to do about that."""
+    error.outcome = outcome
+    error.advice = "; ".join(filter(None, (error.advice, advice)))

@@ -1,0 +1,148 @@
+"""``stack history``: a stack's deployments: who made them, what changed, and how they ended."""
+
+import json
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+from typing import Any, Final
+
+import click
+
+from swarmlet.api.core.messages import PAGE_NOT_FOUND
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import ago
+from swarmlet.cli.common.diff import parse_fields, show_fields, summarize_fields
+from swarmlet.cli.common.options import FORMAT, STACK
+from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.cli.errors import NoSuchObject, UnsupportedCommand, UsageError
+from swarmlet.cli.service.history import describe_origin, format_author
+from swarmlet.client import RemoteError, quote_segment
+
+Json = Any
+
+COLUMNS: Final = (
+    Column("VERSION", "Version"),
+    Column("WHEN", "When"),
+    Column("WHO", "Who", 1),
+    Column("RESULT", "Result"),
+    Column("CHANGES", "Changes", 2),
+    Column("REASON", "Reason", 3),
+)
+
+OPEN_STATES: Final = ("applying", "converging", "monitoring")
+
+#: What ``--diff`` stands for without a version.
+_ALL: Final = "all"
+
+_UNRECORDED: Final = "the stack before its history began"
+
+
+def stack_path(stack: str, rest: str) -> str:
+    """A path of the API below a stack."""
+    return f"/swarmlet/stacks/{quote_segment(stack)}/{rest}"
+
+
+@contextmanager
+def requiring_history() -> Generator[None]:
+    """Explain the answer of a daemon that does not know the route."""
+    try:
+        yield
+    except RemoteError as error:
+        if error.message != PAGE_NOT_FOUND:
+            raise
+        raise UnsupportedCommand(
+            "this manager's release of swarmlet keeps no history of stacks",
+            advice="upgrade swarmlet on all managers, or use service history and service rollback",
+        ) from error
+
+
+@click.command(
+    epilog=example(
+        "swarmlet stack history shop",
+        "swarmlet stack history shop --diff 12",
+    )
+)
+@click.argument("stack", required=False, type=STACK)
+@click.option(
+    "--diff", is_flag=False, flag_value=_ALL, metavar="[VERSION]",
+    help="Show the changed fields, of all versions or of one VERSION.",
+)  # fmt: skip
+@FORMAT
+@pass_app
+def history(app: App, stack: str | None, diff: str | None, style: str) -> None:
+    """Show the deployments of STACK: when, by whom, what changed, and how they ended.
+
+    The latest is first. swarmlet stores the last 20 until the stack is removed.
+    """
+    if stack is None and diff not in (None, _ALL):
+        stack, diff = diff, _ALL  # --diff shop
+    if stack is None:
+        raise UsageError("the name of the stack is missing", advice="swarmlet stack history STACK")
+    with requiring_history():
+        entries = app.client.get(stack_path(stack, "deployments"))
+    if diff not in (None, _ALL):
+        entries = [entry for entry in entries if str(entry["Version"]) == diff]
+        if not entries:
+            raise NoSuchObject(
+                f"version {diff} of {stack} is not in the history",
+                advice=f"swarmlet stack history {stack} lists the versions",
+            )
+    if (style or app.style) == "json":
+        for entry in entries:
+            app.out(json.dumps(entry))
+    elif diff is None:
+        print_table(app, COLUMNS, list(map(_row, entries)), style=style)
+    else:
+        _show_details(app, entries)
+    if not entries:
+        app.note(f"the history of {stack} begins with its next deployment")
+
+
+def _row(entry: Json) -> TableRow:
+    is_recorded = entry["State"] != "unrecorded"
+    return {
+        "Version": str(entry["Version"]),
+        "When": ago.format_age(entry["StartedAt"]) if is_recorded else "",
+        "Who": format_author(entry["Author"]) if is_recorded else "",
+        "Result": _result(entry) if is_recorded else "",
+        "Changes": _summarize(entry) if is_recorded else _UNRECORDED,
+        "Reason": entry["Message"],
+    }
+
+
+def _result(entry: Json) -> str:
+    return "in progress" if entry["State"] in OPEN_STATES else str(entry["State"])
+
+
+def _summarize(entry: Json) -> str:
+    """``rollback to 3; shop_web, shop_worker: image app:2 → app:1``."""
+    by_summary: dict[str, list[str]] = {}
+    for change in entry["Changes"]:
+        by_summary.setdefault(_summarize_change(change), []).append(change["Service"])
+    parts = [f"{', '.join(names)}: {summary}" for summary, names in by_summary.items()]
+    return "; ".join(filter(None, (_rollback_note(entry), *parts))) or "none"
+
+
+def _rollback_note(entry: Json) -> str:
+    target = entry["ReturnsTo"]
+    return "" if target is None else f"rollback to {target}" if target else "rollback"
+
+
+def _summarize_change(change: Json) -> str:
+    if change["Action"] != "update":
+        return f"{change['Action']}d"
+    return summarize_fields(parse_fields(change["Differences"])) or "sent again"
+
+
+def _show_details(app: App, entries: Sequence[Json]) -> None:
+    for entry in entries:
+        if entry["State"] == "unrecorded":
+            app.out(f"version {entry['Version']}: {_UNRECORDED}")
+            continue
+        when, origin = ago.format_age(entry["StartedAt"]), describe_origin(entry["Author"])
+        heading = (f"version {entry['Version']}", when, origin, _rollback_note(entry))
+        app.out(f"{', '.join(filter(None, heading))}: {_result(entry)}")
+        if entry["Message"]:
+            app.out(f"  {entry['Message']}")
+        for change in entry["Changes"]:
+            app.out(f"service {change['Service']}  {_summarize_change(change)}")
+            show_fields(app, parse_fields(change["Differences"]))

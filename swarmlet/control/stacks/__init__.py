@@ -1,0 +1,1 @@
+"""The deployments of stacks: how they end, and how they are rolled back."""

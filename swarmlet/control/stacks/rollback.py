@@ -1,0 +1,303 @@
+"""Plans the return of a stack to an earlier version: which services get which spec.
+
+The plan follows from the history and the present services, so a new leader goes on with it.
+"""
+
+import enum
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple, TypeVar
+
+from msgspec.structs import replace
+
+from swarmlet.clock import Instant
+from swarmlet.control import updater
+from swarmlet.control.scaling_edits import initial_spec, keep_replicas
+from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.model import host_access
+from swarmlet.model.defaults import restart_policy
+from swarmlet.model.deployments import (
+    Deployment,
+    DeploymentState,
+    ServiceChange,
+    decode_spec,
+    stack_of,
+)
+from swarmlet.model.images import ImageReference
+from swarmlet.model.objects import Config, Secret, Service, TaskState
+from swarmlet.model.release import PROMOTE
+from swarmlet.model.schedules import has_schedule
+from swarmlet.model.specs import RestartPolicy, ServiceSpec
+from swarmlet.model.validate.specs import service_change_problems
+from swarmlet.state import allocator
+from swarmlet.state.commands import AnyCommand, DeleteService, PutService
+from swarmlet.state.store import StoreView
+from swarmlet.state.tables import TableView
+
+_T = TypeVar("_T")
+
+
+class Action(enum.StrEnum):
+    """What a rollback does with a service."""
+
+    UPDATE = "update"
+    CREATE = "create"
+    REMOVE = "remove"
+    #: It has the earlier spec already.
+    KEEP = "keep"
+    #: It is a job, and the earlier spec would run it again.
+    SKIP_JOB = "skip-job"
+    #: The same, but it has not completed: it gets no further attempt.
+    STOP_JOB = "stop-job"
+
+
+class Step(NamedTuple):
+    """One service in a rollback: as it is, and the ``spec`` that it gets."""
+
+    name: str
+    action: Action
+    service: Service | None
+    spec: ServiceSpec | None = None
+    registry_auth: str = ""
+
+
+# --- which version ------------------------------------------------------------------------------
+
+
+def default_target(stack: str, history: Sequence[Deployment]) -> int:
+    """The newest earlier version that worked. Raises FailedPrecondition."""
+    earlier = history[:-1]
+    for states in (
+        {DeploymentState.SUCCEEDED, DeploymentState.UNRECORDED},
+        {DeploymentState.SUPERSEDED},
+    ):
+        if numbers := [deployment.number for deployment in earlier if deployment.state in states]:
+            return numbers[-1]
+    raise FailedPrecondition(
+        f"stack {stack} has no earlier version{' that succeeded' if earlier else ''}",
+        advice=f"choose one with --to from swarmlet stack history {stack}"
+        if earlier
+        else f"to remove the stack: swarmlet stack rm {stack}",
+    )
+
+
+def require_version(stack: str, history: Sequence[Deployment], number: int) -> None:
+    """Raise NotFound unless the history has this version."""
+    if not any(deployment.number == number for deployment in history):
+        raise NotFound(
+            f"version {number} of stack {stack} is not in its history",
+            advice=f"swarmlet stack history {stack} lists the versions",
+        )
+
+
+def version_before(history: Sequence[Deployment]) -> int:
+    """The version that undoes the newest deployment, and those that it interrupted; 0 for none."""
+    earlier = history[:-1]
+    ended = [
+        deployment.number
+        for deployment in earlier
+        if deployment.state is not DeploymentState.SUPERSEDED and not deployment.needs_rollback
+    ]
+    return ended[-1] if ended else earlier[0].number if earlier else 0
+
+
+# --- the plan -----------------------------------------------------------------------------------
+
+
+def plan(
+    view: StoreView, stack: str, history: Sequence[Deployment], target: int, *, automatic: bool
+) -> list[Step]:
+    """A step for each service that the deployments after ``target`` wrote.
+
+    An ``automatic`` rollback passes over specs whose own update never ended: tasks of a still
+    earlier spec serve there, and must not be replaced by tasks that fail.
+    """
+    changes: dict[str, list[tuple[Deployment, ServiceChange]]] = {}
+    for deployment in history:
+        for name, change in deployment.changes.items():
+            changes.setdefault(name, []).append((deployment, change))
+    steps = []
+    for name, writes in sorted(changes.items()):
+        first = sum(deployment.number <= target for deployment, _ in writes)
+        if first == len(writes):
+            continue
+        while automatic and first and _never_worked(*writes[first - 1], writes[first][1]):
+            first -= 1
+        steps.append(_step(view, stack, name, writes[first][1], writes[-1][1]))
+    return steps
+
+
+def _never_worked(deployment: Deployment, change: ServiceChange, later: ServiceChange) -> bool:
+    failed = deployment.state is not DeploymentState.SUCCEEDED
+    return failed and later.was_updating and bool(change.before)
+
+
+def _step(
+    view: StoreView, stack: str, name: str, first: ServiceChange, last: ServiceChange
+) -> Step:
+    """``first`` and ``last`` are the oldest and the newest change that are undone."""
+    service, spec = view.service_by_name(name), decode_spec(first.before)
+    if service is not None and spec is None and stack_of(service.spec) != stack:
+        return Step(name, Action.KEEP, None)
+    if _runs_once(spec or (service.spec if service else None)):
+        return _job_step(view, name, service, spec)
+    if spec is None:
+        return Step(name, Action.REMOVE if service else Action.KEEP, service)
+    spec = _with_present_files(view, spec)
+    if service is None:
+        return Step(name, Action.CREATE, None, initial_spec(spec), first.registry_auth)
+    spec = keep_replicas(service.spec, _with_adjustments(spec, decode_spec(last.after), service))
+    is_done = spec == service.spec and not updater.is_paused(service)
+    is_same_registry = _registry(spec) == _registry(service.spec)
+    auth = service.registry_auth if is_same_registry else first.registry_auth
+    return Step(name, Action.KEEP if is_done else Action.UPDATE, service, spec, auth)
+
+
+def _runs_once(spec: ServiceSpec | None) -> bool:
+    return spec is not None and spec.is_job and not has_schedule(spec.labels)
+
+
+def _job_step(view: StoreView, name: str, job: Service | None, spec: ServiceSpec | None) -> Step:
+    if job is None or not _runs_once(job.spec):
+        return Step(name, Action.SKIP_JOB, job)
+    tasks = [t for t in view.tasks_of_service(job.id) if t.spec_version == job.spec_version]
+    completed = {task.slot_key for task in tasks if task.status.state is TaskState.COMPLETE}
+    is_complete = bool(tasks) and all(task.slot_key in completed for task in tasks)
+    is_last_attempt = restart_policy(job.spec.task_template).condition == "none"
+    if is_complete or is_last_attempt or job.spec == spec:
+        return Step(name, Action.SKIP_JOB, job)
+    template = replace(job.spec.task_template, restart_policy=RestartPolicy(condition="none"))
+    return Step(name, Action.STOP_JOB, job, replace(job.spec, task_template=template))
+
+
+def _with_adjustments(
+    spec: ServiceSpec, deployed: ServiceSpec | None, service: Service
+) -> ServiceSpec:
+    """The earlier spec with what was set by hand since the last deployment.
+
+    A setting goes back only if the undone deployments changed it.
+    """
+    present = service.spec
+    template = replace(spec.task_template, force_update=present.task_template.force_update)
+    if deployed is None:
+        return replace(spec, task_template=template)
+
+    def merged(earlier: _T, last: _T, now: _T) -> _T:
+        return now if earlier == last else earlier
+
+    labels = {
+        key: merged(spec.labels.get(key), deployed.labels.get(key), present.labels.get(key))
+        for key in (*spec.labels, *present.labels)
+    }
+    return replace(
+        spec,
+        task_template=template,
+        mode=merged(spec.mode, deployed.mode, present.mode),
+        labels={key: value for key, value in labels.items() if value is not None},
+    )
+
+
+def _with_present_files(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
+    """A secret or config that was removed and created again under its name has a new identifier."""
+
+    def present_id(table: TableView[Secret] | TableView[Config], ident: str, name: str) -> str:
+        found = table.get(ident) or table.by_name(name)
+        return found.id if found else ident
+
+    container = spec.task_template.container
+    secrets = tuple(
+        replace(ref, secret_id=present_id(view.secrets, ref.secret_id, ref.secret_name))
+        for ref in container.secrets
+    )
+    configs = tuple(
+        replace(ref, config_id=present_id(view.configs, ref.config_id, ref.config_name))
+        for ref in container.configs
+    )
+    container = replace(container, secrets=secrets, configs=configs)
+    return replace(spec, task_template=replace(spec.task_template, container_spec=container))
+
+
+def _registry(spec: ServiceSpec) -> str:
+    return ImageReference.parse(spec.task_template.container.image).registry
+
+
+# --- what stands in its way ---------------------------------------------------------------------
+
+
+def obstacles(view: StoreView, stack: str, steps: Sequence[Step], now: Instant) -> Iterator[str]:
+    """Why the plan cannot be carried out as a whole."""
+    changing = {s.name for s in steps if s.action in {Action.UPDATE, Action.REMOVE}}
+    for step in steps:
+        if step.spec is None or step.action not in {Action.UPDATE, Action.CREATE}:
+            continue
+        reasons = list(_spec_obstacles(view, stack, step.spec, step.service))
+        if not reasons and not port_holders(view, step) & changing:
+            reasons += filter(None, [allocation_problem(view, step, now)])
+        yield from (f"{step.name}: {reason}" for reason in reasons)
+
+
+def _spec_obstacles(
+    view: StoreView, stack: str, spec: ServiceSpec, service: Service | None
+) -> Iterator[str]:
+    container = spec.task_template.container
+    if service is not None and stack_of(service.spec) not in {stack, ""}:
+        yield f"the name belongs to stack {stack_of(service.spec)} now"
+    elif service is not None and service_change_problems(service.spec, spec):
+        yield "it had another mode then; remove the service first"
+    for secret in container.secrets:
+        if view.secrets.get(secret.secret_id) is None:
+            yield f"the secret {secret.secret_name} was removed; create it again under this name"
+    for config in container.configs:
+        if view.configs.get(config.config_id) is None:
+            yield f"the config {config.config_name} was removed; create it again under this name"
+    powers = host_access.parse_host_access(spec.template.container.labels).privileged_labels
+    if powers and not host_access.is_allowed(view.cluster.spec.labels if view.cluster else {}):
+        yield f"it asks for {', '.join(powers)}, which needs swarmlet update --allow-privileged"
+
+
+def port_holders(view: StoreView, step: Step) -> set[str]:
+    """The names of the other services that have ports which this one needs."""
+    ports = step.spec.ports if step.spec else ()
+    holders = (view.publisher((port.protocol or "tcp", port.published_port)) for port in ports)
+    return {holder.spec.name for holder in holders if holder} - {step.name}
+
+
+def allocation_problem(view: StoreView, step: Step, now: Instant) -> str:
+    """Why the service cannot have its ports and networks now; "" if it can."""
+    assert step.spec is not None
+    new = Service(id=step.service.id if step.service else "", spec=step.spec)
+    refusal = allocator.allocation_refusal(view, new, step.service, now)
+    return refusal.message.rpartition(" desc = ")[2] if refusal else ""
+
+
+# --- commands -----------------------------------------------------------------------------------
+
+
+def command(
+    view: StoreView, step: Step, rollback: Deployment, new_id: str, now: Instant
+) -> AnyCommand:
+    """The write that carries out a step."""
+    old, spec = step.service, step.spec
+    if spec is None:
+        assert old is not None
+        return DeleteService(id=old.id, author=rollback.author, deployment=rollback.id)
+    reason = f"the stack was rolled back to version {rollback.returns_to}"
+    if old is None:
+        new = Service(id=new_id, spec=spec, registry_auth=step.registry_auth)
+    elif step.action is Action.STOP_JOB:
+        new, reason = replace(old, spec=spec), "the stack was rolled back: no further attempt"
+    elif spec.rollback_config is not None or old.release:
+        new = updater.with_previous_spec(old, now, spec, reason)
+        new = replace(new, registry_auth=step.registry_auth)
+    else:
+        # Docker's default for rollbacks stops tasks first; update_config says what this one needs.
+        skipping_steps = replace(spec, labels=spec.labels | {PROMOTE.name: "full"})
+        new = updater.with_new_spec(old, skipping_steps, view, now)
+        new = replace(new, registry_auth=step.registry_auth)
+    return PutService(
+        service=new,
+        expect=old.version if old else 0,
+        author=rollback.author,
+        reason=reason,
+        deployment=rollback.id,
+        keeps_execution=step.action is Action.STOP_JOB,
+    )

@@ -1,0 +1,215 @@
+"""The leader's part in deployments: it records how they end, and carries out rollbacks.
+
+So an atomic deployment is taken back, and a rollback is completed, when its client has gone.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from swarmlet.clock import SECOND, Instant
+from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
+from swarmlet.control.stacks import rollback
+from swarmlet.control.stacks.rollback import Action, Step
+from swarmlet.control.stacks.verdict import Progress, judge, written_failure
+from swarmlet.model.deployments import DEFAULT_TIMEOUT, Deployment, DeploymentState
+from swarmlet.model.objects import THE_CLUSTER, Author
+from swarmlet.model.quantities import format_duration
+from swarmlet.state.commands import AnyCommand, BeginDeployment, SetDeploymentState
+from swarmlet.state.store import ChangeSet, StoreView
+
+#: Time between two looks at an open deployment.
+CHECK_INTERVAL: Final = SECOND // 2
+#: What runs must keep running for so long, or for a longer ``monitor`` of its update.
+MONITOR: Final = 5 * SECOND
+#: A client that has more to write reports every 10 s. After this silence it has gone.
+CLIENT_SILENCE: Final = 30 * SECOND
+#: A crash loop is a failure when nothing else has been starting for so long.
+CRASH_LOOP_GRACE: Final = 30 * SECOND
+
+_WRITES: Final = frozenset({Action.UPDATE, Action.CREATE, Action.STOP_JOB})
+
+
+@dataclass
+class _Timers:
+    """What this leader has seen of an open deployment, by its own clock."""
+
+    id: str
+    started: Instant
+    written: Instant
+    version: int = 0
+    running_since: Instant | None = None
+    settled_since: Instant | None = None
+
+
+def begin_rollback(
+    stack: str,
+    history: Sequence[Deployment],
+    target: int,
+    steps: Iterable[Step],
+    *,
+    ident: str,
+    author: Author,
+) -> BeginDeployment:
+    """Open the deployment in which the leader takes these steps."""
+    kept = {Action.UPDATE, Action.CREATE, Action.KEEP}
+    deployment = Deployment(
+        id=ident,
+        author=author,
+        returns_to=target,
+        timeout=DEFAULT_TIMEOUT,
+        services=tuple(step.name for step in steps if step.spec and step.action in kept),
+    )
+    return BeginDeployment(stack=stack, deployment=deployment, expect=history[-1].version)
+
+
+class DeploymentSupervisor:
+    """Decides on the newest deployment of each stack. A new leader starts all its timers again."""
+
+    def __init__(self, new_id: Callable[[], str]) -> None:
+        self._new_id = new_id
+        self._timers: dict[str, _Timers] = {}
+
+    @staticmethod
+    def dirty(_view: StoreView, change: ChangeSet) -> set[str]:
+        """The stacks whose history changed."""
+        return set(change.stacks)
+
+    def decide(
+        self,
+        view: StoreView,
+        stacks: Iterable[str],
+        now: Instant,
+        steady_since: Instant = ALWAYS_STEADY,
+    ) -> Decision:
+        """See :mod:`swarmlet.control.decision`."""
+        commands: list[AnyCommand] = []
+        wakeups: dict[DirtyKey, Instant] = {}
+        for stack in sorted(stacks):
+            history = view.deployments.get(stack, ())
+            if not history or not history[-1].state.is_open:
+                self._timers.pop(stack, None)
+                if history and history[-1].needs_rollback:
+                    commands.append(self._take_back(view, stack, history))
+                continue
+            last, timers = history[-1], self._timers.get(stack)
+            if timers is None or timers.id != last.id or not steady_since <= timers.started <= now:
+                timers = self._timers[stack] = _Timers(last.id, started=now, written=now)
+            if timers.version != last.version:
+                timers.version, timers.written = last.version, now
+            commands += _OpenDeployment(view, stack, timers, now, self._new_id).decide()
+            wakeups[stack] = Instant(now + CHECK_INTERVAL)
+        return build_decision(commands, wakeups)
+
+    def _take_back(self, view: StoreView, stack: str, history: Sequence[Deployment]) -> AnyCommand:
+        target = rollback.version_before(history)
+        steps = rollback.plan(view, stack, history, target, automatic=True)
+        return begin_rollback(
+            stack, history, target, steps, ident=self._new_id(), author=THE_CLUSTER
+        )
+
+
+class _OpenDeployment:
+    """One decision on a deployment whose outcome is not known yet."""
+
+    def __init__(
+        self, view: StoreView, stack: str, timers: _Timers, now: Instant, new_id: Callable[[], str]
+    ) -> None:
+        self._view = view
+        self._stack = stack
+        self._deployment = view.deployments[stack][-1]
+        self._timers = timers
+        self._now = now
+        self._new_id = new_id
+
+    def decide(self) -> list[AnyCommand]:
+        if self._deployment.state is not DeploymentState.APPLYING:
+            return self._watch_services()
+        if self._deployment.returns_to is None:
+            return self._watch_client()
+        return self._roll_back()
+
+    def _watch_client(self) -> list[AnyCommand]:
+        """Only an atomic one fails early: others go on without a dependency that is optional."""
+        if self._deployment.atomic and (reason := written_failure(self._view, self._deployment)):
+            return self._set(DeploymentState.FAILED, reason)
+        if self._now - self._timers.written > CLIENT_SILENCE:
+            return self._set(DeploymentState.FAILED, "its client left before it sent all services")
+        return []
+
+    def _watch_services(self) -> list[AnyCommand]:
+        timers, now = self._timers, self._now
+        progress, reason = judge(self._view, self._deployment)
+        if progress is Progress.FAILED:
+            return self._set(DeploymentState.FAILED, reason)
+        if progress is Progress.IN_RELEASE:
+            timers.started = now
+        is_running, is_settled = progress is Progress.RUNNING, progress <= Progress.CRASH_LOOP
+        timers.running_since = (timers.running_since or now) if is_running else None
+        timers.settled_since = (timers.settled_since or now) if is_settled else None
+        if timers.running_since is not None:
+            return self._finish(is_monitored=now - timers.running_since >= self._monitor())
+        settled_for = now - (timers.settled_since or now)
+        if progress is Progress.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
+            return self._set(DeploymentState.FAILED, f"{reason}; its tasks keep ending")
+        return self._time_out(reason) or self._set(DeploymentState.CONVERGING)
+
+    def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
+        """A rollback removes newer services last: until then, newer tasks may need them."""
+        if removals := [step for step in self._steps() if step.action is Action.REMOVE]:
+            return list(map(self._command, removals))
+        return self._set(DeploymentState.SUCCEEDED if is_monitored else DeploymentState.MONITORING)
+
+    def _monitor(self) -> int:
+        services = filter(None, map(self._view.service_by_name, self._deployment.changes))
+        configs = (service.spec.update_config for service in services)
+        return max([MONITOR, *(config.monitor or 0 for config in configs if config)])
+
+    def _time_out(self, reason: str) -> list[AnyCommand]:
+        limit = self._deployment.timeout
+        if not limit or self._now - self._timers.started <= limit:
+            return []
+        return self._set(DeploymentState.FAILED, f"{reason}, after {format_duration(limit)}")
+
+    def _roll_back(self) -> list[AnyCommand]:
+        """Write the next service. One at a time keeps log entries small and frees ports in turn."""
+        view, steps = self._view, self._steps()
+        writes = [step for step in steps if step.action in _WRITES]
+        if not writes:
+            return self._set(DeploymentState.CONVERGING)
+        if not self._deployment.changes and (
+            obstacle := next(rollback.obstacles(view, self._stack, steps, self._now), "")
+        ):
+            return self._set(DeploymentState.FAILED, obstacle)
+        for step in writes:
+            if not rollback.allocation_problem(view, step, self._now):
+                return self._time_out(f"{step.name}: not written") or [self._command(step)]
+        holders = set[str]().union(*(rollback.port_holders(view, step) for step in writes))
+        if removals := [s for s in steps if s.action is Action.REMOVE and s.name in holders]:
+            return list(map(self._command, removals))
+        problem = rollback.allocation_problem(view, writes[0], self._now)
+        return self._set(DeploymentState.FAILED, f"{writes[0].name}: {problem}")
+
+    def _steps(self) -> list[Step]:
+        """The steps of a rollback that have not been taken."""
+        *earlier, last = self._view.deployments[self._stack]
+        if last.returns_to is None:
+            return []
+        automatic = last.author == THE_CLUSTER
+        steps = rollback.plan(
+            self._view, self._stack, earlier, last.returns_to, automatic=automatic
+        )
+        return [step for step in steps if step.name not in last.changes]
+
+    def _command(self, step: Step) -> AnyCommand:
+        return rollback.command(self._view, step, self._deployment, self._new_id(), self._now)
+
+    def _set(self, state: DeploymentState, message: str = "") -> list[AnyCommand]:
+        last = self._deployment
+        if state is last.state:
+            return []
+        return [
+            SetDeploymentState(
+                stack=self._stack, id=last.id, expect=last.version, state=state, message=message
+            )
+        ]

@@ -1,0 +1,113 @@
+"""Judges the services of a deployment: whether they run as asked, are on their way, or failed."""
+
+import enum
+from typing import Final, NamedTuple
+
+from swarmlet.control import updater
+from swarmlet.control.health import (
+    ServiceHealth,
+    ServiceState,
+    SlotProblemCause,
+    Steps,
+    evaluate_health,
+)
+from swarmlet.model.deployments import Deployment, ServiceChange, decode_spec
+from swarmlet.model.objects import Service
+from swarmlet.state.deployments import is_same_version
+from swarmlet.state.store import StoreView
+
+#: So many ends of the tasks of one slot are a crash loop.
+CRASH_LOOP: Final = 3
+
+_RESTARTS: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.RESTARTING})
+
+
+class Progress(enum.IntEnum):
+    """Where a service stands. The service with the highest value decides for its deployment."""
+
+    RUNNING = enum.auto()
+    #: A step of its release runs, or waits for a promotion: that may take any time.
+    IN_RELEASE = enum.auto()
+    CRASH_LOOP = enum.auto()
+    STARTING = enum.auto()
+    FAILED = enum.auto()
+
+
+class Verdict(NamedTuple):
+    """The progress of a deployment, and the reason in a line that names the service."""
+
+    progress: Progress
+    reason: str = ""
+
+
+def judge(view: StoreView, deployment: Deployment) -> Verdict:
+    """The verdict on the service that is furthest from running."""
+    worst = Verdict(Progress.RUNNING)
+    for name in deployment.services:
+        change = deployment.changes.get(name)
+        service = view.service_by_name(name)
+        if service is not None:
+            verdict = _judge_service(view, service, change)
+            if verdict.progress > worst.progress:
+                worst = Verdict(verdict.progress, f"{name}: {verdict.reason}")
+    return worst
+
+
+def written_failure(view: StoreView, deployment: Deployment) -> str:
+    """Why a service that the deployment has written so far has failed; "" if none has."""
+    for name, change in deployment.changes.items():
+        if name in deployment.services and (service := view.service_by_name(name)):
+            verdict = _judge_service(view, service, change)
+            if verdict.progress is Progress.FAILED:
+                return f"{name}: {verdict.reason}"
+    return ""
+
+
+def _judge_service(view: StoreView, service: Service, change: ServiceChange | None) -> Verdict:
+    written = decode_spec(change.after) if change else None
+    if written is not None and not is_same_version(written, service.spec):
+        revisions = view.history(service.id)
+        return Verdict(Progress.FAILED, (revisions and revisions[-1].reason) or "it was changed")
+    health = _complete(evaluate_health(view, service))
+    status = service.update_status
+    if status is not None and updater.is_paused(service):
+        return Verdict(Progress.FAILED, status.message)
+    if status is not None and service.release and not service.release.waiting:
+        return Verdict(Progress.IN_RELEASE, status.message)
+    if health.converged or health.state is ServiceState.SCHEDULED or _lacks_room(health, change):
+        return Verdict(Progress.RUNNING)
+    if health.state is ServiceState.FAILED:
+        return Verdict(Progress.FAILED, _reason(service, health))
+    is_looping = any(r.cause in _RESTARTS and r.times >= CRASH_LOOP for r in health.reasons)
+    is_busy = service.spec.is_job and health.counts.running  # this attempt may be the good one
+    progress = Progress.CRASH_LOOP if is_looping and not is_busy else Progress.STARTING
+    return Verdict(progress, _reason(service, health))
+
+
+def _lacks_room(health: ServiceHealth, change: ServiceChange | None) -> bool:
+    """Whether the service runs, and lacks only replicas that this deployment did not add."""
+    if health.state is not ServiceState.WAITING or not health.counts.running:
+        return False
+    if change is None:
+        return True
+    before, after = decode_spec(change.before), decode_spec(change.after)
+    return before is not None and after is not None and after.replicas <= before.replicas
+
+
+def _reason(service: Service, health: ServiceHealth) -> str:
+    if health.main_reason is not None:
+        return health.main_reason.message
+    if service.update_status is not None and updater.in_progress(service):
+        return service.update_status.message
+    if service.spec.is_job:
+        return "the job has not completed"
+    return f"{health.counts.running} of {health.counts.wanted} tasks run"
+
+
+def _complete(steps: Steps[ServiceHealth]) -> ServiceHealth:
+    try:
+        while True:
+            next(steps)
+    except StopIteration as stop:
+        health: ServiceHealth = stop.value
+        return health

@@ -1,0 +1,105 @@
+"""The versions of a stack: what each deployment changed, who asked for it, and how it ended."""
+
+import enum
+from typing import Final
+
+import msgspec
+
+from swarmlet.clock import SECOND, Instant
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import Author
+from swarmlet.model.specs import ServiceSpec
+
+#: The format of the replicated state that has deployments.
+DEPLOYMENTS_FORMAT: Final = 7
+
+#: Nanoseconds after which a deployment has failed, if its client names no other time.
+DEFAULT_TIMEOUT: Final = 600 * SECOND
+
+_decoder: Final = msgspec.msgpack.Decoder(ServiceSpec)
+
+
+class DeploymentState(enum.StrEnum):
+    """How far a deployment is."""
+
+    #: More services will be written.
+    APPLYING = "applying"
+    #: All are written, and some do not run as asked yet.
+    CONVERGING = "converging"
+    #: All run as asked; the leader checks that they keep running.
+    MONITORING = "monitoring"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+    #: The stack was changed again before the outcome was known.
+    SUPERSEDED = "superseded"
+    #: This version stands for the stack as it was before its first recorded deployment.
+    UNRECORDED = "unrecorded"
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the outcome is not known yet."""
+        return self in _OPEN
+
+
+_OPEN: Final = frozenset(
+    {DeploymentState.APPLYING, DeploymentState.CONVERGING, DeploymentState.MONITORING}
+)
+
+
+class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """A service's spec before and after a deployment, as msgpack; b"" if the service was absent.
+
+    ``registry_auth`` is the login that it had before. ``was_updating``: the update to ``before``
+    had not ended, so that spec may never have worked.
+    """
+
+    before: bytes = b""
+    after: bytes = b""
+    registry_auth: str = ""
+    was_updating: bool = False
+
+
+def decode_spec(encoded: bytes) -> ServiceSpec | None:
+    """One side of a :class:`ServiceChange`."""
+    return _decoder.decode(encoded) if encoded else None
+
+
+class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """One version of a stack. ``number`` counts from 1; ``version`` is the index of the last write.
+
+    ``services`` must run for it to succeed, and ``changes`` has those that it wrote, by name.
+    ``timeout`` is in nanoseconds, 0 for none. A rollback has the number that it ``returns_to``;
+    0 is the stack without services. ``inferred``: its client wrote services without announcing a
+    deployment, as Docker's client and ``service update`` do.
+    """
+
+    id: str
+    number: int = 0
+    version: int = 0
+    state: DeploymentState = DeploymentState.APPLYING
+    message: str = ""
+    author: Author = Author()
+    started_at: Instant = Instant(0)
+    written_at: Instant = Instant(0)
+    ended_at: Instant = Instant(0)
+    atomic: bool = False
+    inferred: bool = False
+    timeout: int = 0
+    returns_to: int | None = None
+    services: tuple[str, ...] = ()
+    changes: dict[str, ServiceChange] = {}
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether it left any service with another spec."""
+        return any(change.before != change.after for change in self.changes.values())
+
+    @property
+    def needs_rollback(self) -> bool:
+        """Whether it is atomic and has failed."""
+        return self.atomic and self.state is DeploymentState.FAILED
+
+
+def stack_of(spec: ServiceSpec | None) -> str:
+    """The name of a service's stack; "" if it belongs to none."""
+    return spec.labels.get(STACK_LABEL, "") if spec else ""

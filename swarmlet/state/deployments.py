@@ -1,0 +1,247 @@
+"""Records the deployments of stacks. Only the newest deployment of a stack can be open.
+
+A deployment keeps the specs that it replaced. So an earlier version of the stack is the present one
+with all later deployments undone (:mod:`swarmlet.control.stacks.rollback`).
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.clock import SECOND, Instant
+from swarmlet.errors import FailedPrecondition, OutOfSequence
+from swarmlet.model.deployments import (
+    DEFAULT_TIMEOUT,
+    DEPLOYMENTS_FORMAT,
+    Deployment,
+    DeploymentState,
+    ServiceChange,
+    decode_spec,
+    stack_of,
+)
+from swarmlet.model.objects import THE_CLUSTER, Author, Service, UpdateState
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.state.commands import (
+    BeginDeployment,
+    DeleteDeployments,
+    DeleteService,
+    Outcome,
+    PutService,
+    Refusal,
+    SetDeploymentState,
+)
+from swarmlet.state.store import Store, StoreView
+
+#: Versions that are kept of each stack, and bytes of their specs. The last two always stay.
+KEPT: Final = 20
+SPEC_BYTES: Final = 2 * 1024 * 1024
+
+#: Unannounced writes of one client process are one deployment if they follow within this time.
+SAME_DEPLOYMENT: Final = 30 * SECOND
+
+_STALE: Final = Refusal(OutOfSequence.code, OutOfSequence().message)
+_UNFINISHED_UPDATES: Final = frozenset({UpdateState.UPDATING, UpdateState.PAUSED})
+
+
+def latest(view: StoreView, stack: str) -> Deployment | None:
+    """The newest deployment of a stack."""
+    history = view.deployments.get(stack)
+    return history[-1] if history else None
+
+
+def stack_services(view: StoreView, stack: str) -> Iterator[Service]:
+    """The services of a stack."""
+    return (service for service in view.services() if stack_of(service.spec) == stack)
+
+
+def earlier_specs(view: StoreView, stack: str) -> Iterator[ServiceSpec]:
+    """All specs that a rollback of the stack can bring back."""
+    for deployment in view.deployments.get(stack, ())[1:]:
+        yield from filter(None, (decode_spec(c.before) for c in deployment.changes.values()))
+
+
+# --- commands -----------------------------------------------------------------------------------
+
+
+def begin(store: Store, command: BeginDeployment, now: Instant) -> Outcome:
+    """See :class:`swarmlet.state.commands.BeginDeployment`."""
+    last = latest(store, command.stack)
+    if store.effective_format < DEPLOYMENTS_FORMAT:
+        return Refusal(FailedPrecondition.code, f"deployments need format {DEPLOYMENTS_FORMAT}")
+    if command.expect not in {None, last.version if last else 0}:
+        return _STALE
+    existed = last is None and any(stack_services(store, command.stack))
+    _append(store, command.stack, command.deployment, now, existed=existed)
+    return None
+
+
+def set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outcome:
+    """See :class:`swarmlet.state.commands.SetDeploymentState`."""
+    last = latest(store, command.stack)
+    if last is None or last.id != command.id or command.expect not in {None, last.version}:
+        return _STALE
+    if last.needs_rollback:
+        return _STALE
+    ended_at = Instant(0) if command.state.is_open else now
+    new = replace(last, state=command.state, message=command.message, ended_at=ended_at)
+    earlier = store.deployments[command.stack][:-1]
+    is_repetition = earlier and earlier[-1].state is DeploymentState.SUCCEEDED
+    if new.state is DeploymentState.SUCCEEDED and is_repetition and not new.has_changes:
+        _put(store, command.stack, earlier)  # a pipeline must not push real versions out
+    else:
+        _replace_latest(store, command.stack, new)
+    if new.state is DeploymentState.FAILED and last.state is not DeploymentState.FAILED:
+        _announce_failure(store, command.stack, new)
+    return None
+
+
+def delete(store: Store, command: DeleteDeployments, _now: Instant) -> Outcome:
+    """See :class:`swarmlet.state.commands.DeleteDeployments`."""
+    _put(store, command.stack, ())
+    return None
+
+
+def _announce_failure(store: Store, stack: str, deployment: Deployment) -> None:
+    services = filter(None, map(store.service_by_name, (*deployment.changes, *deployment.services)))
+    if service := next(services, None):
+        message = f"version {deployment.number} of stack {stack} failed: {deployment.message}"
+        store.announce(service, "deployment", message, warning=True)
+
+
+def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed: bool) -> None:
+    """Add a deployment, and end the one before it. ``existed``: the stack has services already."""
+    history = list(store.deployments.get(stack, ()))
+    if not history and existed:
+        history.append(Deployment(id="", number=1, state=DeploymentState.UNRECORDED))
+    elif history and history[-1].state.is_open:
+        ran = history[-1].state is DeploymentState.MONITORING
+        state = DeploymentState.SUCCEEDED if ran else DeploymentState.SUPERSEDED
+        history[-1] = replace(history[-1], state=state, ended_at=now)
+    number = history[-1].number + 1 if history else 1
+    new = replace(new, number=number, version=store.index, started_at=now, written_at=now)
+    _put(store, stack, (*_newest(history), new))
+
+
+def _newest(history: list[Deployment]) -> list[Deployment]:
+    """The deployments that stay beside a new one."""
+    kept, size = history[-2:], 0
+    for count, deployment in enumerate(reversed(history[-KEPT:]), 1):
+        size += sum(len(c.before) + len(c.after) for c in deployment.changes.values())
+        if size <= SPEC_BYTES:
+            kept = history[-max(count, 2) :]
+    return kept
+
+
+def _replace_latest(store: Store, stack: str, new: Deployment) -> None:
+    _put(store, stack, (*store.deployments[stack][:-1], replace(new, version=store.index)))
+
+
+def _put(store: Store, stack: str, history: tuple[Deployment, ...]) -> None:
+    if history:
+        store.deployments[stack] = history
+    else:
+        store.deployments.pop(stack, None)
+    store.change.stacks.add(stack)
+
+
+# --- writes of services -------------------------------------------------------------------------
+
+
+def write_refusal(store: Store, command: PutService | DeleteService) -> Refusal | None:
+    """Refuse a late write of an atomic deployment or a rollback: it would be undone by nobody."""
+    for stack, history in store.deployments.items() if command.deployment else ():
+        for deployment in history:
+            is_strict = deployment.atomic or deployment.returns_to is not None
+            if deployment.id == command.deployment and is_strict and not deployment.state.is_open:
+                return Refusal(
+                    FailedPrecondition.code,
+                    f"version {deployment.number} of stack {stack} has ended already: "
+                    f"{deployment.message or deployment.state}",
+                )
+    return None
+
+
+def record_write(
+    store: Store, command: PutService | DeleteService, old: Service | None, new: ServiceSpec | None
+) -> None:
+    """Add a write of a service, which has just been applied, to the history of its stack."""
+    before = old.spec if old else None
+    stack = stack_of(new) or stack_of(before)
+    if not stack or store.effective_format < DEPLOYMENTS_FORMAT:
+        return
+    last = latest(store, stack)
+    if last is not None and command.deployment and command.deployment == last.id:
+        _add_change(store, stack, old, new)
+    elif new is None and not any(stack_services(store, stack)):
+        _put(store, stack, ())  # the stack was removed
+    elif command.author and command.author != THE_CLUSTER:
+        is_rollback = isinstance(command, PutService) and bool(command.reason)
+        if not (is_rollback and last and last.state.is_open and _name(old, new) in last.changes):
+            _record_unannounced(store, stack, command.author, old, new)
+
+
+def _record_unannounced(
+    store: Store, stack: str, author: Author, old: Service | None, new: ServiceSpec | None
+) -> None:
+    """A write that belongs to no announced deployment starts a version, or joins that client's."""
+    last, name = latest(store, stack), _name(old, new)
+    if old and new and is_same_version(old.spec, new):
+        return
+    joins = (
+        last is not None
+        and last.inferred
+        and last.author == author
+        and name not in last.changes
+        and 0 <= store.at - last.written_at <= SAME_DEPLOYMENT
+    )
+    if not joins:
+        existed = old is not None or any(s.spec.name != name for s in stack_services(store, stack))
+        deployment = Deployment(
+            id=f"{store.index}-{name}", author=author, inferred=True, timeout=DEFAULT_TIMEOUT
+        )
+        _append(store, stack, deployment, store.at, existed=existed)
+    _add_change(store, stack, old, new)
+
+
+def _add_change(store: Store, stack: str, old: Service | None, new: ServiceSpec | None) -> None:
+    last, name = store.deployments[stack][-1], _name(old, new)
+    change = last.changes.get(name) or _initial_change(old)
+    if decode_spec(change.before) != new:
+        change = replace(change, after=msgspec.msgpack.encode(new) if new else b"")
+    else:
+        change = replace(change, after=change.before)
+    last = replace(last, changes=last.changes | {name: change}, written_at=store.at)
+    if last.inferred:
+        services = (*last.services, name) if new else last.services
+        state = DeploymentState.CONVERGING
+        last = replace(last, services=services, state=state, message="", ended_at=Instant(0))
+    _replace_latest(store, stack, last)
+
+
+def _initial_change(old: Service | None) -> ServiceChange:
+    if old is None:
+        return ServiceChange()
+    return ServiceChange(
+        before=msgspec.msgpack.encode(old.spec),
+        registry_auth=old.registry_auth,
+        was_updating=bool(old.update_status and old.update_status.state in _UNFINISHED_UPDATES),
+    )
+
+
+def _name(old: Service | None, new: ServiceSpec | None) -> str:
+    return new.name if new else old.spec.name if old else ""
+
+
+def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:
+    """Whether two specs differ only in what operators adjust between deployments.
+
+    These are the replicas, a forced restart, the settings of updates, and swarmlet's labels.
+    """
+    return _versioned_fields(old) == _versioned_fields(new)
+
+
+def _versioned_fields(spec: ServiceSpec) -> object:
+    labels = {key: value for key, value in spec.labels.items() if not key.startswith("swarmlet.")}
+    return replace(spec.template, force_update=0), spec.ports, labels

@@ -1,0 +1,151 @@
+"""What the return of a stack to an earlier version changes, and what it leaves."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control.images import image_users
+from swarmlet.control.stacks import rollback
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.objects import StoredImage
+from swarmlet.model.specs import PortConfig, UpdateConfig
+from swarmlet.state.commands import DeleteSecret, PutImage
+
+from tests.fakes.stacks import StackWorld, member
+from tests.fakes.world import a_network, a_secret
+
+HTTP = (PortConfig(target_port=80, published_port=8080),)
+
+
+@pytest.fixture
+def world():
+    return StackWorld()
+
+
+def obstacles(world: StackWorld, target: int) -> list[str]:
+    steps = rollback.plan(world.store, "shop", world.history, target, automatic=False)
+    return list(rollback.obstacles(world.store, "shop", steps, world.now))
+
+
+def test_any_version_comes_back_with_its_services(world):
+    world.deploy(member("web"), member("old"))
+    world.deploy(member("web", "app:2"), member("new"), prune=("old",))
+    world.deploy(member("web", "app:3"), member("new", "app:3"))
+    world.roll_back_stack(1)
+    assert world.images() == {"web": "app:1", "old": "app:1"}
+    assert world.running_images("old") == ["app:1"] * 2
+    world.roll_back_stack(2)
+    assert world.images() == {"web": "app:2", "new": "app:1"}
+    assert world.states() == ["succeeded"] * 5
+
+
+def test_the_default_is_the_last_earlier_version_that_succeeded(world):
+    world.deploy(member("web"))
+    with pytest.raises(FailedPrecondition, match="no earlier version"):
+        rollback.default_target("shop", world.history)
+    world.deploy(member("web", "bad"))
+    world.deploy(member("web", "worse"))
+    assert rollback.default_target("shop", world.history) == 1
+
+
+def test_after_an_automatic_rollback_the_default_goes_no_further_back(world):
+    world.deploy(member("web"))
+    world.deploy(member("web", "app:2"))
+    world.deploy(member("web", "bad"), atomic=True)
+    assert rollback.default_target("shop", world.history) == 2
+
+
+def test_a_new_service_is_removed_only_when_the_others_are_back(world):
+    world.deploy(member("web"))
+    world.deploy(member("web", "app:2"), member("cache"))
+    world.start_rollback()
+    while "cache" in world.images():
+        assert world.store.index < 500
+        world.tick()
+    assert world.running_images("web") == ["app:1"] * 2
+
+
+def test_a_service_that_starts_first_keeps_all_replicas_during_a_rollback(world):
+    update = UpdateConfig(parallelism=1, order="start-first")
+    steps = {"swarmlet.update.steps": "50%:manual,100%"}
+    world.deploy(member("web", update=update, labels=steps))
+    world.deploy(member("web", "app:2", update=update))
+    world.start_rollback()
+    for _ in range(30):
+        world.tick()
+        assert len(world.running()) >= 2
+    assert world.running_images("web") == ["app:1"] * 2
+    assert world.named("web").spec == member("web", update=update, labels=steps).spec
+
+
+def test_a_port_returns_to_its_earlier_service(world):
+    world.networks(a_network("ingress"))
+    world.deploy(member("a", ports=HTTP), member("b"))
+    world.deploy(member("a"), member("b", ports=HTTP))
+    ident = world.begin("a", "c")
+    world.remove("b", ident)
+    world.write(member("c", ports=HTTP), ident)
+    assert obstacles(world, 1) == []
+    world.roll_back_stack(1)
+    assert world.states()[-1] == "succeeded"
+    assert world.store.publisher(("tcp", 8080)) == world.named("a")
+
+
+def test_a_port_of_another_stack_stops_a_rollback_before_any_change(world):
+    world.networks(a_network("ingress"))
+    world.deploy(member("a"), member("web", ports=HTTP))
+    world.deploy(member("a", "app:2"), member("web", "app:2"))
+    other = member("other", ports=HTTP)
+    world.write(replace(other, spec=replace(other.spec, labels={})))
+    assert "8080" in obstacles(world, 1)[0]
+    world.roll_back_stack()
+    assert world.states()[-1] == "failed"
+    assert world.images()["a"] == "app:2"
+
+
+def test_a_secret_that_was_removed_is_named_and_may_be_created_again(world):
+    world.secrets(a_secret("one"), a_secret("two"))
+    world.deploy(member("web", secrets=("one",)))
+    world.deploy(member("web", secrets=("two",)))
+    world.ok(DeleteSecret(id="id-one"))
+    assert obstacles(world, 1) == [
+        "web: the secret one was removed; create it again under this name"
+    ]
+    world.secrets(replace(a_secret("one"), id="again"))
+    world.roll_back_stack()
+    assert world.named("web").spec.task_template.container.secrets[0].secret_id == "again"
+
+
+def test_no_job_runs_because_of_a_rollback(world):
+    world.deploy(member("migrate", "done:1", job=True), member("seed", "done:1", job=True))
+    world.deploy(member("migrate", "done:2", job=True), member("web"), prune=("seed",))
+    tasks = {task.id for task in world.store.tasks_of_service("migrate")}
+    world.roll_back_stack()
+    assert world.images() == {"migrate": "done:2"}
+    assert {task.id for task in world.store.tasks_of_service("migrate")} == tasks
+
+
+def test_a_scheduled_job_gets_its_earlier_spec(world):
+    nightly = {"swarmlet.schedule": "@daily"}
+    world.deploy(member("backup", "done:1", job=True, labels=nightly))
+    world.deploy(member("backup", "done:2", job=True, labels=nightly))
+    world.roll_back_stack()
+    assert world.images() == {"backup": "done:1"}
+    assert not world.store.tasks_of_service("backup")
+
+
+def test_replicas_that_were_set_by_hand_stay_unless_the_deployment_changed_them(world):
+    world.deploy(member("web"), member("worker"))
+    world.deploy(member("web", "app:2"), member("worker", "app:2", replicas=3))
+    world.write(member("web", "app:2", replicas=5))
+    world.write(member("worker", "app:2", replicas=5))
+    world.roll_back_stack()
+    assert (len(world.running("web")), len(world.running("worker"))) == (5, 2)
+    assert world.images() == {"web": "app:1", "worker": "app:1"}
+
+
+def test_the_store_keeps_the_image_of_a_service_that_was_pruned(world):
+    digest = f"sha256:{'1' * 64}"
+    image = StoredImage(id=f"app@{digest}", blobs={})
+    world.ok(PutImage(image=image))
+    world.deploy(member("web"), member("old", f"app@{digest}"))
+    world.deploy(member("web"), prune=("old",))
+    assert (image.id, "old") in image_users(world.store)

@@ -1,0 +1,173 @@
+"""How deployments end without their client, and how atomic ones are taken back."""
+
+import pytest
+from swarmlet.clock import SECOND
+from swarmlet.control.updater import MANUAL_ROLLBACK, with_previous_spec
+from swarmlet.model.deployments import DeploymentState
+from swarmlet.model.objects import THE_CLUSTER, TaskState
+from swarmlet.model.specs import Placement, UpdateConfig
+from swarmlet.state.commands import PutService
+
+from tests.fakes.stacks import ANN, StackWorld, member
+
+START_FIRST = UpdateConfig(parallelism=1, order="start-first")
+NOWHERE = Placement(constraints=("node.labels.disk == none",))
+
+
+@pytest.fixture
+def world():
+    world = StackWorld()
+    world.deploy(member("web"), member("worker"))
+    return world
+
+
+def test_a_deployment_succeeds_only_after_its_tasks_have_kept_running(world):
+    world.send(member("web"), member("worker"), member("cache"))
+    world.tick(3)
+    assert world.states() == ["succeeded", "monitoring"]
+    world.tick(5)
+    assert world.states() == ["succeeded", "succeeded"]
+    assert not world.supervisor.decide(world.store, {"shop"}, world.now).again
+
+
+@pytest.mark.parametrize("action", ["pause", "rollback", "continue"])
+def test_one_failed_service_takes_an_atomic_deployment_back(world, action):
+    update = UpdateConfig(parallelism=1, failure_action=action)
+    new = member("web", "bad", update=update), member("worker", "app:2"), member("cache")
+    world.deploy(*new, atomic=True)
+    assert world.states() == ["succeeded", "failed", "succeeded"]
+    assert world.history[1].message.startswith("web: ")
+    assert (world.history[2].author, world.history[2].returns_to) == (THE_CLUSTER, 1)
+    assert world.images() == {"web": "app:1", "worker": "app:1"}
+    assert world.running_images("web") == world.running_images("worker") == ["app:1"] * 2
+
+
+def test_a_deployment_that_is_not_atomic_fails_and_stays(world):
+    world.deploy(member("web", "bad"), member("worker", "app:2"))
+    assert world.states() == ["succeeded", "failed"]
+    assert world.images() == {"web": "bad", "worker": "app:2"}
+
+
+def test_every_new_leader_goes_on_with_a_rollback(world):
+    world.send(member("web", "bad"), member("worker", "app:2"), member("cache"), atomic=True)
+    while world.images() != {"web": "app:1", "worker": "app:1"}:
+        assert world.store.index < 500
+        world.elect()
+        world.tick()
+    world.conclude()
+    assert world.states() == ["succeeded", "failed", "succeeded"]
+
+
+def test_a_new_service_that_keeps_crashing_fails_before_the_timeout(world):
+    start = world.now
+    world.deploy(member("web", "app:2"), member("worker"), member("cache", "bad"), atomic=True)
+    assert "keep ending" in world.history[1].message
+    assert world.now - start < 200 * SECOND
+    assert world.images() == {"web": "app:1", "worker": "app:1"}
+
+
+def test_a_crash_loop_is_no_failure_while_another_service_still_starts(world):
+    world.fates["slow"] = TaskState.STARTING
+    world.send(member("db", "slow"), member("api", "bad"), atomic=True)
+    world.tick(120)
+    world.fates = {}
+    world.conclude()
+    assert world.states() == ["succeeded", "succeeded"]
+
+
+def test_a_service_without_a_place_fails_at_the_timeout(world):
+    world.deploy(member("web", "app:2"), member("db", placement=NOWHERE), atomic=True, timeout=40)
+    assert "db: no suitable node" in world.history[1].message
+    assert world.history[1].message.endswith("after 40s")
+    assert world.images() == {"web": "app:1", "worker": "app:1"}
+
+
+def test_a_jump_of_the_clock_is_no_timeout(world):
+    world.send(member("db", placement=NOWHERE), atomic=True)
+    world.tick()
+    world.jump(3600)
+    assert not world.supervisor.decide(world.store, {"shop"}, world.now, world.now).commands
+
+
+def test_a_client_that_leaves_half_way_is_taken_back_and_cannot_go_on(world):
+    ident = world.begin("web", "worker", atomic=True)
+    world.write(member("web", "app:2"), ident)
+    for _ in range(6):
+        world.tick(10)
+        assert world.tell(ident, DeploymentState.APPLYING) is None
+    world.conclude()
+    assert "client left" in world.history[1].message
+    refusal = world.write(member("worker", "app:2"), ident)
+    assert refusal is not None
+    assert "version 2 of stack shop has ended" in refusal.message
+    assert world.images() == {"web": "app:1", "worker": "app:1"}
+
+
+def test_a_client_cannot_call_a_failed_atomic_deployment_a_success(world):
+    ident = world.send(member("web", "app:2"), atomic=True)
+    world.tell(ident, DeploymentState.FAILED)
+    assert world.tell(ident, DeploymentState.SUCCEEDED) is not None
+
+
+def test_a_failed_dependency_ends_an_atomic_deployment_while_its_client_waits(world):
+    ident = world.begin("web", "worker", atomic=True)
+    world.write(member("worker", "bad"), ident)
+    world.tick(15)
+    assert world.states()[1] == "failed"
+    assert world.images()["worker"] == "app:1"
+
+
+def test_a_failed_first_deployment_leaves_no_service():
+    world = StackWorld()
+    world.deploy(member("web", "bad"), member("worker"), atomic=True)
+    assert world.images() == {}
+    assert world.states() == ["failed", "succeeded"]
+
+
+def test_a_rollback_does_not_return_to_an_update_that_was_paused(world):
+    world.deploy(member("web", "bad", update=START_FIRST), member("worker"))
+    serving = {task.id for task in world.running()}
+    world.deploy(member("web", "worse", update=START_FIRST), member("worker"), atomic=True)
+    assert world.states() == ["succeeded", "failed", "failed", "succeeded"]
+    assert world.images()["web"] == "app:1"
+    assert {task.id for task in world.running()} == serving
+
+
+def test_a_rollback_also_undoes_the_deployment_that_the_failed_one_interrupted(world):
+    world.send(member("web", "app:2"), member("worker", "app:2"))
+    world.deploy(member("web", "bad"), member("worker", "app:2"), atomic=True)
+    assert world.states() == ["succeeded", "superseded", "failed", "succeeded"]
+    assert world.images() == {"web": "app:1", "worker": "app:1"}
+
+
+def test_a_release_waits_for_its_promotion_and_its_abort_takes_all_back(world):
+    steps = {"swarmlet.update.steps": "50%:manual,100%"}
+    new = member("web", "app:2", labels=steps), member("worker", "app:2")
+    world.send(*new, atomic=True, timeout=20)
+    world.tick(60)
+    assert world.states()[-1] == "converging"
+    web = world.named("web")
+    aborted = with_previous_spec(web, world.now)
+    world.ok(PutService(service=aborted, expect=web.version, author=ANN, reason=MANUAL_ROLLBACK))
+    world.conclude()
+    assert world.history[1].message == f"web: {MANUAL_ROLLBACK}"
+    assert world.images() == {"web": "app:1", "worker": "app:1"}
+
+
+def test_services_that_are_removed_during_an_atomic_deployment_stay_removed(world):
+    world.send(member("web", "bad"), member("worker", "app:2"), atomic=True)
+    world.remove("web")
+    world.tick(20)
+    assert world.images() == {"worker": "app:2"}
+
+
+def test_a_failed_migration_gets_no_further_attempt_and_the_old_one_does_not_run(world):
+    world.deploy(member("migrate", "done:1", job=True))
+    world.deploy(member("migrate", "bad", job=True), member("worker", "app:2"), atomic=True)
+    assert world.images()["worker"] == "app:1"
+    tasks = {task.id for task in world.store.tasks_of_service("migrate")}
+    world.tick(60)
+    assert {task.id for task in world.store.tasks_of_service("migrate")} <= tasks
+    job = world.named("migrate")
+    assert job.job_status is not None
+    assert job.job_status.iteration == 1

@@ -1,0 +1,90 @@
+"""Which writes become versions of a stack, and how long these are kept."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.model.deployments import Deployment
+from swarmlet.state import deployments, fsm
+from swarmlet.state.commands import BeginDeployment, PutService, decode, encode
+from swarmlet.state.snapshot import restore_store, snapshot_store
+
+from tests.fakes.stacks import ANN, StackWorld, member
+
+
+@pytest.fixture
+def world():
+    return StackWorld()
+
+
+def changed(world: StackWorld) -> list[list[str]]:
+    return [list(deployment.changes) for deployment in world.history]
+
+
+def test_the_writes_of_one_process_are_one_version(world):
+    for process, names in enumerate((("web", "worker"), ("web",), ("worker",))):
+        for name in names:
+            world.write(member(name, f"app:{process}"), author=replace(ANN, process=process))
+    assert changed(world) == [["web", "worker"], ["web"], ["worker"]]
+
+
+def test_a_process_that_lives_on_makes_a_version_for_each_round(world):
+    world.write(member("web"))
+    world.write(member("web", "app:2"))
+    world.pass_time(31)
+    world.write(member("worker"))
+    assert changed(world) == [["web"], ["web"], ["worker"]]
+
+
+def test_scaling_and_swarmlets_labels_make_no_version(world):
+    world.deploy(member("web"))
+    world.write(member("web", replicas=5, labels={"swarmlet.scale.paused": "true"}))
+    assert len(world.history) == 1
+    world.write(member("web", replicas=5, labels={"traefik.enable": "true"}))
+    assert len(world.history) == 2
+
+
+def test_a_deployment_that_changes_nothing_is_kept_only_after_a_failure(world):
+    world.deploy(member("web"), member("migrate", "done:1", job=True))
+    world.deploy(member("web"), member("migrate", "done:1", job=True))
+    assert world.states() == ["succeeded"]
+    world.deploy(member("web"), member("db", "bad"))
+    world.fates = {}
+    world.deploy(member("web"), member("db", "bad"))
+    assert world.states() == ["succeeded", "failed", "succeeded"]
+
+
+def test_a_stack_of_an_earlier_release_can_return_to_what_it_was(world):
+    old = decode(encode((PutService(service=member("web"), expect=0, author=ANN),), world.now, 6))
+    fsm.apply(world.store, old, world.store.index + 1)
+    assert not world.history
+    world.deploy(member("web", "app:2"))
+    assert world.states() == ["unrecorded", "succeeded"]
+    world.roll_back_stack()
+    assert world.images() == {"web": "app:1"}
+
+
+def test_an_entry_of_an_earlier_format_begins_no_deployment(world):
+    command = BeginDeployment(stack="shop", deployment=Deployment(id="a"))
+    assert fsm.apply(world.store, decode(encode((command,), world.now, 6)), 9) != [None]
+
+
+def test_the_history_goes_with_the_last_service(world):
+    world.deploy(member("web"), member("worker"))
+    world.remove("web")
+    assert changed(world)[-1] == ["web"]
+    world.remove("worker")
+    assert not world.store.deployments
+
+
+def test_old_versions_go_by_number_and_by_size_but_the_last_ones_stay(world):
+    for number in range(30):
+        world.send(member("web", f"app:{number}"))
+    assert [deployment.number for deployment in world.history] == list(range(10, 31))
+    for letter in "abcd":
+        world.send(member("web", labels={"large": letter * deployments.SPEC_BYTES}))
+    assert [deployment.number for deployment in world.history] == [32, 33, 34]
+
+
+def test_a_snapshot_has_the_history(world):
+    world.deploy(member("web"))
+    world.send(member("web", "app:2"), atomic=True)
+    assert restore_store(snapshot_store(world.store)()).deployments == world.store.deployments
