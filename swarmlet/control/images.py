@@ -1,6 +1,5 @@
 """Decisions of the image store: what a task pulls, which nodes hold an image, and when it goes."""
 
-import hashlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from swarmlet.model.images import (
@@ -10,8 +9,7 @@ from swarmlet.model.images import (
     ImageSettings,
     read_settings,
 )
-from swarmlet.model.objects import ImageSource, Node, NodeState, Service, StoredImage
-from swarmlet.model.specs import Availability
+from swarmlet.model.objects import ImageSource, Service, StoredImage
 from swarmlet.state.commands import ImageChange
 from swarmlet.state.deployments import earlier_specs
 from swarmlet.state.history import spec_changes
@@ -52,30 +50,6 @@ def count_short_of_copies(view: StoreView) -> int:
     """How many images have fewer copies than that."""
     wanted = wanted_copies(view)
     return sum(len(live_holders(view, image)) < wanted for image in view.images.ordered())
-
-
-def surplus_holders(view: StoreView, image: StoredImage) -> tuple[str, ...]:
-    """Holders to forget. One that is down stays, because it may come back with the last copy."""
-    nodes = {ident: view.node(ident) for ident in image.holders}
-    ready = [node.id for node in nodes.values() if node and node.status.state is NodeState.READY]
-    return (*(ident for ident, node in nodes.items() if not node), *ready[settings(view).copies :])
-
-
-def next_holder(view: StoreView, image: StoredImage, avoid: Collection[str]) -> str | None:
-    """The node that shall copy an image now, if any.
-
-    Nodes are ranked by rendezvous hashing of the repository, so that its images share their layers.
-    """
-    if not 0 < len(live_holders(view, image)) < wanted_copies(view):
-        return None
-
-    def rank(node: Node) -> tuple[bool, bytes]:
-        score = hashlib.sha256(f"{image.repository} {node.id}".encode()).digest()
-        return node.spec.availability is Availability.DRAIN, score
-
-    taken = {*image.holders, *avoid}
-    free = [n for n in view.nodes() if n.status.state is NodeState.READY and n.id not in taken]
-    return min(free, key=rank).id if free else None
 
 
 def service_notes(view: StoreView, service: Service) -> Iterator[str]:

@@ -14,13 +14,14 @@ from swarmlet.api import streaming
 from swarmlet.api.core import bodies, filters, json_stream, service_status, shapes
 from swarmlet.api.core.versions import with_newer_fields
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
-from swarmlet.api.routes import port_conflicts, service_history
+from swarmlet.api.routes import port_conflicts, service_history, service_images
 from swarmlet.api.routes.network_lookup import (
     RequestedNetworks,
     with_changed_networks,
     with_network_ids,
 )
-from swarmlet.control import scaling_edits, schedules
+from swarmlet.control import logins, scaling_edits, schedules
+from swarmlet.control.platforms import check_platform
 from swarmlet.control.release import without_promotion
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
@@ -155,7 +156,9 @@ async def create_service(call: ApiCall) -> ApiResponse:
     network_fields = await call.body(RequestedNetworks)
     spec = with_changed_networks(spec, network_fields, ServiceSpec(), backend.view())
     spec = await with_network_ids(call, without_promotion(spec))
+    spec, of_image = await service_images.check_image(call, spec, None)
     spec, notices = await port_conflicts.resolve_port_conflicts(backend, spec)
+    notices += of_image
     asked, spec = spec, scaling_edits.initial_spec(spec)
     notices += scaling_edits.edit_warnings(backend.view(), asked, spec)
     service = Service(
@@ -211,6 +214,7 @@ async def _write(
         spec = changed.spec
         await _require_privileges_allowed(call, changed.spec)
         notices = await port_conflicts.check_rollback(call.backend, changed.spec, service)
+        notices += check_platform(call.backend.view(), spec, service)
     else:
         body = await call.parsed_body()
         requested = await call.step(with_newer_fields, requested, service.spec, body, call.version)
@@ -225,9 +229,11 @@ async def _write(
             requested, network_fields, service.spec, call.backend.view()
         )
         requested = await with_network_ids(call, requested)
+        requested, of_image = await service_images.check_image(call, requested, service)
         requested, notices = await port_conflicts.resolve_port_conflicts(
             call.backend, requested, service
         )
+        notices += of_image
         view = call.backend.view()
         service = _unedited_service(view, service.id, version)  # it may have been autoscaled since
         spec, asked = requested, shapes.strip_client_defaults(requested)
@@ -236,6 +242,8 @@ async def _write(
         notices += scaling_edits.edit_warnings(view, asked, stored)
         changed = with_new_spec(service, stored, view, call.backend.now())
         changed = replace(changed, registry_auth=_auth_of_update(call, service), scaling=scaling)
+    if (auth := _registry_auth(call)) and logins.is_same_registry(requested, spec):
+        changed = logins.with_login(changed, auth)
     await call.backend.propose(
         PutService(
             service=changed,

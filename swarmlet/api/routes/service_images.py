@@ -1,0 +1,93 @@
+"""The image of a service: whether nodes can run it, where its digest is from, and its login."""
+
+from msgspec.structs import replace
+
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routes.images import ask_registry
+from swarmlet.control import images, logins
+from swarmlet.control.platforms import check_platform
+from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
+from swarmlet.manager.proposer import retry_on_conflict
+from swarmlet.model.defaults import runs_again
+from swarmlet.model.deployments import DEPLOYMENTS_FORMAT
+from swarmlet.model.images import FROM_STORE, HUB, ImageReference
+from swarmlet.model.objects import Service
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.state.commands import PutService
+from swarmlet.state.lookup import find_service
+
+
+async def check_image(
+    call: ApiCall, spec: ServiceSpec, old: Service | None
+) -> tuple[ServiceSpec, list[str]]:
+    """The spec to store, and warnings of its image. Raises FailedPrecondition."""
+    image, view, notices = spec.template.container.image, call.backend.view(), []
+    before = old.spec.template.container.image if old else ""
+    if view.images and image != before and (stored := view.images.resolve(image)):
+        reference = ImageReference.parse(image)
+        if stored.cached and not reference.digest:
+            spec, notices = await _pin_without_registry(call, spec, before, stored.digest)
+        elif not stored.cached and reference.tag in stored.tags and reference.registry != HUB:
+            notices = [f"image {reference.name}:{reference.tag}: {FROM_STORE}"]
+    required = call.flag("requirePlatform")
+    return spec, notices + check_platform(call.backend.view(), spec, old, required=required)
+
+
+async def _pin_without_registry(
+    call: ApiCall, spec: ServiceSpec, before: str, cached_digest: str
+) -> tuple[ServiceSpec, list[str]]:
+    """Clients leave a tag as it is when its registry fails, but the cache needs a digest."""
+    image = spec.template.container.image
+    reference, current = ImageReference.parse(image), ImageReference.parse(before)
+    keeps_digest = bool(current.digest) and current._replace(digest="") == reference
+    pinned = f"{image}@{current.digest if keeps_digest else cached_digest}"
+    if images.image_source(call.backend.view(), pinned) is None:
+        return spec, []
+    try:
+        await ask_registry(call, image)
+    except SwarmletError as exc:
+        reason = exc.message
+    else:
+        return spec, []
+    effect = (
+        "the service keeps its old digest"
+        if keeps_digest
+        else "the digest in the cluster's cache is used, which may be outdated"
+    )
+    template = spec.task_template
+    container = replace(template.container, image=before if keeps_digest else pinned)
+    spec = replace(spec, task_template=replace(template, container_spec=container))
+    return spec, [f"image {image} could not be accessed on a registry: {effect} ({reason})"]
+
+
+async def preview_platform(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/services/check-platform``: refuses or warns as a write would."""
+    spec = await call.body(ServiceSpec)
+    view = await fresh_view(call)
+    old = view.service_by_name(spec.name) if spec.name else None
+    warnings = check_platform(view, spec, old, required=call.flag("requirePlatform"))
+    return ApiResponse({"Warnings": warnings})
+
+
+async def renew_login(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/services/{id}/login``: takes ``X-Registry-Auth``, and is no update."""
+    await retry_on_conflict(lambda: _write_login(call))
+    return ApiResponse(status=204)
+
+
+async def _write_login(call: ApiCall) -> None:
+    view = await fresh_view(call)
+    service = find_service(view, call.params["id"])
+    if not (auth := call.exchange.request.header(b"x-registry-auth")):
+        raise InvalidInput("this route needs the header X-Registry-Auth")
+    if (renewed := logins.with_login(service, auth)) == service:
+        return
+    is_rerun = service.spec.is_job and runs_again(service.spec, service.spec)
+    if is_rerun and view.format < DEPLOYMENTS_FORMAT:
+        raise FailedPrecondition(
+            "a manager with an older release of swarmlet would run the job again",
+            advice="upgrade swarmlet on all managers, then try again",
+        )
+    await call.backend.propose(
+        PutService(service=renewed, expect=service.version, keeps_execution=is_rerun)
+    )

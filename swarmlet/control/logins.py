@@ -1,0 +1,55 @@
+"""Registry logins of a service: one for its spec, and those of the versions it can return to."""
+
+import base64
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.model.images import ImageReference
+from swarmlet.model.objects import Service
+from swarmlet.model.specs import ServiceSpec
+
+
+class _Account(msgspec.Struct, frozen=True):
+    serveraddress: str = ""
+    username: str = ""
+
+
+def with_login(service: Service, auth: str) -> Service:
+    """The service with a new ``X-Registry-Auth``, which also renews those of its earlier versions.
+
+    Otherwise a rollback, or an old task during an update, would pull with an expired one. A version
+    whose image is another repository's, and was pulled with another account, keeps its own.
+    """
+    account = _account(auth)
+
+    def renewed(spec: ServiceSpec | None, old: str) -> str:
+        if spec is None or not account.serveraddress:
+            return old
+        is_same_repository = _image(spec).name == _image(service.spec).name
+        return auth if is_same_repository or _account(old) == account else old
+
+    status = service.update_status
+    if status and (fallback := status.fallback):
+        fallback = replace(fallback, registry_auth=renewed(fallback.spec, fallback.registry_auth))
+        status = replace(status, fallback=fallback)
+    previous = renewed(service.previous_spec, service.previous_registry_auth)
+    return replace(
+        service, registry_auth=auth, previous_registry_auth=previous, update_status=status
+    )
+
+
+def is_same_registry(spec: ServiceSpec, other: ServiceSpec) -> bool:
+    """Whether a login for the image of one spec may go to the registry of the other's."""
+    return _image(spec).registry == _image(other).registry
+
+
+def _image(spec: ServiceSpec) -> ImageReference:
+    return ImageReference.parse(spec.template.container.image)
+
+
+def _account(auth: str) -> _Account:
+    try:
+        return msgspec.json.decode(base64.urlsafe_b64decode(f"{auth}=="), type=_Account)
+    except (ValueError, RecursionError):
+        return _Account()

@@ -1,0 +1,73 @@
+"""Whether any node has the processor and the system that a service's image is made for."""
+
+from collections.abc import Iterable
+
+from swarmlet.control.filters import matches_platform
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.constraints import node_matches, normalize_architecture
+from swarmlet.model.objects import Node, Service
+from swarmlet.model.scaling import is_asleep
+from swarmlet.model.specs import Availability, Platform, ServiceSpec
+from swarmlet.state.store import StoreView
+
+
+def check_platform(
+    view: StoreView, spec: ServiceSpec, old: Service | None, *, required: bool = False
+) -> list[str]:
+    """Warnings for a spec that no node can run. Raises FailedPrecondition if tasks would stop.
+
+    A new service may wait for its nodes; it is refused only if a node is ``required`` now. An image
+    of the store whose platforms the spec leaves out may run by emulation.
+    """
+    image, stated = spec.template.container.image, spec.template.effective_placement.platforms
+    stored = view.images.resolve(image) if view.images and not stated else None
+    platforms = stored.platforms if stored and not stored.cached else stated
+    nodes = _candidates(view, spec) if platforms else []
+    if not nodes or any(matches_platform(platforms, node) for node in nodes):
+        return []
+    own = _names(node.description.platform for node in nodes if node.description)
+    which = (
+        "its constraints allow" if spec.template.effective_placement.constraints else "take tasks"
+    )
+    message = (
+        f"no node can run {f'service {spec.name}' if spec.name else 'the image'}: "
+        f"{image.partition('@')[0]} is for {_names(platforms)}, "
+        f"but the nodes that {which} are {own}"
+    )
+    is_idle = not (spec.is_global or spec.is_job or spec.replicas or is_asleep(spec))
+    is_needed = _is_harmed(view, old, spec) if old else required and not spec.is_global
+    if stated and is_needed and not is_idle:
+        first = own.partition(",")[0]
+        raise FailedPrecondition(
+            message,
+            advice=f"use an image for {first}: in a stack file, set platforms: [{first}] under "
+            f"build:, or run docker build --platform {first}",
+        )
+    return [message]
+
+
+def _candidates(view: StoreView, spec: ServiceSpec) -> list[Node]:
+    """The nodes that would get its tasks, whatever the image."""
+    constraints, down = spec.template.effective_placement.constraints, view.down_nodes()
+    return [
+        node
+        for node in view.nodes()
+        if node.description and node.id not in down
+        if node.spec.availability is Availability.ACTIVE and node_matches(constraints, node)
+    ]
+
+
+def _is_harmed(view: StoreView, service: Service, new: ServiceSpec) -> bool:
+    """Whether a service would lose the nodes of its present spec, or the tasks that run."""
+    old = service.spec.template
+    platforms = old.effective_placement.platforms
+    if any(matches_platform(platforms, node) for node in _candidates(view, service.spec)):
+        return True
+    is_other = old.container.image != new.template.container.image
+    return is_other and any(task.running_at for task in view.active_tasks(service.id))
+
+
+def _names(platforms: Iterable[Platform]) -> str:
+    """Stock clients list attestations too, as the platform "unknown"."""
+    names = {f"{p.os}/{normalize_architecture(p.architecture)}" for p in platforms}
+    return ", ".join(sorted(names - {"unknown/unknown"} or names))

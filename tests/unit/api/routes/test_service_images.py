@@ -1,0 +1,198 @@
+"""The image of a service: its platforms, the origin of its digest, and its login."""
+
+import base64
+import json
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.engine.http import EngineHttpClient
+from swarmlet.errors import EngineError
+from swarmlet.model.objects import Fallback, StoredImage, UpdateState, UpdateStatus
+from swarmlet.model.specs import Availability, Platform
+from swarmlet.state.commands import PutCluster, PutImage, PutNode, SetUpdateStatus
+
+from tests.fakes.world import a_node
+from tests.unit.api.http_client import ask
+from tests.unit.api.routes.test_swarm import create, service, spec, update
+
+OLD, NEW = (f"sha256:{letter * 64}" for letter in "ab")
+NAME = "reg.example/app:1"
+
+
+def running(image=NAME, architecture="", constraints=(), **changes):
+    platforms = [{"Architecture": architecture, "OS": "linux"}] if architecture else []
+    placement = {"Platforms": platforms, "Constraints": constraints}
+    return spec(TaskTemplate={"ContainerSpec": {"Image": image}, "Placement": placement}, **changes)
+
+
+async def add_node(backend, name, architecture, **how):
+    node = a_node(name, **how)
+    platform = Platform(architecture=architecture, os="linux")
+    node = replace(node, description=replace(node.description, platform=platform))
+    await backend.propose(PutNode(node=node, expect=0))
+
+
+# --- platforms ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("query", ["", "&rollback=previous"])
+async def test_a_service_does_not_change_to_an_image_that_no_node_can_run(api, backend, query):
+    await add_node(backend, "n1", "x86_64")
+    foreign = running("app:2", "s390x")
+    await create(api, foreign)
+    await update(api, "web", running("app:1", "amd64"))
+    before = service(backend)
+    refused = await update(api, "web", foreign, query)
+    assert refused.status == 400
+    assert (
+        "app:2 is for linux/s390x, but the nodes that take tasks are linux/amd64" in refused.message
+    )
+    assert service(backend) == before
+
+
+async def test_only_nodes_count_that_would_get_the_tasks(api, backend):
+    await add_node(backend, "n1", "x86_64")
+    await add_node(backend, "n2", "aarch64")
+    await add_node(backend, "n3", "s390x", availability=Availability.DRAIN)
+    await create(api, running("app:1", "amd64"))
+    assert (await update(api, "web", running("app:2", "s390x"))).status == 400
+    assert (await update(api, "web", running("app:2", "arm64", ["node.id==n1"]))).status == 400
+    assert (await update(api, "web", running("app:2", "arm64"))).json == {"Warnings": None}
+    assert (await update(api, "web", running("app:3", "ppc", ["node.id==n9"]))).status == 200
+
+
+@pytest.mark.parametrize(
+    ("query", "mode", "is_refused"),
+    [
+        ("", {"Replicated": {"Replicas": 1}}, False),
+        ("?requirePlatform=1", {"Replicated": {"Replicas": 1}}, True),
+        ("?requirePlatform=1", {"Replicated": {"Replicas": 0}}, False),
+        ("?requirePlatform=1", {"Global": {}}, False),
+    ],
+)
+async def test_a_new_service_may_wait_for_its_nodes(api, backend, query, mode, is_refused):
+    await add_node(backend, "n1", "x86_64")
+    for path in ("/swarmlet/services/check-platform", "/services/create"):
+        reply = await ask(api, "POST", path + query, running("app:1", "s390x", Mode=mode))
+        assert (reply.status == 400) == is_refused
+        assert b"is for linux/s390x" in reply.body
+
+
+# --- digests ------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def registry(monkeypatch):
+    """The logins that it was asked with. It answers only those who have one."""
+    logins = []
+
+    async def call(_, request):
+        logins.append((request.headers or {}).get("X-Registry-Auth"))
+        if not logins[-1]:
+            raise EngineError("too many requests", status=429)
+        return {"Descriptor": {"digest": NEW}}
+
+    monkeypatch.setattr(EngineHttpClient, "call", call)
+    return logins
+
+
+async def store(backend, *, cached):
+    cluster = backend.view().cluster
+    caching = replace(cluster.spec, labels={"swarmlet.images.cache": "reg.example"})
+    await backend.propose(
+        PutCluster(cluster=replace(cluster, spec=caching), expect=cluster.version)
+    )
+    image = StoredImage(id=f"reg.example/app@{OLD}", blobs={OLD: 1}, tags=("1",), cached=cached)
+    await backend.propose(PutImage(image=image))
+
+
+async def test_the_cache_answers_only_in_its_own_name(api, backend, registry):
+    await store(backend, cached=True)
+    path = f"/distribution/{NAME}/json"
+    assert OLD.encode() not in (await ask(api, "GET", path)).body
+    fallback = (await ask(api, "GET", f"{path}?cached=1")).json
+    assert (fallback["Source"], fallback["RegistryError"]) == ("cache", "too many requests")
+    answer = await ask(api, "GET", f"{path}?cached=1", X_Registry_Auth="me")
+    assert answer.json == {"Descriptor": {"digest": NEW}}
+
+
+async def test_a_tag_that_a_client_could_not_resolve_is_pinned_with_a_warning(
+    api, backend, registry
+):
+    await store(backend, cached=True)
+    created = await ask(api, "POST", "/services/create", running())
+    assert "cache is used, which may be outdated" in created.json["Warnings"][0]
+    assert service(backend).spec.template.container.image == f"{NAME}@{OLD}"
+    await update(api, "web", running(f"{NAME}@{NEW}"))
+    assert "keeps its old digest" in (await update(api, "web", running())).json["Warnings"][0]
+    assert service(backend).spec.template.container.image == f"{NAME}@{NEW}"
+    await update(api, "web", running(), X_Registry_Auth="me")
+    assert service(backend).spec.template.container.image == NAME, "as --no-resolve-image asks"
+
+
+async def test_a_pushed_tag_that_hides_a_registry_is_named(api, backend):
+    await store(backend, cached=False)
+    assert (await ask(api, "GET", f"/distribution/{NAME}/json")).json["Source"] == "store"
+    created = await ask(api, "POST", "/services/create", running(f"{NAME}@{OLD}"))
+    assert "no registry was asked" in created.json["Warnings"][0]
+
+
+# --- logins -------------------------------------------------------------------------------------
+
+
+def login(password, user="me", server="reg.example"):
+    fields = {"username": user, "password": password, "serveraddress": server}
+    return base64.urlsafe_b64encode(json.dumps(fields).encode()).decode()
+
+
+async def renew(api, auth):
+    return await ask(api, "POST", "/swarmlet/services/web/login", X_Registry_Auth=auth)
+
+
+async def test_a_new_login_runs_no_job_again(api, backend):
+    await create(api, running(Mode={"ReplicatedJob": {}}), X_Registry_Auth=login("1"))
+    before = service(backend)
+    assert (await renew(api, login("2"))).status == 204
+    after = service(backend)
+    assert after.registry_auth == login("2")
+    assert (after.job_status, after.spec_version) == (before.job_status, before.spec_version)
+
+
+async def test_a_new_login_leaves_an_update_paused_and_serves_its_rollback(api, backend):
+    await create(api, running(), X_Registry_Auth=login("1"))
+    await update(api, "web", running("reg.example/app:2"))
+    found, backend.works = service(backend), False
+    working = Fallback(found.previous_spec, 1, login("1"))
+    paused = UpdateStatus(state=UpdateState.PAUSED, started_at=1, fallback=working)
+    await backend.propose(SetUpdateStatus(id=found.id, expect=found.version, update_status=paused))
+    await renew(api, login("2"))
+    renewed = replace(working, registry_auth=login("2"))
+    assert service(backend).update_status == replace(paused, fallback=renewed)
+    await update(api, "web", {}, "&rollback=previous")
+    assert service(backend).spec.template.container.image == NAME
+    assert service(backend).registry_auth == login("2")
+
+
+@pytest.mark.parametrize(
+    ("image", "auth", "is_renewed"),
+    [
+        ("reg.example/app:2", login("2", "other"), True),
+        ("reg.example/other:2", login("2"), True),
+        ("reg.example/other:2", login("2", "other"), False),
+        ("other.example/app:2", login("2", server="other.example"), False),
+    ],
+)
+async def test_the_previous_version_gets_a_login_that_fits_it(
+    api, backend, image, auth, is_renewed
+):
+    await create(api, running(), X_Registry_Auth=login("1"))
+    await update(api, "web", running(image), X_Registry_Auth=auth)
+    assert service(backend).previous_registry_auth == (auth if is_renewed else login("1"))
+
+
+@pytest.mark.parametrize(("named", "is_taken"), [(NAME, True), ("other.example/app", False)])
+async def test_a_rollback_takes_a_login_for_its_own_registry(api, backend, named, is_taken):
+    await create(api, running(), X_Registry_Auth="old")
+    await update(api, "web", running("other.example/app"))
+    await update(api, "web", running(named), "&rollback=previous", X_Registry_Auth="new")
+    assert service(backend).registry_auth == ("new" if is_taken else "old")
