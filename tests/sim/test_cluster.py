@@ -38,6 +38,7 @@ MISSED_AT = {
     "repository-made-anew": (446, (5,)),
     "any-snapshot-is-a-backup": (526, (5,)),
     "no-version-to-fall-back-on": (27, (10,)),
+    "return-to-interrupted-deployment": (8, (14,)),
     "sleep-while-busy": (7, (11,)),
     "move-what-runs-once": (7, (11,)),
     "step-without-evidence": (7, (12,)),

@@ -18,6 +18,7 @@ from swarmlet.control import (
 )
 from swarmlet.control.job_runs import RunReconciler
 from swarmlet.control.release_analysis import ReleaseAnalysis
+from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import grouping, planner, protection
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
@@ -112,6 +113,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "step-without-evidence": [(ReleaseAnalysis, "_missing_evidence", lambda *_: "")],
     "run-without-time-limit": [(RunReconciler, "_apply_time_limit", lambda _, run: run)],
     "waiting-run-keeps-its-spec": [(RunReconciler, "_is_outdated", lambda *_: False)],
+    "return-to-interrupted-deployment": [(rollback, "version_before", lambda h: h[-1].number - 1)],
     "any-snapshot-is-a-backup": [
         (restic._Snapshot, "values", _with_unchecked(restic._Snapshot.values))
     ],

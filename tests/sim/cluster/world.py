@@ -23,6 +23,7 @@ from tests.sim.cluster.machine import Answer, Machine
 from tests.sim.cluster.network import Network
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.outcome import check_outcome
+from tests.sim.cluster.pipeline import Pipeline
 from tests.sim.cluster.users import Deployer, Writers, service_spec
 from tests.sim.cluster.volumes import Volumes
 
@@ -70,6 +71,9 @@ THEMES = (
 #: The first seeds of so many have the themes, in order.
 CYCLE = 20
 
+#: The seeds of each cycle in which a pipeline deploys a stack.
+WITH_PIPELINE = (8, 9)
+
 #: What needs every node to keep its name: a volume's node must be named by hand afterwards.
 NOT_WITH_VOLUMES = {"remove", "rollback", "lost_disk"}
 
@@ -105,6 +109,7 @@ RARE_STATES = (
     "rebalance",
     "step without clients",
     "run timed out",
+    "stack rolled back",
 )
 
 #: Log events that are a defect, unless a full disk is ending the daemon.
@@ -139,6 +144,7 @@ class World:
         self.faults, self.admin, self.operator = Faults(self), Admin(self), Operator(self)
         self.writers, self.keeper = Writers(self), VolumeKeeper(self)
         self.automation = Automation(self)
+        self.pipeline = Pipeline(self) if seed % CYCLE in WITH_PIPELINE else None
         self._has_volumes = rng.random() < 0.15
         self._actions, self._faults = self._pick(ACTIONS, 0, 2), self._pick(FAULTS, 1, 3)
         self._pace = rng.choice((0.5, 1.0, 1.0, 2.0))
@@ -215,10 +221,10 @@ class World:
             and voters <= {machine.node_id for machine in self.machines.values()}
         )
 
-    async def call(self, method: str, path: str, body: object = None) -> Answer:
+    async def call(self, method: str, path: str, body: object = None, headers=()) -> Answer:
         """Ask any manager."""
         if managers := [m for m in self._trusted_managers() if m.is_up]:
-            return await self.rng.choice(managers).call(method, path, body)
+            return await self.rng.choice(managers).call(method, path, body, headers)
         await trio.sleep(0.1)
         return Answer(0)
 
@@ -257,6 +263,8 @@ class World:
             self.note(None, "the faults have ended")
             if self.is_automated:
                 await self.automation.check()
+            if self.pipeline:
+                await self.pipeline.check()
             await check_outcome(self)
             self.stop()
 
@@ -284,6 +292,8 @@ class World:
             nursery.start_soon(self.writers.run)
         if self.is_automated:
             nursery.start_soon(self.automation.run)
+        elif self.pipeline:
+            nursery.start_soon(self.pipeline.run)
         elif self.rng.random() < 0.5:
             nursery.start_soon(Deployer(self).run)
         if self._has_volumes:

@@ -1,0 +1,86 @@
+"""A pipeline that deploys a stack atomically, also broken versions, and may die: promise 14."""
+
+from itertools import count
+
+import trio
+from swarmlet.model.deployments import DeploymentState
+from swarmlet.model.naming import STACK_LABEL
+
+from tests.sim.cluster.users import SECOND, service_spec
+
+PATH = "/swarmlet/stacks/app"
+SERVICES = ("app_web", "app_worker")
+
+#: Seconds after the faults for the last deployment to end, and to be taken back.
+WITHIN = 240.0
+
+
+class Pipeline:
+    def __init__(self, world) -> None:
+        self.world = world
+
+    async def run(self) -> None:
+        rng = self.world.rng
+        while not await self._deploy(0, is_broken=False):
+            await trio.sleep(1.0)
+        await trio.sleep(4.0)
+        for version in count(1):
+            if rng.random() < 0.2:
+                await self.world.call("POST", f"{PATH}/rollback", {})
+            else:
+                await self._deploy(version, is_broken=rng.random() < 0.6)
+            await self.world.pause(10.0)
+
+    async def _deploy(self, version: int, *, is_broken: bool) -> bool:
+        """Whether all was sent. A broken version fails in its first service only."""
+        body = {"Services": SERVICES, "Atomic": bool(version), "Timeout": 60 * SECOND}
+        if not (begun := await self.world.call("POST", f"{PATH}/deployments", body)).ok:
+            return False
+        ident = begun.body["ID"]
+        for name in SERVICES:
+            image = "crashes:1" if is_broken and name == SERVICES[0] else "serves:1"
+            if not await self._write(name, image, version, ident):
+                return False
+            await self.world.pause(4.0 if version else 0.1)  # as for a dependency
+        sent = {"State": "converging"}
+        return (await self.world.call("POST", f"{PATH}/deployments/{ident}", sent)).ok
+
+    async def _write(self, name: str, image: str, version: int, deployment: str) -> bool:
+        spec = service_spec(
+            name,
+            image,
+            container={"Env": [f"VERSION={version}"]},
+            Labels={STACK_LABEL: "app"},
+            UpdateConfig={"Parallelism": 1, "Monitor": 2 * SECOND},
+        )
+        old = await self.world.call("GET", f"/services/{name}")
+        path = f"{name}/update?version={old.body['Version']['Index']}" if old.ok else "create"
+        headers = [(b"swarmlet-deployment", deployment.encode())]
+        return (await self.world.call("POST", f"/services/{path}", spec, headers)).ok
+
+    async def check(self) -> None:
+        """Once the leader is done, the stack has one version, which works."""
+        with trio.move_on_after(WITHIN):
+            while not self._has_ended():
+                await trio.sleep(1.0)
+        self.world.checks.require(self._has_ended(), 14, "the last deployment does not end")
+        if not self._has_ended():
+            return
+        view = self.world.leader().manager.replica.view
+        history = view.deployments.get("app", ())
+        others = [d for d in history if not d.atomic]
+        # A fault may break the first deployment or a rollback; the history then says so.
+        if not others or any(d.state is DeploymentState.FAILED for d in others):
+            return
+        if any(d.returns_to for d in history):
+            self.world.counts["stack rolled back"] += 1
+        services = filter(None, map(view.service_by_name, SERVICES))
+        versions = {(c.image, c.env) for c in (s.spec.task_template.container for s in services)}
+        is_one = len(versions) <= 1 and all(image == "serves:1" for image, _ in versions)
+        self.world.checks.require(is_one, 14, f"the stack has the versions {versions}")
+
+    def _has_ended(self) -> bool:
+        if not (leader := self.world.leader()):
+            return False
+        last = leader.manager.replica.view.deployments.get("app", ())[-1:]
+        return not any(d.state.is_open or d.needs_rollback for d in last)
