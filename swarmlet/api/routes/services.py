@@ -342,7 +342,7 @@ async def remove_service(call: ApiCall) -> ApiResponse:
 
 def _deployment(call: ApiCall) -> str:
     """The deployment of a stack that a write belongs to; "" if its client announced none."""
-    return call.exchange.request.header(b"swarmlet-deployment")
+    return call.query.get("deployment", "")
 
 
 def _rollback(call: ApiCall) -> str:

@@ -135,7 +135,7 @@ async def forget_deployments(call: ApiCall) -> ApiResponse:
 async def begin_deployment(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/stacks/{name}/deployments``.
 
-    Each write of a service then names it in the header ``Swarmlet-Deployment``.
+    Each write of a service then names it in the parameter ``deployment``.
     """
     if (await fresh_view(call)).format < DEPLOYMENTS_FORMAT:
         raise NotSupported(

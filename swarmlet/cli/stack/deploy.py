@@ -173,7 +173,7 @@ def _leave(
     for name, service in obsolete.items():
         if prune:
             if idempotent.remove_if_present(
-                app.client, f"/services/{quote_segment(service['ID'])}", record.headers
+                app.client, f"/services/{quote_segment(service['ID'])}", record.query
             ):
                 app.note(f"service {name}  removed")
         else:

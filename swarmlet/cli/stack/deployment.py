@@ -36,9 +36,9 @@ class RecordedDeployment:
         self._reported_at = app.monotonic()
 
     @property
-    def headers(self) -> Mapping[str, str]:
+    def query(self) -> Mapping[str, str]:
         """What makes a write of a service a part of this deployment."""
-        return {"Swarmlet-Deployment": self.id} if self.id else {}
+        return {"deployment": self.id} if self.id else {}
 
     @property
     def _path(self) -> str:

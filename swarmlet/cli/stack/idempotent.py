@@ -14,6 +14,8 @@ def create_or_get(
     path: str,
     body: Json,
     lookup: Callable[[], Json],
+    *,
+    query: Mapping[str, str] | None = None,
     headers: Mapping[str, str] | None = None,
 ) -> tuple[Json, Json]:
     """Create an object: the answer and None, or None and what somebody else has made meanwhile.
@@ -21,7 +23,7 @@ def create_or_get(
     ``lookup`` finds that by its name; None if it is not the stack's. Raises RemoteError.
     """
     try:
-        return client.post(path, body, headers=headers), None
+        return client.post(path, body, query, headers), None
     except RemoteError as error:
         existing = lookup() if error.remote_code == AlreadyExists.code else None
         if existing is None:
@@ -29,10 +31,10 @@ def create_or_get(
         return None, existing
 
 
-def remove_if_present(client: Client, path: str, headers: Mapping[str, str] | None = None) -> bool:
+def remove_if_present(client: Client, path: str, query: Mapping[str, str] | None = None) -> bool:
     """Remove an object; whether it was there still. Raises RemoteError."""
     try:
-        client.call("DELETE", path, headers=headers)
+        client.delete(path, query)
     except RemoteError as error:
         if error.status != 404:
             raise

@@ -125,12 +125,16 @@ class Rollout:
     def _apply(self, name: str) -> str:
         """Create or update one service; returns its identifier."""
         app, change = self._app, self._changes[name]
-        headers = {**change.headers, **self._record.headers}
         if change.existing is None:
             registry.pin_image(change.spec, change.digest)
             lookup = partial(self._find_service, name)
             created, existing = idempotent.create_or_get(
-                app.client, "/services/create", change.spec, lookup, headers
+                app.client,
+                "/services/create",
+                change.spec,
+                lookup,
+                query=self._record.query,
+                headers=change.headers,
             )
             if created is not None:
                 print_warnings(app, created)
@@ -148,9 +152,10 @@ class Rollout:
             query = {
                 "version": str(change.existing["Version"]["Index"]),
                 "registryAuthFrom": "spec",
+                **self._record.query,
             }
             try:
-                answer = app.client.post(f"{path}/update", desired, query, headers)
+                answer = app.client.post(f"{path}/update", desired, query, change.headers)
             except RemoteError as error:
                 if not is_out_of_sequence(error) or attempt == ATTEMPTS - 1:
                     raise

@@ -21,7 +21,7 @@ class Pipeline:
 
     async def run(self) -> None:
         rng = self.world.rng
-        while not await self._deploy(0, is_broken=False):
+        while not await self._deploy(0, is_broken=False):  # noqa: ASYNC110
             await trio.sleep(1.0)
         await trio.sleep(4.0)
         for version in count(1):
@@ -54,14 +54,13 @@ class Pipeline:
             UpdateConfig={"Parallelism": 1, "Monitor": 2 * SECOND},
         )
         old = await self.world.call("GET", f"/services/{name}")
-        path = f"{name}/update?version={old.body['Version']['Index']}" if old.ok else "create"
-        headers = [(b"swarmlet-deployment", deployment.encode())]
-        return (await self.world.call("POST", f"/services/{path}", spec, headers)).ok
+        path = f"{name}/update?version={old.body['Version']['Index']}&" if old.ok else "create?"
+        return (await self.world.call("POST", f"/services/{path}deployment={deployment}", spec)).ok
 
     async def check(self) -> None:
         """Once the leader is done, the stack has one version, which works."""
         with trio.move_on_after(WITHIN):
-            while not self._has_ended():
+            while not self._has_ended():  # noqa: ASYNC110
                 await trio.sleep(1.0)
         self.world.checks.require(self._has_ended(), 14, "the last deployment does not end")
         if not self._has_ended():

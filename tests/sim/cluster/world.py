@@ -221,10 +221,10 @@ class World:
             and voters <= {machine.node_id for machine in self.machines.values()}
         )
 
-    async def call(self, method: str, path: str, body: object = None, headers=()) -> Answer:
+    async def call(self, method: str, path: str, body: object = None) -> Answer:
         """Ask any manager."""
         if managers := [m for m in self._trusted_managers() if m.is_up]:
-            return await self.rng.choice(managers).call(method, path, body, headers)
+            return await self.rng.choice(managers).call(method, path, body)
         await trio.sleep(0.1)
         return Answer(0)
 
