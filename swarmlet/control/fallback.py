@@ -25,12 +25,18 @@ from swarmlet.state.store import StoreView
 STEADY_AFTER: Final = 60 * SECOND
 
 
-def with_fallback(view: StoreView, old: Service, new: Service, now: Instant) -> Service:
-    """``new``, an update or a rollback of ``old``, with a record of the version that works."""
+def with_fallback(
+    view: StoreView, old: Service, new: Service, now: Instant, *, has_failed: bool = False
+) -> Service:
+    """``new``, an update or a rollback of ``old``, with a record of the version that works.
+
+    If the version of ``old`` ``has_failed``, only one from before it can be that.
+    """
     status = new.update_status
     if status is None or not status.state.in_progress or new.release or new.spec.is_job:
         return new
-    fallback = _working_version(view, old.stable, now)
+    earlier = old.update_status.fallback if old.update_status else None
+    fallback = earlier if has_failed else _working_version(view, old.stable, now)
     if fallback and is_same_version(fallback.spec, new.spec):
         fallback = None
     elif fallback and not has_same_endpoint(fallback.spec, new.spec):

@@ -101,9 +101,11 @@ class ServiceReconciler(BaseReconciler):
     @cached_property
     def _is_undecided(self) -> bool:
         """Whether the update is trying its version in some slot, and no task of it runs yet."""
-        count = self.index.count
-        has_result = count(SlotCondition.RUNNING) > count(SlotCondition.OUTDATED)
-        return bool(count(SlotCondition.TRYING)) and not has_result
+        return bool(self.index.count(SlotCondition.TRYING)) and not self._has_new_task_running
+
+    @property
+    def _has_new_task_running(self) -> bool:
+        return self.index.count(SlotCondition.RUNNING) > self.index.count(SlotCondition.OUTDATED)
 
     def _create(
         self,
@@ -195,8 +197,13 @@ class ServiceReconciler(BaseReconciler):
         """Take the next slots: first those that do not run, then as many as there is room for."""
         self._stop_for_replacement()
         expendable = self.first_slots(SlotCondition.EXPENDABLE)
-        if not self._is_undecided:
-            expendable += self.first_slots(SlotCondition.STAND_IN)
+        stand_ins = self.first_slots(SlotCondition.STAND_IN)
+        if self._has_new_task_running:
+            expendable += stand_ins
+        else:
+            self._restore_premature()
+            if not self._is_undecided:  # the new version may fit where the old one does not
+                expendable += (slot for slot in stand_ins if updater.is_unschedulable(_task(slot)))
         for slot in expendable:
             self._replace(_task(slot))
         terms = updater.active_policy(self.service)

@@ -74,7 +74,7 @@ class SlotCondition(enum.IntEnum):
     TRYING = enum.auto()
     #: A task of the old version starts in it. It is expendable once the new version runs anywhere.
     STAND_IN = enum.auto()
-    #: The update is paused and has not taken it, but its task is a new one that does not run.
+    #: The update is paused or stuck and has not taken it, but its task is a new one that waits.
     PREMATURE = enum.auto()
 
     #: The update has reached it, or must.
@@ -400,8 +400,7 @@ class SlotEvaluator:
                 yield SlotCondition.TRYING
             if starting.spec_version != self._service.spec_version:
                 attempts = [*attempts, starting]
-        is_paused = self._fallback is not None and not self._updating
-        if is_paused and down and not self._is_fallback(task) and self.fallback_for(slot.key):
+        if down and self._is_premature(task):
             yield SlotCondition.PREMATURE
         if not outdated and not down:
             # An attempt that was stopped before it ran proves nothing, and no other will follow.
@@ -409,6 +408,21 @@ class SlotEvaluator:
         yield from self._progress(slot, attempts, required=outdated, down=down, skipped=skipped)
         if outdated:
             yield from self._update_conditions(slot, task)
+
+    def _is_premature(self, task: Task) -> bool:
+        """Whether a new task that does not run should give way to the old version.
+
+        In a running update, only one without a place does, and only once for each loss of the old.
+        """
+        if self._fallback is None or self._is_fallback(task):
+            return False
+        if self._updating:
+            last = fallback.last_old_task(self._fallback, self._stable_tasks(task.slot_key))
+            if not (
+                self._terms.start_first and is_unschedulable(task) and last and last.running_at
+            ):
+                return False
+        return self.fallback_for(task.slot_key) is not None
 
     def _is_updatable(self, task: Task) -> bool:
         """A paused node is left out of the update of a global service, as in swarmkit."""
@@ -485,6 +499,8 @@ class SlotEvaluator:
             status = self._service.update_status
             is_recent = status is not None and task.created_at >= status.started_at
             stands_in = is_recent and self._is_fallback(task)
+            if stands_in and self._is_due(slot, updater.progress_deadline(self._service, task)):
+                stands_in = False  # no update waits for ever
             yield SlotCondition.STAND_IN if stands_in else SlotCondition.EXPENDABLE
         elif slot.proof is None:
             yield SlotCondition.QUEUED

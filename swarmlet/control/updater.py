@@ -334,7 +334,7 @@ def _rollback_command(view: StoreView, service: Service, message: str) -> PutSer
     assert service.update_status is not None
     began = service.update_status.started_at
     restored = with_previous_spec(service, began, message=message)
-    restored = fallback.with_fallback(view, service, restored, began)
+    restored = fallback.with_fallback(view, service, restored, began, has_failed=True)
     after = replace(restored, previous_spec=None, previous_registry_auth="")
     return PutService(service=after, expect=service.version, author=THE_CLUSTER, reason=message)
 

@@ -84,9 +84,10 @@ def test_so_is_one_that_an_undecided_update_has_not_reached(event, slot):
     assert world.after(30) == {BAD: 3}
 
 
-def test_a_drain_does_not_take_a_successor_that_fits_nowhere():
+@pytest.mark.parametrize("event", [lose_node, drain, preempt])
+def test_a_version_that_fits_nowhere_does_not_get_the_only_slot(event):
     world = Updating(replicas=1).change(cpus=100)
-    drain(world, world.running()[0])
+    event(world, world.running()[0])
     assert world.after(30) == {GOOD: 1}
     assert world.state is UpdateState.UPDATING
 
@@ -138,6 +139,17 @@ def test_the_old_version_joins_the_networks_of_the_update_and_leaves_them_in_a_r
     world.roll_back()
     assert world.after(30) == {GOOD: 2}
     assert not any(task.attachments for task in world.wanted())
+
+
+def test_an_old_task_that_hangs_in_its_start_does_not_keep_the_slot_for_ever():
+    world = Updating(replicas=1).change(cpus=100)
+    world.fates[GOOD] = TaskState.PREPARING
+    lose_node(world, world.running()[0])
+    world.after(1)
+    assert GOOD in {task.spec.container.image for task in world.wanted()}
+    world.pass_time(3600)
+    world.run()
+    assert GOOD not in {task.spec.container.image for task in world.wanted()}
 
 
 def test_a_version_that_keeps_crashing_is_nothing_to_fall_back_on():
