@@ -111,14 +111,16 @@ def keep_range(old: ServiceSpec, new: ServiceSpec, stable: ServiceSpec) -> Servi
     return changed if scaling_policy(stable) and scaling_policy(changed) else stable
 
 
-def edit_warnings(view: StoreView, requested: ServiceSpec, stored: ServiceSpec) -> list[str]:
-    """Why the autoscaler will not act on a spec that was just written."""
+def edit_warnings(
+    view: StoreView, requested: ServiceSpec, stored: ServiceSpec, old: ServiceSpec | None = None
+) -> list[str]:
+    """Why the autoscaler will not act on a spec that was just written, or what it undoes."""
     policy = scaling_policy(stored)
     if policy is not None and view.format < SCALING_FORMAT:
         return ["autoscaling waits until all managers run this release of swarmlet"]
     if policy is not None and not policy.sleeps and requested.replicas and not stored.replicas:
         return [f"{stored.name} was scaled to 0 by hand, and stays so until you scale it up"]
-    return []
+    return list(replaced_settings(old, stored)) if old else []
 
 
 def _allowed(policy: ScalingPolicy, replicas: int) -> int:

@@ -20,7 +20,7 @@ from swarmlet.api.routes.network_lookup import (
     with_changed_networks,
     with_network_ids,
 )
-from swarmlet.control import logins, scaling_edits, schedules
+from swarmlet.control import fallback, logins, scaling_edits, schedules
 from swarmlet.control.platforms import check_platform
 from swarmlet.control.release import without_promotion
 from swarmlet.control.updater import (
@@ -211,6 +211,7 @@ async def _write(
             else service_history.spec_at_version(view, service, int(rollback))
         )
         changed = with_previous_spec(service, call.backend.now(), revision_spec, reason)
+        changed = fallback.with_fallback(view, service, changed, call.backend.now())
         spec = changed.spec
         await _require_privileges_allowed(call, changed.spec)
         notices = await port_conflicts.check_rollback(call.backend, changed.spec, service)
@@ -239,7 +240,7 @@ async def _write(
         spec, asked = requested, shapes.strip_client_defaults(requested)
         asked = await call.step(shapes.keep_unchanged_parts, asked, service.spec)
         stored, scaling = scaling_edits.edited_spec(service, asked, call.backend.now())
-        notices += scaling_edits.edit_warnings(view, asked, stored)
+        notices += scaling_edits.edit_warnings(view, asked, stored, service.spec)
         changed = with_new_spec(service, stored, view, call.backend.now())
         changed = replace(changed, registry_auth=_auth_of_update(call, service), scaling=scaling)
     if (auth := _registry_auth(call)) and logins.is_same_registry(requested, spec):

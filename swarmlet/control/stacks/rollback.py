@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant
-from swarmlet.control import updater
+from swarmlet.control import fallback, updater
 from swarmlet.control.scaling_edits import initial_spec, keep_replicas
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model import host_access
@@ -287,6 +287,7 @@ def command(
         new, reason = replace(old, spec=spec), "the stack was rolled back: no further attempt"
     elif spec.rollback_config is not None or old.release:
         new = updater.with_previous_spec(old, now, spec, reason)
+        new = fallback.with_fallback(view, old, new, now)
         new = replace(new, registry_auth=step.registry_auth)
     else:
         # Docker's default for rollbacks stops tasks first; update_config says what this one needs.

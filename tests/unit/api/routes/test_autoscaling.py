@@ -94,6 +94,9 @@ async def test_a_number_beyond_the_range_needs_a_pause(grown, api, backend):
     await update(api, "web", from_file(paused="true"))
     await update(api, "web", await read(api) | mode(12))
     assert service(backend).spec.replicas == 12
+    answer = await update(api, "web", from_file())
+    assert b"autoscaling of web resumes" in answer.body
+    assert b"shrinks from 12 to 9 replicas" in answer.body
 
 
 async def test_switching_it_on_does_not_shrink_a_service(grown, api, backend):
