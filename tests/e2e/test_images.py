@@ -145,3 +145,21 @@ def test_a_stock_push_needs_a_login_and_outlives_its_node(hosts, tmp_path):
         lambda: sum(node["Up"] for node in stored(hosts, "app")[0]["Nodes"]) == 2,
         "the lost copy is replaced",
     )
+
+
+def test_the_only_holder_of_an_image_leaves_without_it(hosts, tmp_path):
+    own = normalize_architecture(platform.machine())
+    for name, architecture in (("kept", own), ("foreign", "s390x")):
+        blobs = image_blobs(layer_with(name.encode()), architecture=architecture)
+        (tmp_path / name).write_bytes(oci_archive(*blobs))
+    hosts.swarmlet("m1", "update", "--image-copies=1", "--image-worker-push=true")
+    hosts.swarmlet("w2", "image", "push", "--input", f"{tmp_path}/kept", "kept:1")
+    hosts.swarmlet("w2", "leave")
+    hosts.swarmlet("m1", "node", "rm", "w2")
+    assert run_on(hosts, "m1", "app", "kept:1") == "kept"
+
+    pushed = hosts.swarmlet("m1", "image", "push", "--input", f"{tmp_path}/foreign", "kept:2")
+    refused = hosts.docker("m1", "service", "update", "-d", "--image=kept:2", "app", check=False)
+    assert "is for linux/s390x" in pushed.stderr
+    assert "is for linux/s390x" in refused.stderr
+    assert len(hosts.tasks("app")) == 1

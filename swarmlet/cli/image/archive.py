@@ -52,7 +52,7 @@ class ImageArchive:
             file.seek(0)
             with tarfile.open(fileobj=file, mode="r:") as tar:
                 self._members = {posixpath.normpath(member.name): member for member in tar}
-            self._read_image()
+            self._read_image(name)
         except (tarfile.TarError, ValueError, OSError, RecursionError) as exc:
             raise InvalidSpec(
                 f"{name} is no archive of one image",
@@ -65,14 +65,18 @@ class ImageArchive:
         for offset in span[::_CHUNK]:
             yield os.pread(self._file.fileno(), min(_CHUNK, span.stop - offset), offset)
 
-    def _read_image(self) -> None:
+    def _read_image(self, name: str) -> None:
         has_listing = "manifest.json" in self._members
         entries = self._index_entries() if "index.json" in self._members else []
         if len(entries) > 1 or (not entries and not has_listing):
             raise ValueError(f"it has {len(entries)} images")
         if entries and (entries[0].media_type in INDEX_TYPES or not has_listing):
             if self._add_manifest(entries[0]) is None:
-                raise ValueError("layers are missing")
+                raise InvalidSpec(
+                    f"{name} has no platform that could run",
+                    why="layers are missing",
+                    advice="pull or build the image again, then save it",
+                )
             return
         images = msgspec.json.decode(self._document("manifest.json"), type=list[_SavedImage])
         if len(images) != 1:

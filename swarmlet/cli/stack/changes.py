@@ -111,10 +111,15 @@ def _has_digest(service: DesiredService) -> bool:
 def require_platforms(app: App, changes: Mapping[str, DesiredService], *, detach: bool) -> None:
     """Refuse an image that no node can run, before any service changes. Raises RemoteError."""
     for change in changes.values():
-        if isinstance(change.digest, registry.PinnedImage) and (
-            change.existing is None or change.changed is not None
-        ):
-            registry.require_platform(app, change.spec, change.digest, waits=not detach)
+        image = change.digest
+        if change.existing is not None:  # it may keep its image, and get other constraints
+            spec = None if change.is_unbuilt else change.changed
+            placement = spec and spec["TaskTemplate"].get("Placement")
+            image = placement and registry.PinnedImage(
+                image_of(spec), placement.get("Platforms", [])
+            )
+        if isinstance(image, registry.PinnedImage):
+            registry.require_platform(app, change.spec, image, waits=not detach)
 
 
 # --- what would be done -------------------------------------------------------------------------

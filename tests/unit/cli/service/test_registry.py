@@ -315,6 +315,17 @@ def test_one_image_for_another_processor_stops_the_whole_deployment(api, cli, st
     assert not api.sent("POST /services/create")
 
 
+def test_new_constraints_are_checked_against_the_image_that_stays(api, cli, stack, tmp_path):
+    _known(api, "nginx:latest")
+    cli(*stack)
+    _deployed(api)
+    moved = "web: {image: nginx, deploy: {placement: {constraints: [node.hostname==pi]}}}"
+    (tmp_path / "stack.yml").write_text(FILE.replace("web: {image: nginx}", moved))
+    cli(*stack, "--resolve-image", "changed")
+    placement = _sent(api, "POST /swarmlet/services/check-platform")["TaskTemplate"]["Placement"]
+    assert placement == {"Constraints": ["node.hostname==pi"], "Platforms": [AMD64]}
+
+
 # -- logins ------------------------------------------------------------------------------------
 
 
