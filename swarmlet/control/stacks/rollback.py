@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Instant
 from swarmlet.control import fallback, updater
+from swarmlet.control.logins import is_same_registry
+from swarmlet.control.platforms import check_platform
 from swarmlet.control.scaling_edits import initial_spec, keep_replicas
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model import host_access
@@ -22,7 +24,6 @@ from swarmlet.model.deployments import (
     decode_spec,
     stack_of,
 )
-from swarmlet.model.images import ImageReference
 from swarmlet.model.objects import Config, Secret, Service, TaskState
 from swarmlet.model.release import PROMOTE
 from swarmlet.model.schedules import has_schedule
@@ -147,8 +148,7 @@ def _step(
         return Step(name, Action.CREATE, None, initial_spec(spec), first.registry_auth)
     spec = keep_replicas(service.spec, _with_adjustments(spec, decode_spec(last.after), service))
     is_done = spec == service.spec and not updater.is_paused(service)
-    is_same_registry = _registry(spec) == _registry(service.spec)
-    auth = service.registry_auth if is_same_registry else first.registry_auth
+    auth = service.registry_auth if is_same_registry(spec, service.spec) else first.registry_auth
     return Step(name, Action.KEEP if is_done else Action.UPDATE, service, spec, auth)
 
 
@@ -216,10 +216,6 @@ def _with_present_files(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
     return replace(spec, task_template=replace(spec.task_template, container_spec=container))
 
 
-def _registry(spec: ServiceSpec) -> str:
-    return ImageReference.parse(spec.task_template.container.image).registry
-
-
 # --- what stands in its way ---------------------------------------------------------------------
 
 
@@ -252,6 +248,10 @@ def _spec_obstacles(
     powers = host_access.parse_host_access(spec.template.container.labels).privileged_labels
     if powers and not host_access.is_allowed(view.cluster.spec.labels if view.cluster else {}):
         yield f"it asks for {', '.join(powers)}, which needs swarmlet update --allow-privileged"
+    try:
+        check_platform(view, spec, service)
+    except FailedPrecondition as exc:
+        yield exc.message
 
 
 def port_holders(view: StoreView, step: Step) -> set[str]:

@@ -67,7 +67,8 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
     written = decode_spec(change.after) if change else None
     if written is not None and not is_same_version(written, service.spec):
         revisions = view.history(service.id)
-        return Verdict(Progress.FAILED, (revisions and revisions[-1].reason) or "it was changed")
+        reason = revisions[-1].reason if revisions else ""
+        return Verdict(Progress.FAILED, reason or "it was changed")
     health = _complete(evaluate_health(view, service))
     status = service.update_status
     if status is not None and updater.is_paused(service):

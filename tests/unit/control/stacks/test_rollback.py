@@ -6,11 +6,11 @@ from swarmlet.control.images import image_users
 from swarmlet.control.stacks import rollback
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import StoredImage
-from swarmlet.model.specs import PortConfig, UpdateConfig
+from swarmlet.model.specs import Placement, Platform, PortConfig, UpdateConfig
 from swarmlet.state.commands import DeleteSecret, PutImage
 
 from tests.fakes.stacks import StackWorld, member
-from tests.fakes.world import a_network, a_secret
+from tests.fakes.world import LINUX, a_network, a_node, a_secret
 
 HTTP = (PortConfig(target_port=80, published_port=8080),)
 
@@ -112,6 +112,13 @@ def test_a_secret_that_was_removed_is_named_and_may_be_created_again(world):
     world.secrets(replace(a_secret("one"), id="again"))
     world.roll_back_stack()
     assert world.named("web").spec.task_template.container.secrets[0].secret_id == "again"
+
+
+def test_an_image_that_no_node_can_run_any_more_stops_a_rollback(world):
+    world.deploy(member("web", placement=Placement(platforms=(LINUX,))))
+    world.deploy(member("web", "app:2"))
+    world.nodes(a_node("n1", platform=Platform(architecture="aarch64", os="linux")))
+    assert "no node can run service web" in obstacles(world, 1)[0]
 
 
 def test_no_job_runs_because_of_a_rollback(world):
