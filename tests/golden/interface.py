@@ -86,7 +86,8 @@ def stack_keys(schema: Any, root: Any, path: str) -> Iterator[str]:
     if "$ref" in schema:
         target = reduce(getitem, schema["$ref"].split("/")[1:], root)
         yield from stack_keys(target, root, path)
-    yield from (f"{path}: {value}" for value in schema.get("enum", ()))
+    # Every optional key may be empty, whatever values it lists.
+    yield from (f"{path}: {value}" for value in schema.get("enum", ()) if value != "")
     yield from (f"{path}.{key}" for key in schema.get("x-unused", ()))
     for key, child in schema.get("properties", {}).items():
         yield f"{path}.{key}"
