@@ -21,7 +21,8 @@ async def check_image(
     call: ApiCall, spec: ServiceSpec, old: Service | None
 ) -> tuple[ServiceSpec, list[str]]:
     """The spec to store, and warnings of its image. Raises FailedPrecondition."""
-    image, view, notices = spec.template.container.image, call.backend.view(), []
+    image, view = spec.template.container.image, call.backend.view()
+    notices: list[str] = []
     before = old.spec.template.container.image if old else ""
     if view.images and image != before and (stored := view.images.resolve(image)):
         reference = ImageReference.parse(image)

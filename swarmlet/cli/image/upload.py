@@ -111,6 +111,7 @@ class ImageUpload:
 
         ``is_rebuild``: the tag keeps its digest if only the attestations are new.
         """
+        digest = ""
         for pause in (*RETRY_PAUSES, None):
             try:
                 digest = self._push(archive, is_rebuild=is_rebuild)

@@ -263,6 +263,17 @@ def test_drain_does_not_wait_for_ever_for_a_node_that_is_down(cli, api):
     assert "wrk-1 is drained, but it is down" in result.err
 
 
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_drain_waits_for_the_last_copies_of_images(cli, api, has_failed):
+    _node_routes(api, "wrk-1")
+    api.on("GET /tasks", [])
+    answers = iter([{"Pending": True}, {"Problem": "only it has app:1", "Failed": has_failed}])
+    api.on(f"GET /swarmlet/nodes/{swarm.node('wrk-1')['ID']}/image-copies", lambda _: next(answers))
+    result = cli("node", "drain", "--wait", "wrk-1")
+    assert "only it has app:1" in result.err
+    assert bool(result.status) == has_failed
+
+
 def test_drain_ends_well_when_the_node_leaves(cli, api):
     _node_routes(api, "wrk-1")
     node = swarm.node("wrk-1") | {"Status": {"State": "down", "Message": "the node shut down"}}

@@ -190,3 +190,9 @@ def test_who_does_not_answer_is_named_and_the_others_are_pruned(cluster, cli):
     assert "warning: wrk-1 is not included: it hangs" in done.err
     assert "warning: wrk-2 is not included: it is down" in done.err
     assert "error: wrk-1, wrk-2 did not answer" in done.err
+
+
+def test_unused_images_take_no_more_than_all_images():
+    """The containerd store counts compressed layers in the size of an image only."""
+    disk = {"LayersSize": 900, "Images": [image(1300)]}
+    assert system_disk.reclaimable_space(disk, (), PruneOptions()).images == DiskAmount(1, 900)
