@@ -10,31 +10,31 @@ from tests.releases import TODAY
 from tests.sim.cluster.ablations import ABLATIONS
 from tests.sim.cluster.world import CYCLE, RARE_STATES
 
-#: Seeds that take about half a minute each: the first, the step and how many. The last ones have
-#: volumes, of which few fail over.
-BATCHES = ((0, 1, 20), (20, 1, 20), (40, 1, 20), (60, 1, 20), (86, CYCLE, 14))
+#: Seeds that take about half a minute each: the first, the step and how many. The last two keep
+#: to a theme: volumes, of which few fail over, and automation.
+BATCHES = ((0, 1, 20), (20, 1, 20), (40, 1, 20), (60, 1, 20), (86, CYCLE, 14), (87, CYCLE, 8))
 
 #: For each guard: where the search begins, and the promises that may break without it.
 MISSED_AT = {
     "obey-any-leader": (263, (2,)),
-    "compare-indexes-only": (283, (2,)),
-    "forget-last-leader": (423, (2,)),
+    "compare-indexes-only": (663, (2,)),
+    "forget-last-leader": (743, (2,)),
     "rolled-back-manager-continues": (123, (2, 8)),
     "delete-log": (1, (3,)),
-    "empty-member-votes": (1020, (2,)),
+    "empty-member-votes": (1400, (2,)),
     "demote-without-counting": (461, (6,)),
     "report-role-at-once": (1, (6,)),
     "repair-not-written-down": (62, (8,)),
-    "sign-by-own-clock": (24, (3,)),
-    "age-by-clock": (24, (4,)),
-    "renewal-needs-disk": (25, (8,)),
-    "start-beside-ending-task": (246, (4,)),
-    "start-first-on-one-volume": (206, (4,)),
-    "volume-known-by-name": (106, (3,)),
-    "any-copy-is-a-last-copy": (246, (4,)),
+    "sign-by-own-clock": (64, (3,)),
+    "age-by-clock": (224, (4,)),
+    "renewal-needs-disk": (105, (8,)),
+    "start-beside-ending-task": (346, (4,)),
+    "start-first-on-one-volume": (446, (4,)),
+    "volume-known-by-name": (246, (3,)),
+    "any-copy-is-a-last-copy": (606, (4,)),
     "copy-of-any-age": (1566, (4,)),
-    "groups-never-split": (786, (8,)),
-    "repository-for-all": (26, (5,)),
+    "groups-never-split": (1266, (8,)),
+    "repository-for-all": (106, (5,)),
     "repository-made-anew": (446, (5,)),
     "any-snapshot-is-a-backup": (526, (5,)),
     "no-version-to-fall-back-on": (27, (10,)),

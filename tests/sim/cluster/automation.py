@@ -5,6 +5,8 @@ that keeps its connection. ``worker`` is busy without clients. ``vip`` preempts 
 ``import`` must run once. ``backup`` hangs, and no node can run ``report``.
 """
 
+from itertools import cycle
+
 import trio
 from swarmlet.model.job_runs import RunState
 from swarmlet.model.objects import EvictionReason
@@ -91,10 +93,13 @@ class Automation:
     async def _visit_shop(self) -> None:
         """Quiet times, single clients and peaks."""
         while True:
-            for _ in range(self.world.rng.choice((3, 40))):
-                self._has_shop_served |= bool(connect(self.world, SHOP_PORT))
-                await trio.sleep(0.2)
+            await self._visit(self.world.rng.choice((3, 3, 40)))
             await trio.sleep(self.world.rng.choice((2, 20)))
+
+    async def _visit(self, times: int) -> None:
+        for _ in range(times):
+            self._has_shop_served |= bool(connect(self.world, SHOP_PORT))
+            await trio.sleep(0.2)
 
     async def _keep_connection(self) -> None:
         """As the pool of a proxy does. It connects again when its task is stopped or lost."""
@@ -119,15 +124,18 @@ class Automation:
             await self.world.pause(16.0)
             if rng.random() < 0.6 and self._has_shop_served:
                 await self._edit("shop", image=rng.choice(("missing:1", "missing:2", "serves:2")))
+                await trio.sleep(3.0)
+                await self._visit(40)
             elif self.kept_connection:
                 await self._edit("api", image=rng.choice(("refuses:1", "refuses:1", "serves:2")))
 
     async def _shift_tasks(self) -> None:
         world = self.world
+        demands = cycle((len(world.machines), 0))
         while True:
             await world.pause(12.0)
             if world.rng.random() < 0.5:
-                await self._edit("vip", replicas=world.rng.choice((0, len(world.machines))))
+                await self._edit("vip", replicas=next(demands))
             else:
                 services = ["shop", "api", "worker", "import"]
                 await world.call("POST", "/swarmlet/rebalance", {"Services": services})
