@@ -348,7 +348,8 @@ def _may_return(view: StoreView, service: Service, tasks: Sequence[Task]) -> boo
 def _is_finished(service: Service, tasks: Iterable[Task]) -> bool:
     """Whether the restart policy starts nothing more in a slot whose last task ended."""
     policy, version = restart_policy(service.spec.task_template), service.spec_version
-    return restart.next_start(policy, tasks, spec_version=version, now=Instant(0)) is None
+    start = restart.next_start(policy, tasks, spec_version=version, now=Instant(0))
+    return start is None or service.is_stopped
 
 
 # --- words and reasons --------------------------------------------------------------------------

@@ -39,6 +39,14 @@ def with_login(service: Service, auth: str) -> Service:
     )
 
 
+def login_for(service: Service, spec: ServiceSpec, old: str) -> str:
+    """The login for an earlier spec of a service, which had the ``old`` one at its time."""
+    is_same_repository = _image(spec).name == _image(service.spec).name
+    is_same_account = bool(old) and _account(old) == _account(service.registry_auth)
+    is_renewal = is_same_repository or (is_same_account and is_same_registry(spec, service.spec))
+    return service.registry_auth if is_renewal else old
+
+
 def is_same_registry(spec: ServiceSpec, other: ServiceSpec) -> bool:
     """Whether a login for the image of one spec may go to the registry of the other's."""
     return _image(spec).registry == _image(other).registry

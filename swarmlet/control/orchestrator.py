@@ -31,7 +31,7 @@ from swarmlet.control.ranking import preference_rank
 from swarmlet.control.reconciler import ServiceReconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotRank
-from swarmlet.model.objects import Task
+from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.placement import placement_policy
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volume_labels import is_managed
@@ -258,6 +258,11 @@ class _JobReconciler(BaseReconciler):
         """See :class:`.base_reconciler.BaseReconciler`."""
         for slot in self.first_slots(SlotCondition.ACTIONABLE):
             self._changes += slot.stops
+        if self.service.is_stopped:
+            for task in islice(self.view.active_tasks(self.service.id), self.limit):
+                if task.status.state < TaskState.STARTING:
+                    self.stop(task)
+            return
         capacity = JobSlots(self.view, self.service).capacity
         for key in islice(self.slots(), max(0, min(capacity, self.limit))):
             self.add(key)

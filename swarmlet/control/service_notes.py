@@ -6,6 +6,7 @@ from typing import Final
 from swarmlet.control import fallback, images, placement_notes, release, shutdown_delay
 from swarmlet.control.autoscaler import scaling_notes
 from swarmlet.control.schedules import schedule_notes
+from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.model import label_places, service_labels
 from swarmlet.model.objects import Service
@@ -23,6 +24,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "image": images.service_notes,
     "label": _invalid_labels,
     "volume": volume_notes.service_lines,
+    "job": rollback.notes,
     "schedule": schedule_notes,
     "scaling": scaling_notes,
     "update": fallback.notes,

@@ -50,13 +50,15 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     """A service's spec before and after a deployment, as msgpack; b"" if the service was absent.
 
     ``registry_auth`` is the login that it had before. ``was_updating``: the update to ``before``
-    had not ended, so that spec may never have worked.
+    had not ended, so that spec may never have worked. ``networks`` has the names of its networks
+    then, by identifier.
     """
 
     before: bytes = b""
     after: bytes = b""
     registry_auth: str = ""
     was_updating: bool = False
+    networks: dict[str, str] = {}
 
 
 def decode_spec(encoded: bytes) -> ServiceSpec | None:
@@ -70,7 +72,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     ``services`` must run for it to succeed, and ``changes`` has those that it wrote, by name.
     ``timeout`` is in nanoseconds, 0 for none. A rollback has the number that it ``returns_to``;
     0 is the stack without services. ``inferred``: its client wrote services without announcing a
-    deployment, as Docker's client and ``service update`` do.
+    deployment, as Docker's client and ``service update`` do; then all services must run.
     """
 
     id: str

@@ -298,10 +298,14 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """Which execution of a job is the present one, counted from 0, and when it began."""
+    """Which execution of a job is the present one, counted from 0, and when it began.
+
+    One that ``is_stopped`` by the rollback of its stack starts no further task.
+    """
 
     iteration: int = 0
     began_at: Instant
+    is_stopped: bool = False
 
 
 class ScalingStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -355,6 +359,11 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
     def release(self) -> Release | None:
         """The release that is in its steps, if any."""
         return self.update_status.release if self.update_status else None
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether it is a job that starts no further task."""
+        return self.job_status is not None and self.job_status.is_stopped
 
     def is_canary(self, task: Task) -> bool:
         """Whether a task runs the new version of a release, beside the stable task of its slot."""

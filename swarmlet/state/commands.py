@@ -109,7 +109,8 @@ class PutService(Command, frozen=True, kw_only=True, gc=False, tag="PutService")
     With an author the change is remembered. A log from before authors were named leaves no trace:
     a manager that began from a later snapshot would not have it. ``reason``: see
     :class:`~swarmlet.model.objects.Revision`. ``deployment`` identifies the deployment of its stack
-    that the write belongs to. With ``keeps_execution`` a job does not run again.
+    that the write belongs to. With ``keeps_execution`` a job does not run again, and has the
+    ``job_status`` that is given.
     """
 
     service: Service
@@ -177,9 +178,10 @@ class SetDeploymentState(Command, frozen=True, kw_only=True, gc=False, tag="SetD
 
 
 class DeleteDeployments(Command, frozen=True, kw_only=True, gc=False, tag="DeleteDeployments"):
-    """Forget the history of a stack."""
+    """Forget the history of a stack. ``expect``: see :class:`BeginDeployment`."""
 
     stack: str
+    expect: int | None = None
 
 
 class PutNetwork(Command, frozen=True, kw_only=True, gc=False, tag="PutNetwork"):

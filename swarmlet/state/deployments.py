@@ -62,6 +62,19 @@ def earlier_specs(view: StoreView, stack: str) -> Iterator[ServiceSpec]:
         yield from filter(None, (decode_spec(c.before) for c in deployment.changes.values()))
 
 
+def earlier_networks(view: StoreView) -> set[str]:
+    """Identifiers of the networks that a rollback of a stack which has services may need."""
+    stacks = {stack_of(service.spec) for service in view.services()} if view.deployments else ()
+    later = (deployment for stack in stacks for deployment in view.deployments.get(stack, ())[1:])
+    return {ident for each in later for c in each.changes.values() for ident in c.networks}
+
+
+def is_removed(view: StoreView, stack: str) -> bool:
+    """Whether a client has removed all services of a stack, whose history is still there."""
+    last = latest(view, stack)
+    return last is not None and last.inferred and not any(stack_services(view, stack))
+
+
 # --- commands -----------------------------------------------------------------------------------
 
 
@@ -72,7 +85,7 @@ def begin(store: Store, command: BeginDeployment, now: Instant) -> Outcome:
         return Refusal(FailedPrecondition.code, f"deployments need format {DEPLOYMENTS_FORMAT}")
     if command.expect not in {None, last.version if last else 0}:
         return _STALE
-    existed = last is None and any(stack_services(store, command.stack))
+    existed = any(stack_services(store, command.stack))
     _append(store, command.stack, command.deployment, now, existed=existed)
     return None
 
@@ -99,6 +112,9 @@ def set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outcom
 
 def delete(store: Store, command: DeleteDeployments, _now: Instant) -> Outcome:
     """See :class:`swarmlet.state.commands.DeleteDeployments`."""
+    last = latest(store, command.stack)
+    if command.expect not in {None, last.version if last else 0}:
+        return _STALE
     _put(store, command.stack, ())
     return None
 
@@ -113,7 +129,9 @@ def _announce_failure(store: Store, stack: str, deployment: Deployment) -> None:
 def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed: bool) -> None:
     """Add a deployment, and end the one before it. ``existed``: the stack has services already."""
     history = list(store.deployments.get(stack, ()))
-    if not history and existed:
+    if history and history[-1].inferred and not existed:
+        history = []  # that stack was removed, and this one only has its name
+    elif not history and existed:
         history.append(Deployment(id="", number=1, state=DeploymentState.UNRECORDED))
     elif history and history[-1].state.is_open:
         ran = history[-1].state is DeploymentState.MONITORING
@@ -121,17 +139,18 @@ def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed:
         history[-1] = replace(history[-1], state=state, ended_at=now)
     number = history[-1].number + 1 if history else 1
     new = replace(new, number=number, version=store.index, started_at=now, written_at=now)
-    _put(store, stack, (*_newest(history), new))
+    _put(store, stack, (*_newest(history, new.returns_to), new))
 
 
-def _newest(history: list[Deployment]) -> list[Deployment]:
-    """The deployments that stay beside a new one."""
-    kept, size = history[-2:], 0
-    for count, deployment in enumerate(reversed(history[-KEPT:]), 1):
+def _newest(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
+    """The deployments that stay beside a new one. A rollback needs all that it undoes."""
+    kept, size = 2, 0
+    for count, deployment in enumerate(reversed(history), 1):
         size += sum(len(c.before) + len(c.after) for c in deployment.changes.values())
-        if size <= SPEC_BYTES:
-            kept = history[-max(count, 2) :]
-    return kept
+        is_needed = returns_to is not None and deployment.number >= returns_to
+        if is_needed or (count <= KEPT and size <= SPEC_BYTES):
+            kept = max(kept, count)
+    return history[-kept:]
 
 
 def _replace_latest(store: Store, stack: str, new: Deployment) -> None:
@@ -150,16 +169,18 @@ def _put(store: Store, stack: str, history: tuple[Deployment, ...]) -> None:
 
 
 def write_refusal(store: Store, command: PutService | DeleteService) -> Refusal | None:
-    """Refuse a late write of an atomic deployment or a rollback: it would be undone by nobody."""
+    """Refuse the late write of a deployment, if it or a later one is atomic or a rollback.
+
+    Two ordinary deployments may overlap, as in Docker.
+    """
     for stack, history in store.deployments.items() if command.deployment else ():
-        for deployment in history:
-            is_strict = deployment.atomic or deployment.returns_to is not None
-            if deployment.id == command.deployment and is_strict and not deployment.state.is_open:
-                return Refusal(
-                    FailedPrecondition.code,
-                    f"version {deployment.number} of stack {stack} has ended already: "
-                    f"{deployment.message or deployment.state}",
-                )
+        for index, own in enumerate(history):
+            if own.id != command.deployment or own.state.is_open:
+                continue
+            if any(d.atomic or d.returns_to is not None for d in history[index:]):
+                reason = own.message or f"version {history[-1].number} has begun"
+                message = f"version {own.number} of stack {stack} has ended already: {reason}"
+                return Refusal(FailedPrecondition.code, message)
     return None
 
 
@@ -174,8 +195,6 @@ def record_write(
     last = latest(store, stack)
     if last is not None and command.deployment and command.deployment == last.id:
         _add_change(store, stack, old, new)
-    elif new is None and not any(stack_services(store, stack)):
-        _put(store, stack, ())  # the stack was removed
     elif command.author and command.author != THE_CLUSTER:
         is_rollback = isinstance(command, PutService) and bool(command.reason)
         if not (is_rollback and last and last.state.is_open and _name(old, new) in last.changes):
@@ -207,23 +226,23 @@ def _record_unannounced(
 
 def _add_change(store: Store, stack: str, old: Service | None, new: ServiceSpec | None) -> None:
     last, name = store.deployments[stack][-1], _name(old, new)
-    change = last.changes.get(name) or _initial_change(old)
+    change = last.changes.get(name) or _initial_change(store, old)
     if decode_spec(change.before) != new:
         change = replace(change, after=msgspec.msgpack.encode(new) if new else b"")
     else:
         change = replace(change, after=change.before)
     last = replace(last, changes=last.changes | {name: change}, written_at=store.at)
     if last.inferred:
-        services = (*last.services, name) if new else last.services
-        state = DeploymentState.CONVERGING
-        last = replace(last, services=services, state=state, message="", ended_at=Instant(0))
+        last = replace(last, state=DeploymentState.CONVERGING, message="", ended_at=Instant(0))
     _replace_latest(store, stack, last)
 
 
-def _initial_change(old: Service | None) -> ServiceChange:
+def _initial_change(view: StoreView, old: Service | None) -> ServiceChange:
     if old is None:
         return ServiceChange()
+    networks = (view.network(network.target) for network in old.spec.effective_networks)
     return ServiceChange(
+        networks={network.id: network.spec.name for network in networks if network},
         before=msgspec.msgpack.encode(old.spec),
         registry_auth=old.registry_auth,
         was_updating=bool(old.update_status and old.update_status.state in _UNFINISHED_UPDATES),

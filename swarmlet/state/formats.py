@@ -13,6 +13,7 @@ import msgspec
 from swarmlet.model.job_runs import JobRun
 from swarmlet.model.objects import (
     Author,
+    JobStatus,
     Node,
     Revision,
     ScalingStatus,
@@ -31,6 +32,7 @@ FIRST: Final = 5
 #: Fields of stored objects that are not in the first release: the format that each came with.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     Author: {"process": 7},
+    JobStatus: {"is_stopped": 7},
     Revision: {"replicas": 6},
     Service: {"scaling": 6},
     UpdateStatus: {"release": 6, "aborted": 6, "fallback": 7, "untested_steps": 7},

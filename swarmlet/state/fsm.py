@@ -210,9 +210,9 @@ def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
         command.keeps_execution or not (_restarts(store, old, new) or _starts_update(old, new))
     ):
         fields["spec_version"] = old.spec_version
-    fields["job_status"] = _execution(
-        new, old, now, starts_update=fields["spec_version"] == store.index
-    )
+    if not command.keeps_execution:
+        starts_update = fields["spec_version"] == store.index
+        fields["job_status"] = _execution(new, old, now, starts_update=starts_update)
     if new.update_status and new.release and not new.release.canary_version:
         release = replace(new.release, canary_version=store.index)
         fields["update_status"] = replace(new.update_status, release=release)
@@ -259,9 +259,14 @@ def _restarts(store: Store, old: Service, new: Service) -> bool:
     """
     if new.spec.is_job:
         if store.effective_format > 5:
-            return runs_again(old.spec, new.spec)
+            return runs_again(old.spec, new.spec) or _was_cut_short(store, old)
         return replace(old.spec, labels=new.spec.labels) != new.spec
     return old.spec.template != new.spec.template or old.spec.ports != new.spec.ports
+
+
+def _was_cut_short(store: Store, job: Service) -> bool:
+    """Whether a job was stopped, and has not completed all the same."""
+    return job.is_stopped and not placement.has_completed(store, job)
 
 
 def _starts_update(old: Service, new: Service) -> bool:

@@ -100,3 +100,12 @@ def claim_resources(
         if not other.status.state.ended:
             free.claim(other.generic_resources)
     return free.choose(requests)
+
+
+def has_completed(view: StoreView, job: Service) -> bool:
+    """Whether all slots of a job's present execution have a task that completed."""
+    tasks = [t for t in view.tasks_of_service(job.id) if t.spec_version == job.spec_version]
+    completed = {task.slot_key for task in tasks if task.status.state is TaskState.COMPLETE}
+    replicated = job.spec.mode.replicated_job
+    wanted = replicated.total_completions or 0 if replicated else 1
+    return len(completed) >= wanted and all(task.slot_key in completed for task in tasks)

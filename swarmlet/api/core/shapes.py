@@ -194,6 +194,7 @@ def service_to_json(service: Service, view: StoreView, *, with_defaults: bool = 
         document["JobStatus"] = {
             "JobIteration": _index(service.job_status.iteration),
             "LastExecution": rfc3339(service.job_status.began_at),
+            **({"Stopped": True} if service.is_stopped else {}),
         }
     return document
 

@@ -38,7 +38,7 @@ from swarmlet.model.objects import Network, Task
 from swarmlet.model.problems import NOT_YET, FieldProblem
 from swarmlet.model.validate.network import PREDEFINED, network_problems, network_warnings
 from swarmlet.model.validate.specs import raise_problems
-from swarmlet.state import ingress
+from swarmlet.state import deployments, ingress
 from swarmlet.state.commands import DeleteNetwork, PutNetwork
 from swarmlet.state.lookup import network_by_name, network_by_prefix
 from swarmlet.state.store import StoreView
@@ -367,10 +367,12 @@ async def prune_networks(call: ApiCall) -> ApiResponse | None:
 def _prunable(call: ApiCall, view: StoreView, criteria: filters.Filters) -> list[Network]:
     """Unused networks; never the one of published ports, which nobody would miss before it is."""
     before = filters.parse_until(criteria, call.backend.now())
+    of_earlier_versions = deployments.earlier_networks(view)
     return [
         network
         for network in sorted(view.networks(), key=lambda n: n.spec.name)
         if not network.spec.ingress
+        and network.id not in of_earlier_versions
         and network.created_at < before
         and not filters.excluded_by_labels(network.spec.labels, criteria)
         and (not shapes.is_used(network, view) or _stopping_tasks(view, network.id))

@@ -13,7 +13,7 @@ from swarmlet.api.routes import port_conflicts, service_history
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
 from swarmlet.control.stacks.supervisor import begin_rollback
-from swarmlet.control.stacks.verdict import Progress, Verdict, judge, written_failure
+from swarmlet.control.stacks.verdict import Standing, Verdict, judge, written_failure
 from swarmlet.errors import FailedPrecondition, NotFound, NotSupported
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.deployments import (
@@ -27,7 +27,7 @@ from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
-from swarmlet.state.deployments import earlier_specs, stack_services
+from swarmlet.state.deployments import earlier_specs, is_removed, stack_services
 from swarmlet.state.store import StoreView
 
 #: Characters of the reason for a failure that are stored.
@@ -71,7 +71,7 @@ def _history(view: StoreView, call: ApiCall) -> tuple[Deployment, ...]:
     """Raises NotFound for a stack that has neither services nor a history."""
     stack = call.params["name"]
     history = view.deployments.get(stack, ())
-    if not history and not any(stack_services(view, stack)):
+    if is_removed(view, stack) or not (history or any(stack_services(view, stack))):
         raise NotFound(f"there is no stack {stack}", advice="swarmlet stack ls lists the stacks")
     return history
 
@@ -158,8 +158,12 @@ async def inspect_deployment(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/stacks/{name}/deployments/{id}``: with what it waits for, without changes."""
     view = await fresh_view(call)
     deployment = _find(view, call.params["name"], call.params["id"])
-    verdict = judge(view, deployment) if deployment.state.is_open else Verdict(Progress.RUNNING)
-    progress = {"WaitsFor": verdict.reason, "InRelease": verdict.progress is Progress.IN_RELEASE}
+    verdict = (
+        judge(view, call.params["name"], deployment)
+        if deployment.state.is_open
+        else Verdict(Standing.RUNNING)
+    )
+    progress = {"WaitsFor": verdict.reason, "InRelease": verdict.standing is Standing.IN_RELEASE}
     return ApiResponse(_to_json(view, deployment) | progress)
 
 

@@ -47,7 +47,9 @@ class DesiredService(NamedTuple):
 
     @property
     def paused(self) -> bool:
-        """Whether an update of it stopped half-way: it goes on when a spec is sent, if the same."""
+        """Whether an update or a job stopped half-way: it goes on when the same spec is sent."""
+        if (self.existing.get("JobStatus") or {}).get("Stopped"):
+            return True
         return (self.existing.get("UpdateStatus") or {}).get("State") in (
             "paused",
             "rollback_paused",

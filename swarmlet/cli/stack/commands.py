@@ -125,9 +125,8 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
                 app.note(f"Removing service {service['Spec']['Name']}")
         if how["wait"] or how["volumes"]:
             _wait_for_removal(app, [str(s["ID"]) for s in stack_services], name, limit)
-        if not stack_services:  # else the history has gone with the last service
-            path = f"/swarmlet/stacks/{quote_segment(name)}/deployments"
-            idempotent.remove_if_present(app.client, path)
+        history = f"/swarmlet/stacks/{quote_segment(name)}/deployments"
+        idempotent.remove_if_present(app.client, history)
         secrets.remove_files(app, files)
         networks.remove_networks(app, nets)
         if how["volumes"]:

@@ -77,6 +77,11 @@ class RecordedDeployment:
     def mark_succeeded(self) -> None:
         """All services run. Raises DidNotConverge if the cluster has decided otherwise."""
         self._confirm("succeeded")
+        if (self._fetch() or {}).get("State") == "superseded":
+            self._app.warn(
+                f"somebody else changed {self.stack} during this deployment, so it may have "
+                f"services of both; {self._history_advice}"
+            )
 
     def _confirm(self, state: str) -> None:
         poller = RetryingPoller(self._app, self._app.note)

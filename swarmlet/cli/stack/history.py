@@ -130,7 +130,7 @@ def _rollback_note(entry: Json) -> str:
 def _summarize_change(change: Json) -> str:
     if change["Action"] != "update":
         return f"{change['Action']}d"
-    return summarize_fields(parse_fields(change["Differences"])) or "sent again"
+    return summarize_fields(parse_fields(change["Differences"])) or "same spec"
 
 
 def _show_details(app: App, entries: Sequence[Json]) -> None:

@@ -23,7 +23,7 @@ _ACTIONS: Final = {
     "update": "rolled back",
     "create": "created again",
     "remove": "removed",
-    "stop-job": "given no further attempt",
+    "stop-job": "kept from starting further tasks",
 }
 
 

@@ -4,19 +4,18 @@ The plan follows from the history and the present services, so a new leader goes
 """
 
 import enum
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
 from swarmlet.clock import Instant
 from swarmlet.control import fallback, updater
-from swarmlet.control.logins import is_same_registry
+from swarmlet.control.logins import login_for
 from swarmlet.control.platforms import check_platform
 from swarmlet.control.scaling_edits import initial_spec, keep_replicas
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model import host_access
-from swarmlet.model.defaults import restart_policy
 from swarmlet.model.deployments import (
     Deployment,
     DeploymentState,
@@ -24,13 +23,15 @@ from swarmlet.model.deployments import (
     decode_spec,
     stack_of,
 )
-from swarmlet.model.objects import Config, Secret, Service, TaskState
+from swarmlet.model.objects import Config, Secret, Service
 from swarmlet.model.release import PROMOTE
+from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.schedules import has_schedule
-from swarmlet.model.specs import RestartPolicy, ServiceSpec
+from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.validate.specs import service_change_problems
 from swarmlet.state import allocator
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService
+from swarmlet.state.placement import has_completed
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import TableView
 
@@ -47,7 +48,7 @@ class Action(enum.StrEnum):
     KEEP = "keep"
     #: It is a job, and the earlier spec would run it again.
     SKIP_JOB = "skip-job"
-    #: The same, but it has not completed: it gets no further attempt.
+    #: The same, but it has not completed or has a schedule now: it starts no further task.
     STOP_JOB = "stop-job"
 
 
@@ -109,8 +110,9 @@ def plan(
 ) -> list[Step]:
     """A step for each service that the deployments after ``target`` wrote.
 
-    An ``automatic`` rollback passes over specs whose own update never ended: tasks of a still
-    earlier spec serve there, and must not be replaced by tasks that fail.
+    It passes over specs whose own update never ended: tasks of a still earlier spec serve there,
+    and must not be replaced by tasks that fail. Only a user who names the version that wrote such
+    a spec gets it; an ``automatic`` rollback never does.
     """
     changes: dict[str, list[tuple[Deployment, ServiceChange]]] = {}
     for deployment in history:
@@ -121,7 +123,8 @@ def plan(
         first = sum(deployment.number <= target for deployment, _ in writes)
         if first == len(writes):
             continue
-        while automatic and first and _never_worked(*writes[first - 1], writes[first][1]):
+        is_named = not automatic and first and writes[first - 1][0].number == target
+        while not is_named and first and _never_worked(*writes[first - 1], writes[first][1]):
             first -= 1
         steps.append(_step(view, stack, name, writes[first][1], writes[-1][1]))
     return steps
@@ -143,12 +146,12 @@ def _step(
         return _job_step(view, name, service, spec)
     if spec is None:
         return Step(name, Action.REMOVE if service else Action.KEEP, service)
-    spec = _with_present_files(view, spec)
+    spec = _with_present_networks(view, _with_present_files(view, spec), first.networks)
     if service is None:
         return Step(name, Action.CREATE, None, initial_spec(spec), first.registry_auth)
     spec = keep_replicas(service.spec, _with_adjustments(spec, decode_spec(last.after), service))
     is_done = spec == service.spec and not updater.is_paused(service)
-    auth = service.registry_auth if is_same_registry(spec, service.spec) else first.registry_auth
+    auth = login_for(service, spec, first.registry_auth)
     return Step(name, Action.KEEP if is_done else Action.UPDATE, service, spec, auth)
 
 
@@ -157,16 +160,19 @@ def _runs_once(spec: ServiceSpec | None) -> bool:
 
 
 def _job_step(view: StoreView, name: str, job: Service | None, spec: ServiceSpec | None) -> Step:
-    if job is None or not _runs_once(job.spec):
+    if job is None or not job.spec.is_job:
         return Step(name, Action.SKIP_JOB, job)
-    tasks = [t for t in view.tasks_of_service(job.id) if t.spec_version == job.spec_version]
-    completed = {task.slot_key for task in tasks if task.status.state is TaskState.COMPLETE}
-    is_complete = bool(tasks) and all(task.slot_key in completed for task in tasks)
-    is_last_attempt = restart_policy(job.spec.task_template).condition == "none"
-    if is_complete or is_last_attempt or job.spec == spec:
+    if spec is not None and has_schedule(job.spec.labels):
+        return Step(name, Action.STOP_JOB, job, replace(job.spec, labels=spec.labels))
+    if job.is_stopped or job.spec == spec or has_completed(view, job):
         return Step(name, Action.SKIP_JOB, job)
-    template = replace(job.spec.task_template, restart_policy=RestartPolicy(condition="none"))
-    return Step(name, Action.STOP_JOB, job, replace(job.spec, task_template=template))
+    return Step(name, Action.STOP_JOB, job, job.spec)
+
+
+def notes(view: StoreView, service: Service) -> Iterator[str]:
+    """Lines for :mod:`swarmlet.control.service_notes`."""
+    if service.is_stopped and not has_completed(view, service):
+        yield "its stack was rolled back, so it starts no task until it is deployed or updated"
 
 
 def _with_adjustments(
@@ -191,7 +197,13 @@ def _with_adjustments(
     return replace(
         spec,
         task_template=template,
-        mode=merged(spec.mode, deployed.mode, present.mode),
+        mode=spec.mode
+        if scaling_policy(present)
+        else merged(spec.mode, deployed.mode, present.mode),
+        update_config=merged(spec.update_config, deployed.update_config, present.update_config),
+        rollback_config=merged(
+            spec.rollback_config, deployed.rollback_config, present.rollback_config
+        ),
         labels={key: value for key, value in labels.items() if value is not None},
     )
 
@@ -214,6 +226,23 @@ def _with_present_files(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
     )
     container = replace(container, secrets=secrets, configs=configs)
     return replace(spec, task_template=replace(spec.task_template, container_spec=container))
+
+
+def _with_present_networks(
+    view: StoreView, spec: ServiceSpec, names: Mapping[str, str]
+) -> ServiceSpec:
+    """The same for networks. One that is missing gets its name, which the refusal then shows."""
+
+    def present(attachment: NetworkAttachment) -> NetworkAttachment:
+        if view.network(attachment.target) or attachment.target not in names:
+            return attachment
+        network = view.network_by_name(names[attachment.target])
+        return replace(attachment, target=network.id if network else names[attachment.target])
+
+    template = replace(
+        spec.task_template, networks=tuple(map(present, spec.task_template.networks))
+    )
+    return replace(spec, task_template=template, networks=tuple(map(present, spec.networks)))
 
 
 # --- what stands in its way ---------------------------------------------------------------------
@@ -284,7 +313,8 @@ def command(
     if old is None:
         new = Service(id=new_id, spec=spec, registry_auth=step.registry_auth)
     elif step.action is Action.STOP_JOB:
-        new, reason = replace(old, spec=spec), "the stack was rolled back: no further attempt"
+        assert old.job_status is not None
+        new = replace(old, spec=spec, job_status=replace(old.job_status, is_stopped=True))
     elif spec.rollback_config is not None or old.release:
         new = updater.with_previous_spec(old, now, spec, reason)
         new = fallback.with_fallback(view, old, new, now)

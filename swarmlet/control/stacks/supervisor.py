@@ -11,11 +11,17 @@ from swarmlet.clock import SECOND, Instant
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
-from swarmlet.control.stacks.verdict import Progress, judge, written_failure
+from swarmlet.control.stacks.verdict import Standing, judge, written_failure
 from swarmlet.model.deployments import DEFAULT_TIMEOUT, Deployment, DeploymentState
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
-from swarmlet.state.commands import AnyCommand, BeginDeployment, SetDeploymentState
+from swarmlet.state.commands import (
+    AnyCommand,
+    BeginDeployment,
+    DeleteDeployments,
+    SetDeploymentState,
+)
+from swarmlet.state.deployments import SAME_DEPLOYMENT, is_removed
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: Time between two looks at an open deployment.
@@ -123,6 +129,12 @@ class _OpenDeployment:
         self._new_id = new_id
 
     def decide(self) -> list[AnyCommand]:
+        if is_removed(self._view, self._stack):
+            # Docker's client prunes old services before it creates new ones.
+            is_final = self._now - self._timers.written > SAME_DEPLOYMENT
+            return [
+                DeleteDeployments(stack=self._stack, expect=self._deployment.version)
+            ] * is_final
         if self._deployment.state is not DeploymentState.APPLYING:
             return self._watch_services()
         if self._deployment.returns_to is None:
@@ -139,18 +151,20 @@ class _OpenDeployment:
 
     def _watch_services(self) -> list[AnyCommand]:
         timers, now = self._timers, self._now
-        progress, reason = judge(self._view, self._deployment)
-        if progress is Progress.FAILED:
+        standing, reason = judge(self._view, self._stack, self._deployment)
+        if standing is Standing.FAILED:
             return self._set(DeploymentState.FAILED, reason)
-        if progress is Progress.IN_RELEASE:
+        # Nobody has chosen the time limit of a rollback or an inferred deployment.
+        may_be_slow = self._deployment.inferred or self._deployment.returns_to is not None
+        if standing is Standing.IN_RELEASE or (may_be_slow and standing is Standing.STARTING):
             timers.started = now
-        is_running, is_settled = progress is Progress.RUNNING, progress <= Progress.CRASH_LOOP
+        is_running, is_settled = standing is Standing.RUNNING, standing <= Standing.CRASH_LOOP
         timers.running_since = (timers.running_since or now) if is_running else None
         timers.settled_since = (timers.settled_since or now) if is_settled else None
         if timers.running_since is not None:
             return self._finish(is_monitored=now - timers.running_since >= self._monitor())
         settled_for = now - (timers.settled_since or now)
-        if progress is Progress.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
+        if standing is Standing.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
             return self._set(DeploymentState.FAILED, f"{reason}; its tasks keep ending")
         return self._time_out(reason) or self._set(DeploymentState.CONVERGING)
 

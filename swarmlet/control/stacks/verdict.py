@@ -13,7 +13,7 @@ from swarmlet.control.health import (
 )
 from swarmlet.model.deployments import Deployment, ServiceChange, decode_spec
 from swarmlet.model.objects import Service
-from swarmlet.state.deployments import is_same_version
+from swarmlet.state.deployments import is_same_version, stack_services
 from swarmlet.state.store import StoreView
 
 #: So many ends of the tasks of one slot are a crash loop.
@@ -22,7 +22,7 @@ CRASH_LOOP: Final = 3
 _RESTARTS: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.RESTARTING})
 
 
-class Progress(enum.IntEnum):
+class Standing(enum.IntEnum):
     """Where a service stands. The service with the highest value decides for its deployment."""
 
     RUNNING = enum.auto()
@@ -30,35 +30,41 @@ class Progress(enum.IntEnum):
     IN_RELEASE = enum.auto()
     CRASH_LOOP = enum.auto()
     STARTING = enum.auto()
+    #: It does not run, and a task says why.
+    HINDERED = enum.auto()
     FAILED = enum.auto()
 
 
 class Verdict(NamedTuple):
-    """The progress of a deployment, and the reason in a line that names the service."""
+    """Where a deployment stands, and the reason in a line that names the service."""
 
-    progress: Progress
+    standing: Standing
     reason: str = ""
 
 
-def judge(view: StoreView, deployment: Deployment) -> Verdict:
+def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
     """The verdict on the service that is furthest from running."""
-    worst = Verdict(Progress.RUNNING)
-    for name in deployment.services:
+    worst, names = Verdict(Standing.RUNNING), deployment.services
+    if deployment.inferred:
+        names = tuple(sorted(service.spec.name for service in stack_services(view, stack)))
+    for name in names:
         change = deployment.changes.get(name)
         service = view.service_by_name(name)
         if service is not None:
             verdict = _judge_service(view, service, change)
-            if verdict.progress > worst.progress:
-                worst = Verdict(verdict.progress, f"{name}: {verdict.reason}")
+            if verdict.standing > worst.standing:
+                worst = Verdict(verdict.standing, f"{name}: {verdict.reason}")
     return worst
 
 
 def written_failure(view: StoreView, deployment: Deployment) -> str:
     """Why a service that the deployment has written so far has failed; "" if none has."""
     for name, change in deployment.changes.items():
-        if name in deployment.services and (service := view.service_by_name(name)):
+        if (deployment.inferred or name in deployment.services) and (
+            service := view.service_by_name(name)
+        ):
             verdict = _judge_service(view, service, change)
-            if verdict.progress is Progress.FAILED:
+            if verdict.standing is Standing.FAILED:
                 return f"{name}: {verdict.reason}"
     return ""
 
@@ -68,21 +74,27 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
     if written is not None and not is_same_version(written, service.spec):
         revisions = view.history(service.id)
         reason = revisions[-1].reason if revisions else ""
-        return Verdict(Progress.FAILED, reason or "it was changed")
+        return Verdict(Standing.FAILED, reason or "it was changed")
     health = _complete(evaluate_health(view, service))
     status = service.update_status
     if status is not None and updater.is_paused(service):
-        return Verdict(Progress.FAILED, status.message)
+        return Verdict(Standing.FAILED, status.message)
     if status is not None and service.release and not service.release.waiting:
-        return Verdict(Progress.IN_RELEASE, status.message)
+        return Verdict(Standing.IN_RELEASE, status.message)
     if health.converged or health.state is ServiceState.SCHEDULED or _lacks_room(health, change):
-        return Verdict(Progress.RUNNING)
+        return Verdict(Standing.RUNNING)
+    return Verdict(_standing(service, health), _reason(service, health))
+
+
+def _standing(service: Service, health: ServiceHealth) -> Standing:
+    """Of a service that does not run as asked."""
     if health.state is ServiceState.FAILED:
-        return Verdict(Progress.FAILED, _reason(service, health))
+        return Standing.FAILED
     is_looping = any(r.cause in _RESTARTS and r.times >= CRASH_LOOP for r in health.reasons)
     is_busy = service.spec.is_job and health.counts.running  # this attempt may be the good one
-    progress = Progress.CRASH_LOOP if is_looping and not is_busy else Progress.STARTING
-    return Verdict(progress, _reason(service, health))
+    if is_looping and not is_busy:
+        return Standing.CRASH_LOOP
+    return Standing.HINDERED if health.main_reason else Standing.STARTING
 
 
 def _lacks_room(health: ServiceHealth, change: ServiceChange | None) -> bool:

@@ -67,12 +67,41 @@ def test_an_entry_of_an_earlier_format_begins_no_deployment(world):
     assert fsm.apply(world.store, decode(encode((command,), world.now, 6)), 9) != [None]
 
 
-def test_the_history_goes_with_the_last_service(world):
-    world.deploy(member("web"), member("worker"))
+def test_the_history_goes_soon_after_the_last_service(world):
+    world.deploy(member("web"))
     world.remove("web")
-    assert changed(world)[-1] == ["web"]
-    world.remove("worker")
+    world.tick(40)
     assert not world.store.deployments
+
+
+def test_a_client_that_prunes_all_services_before_it_creates_others_keeps_the_history(world):
+    world.deploy(member("web"))
+    world.remove("web")
+    world.tick(5)
+    world.write(member("app"))
+    assert changed(world) == [["web"], ["web", "app"]]
+
+
+def test_a_new_stack_of_the_same_name_has_a_history_of_its_own(world):
+    world.deploy(member("web"))
+    world.remove("web")
+    world.deploy(member("app"))
+    assert changed(world) == [["app"]]
+
+
+def test_a_rollback_keeps_the_versions_that_it_undoes(world, monkeypatch):
+    for number in range(6):
+        world.deploy(member("web", f"app:{number}"))
+    monkeypatch.setattr(deployments, "SPEC_BYTES", 1)
+    world.roll_back_stack(2)
+    assert world.images() == {"web": "app:1"}
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+def test_only_an_atomic_deployment_refuses_the_writes_of_an_earlier_one(world, atomic):
+    earlier = world.begin("web")
+    world.send(member("web", "app:3"), atomic=atomic)
+    assert (world.write(member("web", "app:2"), earlier) is not None) == atomic
 
 
 def test_old_versions_go_by_number_and_by_size_but_the_last_ones_stay(world):

@@ -592,7 +592,7 @@ def test_rm_removes_networks_after_services(api, cli):
     assert cli("stack", "rm", "--yes", "shop").err == "Removing network shop_default\n"
     paths = [r.path for r in api.requests if r.method == "DELETE"]
     history, removal = "/swarmlet/stacks/shop/deployments", f"/networks/{network['Id']}"
-    assert paths == [f"/services/{web['ID']}", removal, history, removal]
+    assert paths == [f"/services/{web['ID']}", history, removal, history, removal]
 
 
 NEVER_REACHED = """

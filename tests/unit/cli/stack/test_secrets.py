@@ -145,7 +145,7 @@ def test_rm_removes_them_after_the_services(api, cli, cluster, file):
     assert cli("stack", "rm", "--yes", "shop").status == 0
     assert cluster.names() == []
     removed = [r.path.split("/")[1] for r in api.requests if r.method == "DELETE"]
-    assert removed == ["services", "secrets", "configs", "networks"]
+    assert removed == ["services", "swarmlet", "secrets", "configs", "networks"]
 
 
 def test_rm_goes_on_where_somebody_else_removes_the_same_stack(api, cli, cluster, file):

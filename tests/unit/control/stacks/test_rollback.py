@@ -1,5 +1,8 @@
 """What the return of a stack to an earlier version changes, and what it leaves."""
 
+import base64
+import json
+
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.images import image_users
@@ -7,7 +10,8 @@ from swarmlet.control.stacks import rollback
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Placement, Platform, PortConfig, UpdateConfig
-from swarmlet.state.commands import DeleteSecret, PutImage
+from swarmlet.state.commands import DeleteNetwork, DeleteSecret, PutImage, PutService
+from swarmlet.state.deployments import earlier_networks
 
 from tests.fakes.stacks import StackWorld, member
 from tests.fakes.world import LINUX, a_network, a_node, a_secret
@@ -156,3 +160,56 @@ def test_the_store_keeps_the_image_of_a_service_that_was_pruned(world):
     world.deploy(member("web"), member("old", f"app@{digest}"))
     world.deploy(member("web"), prune=("old",))
     assert (image.id, "old") in image_users(world.store)
+
+
+def test_a_job_that_got_a_schedule_loses_it_and_does_not_run(world):
+    world.deploy(member("once", "done:1", job=True))
+    world.deploy(member("once", "done:2", job=True, labels={"swarmlet.schedule": "@every 20s"}))
+    world.roll_back_stack()
+    tasks = {task.id for task in world.store.tasks_of_service("once")}
+    world.tick(60)
+    assert {task.id for task in world.store.tasks_of_service("once")} <= tasks
+
+
+def test_a_service_that_fell_asleep_gets_its_replicas_back_with_its_earlier_labels(world):
+    sleeps = {"swarmlet.scale.min": "0", "swarmlet.scale.max": "2"}
+    world.deploy(member("web"))
+    world.deploy(member("web", labels=sleeps))
+    world.write(member("web", labels=sleeps, replicas=0))
+    world.roll_back_stack()
+    assert len(world.running()) == 2
+
+
+def test_an_update_order_that_was_set_by_hand_stays(world):
+    update = UpdateConfig(order="start-first")
+    world.deploy(member("web"))
+    world.deploy(member("web", "app:2"))
+    world.write(member("web", "app:2", update=update))
+    world.roll_back_stack()
+    assert world.named("web").spec == member("web", update=update).spec
+
+
+@pytest.mark.parametrize(("image", "login"), [("acme/app:2", "new"), ("other/app:2", "old")])
+def test_a_later_login_counts_only_for_its_own_repository(world, image, login):
+    def auth(user: str) -> str:
+        return base64.urlsafe_b64encode(json.dumps({"username": user}).encode()).decode()
+
+    world.write(replace(member("web", "acme/app:1"), registry_auth=auth("old")))
+    world.conclude()
+    world.deploy(member("web", image))
+    web = world.named("web")
+    world.ok(PutService(service=replace(web, registry_auth=auth("new")), expect=web.version))
+    world.roll_back_stack()
+    assert world.named("web").registry_auth == auth(login)
+
+
+def test_a_network_that_was_removed_is_named_and_may_be_created_again(world):
+    world.networks(a_network("old"))
+    world.deploy(member("web", networks=("id-old",)))
+    world.deploy(member("web"))
+    assert earlier_networks(world.store) == {"id-old"}
+    world.ok(DeleteNetwork(id="id-old"))
+    assert obstacles(world, 1) == ["web: network old not found"]
+    world.networks(replace(a_network("old"), id="again"))
+    world.roll_back_stack()
+    assert [place.network_id for place in world.named("web").attachments] == ["again"]

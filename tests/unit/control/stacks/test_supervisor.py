@@ -9,6 +9,7 @@ from swarmlet.model.specs import Placement, UpdateConfig
 from swarmlet.state.commands import PutService
 
 from tests.fakes.stacks import ANN, StackWorld, member
+from tests.fakes.world import a_node
 
 START_FIRST = UpdateConfig(parallelism=1, order="start-first")
 NOWHERE = Placement(constraints=("node.labels.disk == none",))
@@ -171,3 +172,34 @@ def test_a_failed_migration_gets_no_further_attempt_and_the_old_one_does_not_run
     job = world.named("migrate")
     assert job.job_status is not None
     assert job.job_status.iteration == 1
+
+
+def test_a_migration_that_waits_for_a_node_does_not_run_after_the_rollback(world):
+    on_change = {"swarmlet.job.rerun": "on-change"}
+    job = member("migrate", "done:2", job=True, placement=NOWHERE, labels=on_change)
+    world.deploy(job, member("web", "app:2"), atomic=True, timeout=20)
+    world.nodes(a_node("n2", labels={"disk": "none"}))
+    world.tick(5)
+    (task,) = world.store.tasks_of_service("migrate")
+    assert task.status.state is TaskState.SHUTDOWN
+    world.deploy(job, member("web", "app:2"), atomic=True)
+    assert (world.states()[-1], world.images()["web"]) == ("succeeded", "app:2")
+
+
+def test_a_slow_update_of_another_client_and_its_rollback_succeed(world):
+    slow = UpdateConfig(parallelism=1, delay=700 * SECOND)
+    world.write(member("web", update=slow))
+    world.write(member("web", "app:2", update=slow))
+    world.conclude()
+    world.roll_back_stack()
+    assert world.states() == ["succeeded"] * 3
+
+
+def test_a_change_of_one_service_is_no_success_while_another_is_paused(world):
+    world.deploy(member("web", "bad", update=START_FIRST), member("worker"))
+    world.write(member("worker", "app:2"))
+    world.conclude()
+    assert world.history[-1].message.startswith("web: update paused")
+    world.deploy(member("web", "worse", update=START_FIRST), member("worker", "app:3"))
+    world.roll_back_stack(3)
+    assert world.images() == {"web": "app:1", "worker": "app:2"}
