@@ -41,7 +41,7 @@ MISSED_AT = {
     "return-to-interrupted-deployment": (388, (14,)),
     "sleep-while-busy": (27, (11,)),
     "move-what-runs-once": (7, (11,)),
-    "step-without-evidence": (7, (12,)),
+    "step-without-evidence": (27, (12,)),
     "run-without-time-limit": (7, (13,)),
     "waiting-run-keeps-its-spec": (7, (13,)),
 }
