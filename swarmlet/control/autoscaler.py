@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from swarmlet.clock import SECOND, Instant, format_time
 from swarmlet.control import updater
 from swarmlet.control.policies import PolicyIndex
+from swarmlet.control.restart import runs_once
 from swarmlet.control.task_load import TRAFFIC_METRICS, MetricReading
 from swarmlet.control.traffic import TrafficTable
 from swarmlet.model.objects import ScalingStatus, Service
@@ -169,7 +170,9 @@ class ServiceScaler:
         """The command for a service under this load; None if there is nothing to record."""
         replicas, before = service.spec.replicas, service.scaling or ScalingStatus()
         manual = self._manual(before, now)
-        result = self.recommend(replicas, load, now, manual=manual, held=_held_by_update(service))
+        result = self.recommend(
+            replicas, load, now, manual=manual, held=_reason_to_hold(service, load)
+        )
         status = replace(before, manual=manual, problem=self._problem(before, result, now))
         if load.data_nodes is not None:
             status = replace(status, data_nodes=load.data_nodes)
@@ -214,7 +217,8 @@ class ServiceScaler:
         query = load.readings.get("query", MetricReading())
         self._failed_queries = self._failed_queries + 1 if query.error else 0
         own_work = (t for t in policy.targets if t.metric not in TRAFFIC_METRICS)
-        if query.error or any(_is_at_work(t, load.readings[t.metric]) for t in own_work):
+        is_at_work = any(_is_at_work(t, load.readings[t.metric]) for t in own_work)
+        if query.error or is_at_work or load.busy:
             self._busy_at = now
         figures = [_describe(target, load, replicas) for target in policy.targets]
         if not replicas:
@@ -297,8 +301,10 @@ class ServiceScaler:
         return result.problem
 
 
-def _held_by_update(service: Service) -> str:
-    """Why an update keeps a service from shrinking, or "". That would remove tasks that work."""
+def _reason_to_hold(service: Service, load: ServiceLoad) -> str:
+    """Why a service must not shrink, or "". That would remove tasks that work."""
+    if load.serving and runs_once(service.spec):
+        return "held, because its tasks are not started again"
     if updater.is_paused(service):
         return "held while the update is paused"
     return "held until the update ends" if updater.in_progress(service) else ""

@@ -8,6 +8,7 @@ version. A slot that the update has taken keeps the new one: to go back is the u
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant
@@ -24,6 +25,9 @@ from swarmlet.state.store import StoreView
 #: A task whose predecessors failed counts as working once it has run for so long.
 STEADY_AFTER: Final = 60 * SECOND
 
+#: A larger spec is not kept: with the present and the previous one it must fit into a log entry.
+MAX_BYTES: Final = 200 * 1024
+
 
 def with_fallback(
     view: StoreView, old: Service, new: Service, now: Instant, *, has_failed: bool = False
@@ -37,12 +41,25 @@ def with_fallback(
         return new
     earlier = old.update_status.fallback if old.update_status else None
     fallback = earlier if has_failed else _working_version(view, old.stable, now)
-    if fallback and is_same_version(fallback.spec, new.spec):
+    if fallback and (is_same_version(fallback.spec, new.spec) or _is_too_large(fallback)):
         fallback = None
     elif fallback and not has_same_endpoint(fallback.spec, new.spec):
         is_latest = fallback.spec_version == old.spec_version < view.index
         fallback = _with_endpoint(fallback, new.spec, view.index) if is_latest else None
     return replace(new, update_status=replace(status, fallback=fallback))
+
+
+def _is_too_large(fallback: Fallback) -> bool:
+    return len(msgspec.msgpack.encode(fallback.spec)) > MAX_BYTES
+
+
+def with_working_predecessor(service: Service) -> Service:
+    """A service that was just updated, whose rollback passes over a version that has failed."""
+    old, previous = service.fallback, service.previous_spec
+    if old is None or previous is None or is_same_version(old.spec, previous):
+        return service
+    spec = replace(old.spec, mode=previous.mode)
+    return replace(service, previous_spec=spec, previous_registry_auth=old.registry_auth)
 
 
 def _with_endpoint(fallback: Fallback, spec: ServiceSpec, version: int) -> Fallback:
@@ -108,18 +125,31 @@ def last_old_task(fallback: Service, tasks: Iterable[Task]) -> Task | None:
     return max(old, key=lambda task: (task.is_active, task.version, task.id), default=None)
 
 
+def newest_old_task(fallback: Service, tasks: Iterable[Task]) -> Task | None:
+    """The task of the old version that was created last in a slot."""
+    old = (task for task in tasks if task.spec_version <= fallback.spec_version)
+    return max(old, key=lambda task: (task.created_at, not task.running_at, task.id), default=None)
+
+
 def is_taken(view: StoreView, fallback: Service, tasks: list[Task]) -> bool:
     """Whether the update has stopped the old task of a slot, or may have changed its data."""
     last = last_old_task(fallback, tasks)
+    has_data = has_local_data(fallback.spec.task_template, fallback.spec.labels)
+    new = [task for task in _started(tasks) if task.spec_version > fallback.spec_version]
     if last is None or not (last.is_active or last.running_at):
-        has_data = has_local_data(fallback.spec.task_template, fallback.spec.labels)
-        return has_data and any(t.spec_version > fallback.spec_version for t in _started(tasks))
+        return has_data and bool(new)
     if last.is_active or restart.ended_by_itself(last):
         return False
     if last.eviction and last.eviction.state in {EvictionState.STARTED, EvictionState.DONE}:
         return False
+    if any((has_data or task.running_at) and _has_outlived(task, last) for task in new):
+        return True
     node = view.node(last.node_id)
     return node is not None and keeps_tasks(node) and is_eligible(last.spec, node)
+
+
+def _has_outlived(task: Task, other: Task) -> bool:
+    return task.is_active or 0 < other.ended_at <= (task.ended_at or other.ended_at)
 
 
 def _started(tasks: Iterable[Task]) -> Iterator[Task]:

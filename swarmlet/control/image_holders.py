@@ -4,7 +4,7 @@ A node goes if it is drained, or is among the ``leavers``: the nodes that are le
 """
 
 import hashlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from swarmlet.control.images import image_users, live_holders, settings, wanted_copies
@@ -60,13 +60,21 @@ def next_holder(
     return best.id if best and (is_short or not _is_drained(best)) else None
 
 
-def last_copies(view: StoreView, node_id: str, leavers: Collection[str] = ()) -> list[StoredImage]:
-    """The pushed images, with a tag or in use, that would be gone from the cluster with a node."""
+def last_copies(
+    view: StoreView,
+    node_id: str,
+    leavers: Collection[str] = (),
+    failed: Mapping[str, Collection[str]] | None = None,
+) -> list[StoredImage]:
+    """The pushed images, with a tag or in use, that would be gone from the cluster with a node.
+
+    ``failed`` has, by image, the holders that could not confirm their copy.
+    """
     lost = [
         image
         for image in view.images.ordered()
         if node_id in image.holders and not image.cached
-        if {*live_holders(view, image)} <= {node_id, *leavers}
+        if {*live_holders(view, image)} <= {node_id, *leavers, *(failed or {}).get(image.id, ())}
     ]
     if not lost:
         return []

@@ -12,6 +12,7 @@ from typing import Final
 from swarmlet.clock import Instant
 from swarmlet.control import canaries, updater
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
+from swarmlet.control.sleepers import may_sleep
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import (
     SlotCondition,
@@ -93,7 +94,7 @@ class ServiceReconciler(BaseReconciler):
 
     def fill_slot(self, key: SlotKey) -> None:
         """Make the next attempt at a slot whose restart policy allows one."""
-        is_open = updater.is_paused(self.service) or self._is_undecided
+        is_open = updater.is_paused(self.service) or self._is_undecided or self._wakes_for_update
         version = self._evaluator.fallback_for(key) if is_open else None
         start = self._evaluator.next_start(key, version=version)
         self._create(key, start or self.now, version=version)
@@ -102,6 +103,12 @@ class ServiceReconciler(BaseReconciler):
     def _is_undecided(self) -> bool:
         """Whether the update is trying its version in some slot, and no task of it runs yet."""
         return bool(self.index.count(SlotCondition.TRYING)) and not self._has_new_task_running
+
+    @property
+    def _wakes_for_update(self) -> bool:
+        """Whether a start-first update found the service asleep: the old version serves first."""
+        is_start_first = updater.active_policy(self.service).start_first
+        return is_start_first and may_sleep(self.service.spec) and not self._has_new_task_running
 
     @property
     def _has_new_task_running(self) -> bool:
@@ -155,10 +162,15 @@ class ServiceReconciler(BaseReconciler):
             self._update_command = step.report_waiting(slot.beside or slot.task if slot else None)
 
     def _restore_premature(self) -> None:
-        """Give the old version to slots that got the new one only because they were empty."""
+        """Give the old version to slots that lost it, and whose new task does not run."""
         for slot in self.first_slots(SlotCondition.PREMATURE):
-            if version := self._evaluator.fallback_for(slot.key):
-                self._replace(_task(slot), version)
+            task, version = _task(slot), self._evaluator.fallback_for(slot.key)
+            if version is None:
+                continue
+            if updater.is_paused(self.service) or updater.is_unschedulable(task):
+                self._replace(task, version)
+            else:  # the slot goes to the one that runs first
+                self._create(slot.key, self.now, predecessor=task, version=version)
 
     @property
     def _is_untried(self) -> bool:

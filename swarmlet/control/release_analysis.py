@@ -141,7 +141,8 @@ class ReleaseAnalysis:
             inconclusive = unmeasured or self._missing_evidence(service, step, now)
             is_good = isinstance(result, float) and not self._failures
             if not inconclusive and (is_good or not _query_of(service)):
-                is_tested = is_good or self._has_had_clients or not step.share
+                has_later_test = any(s.share for s in release.steps_of(service.spec))
+                is_tested = is_good or self._has_had_clients or (not step.share and has_later_test)
                 return release.pass_step(service, state, is_tested=is_tested)
         pause = min(max(self._elapsed / 10, MIN_CHECKPOINT), MAX_CHECKPOINT)
         if inconclusive == state.inconclusive and self._elapsed < self._recorded + pause:

@@ -68,7 +68,10 @@ def edited_spec(
             spec = spec.with_replicas(before or (previous.clamp(1) if previous.sleeps else 0))
         return spec, None
     if seen is None or is_untouched:
-        return keep_replicas(service.spec, spec), service.scaling if previous else None
+        spec, status = keep_replicas(service.spec, spec), service.scaling if previous else None
+        if status and spec.replicas and not before:
+            status = replace(status, at=now, message=f"0 -> {spec.replicas}: for an update")
+        return spec, status
     if wanted and _allowed(policy, wanted) != wanted:
         bound = MIN if wanted < policy.minimum else MAX
         raise InvalidInput(

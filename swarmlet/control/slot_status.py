@@ -27,6 +27,7 @@ from swarmlet.model.defaults import (
 )
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import Availability
+from swarmlet.model.volume_labels import has_local_data
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.placement import is_done, is_open, may_run
 from swarmlet.state.store import SlotKey, StoreView
@@ -318,7 +319,12 @@ class SlotEvaluator:
                 groups[is_next and not task.is_leaving].append(task)
             old, new = (max(group, key=lost_nodes.survivor_rank, default=None) for group in groups)
             slot.task = new or old
-            if old is not None and new is not None and is_running(old) and not is_running(new):
+            if (
+                old
+                and new
+                and not is_running(new)
+                and (is_running(old) or self._stands_in(old, new))
+            ):
                 slot.task = old  # its turn in the update comes
                 slot.beside = new if self._terms.start_first or old.is_leaving else None
         if self._global and slot.task is not None and not self._is_node_eligible(slot.task.node_id):
@@ -327,6 +333,11 @@ class SlotEvaluator:
             slot.stops = tuple(
                 shut_down(t.id) for t in wanted_tasks if t not in (slot.task, slot.beside)
             )
+
+    def _stands_in(self, old: Task, new: Task) -> bool:
+        """Whether a task of the old version was added beside a new one that had not come up."""
+        is_later = self._is_fallback(old) and old.created_at >= new.created_at
+        return is_later and self._updating and self._terms.start_first and not old.is_leaving
 
     def _is_fallback(self, task: Task) -> bool:
         return self._fallback is not None and task.spec_version <= self._fallback.spec_version
@@ -412,15 +423,15 @@ class SlotEvaluator:
     def _is_premature(self, task: Task) -> bool:
         """Whether a new task that does not run should give way to the old version.
 
-        In a running update, only one without a place does, and only once for each loss of the old.
+        In a running update, that takes start-first, and happens once for each loss of the old one.
         """
         if self._fallback is None or self._is_fallback(task):
             return False
         if self._updating:
-            last = fallback.last_old_task(self._fallback, self._stable_tasks(task.slot_key))
-            if not (
-                self._terms.start_first and is_unschedulable(task) and last and last.running_at
-            ):
+            last = fallback.newest_old_task(self._fallback, self._stable_tasks(task.slot_key))
+            spec = self._service.spec
+            shares_data = task.node_id and has_local_data(spec.task_template, spec.labels)
+            if shares_data or not (self._terms.start_first and last and last.running_at):
                 return False
         return self.fallback_for(task.slot_key) is not None
 

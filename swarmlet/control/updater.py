@@ -74,7 +74,7 @@ def with_new_spec(service: Service, spec: ServiceSpec, view: StoreView, now: Ins
         previous_registry_auth=service.registry_auth,
     )
     updated = release.follow_update(service, updated, view, now)
-    return fallback.with_fallback(view, service, updated, now)
+    return fallback.with_working_predecessor(fallback.with_fallback(view, service, updated, now))
 
 
 def _status_of_update(
@@ -82,15 +82,15 @@ def _status_of_update(
 ) -> UpdateStatus | None:
     """Clients must see ``updating`` before the update is answered, and no older end of one.
 
-    A change that replaces no task leaves a running update to its end; any change at all goes on
-    with one that was paused. A job is not updated, but carried out anew (its ``JobStatus`` tells).
+    A change that replaces no task leaves a running update to its end; any change but fewer replicas
+    goes on with one that was paused. A job is not updated, but carried out anew.
     """
     if spec.is_job:
         return None
     old = service.spec
     changed = (old.template, old.ports) != (spec.template, spec.ports)
-    if is_paused(service) and is_asleep(spec) and not changed:
-        return service.update_status  # it would complete without a task, and then wake untested
+    if is_paused(service) and not changed and (is_asleep(spec) or spec.replicas < old.replicas):
+        return service.update_status  # the failing slot goes; to go on would take one that works
     template = TaskTemplate(view, replace(service, spec=spec, spec_version=_NO_VERSION))
     wanted_tasks = view.active_tasks(service.id)
     # What ports the service will have is only known once the change is written.
@@ -174,6 +174,8 @@ def active_policy(service: Service) -> UpdatePolicy:
     if status is not None and status.state in _ROLLBACK_STATES:
         return update_policy(rollback_config(service.spec))
     policy = update_policy(service.spec.update_config)
+    if status is not None and status.starts_first:
+        policy = replace(policy, start_first=True)
     return replace(policy, failure_action="rollback") if release.steps_of(service.spec) else policy
 
 
@@ -349,6 +351,7 @@ def tasks_to_retain(
         needed_tasks.append(deciding_attempt(current_tasks, now))
     if old_version := service.fallback:
         needed_tasks.append(fallback.last_old_task(old_version, tasks))
+        needed_tasks.append(fallback.newest_old_task(old_version, tasks))
     if service.release:  # the failure of a canary, or the end that the restart policy asks about
         ended = [task for task in tasks if restart.ended_by_itself(task)]
         needed_tasks += [task for task in ended if service.is_canary(task)]

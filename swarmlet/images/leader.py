@@ -182,7 +182,8 @@ class ImageLeader:
             is_safe = image_holders.has_staying_holder(view, image, leavers | {node_id})
             if self._unconfirmed_holder(image) or (not is_safe and self._next_holder(image)):
                 return ImageProgress(pending=True)
-        if not (lost := image_holders.last_copies(view, node_id, leavers)):
+        failed = {image.id: self._failures.get(image.id, {}).keys() for image in held}
+        if not (lost := image_holders.last_copies(view, node_id, leavers, failed)):
             return ImageProgress()
         reason = next(iter(self._failures.get(lost[0].id, {}).values()), "no other node is ready")
         if node_id in view.down_nodes():
@@ -303,8 +304,8 @@ class ImageLeader:
         failures = self._failures.setdefault(image_id, {})
         failures[node_id] = problem
         await trio.sleep(RETRY_AFTER)
-        del failures[node_id]
-        if not failures:
+        failures.pop(node_id, None)  # a holder may have failed a second check meanwhile
+        if not failures and self._failures.get(image_id) is failures:
             del self._failures[image_id]
         self._due.set()
 

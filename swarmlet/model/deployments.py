@@ -89,6 +89,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     timeout: int = 0
     returns_to: int | None = None
     services: tuple[str, ...] = ()
+    #: Services that are removed when it succeeds.
+    obsolete: tuple[str, ...] = ()
     changes: dict[str, ServiceChange] = {}
 
     @property

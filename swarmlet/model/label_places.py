@@ -122,7 +122,10 @@ def service_warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     """The labels of a service, its containers and its volumes that have no effect there."""
     container = spec.task_template.container
     yield from warnings(spec.labels, Place.SERVICE)
-    yield from warnings((n for n in container.labels if n not in spec.labels), Place.CONTAINER)
+    own = (name for name, value in container.labels.items() if spec.labels.get(name) != value)
+    yield from warnings(own, Place.CONTAINER)
+    if defaults.RERUN_LABEL in spec.labels and not spec.is_job:
+        yield defaults.RERUN_LABEL, "has no effect: the service is no job"
     options = (mount.volume_options for mount in container.mounts if mount.volume_options)
     yield from warnings(dict.fromkeys(name for o in options for name in o.labels), Place.VOLUME)
 

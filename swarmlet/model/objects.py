@@ -291,6 +291,8 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     release: Release | None = None
     #: This rollback ended a release.
     aborted: bool = False
+    #: It is start-first whatever the spec says: it undoes a start-first update of a stack.
+    starts_first: bool = False
     #: Kept until the update has ended well.
     fallback: Fallback | None = None
     #: Steps of its release, counted from 1, that have passed by their time alone.

@@ -39,9 +39,10 @@ SUSPEND: Final = ServiceLabel(
 
 
 def _parse_timeout(text: str) -> int:
-    nanos = parse_duration(text)
-    if not NANOS <= nanos <= parse_duration("366d"):
-        raise ValueError("must be between 1s and 366d; for no limit, remove it")
+    """A number without a unit is seconds: earlier releases took the label with any value."""
+    nanos = parse_duration(f"{text}s" if text.isdigit() else text)
+    if nanos and not NANOS <= nanos <= parse_duration("366d"):
+        raise ValueError("must be between 1s and 366d, or 0 for no limit")
     return nanos
 
 

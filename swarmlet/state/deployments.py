@@ -134,7 +134,7 @@ def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed:
     elif not history and existed:
         history.append(Deployment(id="", number=1, state=DeploymentState.UNRECORDED))
     elif history and history[-1].state.is_open:
-        ran = history[-1].state is DeploymentState.MONITORING
+        ran = history[-1].state is DeploymentState.MONITORING and not history[-1].obsolete
         state = DeploymentState.SUCCEEDED if ran else DeploymentState.SUPERSEDED
         history[-1] = replace(history[-1], state=state, ended_at=now)
     number = history[-1].number + 1 if history else 1

@@ -25,9 +25,11 @@ MASK: Final = "***"
 #: Shorter values are not masked: they occur in any text.
 _SHORTEST_SECRET: Final = 4
 _SECRET_NAME: Final = re.compile(
-    r"(?:PASS(?:WORD|WD|PHRASE)?|_PWD|SECRET|TOKEN|KEY|CREDENTIALS?)$", re.IGNORECASE
+    r"PASSWORD|SECRET|(?:PASS(?:WD|PHRASE)?|_PWD|TOKEN|KEY|CREDENTIALS?)$", re.IGNORECASE
 )
-_URL_PASSWORD: Final = re.compile(r"(://[^\s/:@]*:)[^\s/@]+(?=@)")
+_URL_PASSWORD: Final = re.compile(r"(://[^\s/:@]*:)([^\s/@]+)(?=@)")
+#: ``NAME=value``, ``name: value`` or ``"name": "value"`` in a secret.
+_SETTING: Final = re.compile(r"""(?<![\w-])([\w-]+)["']?\s?[=:]\s*["']?([^\s"',]+)""")
 
 
 def describe_failure(result: HealthCheckResult, secrets: Iterable[str] | None) -> str:
@@ -42,14 +44,17 @@ def describe_failure(result: HealthCheckResult, secrets: Iterable[str] | None) -
 
 
 def secret_variables(env: Iterable[str]) -> Iterator[str]:
-    """The values of those variables whose names suggest a secret."""
-    pairs = (entry.partition("=") for entry in env)
-    return (value for name, _, value in pairs if _SECRET_NAME.search(name))
+    """The values of those variables whose names suggest a secret, and passwords in URLs."""
+    for name, _, value in (entry.partition("=") for entry in env):
+        if _SECRET_NAME.search(name) and not name.endswith("_FILE"):
+            yield value
+        yield from (password for _, password in _URL_PASSWORD.findall(value))
 
 
 def _mask(output: str, secrets: Iterable[str]) -> str:
     """Replace each line of each secret, also if the engine has cut the output in its middle."""
     lines = {line.strip() for secret in secrets for line in secret.splitlines()}
+    lines |= {*secret_variables("=".join(s) for line in lines for s in _SETTING.findall(line))}
     values = sorted((v for v in lines if len(v) >= _SHORTEST_SECRET), key=len, reverse=True)
     for value in values:
         output = output.replace(value, MASK)

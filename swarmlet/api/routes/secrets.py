@@ -21,7 +21,7 @@ from swarmlet.control.volumes.user_requests import require_secret_unneeded
 from swarmlet.errors import InvalidInput, OutOfSequence
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.problems import FieldProblem
-from swarmlet.model.specs import ConfigSpec, SecretSpec
+from swarmlet.model.specs import ConfigSpec, ContainerSpec, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.state.commands import AnyCommand, DeleteConfig, DeleteSecret, PutConfig, PutSecret
 from swarmlet.state.lookup import find_config, find_secret
@@ -114,8 +114,29 @@ class FileObjectRoutes(Generic[_F]):
         stored = self._find(view := await fresh_view(call), call.params["id"])
         if isinstance(stored, Secret):
             require_secret_unneeded(view, stored)
+        _require_no_kept_task(view, stored)
         await call.backend.propose(self._delete(stored.id))
         return ApiResponse(status=204)
+
+
+def _require_no_kept_task(view: StoreView, stored: Secret | Config) -> None:
+    """A deployment keeps tasks whose file has a twin under another name, as long as both exist."""
+    for service in view.services():
+        container, status = service.spec.task_template.container, service.update_status
+        if not (container.secrets or container.configs) or stored.id in _file_ids(container):
+            continue
+        if service.spec.is_job or (status and (status.state.in_progress or status.state.paused)):
+            continue
+        tasks = view.active_tasks(service.id)
+        if any(stored.id in _file_ids(task.spec.container) for task in tasks):
+            raise InvalidInput(
+                f"'{stored.spec.name}' is in use by tasks of the service {service.spec.name}",
+                advice=f"replace them first: swarmlet service update --force {service.spec.name}",
+            )
+
+
+def _file_ids(container: ContainerSpec) -> set[str]:
+    return {s.secret_id for s in container.secrets} | {c.config_id for c in container.configs}
 
 
 def _refuse(problems: list[FieldProblem]) -> None:

@@ -26,6 +26,7 @@ from swarmlet.model.deployments import (
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volume_labels import has_local_data, is_managed
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
 from swarmlet.state.deployments import earlier_specs, is_removed, stack_services
 from swarmlet.state.store import StoreView
@@ -40,6 +41,7 @@ class DeploymentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     """A new deployment: the names of the services that must run, and nanoseconds for that."""
 
     services: tuple[str, ...] = ()
+    obsolete: tuple[str, ...] = ()
     atomic: bool = False
     timeout: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
 
@@ -149,6 +151,7 @@ async def begin_deployment(call: ApiCall) -> ApiResponse:
         atomic=body.atomic,
         timeout=body.timeout,
         services=body.services,
+        obsolete=body.obsolete,
     )
     await call.backend.propose(BeginDeployment(stack=call.params["name"], deployment=deployment))
     return ApiResponse({"ID": deployment.id}, 201)
@@ -266,6 +269,10 @@ def _warnings(
             images[_image_warning(view, step.spec)] = None
             if step.service is not None:
                 yield from changed_volume_warnings(step.service.spec, step.spec)
+            elif has_local_data(step.spec.task_template, step.spec.labels) and not is_managed(
+                step.spec
+            ):
+                yield f"{step.name} has no volume policy: it may start on a node without its data"
     yield from filter(None, images)
 
 

@@ -136,7 +136,8 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
         try:
             statuses = watch.run(view, timeout, check)
         except KeyboardInterrupt:
-            view.print_line(f"the change continues; follow it with: {follow}")
+            if follow:
+                view.print_line(f"the change continues; follow it with: {follow}")
             raise
         except DidNotConverge:
             for line in failure_log_tail(app, watch.problems()):
@@ -450,7 +451,10 @@ def _timeout_error(
         message = f"{name} did not {outcome} within {limit} s"
     else:
         rest = f" ({others} more services did not converge either)" if others else ""
-        message = f"{name} did not converge within {limit} s: {culprit.count}{rest}"
+        count = culprit.count
+        if culprit.updating and culprit.running >= culprit.desired > culprit.updated:
+            count = f"{culprit.updated} of {culprit.desired} tasks were replaced"
+        message = f"{name} did not converge within {limit} s: {count}{rest}"
     return DidNotConverge(
         message,
         why=_reason(culprit, problem) or culprit.line,

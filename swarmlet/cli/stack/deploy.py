@@ -114,7 +114,9 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     first = {service_name: obsolete.pop(service_name) for service_name in port_owners}
     atomic = stack.atomic if how["atomic"] is None else how["atomic"]
     record = RecordedDeployment(app, name, atomic=atomic)
-    record.begin([*desired], limit)
+    # A service that is created again may not find its data, so an atomic deployment prunes last.
+    last, obsolete = (obsolete, {}) if atomic and how["prune"] else ({}, obsolete)
+    record.begin([*desired], [*last], limit)
     after = with_port_dependencies(stack.after, ports)
     rollout = stack_rollout.Rollout(
         app, record, desired, after, limit, is_default_timeout=is_default_timeout
@@ -138,6 +140,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
             check=record.check,
         )
         if not releasing:
+            _leave(app, record, last, prune=True)
             record.mark_succeeded()
     _conclude(app, name, len(ids), releasing, seconds=app.monotonic() - start)
 

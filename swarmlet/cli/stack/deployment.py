@@ -44,9 +44,19 @@ class RecordedDeployment:
     def _path(self) -> str:
         return stack_path(self.stack, f"deployments/{self.id}")
 
-    def begin(self, services: Sequence[str], timeout: float | None) -> None:
-        """Announce the deployment. Raises FailedPrecondition if it cannot be atomic."""
-        body = {"Services": services, "Atomic": self.atomic, "Timeout": int((timeout or 0) * 1e9)}
+    def begin(
+        self, services: Sequence[str], obsolete: Sequence[str], timeout: float | None
+    ) -> None:
+        """Announce the deployment, after whose success the ``obsolete`` services are removed.
+
+        Raises FailedPrecondition if it cannot be atomic.
+        """
+        body = {
+            "Services": services,
+            "Obsolete": obsolete,
+            "Atomic": self.atomic,
+            "Timeout": int((timeout or 0) * 1e9),
+        }
         try:
             self.id = str(self._app.client.post(stack_path(self.stack, "deployments"), body)["ID"])
         except RemoteError as error:
@@ -123,6 +133,9 @@ class RecordedDeployment:
             if self.atomic:
                 condition = "" if self._is_applying else " if a service fails"
                 self._app.note(f"the cluster takes the deployment back{condition}")
+            elif self._is_applying:
+                undo = f", or undo it: swarmlet stack rollback {self.stack}" if self.id else ""
+                self._app.note(f"not all services were sent; repeat the command{undo}")
             raise
         except SwarmletError as error:
             record = self._fetch() or {}
@@ -170,14 +183,14 @@ class RecordedDeployment:
         return f"see swarmlet stack history {self.stack}"
 
     def _explain_leftovers(self, error: SwarmletError, version: int) -> None:
-        steps = rollback.request(self._app, self.stack, version - 1, dry_run=True)["Steps"]
+        history = self._app.client.get(stack_path(self.stack, "deployments"))
+        good = (e["Version"] for e in history if e["State"] in {"succeeded", "unrecorded"})
+        target = next((number for number in good if number < version), version - 1)
+        steps = rollback.request(self._app, self.stack, target, dry_run=True)["Steps"]
         changed = rollback.names_of(steps, "update", "create", "remove")
         if not changed:
             _extend(error, rollback.describe_jobs(steps))
             return
-        history = self._app.client.get(stack_path(self.stack, "deployments"))
-        good = (e["Version"] for e in history if e["State"] in {"succeeded", "unrecorded"})
-        target = next((number for number in good if number < version), version - 1)
         undo = f"rollback --to {target}" if target else "rm"
         _extend(
             error,

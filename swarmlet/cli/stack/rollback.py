@@ -110,8 +110,10 @@ def follow(app: App, stack: str, ident: str, *, timeout: float | None) -> Json:
 
     def ended() -> Json:
         record = app.client.find(stack_path(stack, f"deployments/{ident}"))
-        if record is None:  # it changed nothing, and has left the history
-            return {"State": "succeeded"}
+        if record is None:  # it changed nothing, and has left the history; or the stack is gone
+            newest = app.client.get(stack_path(stack, "deployments"))[:1]
+            is_settled = [entry["State"] for entry in newest] == ["succeeded"]
+            return {"State": "succeeded" if is_settled else "superseded", "Message": ""}
         if record["State"] not in OPEN_STATES:
             return record
         line = "checking that the tasks keep running" * (record["State"] == "monitoring")

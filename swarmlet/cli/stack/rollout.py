@@ -87,12 +87,11 @@ class Rollout:
             return status.started if strictest == DependencyCondition.STARTED else status.converged
 
         try:
-            follow = f"swarmlet stack ps {self._stack}"
             wait_for_convergence(
                 self._app,
                 [ident],
                 timeout=self.remaining,
-                follow=follow,
+                follow="",  # without this client, the deployment does not go on
                 until=is_satisfied,
                 unchanged=self.unchanged,
                 is_default_timeout=self._is_default_timeout,

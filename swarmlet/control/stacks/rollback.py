@@ -5,17 +5,18 @@ The plan follows from the history and the present services, so a new leader goes
 
 import enum
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
+from swarmlet.clock import SECOND, Instant
 from swarmlet.control import fallback, updater
 from swarmlet.control.logins import login_for
 from swarmlet.control.platforms import check_platform
 from swarmlet.control.scaling_edits import initial_spec, keep_replicas
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model import host_access
+from swarmlet.model.defaults import update_policy
 from swarmlet.model.deployments import (
     Deployment,
     DeploymentState,
@@ -36,6 +37,9 @@ from swarmlet.state.store import StoreView
 from swarmlet.state.tables import TableView
 
 _T = TypeVar("_T")
+
+#: A deployment that has been open for so long is in use, and no later one takes it back.
+ESTABLISHED_AFTER: Final = 300 * SECOND
 
 
 class Action(enum.StrEnum):
@@ -94,12 +98,13 @@ def require_version(stack: str, history: Sequence[Deployment], number: int) -> N
 def version_before(history: Sequence[Deployment]) -> int:
     """The version that undoes the newest deployment, and those that it interrupted; 0 for none."""
     earlier = history[:-1]
-    ended = [
-        deployment.number
-        for deployment in earlier
-        if deployment.state is not DeploymentState.SUPERSEDED and not deployment.needs_rollback
-    ]
+    ended = [d.number for d in earlier if not _was_interrupted(d) and not d.needs_rollback]
     return ended[-1] if ended else earlier[0].number if earlier else 0
+
+
+def _was_interrupted(deployment: Deployment) -> bool:
+    is_young = deployment.ended_at - deployment.written_at < ESTABLISHED_AFTER
+    return deployment.state is DeploymentState.SUPERSEDED and is_young
 
 
 # --- the plan -----------------------------------------------------------------------------------
@@ -264,8 +269,8 @@ def _spec_obstacles(
     view: StoreView, stack: str, spec: ServiceSpec, service: Service | None
 ) -> Iterator[str]:
     container = spec.task_template.container
-    if service is not None and stack_of(service.spec) not in {stack, ""}:
-        yield f"the name belongs to stack {stack_of(service.spec)} now"
+    if service is not None and stack_of(service.spec) != stack:
+        yield "a service outside the stack has this name now"
     elif service is not None and service_change_problems(service.spec, spec):
         yield "it had another mode then; remove the service first"
     for secret in container.secrets:
@@ -323,6 +328,8 @@ def command(
         # Docker's default for rollbacks stops tasks first; update_config says what this one needs.
         skipping_steps = replace(spec, labels=spec.labels | {PROMOTE.name: "full"})
         new = updater.with_new_spec(old, skipping_steps, view, now)
+        if new.update_status and update_policy(old.spec.update_config).start_first:
+            new = replace(new, update_status=replace(new.update_status, starts_first=True))
         new = replace(new, registry_auth=step.registry_auth)
     return PutService(
         service=new,

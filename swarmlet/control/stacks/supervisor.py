@@ -12,13 +12,14 @@ from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_d
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
 from swarmlet.control.stacks.verdict import Standing, judge, written_failure
-from swarmlet.model.deployments import DEFAULT_TIMEOUT, Deployment, DeploymentState
+from swarmlet.model.deployments import DEFAULT_TIMEOUT, Deployment, DeploymentState, stack_of
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
 from swarmlet.state.commands import (
     AnyCommand,
     BeginDeployment,
     DeleteDeployments,
+    DeleteService,
     SetDeploymentState,
 )
 from swarmlet.state.deployments import SAME_DEPLOYMENT, is_removed
@@ -172,7 +173,15 @@ class _OpenDeployment:
         """A rollback removes newer services last: until then, newer tasks may need them."""
         if removals := [step for step in self._steps() if step.action is Action.REMOVE]:
             return list(map(self._command, removals))
-        return self._set(DeploymentState.SUCCEEDED if is_monitored else DeploymentState.MONITORING)
+        if not is_monitored:
+            return self._set(DeploymentState.MONITORING)
+        last = self._deployment
+        obsolete = filter(None, map(self._view.service_by_name, last.obsolete))
+        return [
+            DeleteService(id=service.id, author=last.author, deployment=last.id)
+            for service in obsolete
+            if stack_of(service.spec) == self._stack
+        ] or self._set(DeploymentState.SUCCEEDED)
 
     def _monitor(self) -> int:
         services = filter(None, map(self._view.service_by_name, self._deployment.changes))

@@ -51,11 +51,12 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
     """What an agent needs to know of a task."""
     service = view.service(task.service_id)
     if service is not None and not service.is_canary(task):
-        old = service.fallback
-        service = old if old and task.spec_version <= old.spec_version else service.stable
+        service = service.stable
     spec = (
         task.spec if task.is_active or service is None else _with_time_to_stop(task.spec, service)
     )
+    if service and (old := service.fallback) and task.spec_version <= old.spec_version:
+        service = old
     return Assignment(
         task_id=task.id,
         service_id=task.service_id,

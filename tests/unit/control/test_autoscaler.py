@@ -17,6 +17,7 @@ from swarmlet.control.task_load import LoadCounter, MetricReading
 from swarmlet.model import service_labels
 from swarmlet.model.objects import NodeState, ScalingStatus, UpdateState, UpdateStatus
 from swarmlet.model.scaling import ScalingTarget, scaling_policy
+from swarmlet.model.specs import RestartPolicy
 
 from tests.fakes.releasing import Releasing
 from tests.fakes.scaling import autoscaled, scale_labels
@@ -286,3 +287,20 @@ def test_growth_below_the_target_names_the_extra_tasks_of_a_release():
     assert policy is not None
     result = ServiceScaler(policy).recommend(3, ServiceLoad({"rate": MetricReading(8, 5)}), 0)
     assert result[:2] == (4, "rate 1.6 per task (target 2, 5 tasks share the load)")
+
+
+def test_one_busy_task_among_idle_ones_keeps_the_service_awake():
+    scaler = ServiceScaler(scaling_policy(autoscaled(4, min=0, cpu=1, idle="5s").spec))
+    load = ServiceLoad({"cpu": MetricReading(1.1e9, 4)}, idle=math.inf, busy=("a",))
+    assert [scaler.recommend(4, load, now).replicas for now in range(20)][-1] == 4
+    assert [scaler.recommend(4, load._replace(busy=()), n).replicas for n in range(20, 40)][-1] == 0
+
+
+@pytest.mark.parametrize(("serving", "replicas"), [(1, 1), (0, 0)])
+def test_a_task_that_is_not_started_again_is_not_put_to_sleep(serving, replicas):
+    service = autoscaled(1, min=0, max=1, idle="5s")
+    template = replace(service.spec.task_template, restart_policy=RestartPolicy(condition="none"))
+    service = replace(service, spec=replace(service.spec, task_template=template))
+    scaler, load = ServiceScaler(scaling_policy(service.spec)), ServiceLoad({}, idle=math.inf)
+    commands = (scaler.decide(service, load._replace(serving=serving), n, 0) for n in range(20))
+    assert min([1, *(command.replicas for command in commands if command)]) == replicas

@@ -4,7 +4,9 @@ from collections import Counter
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.control.fallback import with_fallback
 from swarmlet.control.task_load import failing_slots
+from swarmlet.control.updater import with_previous_spec
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
 from swarmlet.model.specs import Placement, UpdateConfig
@@ -112,8 +114,11 @@ def test_a_slot_that_the_update_has_taken_keeps_trying_the_new_version():
 
 def test_the_version_that_works_outlasts_further_bad_updates_and_a_paused_rollback():
     world = Updating().change()
+    bad = world.found().spec
     world.fates["app:3"] = TaskState.FAILED
-    world.change("app:3").roll_back()
+    old = world.change("app:3").found()
+    new = with_fallback(world.store, old, with_previous_spec(old, world.now, bad), world.now)
+    world.ok(PutService(service=new, expect=old.version))
     world.run()
     assert world.state is UpdateState.ROLLBACK_PAUSED
     rescale(world, 4)
@@ -195,3 +200,78 @@ def test_it_says_when_the_old_version_has_lost_a_secret():
     assert "keep the version that ran before" in world.notes()[0]
     world.ok(DeleteSecret(id="id-key"))
     assert "cannot start again" in world.notes()[0]
+
+
+SLEEPS = scale_labels(min=0, max=1, query="up") | {"swarmlet.prometheus": "http://a"}
+
+
+def test_a_rollback_passes_over_the_version_of_a_paused_update():
+    world = Updating(replicas=1).change()
+    (good,) = world.running()
+    world.fates["app:3"] = TaskState.FAILED
+    world.change("app:3", update=replace(START_FIRST, failure_action="rollback"))
+    assert world.after(30) == {GOOD: 1}
+    assert (world.state, world.running()[0].id) == (UpdateState.ROLLBACK_COMPLETED, good.id)
+
+
+@pytest.mark.parametrize(("fate", "image"), [(TaskState.STARTING, GOOD), (TaskState.RUNNING, BAD)])
+def test_the_old_version_serves_while_an_update_that_woke_it_starts(fate, image):
+    world = Updating(fate, replicas=0, labels=SLEEPS).change(replicas=1)
+    assert world.after(10) == {image: 1}
+
+
+@pytest.mark.parametrize("event", [drain, lose_node])
+def test_the_old_version_does_not_return_to_data_that_the_new_one_has_used(event):
+    world = PlacementWorld()
+    world.service(with_volume(a_service(replicas=1)))
+    world.run()
+    world.pass_time(1)
+    world.update(with_volume(a_service(replicas=1, image=BAD)))
+    world.run()
+    old_node = min(world.store.tasks(), key=lambda task: task.created_at)
+    crash(world, world.running()[0])
+    assert Updating.after(world, 10) == {BAD: 1}
+    assert world.found().update_status.state is UpdateState.PAUSED
+    if old_node.node_id != world.running()[0].node_id:
+        world.drain(old_node.node_id)
+    event(world, world.running()[0])
+    assert Updating.after(world, 30) == {BAD: 1}
+
+
+@pytest.mark.parametrize("history", [0, 5])
+def test_the_leader_rests_if_neither_version_has_a_place(history):
+    world = Updating(replicas=1, placement=Placement(constraints=("node.id==n1",)))
+    world.history_limit(history)
+    world.node_state("n1", NodeState.DOWN)
+    world.after(5)
+    world.change().after(5)
+    index = world.store.index
+    world.after(5)
+    assert world.store.index == index
+
+
+def test_a_spec_that_would_not_fit_into_a_log_entry_is_not_kept():
+    world = Updating(labels={"large": "x" * 400_000}).change()
+    assert world.found().fallback is None
+
+
+@pytest.mark.parametrize("replicas", [1, 2])
+def test_a_smaller_number_of_replicas_keeps_the_tasks_that_work(replicas):
+    world = Updating(replicas=3, update=STOP_FIRST).change()
+    good = {task.id for task in world.running()}
+    world.change(replicas=replicas)
+    assert world.after(1) == {GOOD: replicas}
+    assert {task.id for task in world.running()} <= good
+
+
+@pytest.mark.parametrize("comes_up", [False, True])
+def test_the_old_version_is_started_again_beside_a_new_task_that_is_still_starting(comes_up):
+    world = Updating(TaskState.STARTING, replicas=1).change()
+    (trying,) = (task for task in world.wanted() if task.spec.container.image == BAD)
+    lose_node(world, world.running()[0])
+    assert world.after(5) == {GOOD: 1}
+    assert world.task(trying.id).is_active
+    if comes_up:
+        world.fates.clear()
+        assert world.after(10) == {BAD: 1}
+        assert (world.state, world.running()[0].id) == (UpdateState.COMPLETED, trying.id)

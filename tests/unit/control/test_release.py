@@ -415,3 +415,9 @@ def test_a_drain_moves_an_old_task_to_an_old_successor_without_a_gap():
 )
 def test_a_sleeping_version_starts_for_a_release_and_a_stopped_one_does_not(labels, share):
     assert Releasing(replicas=0, labels=labels).deploy(replicas=1).shares()[NEW] == share
+
+
+def test_a_release_in_which_no_step_has_a_share_says_that_it_had_no_evidence():
+    world = Releasing("0%:1s,100%").deploy()
+    world.tick(20)
+    assert "passed without evidence" in world.finish().message

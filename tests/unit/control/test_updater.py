@@ -639,8 +639,8 @@ def test_a_first_spec_has_nothing_to_go_back_to(world):
     assert world.finish().state is UpdateState.PAUSED
 
 
-def test_a_change_of_labels_is_no_way_back(world):
-    """The previous spec has the same template then, so going back to it would cure nothing."""
+def test_a_rollback_passes_over_a_change_of_labels_during_the_update(world):
+    """That spec has the same template, so going back to it would cure nothing."""
     config = UpdateConfig(parallelism=1, failure_action="rollback")
     deployed(world, update=config)
     world.fates[NEW] = TaskState.PREPARING
@@ -648,7 +648,8 @@ def test_a_change_of_labels_is_no_way_back(world):
     world.run()
     world.update(a_service(image=NEW, update=config, labels={"a": "b"}))
     world.fates[NEW] = TaskState.FAILED
-    assert world.finish().state is UpdateState.PAUSED
+    assert world.finish().state is UpdateState.ROLLBACK_COMPLETED
+    assert world.found().spec.task_template.container.image != NEW
 
 
 def test_going_back_by_hand_leaves_alone_what_was_not_replaced(world):

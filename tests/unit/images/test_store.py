@@ -14,10 +14,11 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+import structlog.testing
 import trio
 from msgspec.structs import replace
 from swarmlet.errors import FailedPrecondition, NotAllowed, Unavailable
-from swarmlet.images import messages, registry, service, transfer
+from swarmlet.images import leader, messages, registry, service, transfer
 from swarmlet.images.store import describe_image
 from swarmlet.images.upstream import UpstreamImage
 from swarmlet.manager.replica import Replica
@@ -489,3 +490,18 @@ async def test_the_cache_takes_public_images_once_for_the_platforms_of_the_nodes
     assert server.fetched == Counter(map(digest_of, (*amd, index)))
     assert [image.repository for image in rig.view.images.ordered()] == ["public"]
     assert (await rig.http("w1", "GET", f"public/manifests/{digest_of(amd[-1])}")).body == amd[-1]
+
+
+async def test_a_holder_that_fails_its_check_twice_is_no_copy_and_stops_nothing(rig, monkeypatch):
+    monkeypatch.setattr(leader, "RETRY_AFTER", 0.5)
+    rig.set(copies="2")
+    await rig.push(LAYER)
+    other = holders(rig)[1]
+    (rig.root / "m1" / "blobs" / DIGEST).unlink()
+    del rig.nodes[other]
+    rig.view.put_node(replace(rig.view.node(other), status=NodeStatus(state=NodeState.DOWN)))
+    with structlog.testing.capture_logs() as logs:
+        for _ in range(2):
+            assert (await rig.nodes["m1"].await_hand_over(other)).problem
+        await trio.sleep(1)
+    assert "image-store-failed" not in {line["event"] for line in logs}

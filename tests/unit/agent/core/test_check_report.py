@@ -131,3 +131,15 @@ def test_checks_of_an_earlier_process_do_not_count():
 def test_the_engine_is_asked_when_the_next_check_should_have_ended(health, now, seconds):
     container = replace(RUNNING, health=health, last_check=result(0, "", 10))
     assert check_report.seconds_to_next_result(container, Instant(now * SECOND)) == seconds
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [
+        "HOST=db\nDB_PASSWORD=hunter22",
+        '{"host": "db", "secret_key_base": "hunter22"}',
+        "DATABASE_URL=postgres://app:hunter22@db/x",
+    ],
+)
+def test_a_password_inside_a_secret_is_masked(secret):
+    assert describe_failure(result(1, "db refused hunter22"), [secret]).endswith("db refused ***")

@@ -281,3 +281,16 @@ async def test_a_service_names_what_is_there(api, kind):
         reply = await ask(api, "POST", "/services/create", sent)
         assert (reply.status, reply.message) == (400, f"{PREFIX}{kind} not found: two")
     assert await get(api, "/services") == []
+
+
+async def test_a_secret_stays_while_tasks_have_it_in_place_of_its_twin(api, backend):
+    backend.apply(*(PutSecret(secret=a_secret(name), expect=0) for name in ("one", "one.ab")))
+    backend.apply(PutService(service=a_service(secrets=("one",)), expect=0))
+    backend.work()
+    twin = a_service(secrets=("one.ab",))
+    backend.apply(PutService(service=twin, expect=backend.store.service("web").version))
+    reply = await ask(api, "DELETE", "/secrets/one")
+    assert (reply.status, reply.message) == (
+        400,
+        "'one' is in use by tasks of the service name-web",
+    )

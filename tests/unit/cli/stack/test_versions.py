@@ -15,7 +15,7 @@ from swarmlet.engine.http import EngineHttpClient
 from swarmlet.state.commands import DeleteSecret
 
 from tests.fakes.backend import FakeBackend
-from tests.fakes.stacks import StackWorld
+from tests.fakes.stacks import StackWorld, member
 from tests.unit.cli.conftest import Cli, Result
 
 STACK = """
@@ -83,9 +83,10 @@ def error_of(result: Result) -> str:
 
 
 async def test_the_error_names_what_stays_changed_and_a_command_that_undoes_it(cluster):
-    failed = await cluster.deploy(migrate="done:2", web="bad", worker="app:2")
-    assert failed.status == 9
-    assert "now:  shop_worker stays changed" in error_of(failed)
+    for _ in range(2):
+        failed = await cluster.deploy(migrate="done:2", web="bad", worker="app:2")
+        assert failed.status == 9
+        assert "now:  shop_worker stays changed" in error_of(failed)
     command = re.search(r"swarmlet stack (rollback [^(]*)\(data and finished", error_of(failed))
     assert command is not None
     undone = await cluster.run(*command[1].split())
@@ -213,3 +214,12 @@ async def test_managers_of_an_older_release_refuse_only_an_atomic_deployment(clu
     assert cluster.world.images()["shop_worker"] == "app:1"
     failed = await cluster.deploy(web="bad", worker="app:2")
     assert "to undo that: swarmlet service rollback shop_worker\n" in error_of(failed)
+
+
+@pytest.mark.parametrize("detach", [[], ["--detach"]])
+@pytest.mark.parametrize("web", ["bad", "app:2"])
+async def test_an_atomic_deployment_prunes_only_when_it_has_succeeded(cluster, detach, web):
+    cluster.world.deploy(member("shop_db"))
+    await cluster.deploy("--atomic", "--prune", *detach, web=web)
+    cluster.world.conclude()
+    assert (cluster.store.service("shop_db") is not None) == (web == "bad")

@@ -13,6 +13,7 @@ from swarmlet.model.specs import Placement, Platform, PortConfig, UpdateConfig
 from swarmlet.state.commands import DeleteNetwork, DeleteSecret, PutImage, PutService
 from swarmlet.state.deployments import earlier_networks
 
+from tests.fakes.scaling import scale_labels
 from tests.fakes.stacks import StackWorld, member
 from tests.fakes.world import LINUX, a_network, a_node, a_secret
 
@@ -172,7 +173,7 @@ def test_a_job_that_got_a_schedule_loses_it_and_does_not_run(world):
 
 
 def test_a_service_that_fell_asleep_gets_its_replicas_back_with_its_earlier_labels(world):
-    sleeps = {"swarmlet.scale.min": "0", "swarmlet.scale.max": "2"}
+    sleeps = scale_labels(min=0, max=2, query="up") | {"swarmlet.prometheus": "http://a"}
     world.deploy(member("web"))
     world.deploy(member("web", labels=sleeps))
     world.write(member("web", labels=sleeps, replicas=0))
@@ -213,3 +214,21 @@ def test_a_network_that_was_removed_is_named_and_may_be_created_again(world):
     world.networks(replace(a_network("old"), id="again"))
     world.roll_back_stack()
     assert [place.network_id for place in world.named("web").attachments] == ["again"]
+
+
+def test_the_rollback_of_a_start_first_update_is_start_first(world):
+    world.deploy(member("web", replicas=1))
+    world.deploy(member("web", "app:2", replicas=1, update=UpdateConfig(order="start-first")))
+    world.start_rollback()
+    for _ in range(20):
+        world.tick()
+        assert world.running()
+    assert world.running_images("web") == ["app:1"]
+
+
+def test_a_service_outside_the_stack_is_not_overwritten(world):
+    world.deploy(member("web"), member("side"))
+    world.deploy(member("web"), prune=("side",))
+    other = member("side", "other:1")
+    world.write(replace(other, id="other", spec=replace(other.spec, labels={})))
+    assert obstacles(world, 1) == ["side: a service outside the stack has this name now"]

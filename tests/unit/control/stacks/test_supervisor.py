@@ -203,3 +203,13 @@ def test_a_change_of_one_service_is_no_success_while_another_is_paused(world):
     world.deploy(member("web", "worse", update=START_FIRST), member("worker", "app:3"))
     world.roll_back_stack(3)
     assert world.images() == {"web": "app:1", "worker": "app:2"}
+
+
+def test_a_deployment_that_has_waited_for_long_is_not_undone_with_a_later_one(world):
+    web = member("web", "app:2", labels={"swarmlet.update.steps": "50%:manual,100%"})
+    world.send(web, member("cache"))
+    world.tick(5)
+    world.pass_time(3000)
+    world.send(web, member("cache"), member("worker", "bad"), atomic=True)
+    world.tick(30)
+    assert world.images() == {"web": "app:2", "cache": "app:1", "worker": "app:1"}
