@@ -165,9 +165,10 @@ class ServiceReconciler(BaseReconciler):
         """Give the old version to slots that lost it, and whose new task does not run."""
         for slot in self.first_slots(SlotCondition.PREMATURE):
             task, version = _task(slot), self._evaluator.fallback_for(slot.key)
-            if version is None:
+            is_paused = updater.is_paused(self.service)
+            if version is None or (SlotCondition.EXPENDABLE in slot.conditions and not is_paused):
                 continue
-            if updater.is_paused(self.service) or updater.is_unschedulable(task):
+            if is_paused or updater.is_unschedulable(task):
                 self._replace(task, version)
             else:  # the slot goes to the one that runs first
                 self._create(slot.key, self.now, predecessor=task, version=version)

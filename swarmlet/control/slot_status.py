@@ -337,7 +337,8 @@ class SlotEvaluator:
     def _stands_in(self, old: Task, new: Task) -> bool:
         """Whether a task of the old version was added beside a new one that had not come up."""
         is_later = self._is_fallback(old) and old.created_at >= new.created_at
-        return is_later and self._updating and self._terms.start_first and not old.is_leaving
+        may_start = not (old.is_leaving or is_unschedulable(old))
+        return is_later and may_start and self._updating and self._terms.start_first
 
     def _is_fallback(self, task: Task) -> bool:
         return self._fallback is not None and task.spec_version <= self._fallback.spec_version

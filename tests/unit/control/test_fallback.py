@@ -267,10 +267,10 @@ def test_a_smaller_number_of_replicas_keeps_the_tasks_that_work(replicas):
 @pytest.mark.parametrize("comes_up", [False, True])
 def test_the_old_version_is_started_again_beside_a_new_task_that_is_still_starting(comes_up):
     world = Updating(TaskState.STARTING, replicas=1).change()
-    (trying,) = (task for task in world.wanted() if task.spec.container.image == BAD)
-    lose_node(world, world.running()[0])
+    (old,) = world.running()
+    lose_node(world, old)
     assert world.after(5) == {GOOD: 1}
-    assert world.task(trying.id).is_active
+    (trying,) = (t for t in world.wanted() if t.node_id != old.node_id and not t.running_at)
     if comes_up:
         world.fates.clear()
         assert world.after(10) == {BAD: 1}
