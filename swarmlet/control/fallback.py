@@ -37,9 +37,12 @@ def with_fallback(
     If the version of ``old`` ``has_failed``, only one from before it can be that.
     """
     status = new.update_status
-    if status is None or not status.state.in_progress or new.release or new.spec.is_job:
+    if status is None or not status.state.in_progress or new.spec.is_job:
         return new
     earlier = old.update_status.fallback if old.update_status else None
+    if new.release:
+        is_working = earlier is not None and _working_version(view, old, now) is earlier
+        return _released_beside(new, earlier) if earlier and is_working else new
     fallback = earlier if has_failed else _working_version(view, old.stable, now)
     if fallback and (is_same_version(fallback.spec, new.spec) or _is_too_large(fallback)):
         fallback = None
@@ -47,6 +50,20 @@ def with_fallback(
         is_latest = fallback.spec_version == old.spec_version < view.index
         fallback = _with_endpoint(fallback, new.spec, view.index) if is_latest else None
     return replace(new, update_status=replace(status, fallback=fallback))
+
+
+def _released_beside(service: Service, working: Fallback) -> Service:
+    """A release that follows an unfinished update has the version before that as its stable one."""
+    status, previous = service.update_status, service.previous_spec
+    if not (status and status.release and previous and has_same_endpoint(working.spec, previous)):
+        return service
+    release = replace(status.release, stable_version=working.spec_version)
+    return replace(
+        service,
+        previous_spec=replace(working.spec, mode=previous.mode),
+        previous_registry_auth=working.registry_auth,
+        update_status=replace(status, release=release, fallback=None),
+    )
 
 
 def _is_too_large(fallback: Fallback) -> bool:

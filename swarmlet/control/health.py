@@ -378,7 +378,11 @@ def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProblem]:
     if starting is None and any(map(_runs, tasks)) and not service.spec.is_job:
         return
     last = restart.newest_attempt(tasks)
-    attempts = [task for task in tasks if task.spec_version == service.spec_version]
+    # During a release or a paused update, a slot may keep an earlier version.
+    version = (
+        starting.spec_version if starting and not service.spec.is_job else service.spec_version
+    )
+    attempts = [task for task in tasks if task.spec_version in {version, service.spec_version}]
     failures = [task for task in attempts if _is_failure(task)]
     exits = [task for task in attempts if task.status.state is TaskState.COMPLETE]
     if starting is not None and starting.status.err:

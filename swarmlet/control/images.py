@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model.images import (
     IMAGES_SINCE,
     INDEX_TYPES,
@@ -10,6 +11,7 @@ from swarmlet.model.images import (
     read_settings,
 )
 from swarmlet.model.objects import ImageSource, Service, StoredImage
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import ImageChange
 from swarmlet.state.deployments import earlier_specs
 from swarmlet.state.history import spec_changes
@@ -50,6 +52,24 @@ def count_short_of_copies(view: StoreView) -> int:
     """How many images have fewer copies than that."""
     wanted = wanted_copies(view)
     return sum(len(live_holders(view, image)) < wanted for image in view.images.ordered())
+
+
+def check_copies(view: StoreView, spec: ServiceSpec, old: Service | None) -> list[str]:
+    """Warnings for a pushed image that no node can send.
+
+    Raises FailedPrecondition if it has no copy at all, and would replace tasks that run.
+    """
+    name = spec.task_template.container.image
+    image = view.images.resolve(name) if view.images else None
+    if image is None or image.cached or live_holders(view, image):
+        return []
+    title = f"image {name.partition('@')[0]}"
+    if any(map(view.node, image.holders)):
+        return [f"{title}: all nodes that hold it are down, so tasks may not start"]
+    tasks = view.active_tasks(old.id) if old else ()
+    if tasks and all(task.spec.container.image != name for task in tasks):
+        raise FailedPrecondition(f"{title} has no copy on any node", advice="push it again")
+    return [f"{title} has no copy on any node; push it again"]
 
 
 def service_notes(view: StoreView, service: Service) -> Iterator[str]:

@@ -5,7 +5,7 @@ from functools import partial
 from ipaddress import ip_network
 from typing import Any, Final, NamedTuple
 
-from swarmlet.model.networks import NODE_LOCAL
+from swarmlet.model.networks import MTU, NODE_LOCAL
 from swarmlet.stack import values
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import names_to_mapping
@@ -162,7 +162,11 @@ class NetworkConverter:
             "Driver": "overlay",
             "CheckDuplicate": True,
             "Labels": reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace},
-            "Options": reader.pairs("driver_opts"),
+            "Options": {
+                key: value
+                for key, value in reader.pairs("driver_opts").items()
+                if value or key != MTU
+            },
             "Internal": reader.flag("internal") or None,
             "Attachable": reader.flag("attachable") or None,
             "IPAM": _ipam(reader.child("ipam")),

@@ -30,6 +30,7 @@ async def check_image(
             spec, notices = await _pin_without_registry(call, spec, before, stored.digest)
         elif not stored.cached and reference.tag in stored.tags and reference.registry != HUB:
             notices = [f"image {reference.name}:{reference.tag}: {FROM_STORE}"]
+    notices += images.check_copies(call.backend.view(), spec, old)
     required = call.flag("requirePlatform")
     return spec, notices + check_platform(call.backend.view(), spec, old, required=required)
 

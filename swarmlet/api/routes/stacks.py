@@ -10,6 +10,7 @@ from swarmlet.api.core import shapes
 from swarmlet.api.core.json_stream import json_array
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.api.routes import port_conflicts, service_history
+from swarmlet.control.images import check_copies
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
 from swarmlet.control.stacks.supervisor import begin_rollback
@@ -265,8 +266,12 @@ def _warnings(
             yield f"version {target} had failed: {deployment.message}"
     images: dict[str, None] = {}
     for step in steps:
-        if step.spec is not None and step.action in {Action.UPDATE, Action.CREATE}:
+        is_pinned = step.spec is not None and "@" in step.spec.template.container.image
+        if step.spec is not None and step.action is Action.KEEP and is_pinned:
             images[_image_warning(view, step.spec)] = None
+        elif step.spec is not None and step.action in {Action.UPDATE, Action.CREATE}:
+            images[_image_warning(view, step.spec)] = None
+            images |= dict.fromkeys(check_copies(view, step.spec, None))
             if step.service is not None:
                 yield from changed_volume_warnings(step.service.spec, step.spec)
             elif has_local_data(step.spec.task_template, step.spec.labels) and not is_managed(

@@ -61,6 +61,8 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
         if status.desired == 0 and not status.updating:
             state = "set to 0 tasks" if status.idle else "no node can run it"
             app.note(f"service {status.name}: {'asleep' if status.asleep else state}")
+            for warning in status.remarks:
+                app.warn(str(warning))
             continue
         state = "job complete" if status.job else "converged"
         suffix = f", {len(status.endings)} complete" if status.endings else ""

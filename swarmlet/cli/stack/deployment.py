@@ -216,7 +216,10 @@ class RecordedDeployment:
             failure = outcome["Message"] or "another deployment began"
             _extend(error, f"taking it back failed too: {failure}", self._history_advice)
             return
-        steps = rollback.request(app, stack, target, dry_run=True)["Steps"]
+        plan = rollback.request(app, stack, target, dry_run=True)
+        for warning in plan["Warnings"]:
+            app.warn(warning)
+        steps = plan["Steps"]
         result = f"{stack} is back at version {target}" if target else "its services were removed"
         rest = (
             f"swarmlet stack ps {stack} shows the failed tasks"

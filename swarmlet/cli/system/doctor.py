@@ -15,7 +15,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.table import print_table, render_table
-from swarmlet.cli.common.tasks import NameCache, error_of, fetch_tasks
+from swarmlet.cli.common.tasks import NameCache, fetch_tasks
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.network.doctor import (
     COLUMNS,
@@ -278,15 +278,11 @@ def _volume_findings(app: App) -> Iterator[CheckResult]:
     """How the cluster's volumes are protected, and what agents said of others."""
     yield from _protection_findings(groups := _volume_groups(app, NODE_CHECK_TIMEOUT))
     named = {problem["Message"] for group in groups for problem in group["Problems"]}
-    running = [
-        t for t in fetch_tasks(app, encode_filters(**{"desired-state": ["running"]})) if error_of(t)
-    ]
+    tasks = fetch_tasks(app, encode_filters(**{"desired-state": ["running"]}))
+    running = [t for t in tasks if t["Status"]["State"] == "running" and t["Status"].get("Err")]
     names = NameCache(app) if running else None
-    warnings = {
-        (names.node(task), error_of(task))
-        for task in running
-        if names and task["Status"]["State"] == "running" and error_of(task) not in named
-    }
+    errors = ((task, " ".join(task["Status"]["Err"].split())) for task in running)
+    warnings = {(names.node(task), text) for task, text in errors if names and text not in named}
     for node, message in sorted(warnings):
         fix = (
             f"on {node}, run docker volume rm while no task uses the volume (this deletes its "

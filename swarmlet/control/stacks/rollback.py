@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant
 from swarmlet.control import fallback, updater
+from swarmlet.control.images import check_copies
 from swarmlet.control.logins import login_for
 from swarmlet.control.platforms import check_platform
 from swarmlet.control.scaling_edits import initial_spec, keep_replicas
@@ -284,6 +285,7 @@ def _spec_obstacles(
         yield f"it asks for {', '.join(powers)}, which needs swarmlet update --allow-privileged"
     try:
         check_platform(view, spec, service)
+        check_copies(view, spec, service)
     except FailedPrecondition as exc:
         yield exc.message
 

@@ -275,3 +275,12 @@ def test_the_old_version_is_started_again_beside_a_new_task_that_is_still_starti
         world.fates.clear()
         assert world.after(10) == {BAD: 1}
         assert (world.state, world.running()[0].id) == (UpdateState.COMPLETED, trying.id)
+
+
+@pytest.mark.parametrize("fate", [TaskState.RUNNING, TaskState.FAILED])
+def test_a_release_after_a_paused_update_keeps_the_version_that_works(fate):
+    world = Updating().change()
+    world.fates["app:3"] = fate
+    world.change("app:3", labels={"swarmlet.update.steps": "10%:manual,100%"})
+    crash(world, next(task for task in world.running() if task.spec.container.image == GOOD))
+    assert world.after(30)[GOOD] == 2

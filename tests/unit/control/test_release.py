@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmlet.api.core.board import BoardTables, ServiceRow
 from swarmlet.api.core.service_status import health_to_json
 from swarmlet.control import forwarding, release
+from swarmlet.control.health import evaluate_health
 from swarmlet.errors import FailedPrecondition
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model import service_labels
@@ -32,7 +33,7 @@ from swarmlet.tui.core.table import ListScope
 
 from tests.fakes.releasing import NEW, OLD, Releasing
 from tests.fakes.scaling import scale_labels
-from tests.fakes.world import a_job, a_node, a_secret, a_service
+from tests.fakes.world import a_job, a_node, a_secret, a_service, result_of
 
 AT_ONCE = RestartPolicy(delay=0)
 ASKS = {QUERY.name: "{{new}} {{old}}", QUERY_MAX.name: "0.01"}
@@ -421,3 +422,12 @@ def test_a_release_in_which_no_step_has_a_share_says_that_it_had_no_evidence():
     world = Releasing("0%:1s,100%").deploy()
     world.tick(20)
     assert "passed without evidence" in world.finish().message
+
+
+def test_a_failure_of_the_old_version_is_a_reason_during_a_release():
+    world = Releasing("10%:manual,100%").deploy()
+    old = max(world.running(), key=lambda task: task.slot)
+    world.report(old.id, TaskState.FAILED, err="out of memory")
+    world.run()
+    health = result_of(evaluate_health(world.store, world.found()))
+    assert [reason.message for reason in health.reasons] == ["out of memory"]

@@ -272,7 +272,8 @@ def test_one_mistake_in_a_shared_piece_is_told_once():
 NETWORKS = """
 networks:
   front:
-  back: {driver: overlay, internal: true, attachable: true, labels: {a: b}, driver_opts: {mtu: 9},
+  back: {driver: overlay, internal: true, attachable: true, labels: {a: b}, driver_opts: {mtu: 9,
+    com.docker.network.driver.mtu: ""},
     ipam: {driver: default, config: [{subnet: 10.9.0.0/24, gateway: 10.9.0.9, ip_range: 10.9.0.0/25,
       aux_addresses: {tv: 10.9.0.7}}]}}
   named: {name: own}

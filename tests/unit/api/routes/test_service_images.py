@@ -196,3 +196,10 @@ async def test_a_rollback_takes_a_login_for_its_own_registry(api, backend, named
     await update(api, "web", running("other.example/app"))
     await update(api, "web", running(named), "&rollback=previous", X_Registry_Auth="new")
     assert service(backend).registry_auth == ("new" if is_taken else "old")
+
+
+async def test_a_service_does_not_change_to_an_image_without_a_copy(api, backend):
+    await backend.propose(PutImage(image=StoredImage(id=f"app@{OLD}", blobs={}, holders=("gone",))))
+    await create(api, running("other:1"))
+    refused = await update(api, "web", running(f"app:1@{OLD}"))
+    assert refused.message == "image app:1 has no copy on any node"

@@ -141,7 +141,8 @@ def test_volumes_that_keep_their_former_options_are_named(api, cli):
     api.on("GET /swarmlet/network/check", report())
     told = "volume data already exists with other options (device)"
     task = swarm.task(swarm.service("web"), 1, err=told)
-    api.on("GET /tasks", [task | {"NodeID": W}])
+    failing = task | {"Status": {"State": "running", "FailedCheck": "no volume's fault"}}
+    api.on("GET /tasks", [task | {"NodeID": W}, failing])
     done = cli("doctor", "--cluster", "--only", "volumes", "--format", "json")
     assert done.status == 0
     found = json.loads(done.out)
