@@ -5,7 +5,7 @@ import json
 import socket
 import tarfile
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -106,7 +106,9 @@ LISTEN: Final = "0.0.0.0:2377"
 READY_WITHIN: Final = 60.0
 
 
-def form_cluster(site: PlaygroundLayout, hosts: Sequence[HostRecord]) -> None:
+def form_cluster(
+    site: PlaygroundLayout, hosts: Sequence[HostRecord], behind_nat: Collection[str] = ()
+) -> None:
     """Make the first host a cluster of one and join the others, managers first.
 
     Managers join one at a time, as Raft changes its membership one member at a time.
@@ -120,7 +122,7 @@ def form_cluster(site: PlaygroundLayout, hosts: Sequence[HostRecord]) -> None:
             "RemoteAddrs": [f"{first.address}:2377"],
             "JoinToken": tokens["Manager" if host.role == "manager" else "Worker"],
             "ListenAddr": LISTEN,
-            "AdvertiseAddr": host.address,
+            "AdvertiseAddr": "" if host.name in behind_nat else host.address,
         }
         Client(site.host(host.name).socket).post("/swarm/join", body)
     wait_ready(seed, {host.name for host in hosts})

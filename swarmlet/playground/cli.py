@@ -38,6 +38,12 @@ def _engines(_: click.Context, __: click.Parameter, options: tuple[str, ...]) ->
     return {host: program for host, _sign, program in pairs}
 
 
+def _groups(
+    _: click.Context, __: click.Parameter, options: tuple[str, ...]
+) -> tuple[tuple[str, ...], ...]:
+    return tuple(tuple(text.split(",")) for text in options)
+
+
 @click.group(
     "playground",
     epilog=_example("sudo swarmlet playground up", "sudo swarmlet playground status"),
@@ -68,6 +74,22 @@ def playground() -> None:
     metavar="ARG",
     help="Additional option for dockerd.",
 )
+@click.option(
+    "--subnet",
+    "subnets",
+    multiple=True,
+    metavar="HOST,HOST...",
+    callback=_groups,
+    help="Put these hosts in a subnet of their own, behind a router. Can be repeated.",
+)
+@click.option(
+    "--nat",
+    multiple=True,
+    metavar="HOST,HOST...",
+    callback=_groups,
+    help="Put these hosts behind a router that masquerades them. Can be repeated.",
+)
+@click.option("--ipv6", is_flag=True, help="Give the hosts IPv6 addresses too.")
 @click.option("--retain", is_flag=True, help="Keep the hosts if the command fails.")
 @click.option("--daemon/--no-daemon", default=True, hidden=True)
 @NAME
@@ -79,13 +101,23 @@ def up(  # noqa: PLR0913 - one parameter an option
     engine: str,
     engines: dict[str, str],
     engine_args: tuple[str, ...],
+    subnets: tuple[tuple[str, ...], ...],
+    nat: tuple[tuple[str, ...], ...],
+    ipv6: bool,
     retain: bool,
     daemon: bool,
     name: str,
 ) -> None:
     """Create a playground with a cluster."""
     options = PlaygroundOptions(
-        init=init, engine=engine, engines=engines, engine_args=engine_args, retain=retain
+        init=init,
+        engine=engine,
+        engines=engines,
+        engine_args=engine_args,
+        retain=retain,
+        subnets=subnets,
+        nat=nat,
+        ipv6=ipv6,
     )
     if not daemon:
         options = msgspec.structs.replace(options, daemon=None)

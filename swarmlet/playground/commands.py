@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from swarmlet.playground.layout import HostLayout, PlaygroundLayout, mac_address
+from swarmlet.playground.layout import HostLayout, PlaygroundLayout
 from swarmlet.playground.state import PlaygroundRecord
 
 #: Runs first, in the machine's namespaces: it joins the host's cgroup, so that whatever it starts
@@ -89,12 +89,12 @@ def engine_command(record: PlaygroundRecord, paths: HostLayout) -> list[str]:
         f"--host=unix://{paths.engine_socket}",
         "--exec-opt=native.cgroupdriver=cgroupfs",
         f"--cgroup-parent=/{paths.containers_cgroup}",
-        f"--insecure-registry={record.network}",
+        *[f"--insecure-registry={network}" for network in record.networks],
         *record.engine_args,
     ]
 
 
-def daemon_command(program: Sequence[str], paths: HostLayout, address: str) -> list[str]:
+def daemon_command(program: Sequence[str], paths: HostLayout, address: str | None) -> list[str]:
     """Return swarmletd's command.
 
     The configuration file is the host's own and need not exist: the machine's is not for it.
@@ -104,84 +104,10 @@ def daemon_command(program: Sequence[str], paths: HostLayout, address: str) -> l
         f"--state-dir={paths.state_dir}",
         f"--socket={paths.socket}",
         f"--engine-socket={paths.engine_socket}",
-        f"--advertise-addr={address}",
+        *([f"--advertise-addr={address}"] if address else []),
         "--log-format=console",
         f"--config={paths.data_dir}/swarmletd.toml",
     ]
 
 
-def connect_commands(
-    site: PlaygroundLayout, paths: HostLayout, address: str, gateway: str
-) -> list[list[str]]:
-    """Return the commands that make a host's namespace and its cable."""
-    inner = ["ip", "-n", paths.netns]
-    cable = ["ip", "link", "add", paths.cable, "type", "veth"]
-    card = ["name", "eth0", "address", mac_address(paths.cable), "netns", paths.netns]
-    return [
-        ["ip", "netns", "add", paths.netns],
-        [*cable, "peer", *card],
-        ["ip", "link", "set", paths.cable, "master", site.bridge, "up"],
-        [*inner, "addr", "add", f"{address}/24", "dev", "eth0"],
-        [*inner, "link", "set", "eth0", "up"],
-        [*inner, "link", "set", "lo", "up"],
-        [*inner, "route", "add", "default", "via", gateway],
-    ]
-
-
-def renumber_commands(
-    paths: HostLayout, before: str, address: str, gateway: str
-) -> list[list[str]]:
-    """Return the commands that give a host that is on another address, as a new lease does."""
-    inner = ["ip", "-n", paths.netns]
-    return [
-        [*inner, "addr", "del", f"{before}/24", "dev", "eth0"],
-        [*inner, "addr", "add", f"{address}/24", "dev", "eth0"],
-        [*inner, "route", "replace", "default", "via", gateway],  # it went with the old address
-    ]
-
-
-def bridge_commands(site: PlaygroundLayout, gateway: str) -> list[list[str]]:
-    """Return the commands that make the bridge between the hosts."""
-    return [
-        ["ip", "link", "add", site.bridge, "address", mac_address(site.bridge), "type", "bridge"],
-        ["ip", "addr", "add", f"{gateway}/24", "dev", site.bridge],
-        ["ip", "link", "set", site.bridge, "up"],
-        ["iptables", "-w", "-I", *forward_rule(site)],
-    ]
-
-
-def forward_rule(site: PlaygroundLayout) -> list[str]:
-    """Return the rule that lets hosts talk to each other, for ``iptables -I`` and ``-D``.
-
-    Where br_netfilter is loaded, bridged frames pass through FORWARD, and a Docker on the machine
-    sets that chain's policy to DROP. One rule of our own needs no change of a global setting.
-    """
-    return ["FORWARD", "-i", site.bridge, "-o", site.bridge, "-j", "ACCEPT"]
-
-
-def partition_script(site: PlaygroundLayout, groups: Sequence[Sequence[str]]) -> str:
-    """Return the nftables script that drops every frame between hosts of different groups."""
-    rules: list[str] = []
-    for group in groups:
-        others = [host for other in groups if other is not group for host in other]
-        rules.append(f"iifname {_cables(site, group)} oifname {_cables(site, others)} drop")
-    body = "\n".join(f"  {rule}" for rule in rules)
-    table = f"table bridge {site.filter_table}"
-    chain = f"chain forward {{\n  type filter hook forward priority -300;\n{body}\n }}"
-    return f"{table} {{}}\ndelete {table}\n{table} {{\n {chain}\n}}\n"
-
-
-def _cables(site: PlaygroundLayout, hosts: Sequence[str]) -> str:
-    return "{ " + ", ".join(f'"{site.host(host).cable}"' for host in hosts) + " }"
-
-
-__all__ = [
-    "bridge_commands",
-    "connect_commands",
-    "daemon_command",
-    "engine_command",
-    "forward_rule",
-    "nsenter_command",
-    "partition_script",
-    "renumber_commands",
-]
+__all__ = ["daemon_command", "engine_command", "nsenter_command"]

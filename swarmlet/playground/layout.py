@@ -124,7 +124,7 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
     @property
     def netns_pattern(self) -> re.Pattern[str]:
         """Matches this playground's namespaces and no other's."""
-        return re.compile(rf"sl-{re.escape(self.name)}-[mw]\d+")
+        return re.compile(rf"sl-{re.escape(self.name)}-[mwr]\d+")
 
     @property
     def cgroup(self) -> str:
@@ -150,6 +150,14 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
     def resolv_conf(self) -> Path:
         """What the hosts see as /etc/resolv.conf."""
         return self.run_dir / "resolv.conf"
+
+    def bridge_of(self, subnet: int) -> str:
+        """Return the bridge of the subnet with this number."""
+        return f"{self.bridge}{subnet or ''}"
+
+    def router_netns(self, number: int) -> str:
+        """Return the namespace of the router (0), or of the one that masquerades a subnet."""
+        return f"sl-{self.name}-r{number}"
 
     def host(self, host: str) -> HostLayout:
         """Return the names and paths of a host."""

@@ -30,6 +30,8 @@ from swarmlet.playground import (
     machine,
     provision,
     state,
+    topology,
+    wiring,
 )
 from swarmlet.playground.layout import (
     DEFAULT_NAME,
@@ -76,6 +78,12 @@ class PlaygroundOptions(msgspec.Struct, frozen=True):
     engine_args: tuple[str, ...] = ()
     #: Leave what could not be made, to look at it.
     retain: bool = False
+    #: Groups of hosts that each get a subnet behind the router: ``(("w1", "w2"), ("w3",))``.
+    subnets: tuple[tuple[str, ...], ...] = ()
+    #: Groups of hosts that each get a subnet behind a router that masquerades them.
+    nat: tuple[tuple[str, ...], ...] = ()
+    #: Give every link IPv6 addresses too.
+    ipv6: bool = False
 
 
 #: Its name in release 0.1.0, which passed it as ``wish``.
@@ -128,6 +136,13 @@ class Playground:
                 f"--engine-of names {', '.join(sorted(unknown))}, which is not a host",
                 advice=f"the hosts are {', '.join(host for host, _ in hosts)}",
             )
+        topology.check_groups([host for host, _ in hosts], options.subnets, options.nat)
+        hidden = [h for h, role in hosts if role == "manager" and any(h in g for g in options.nat)]
+        if hidden and options.init and options.daemon is not None:
+            raise InvalidInput(
+                f"--nat names the manager {hidden[0]}, but other nodes must reach a manager",
+                advice="name a worker, or add --no-init",
+            )
         record = _reserve(site, hosts, options)
         playground = cls(site, record, progress)
         try:
@@ -161,10 +176,12 @@ class Playground:
         """Make the hosts that the record names, and start them."""
         names = [host.name for host in self.record.hosts]
         with self.progress.step(
-            f"made network {self.record.network} for {pluralize(len(names), 'host')}"
+            f"made network {', '.join(self.record.networks)} for {pluralize(len(names), 'host')}"
         ):
             self.layout.run_dir.mkdir(parents=True)
             self.layout.resolv_conf.write_text("nameserver 127.0.0.1\n")
+            for command in wiring.router_commands(self.layout, self.record):
+                machine.run(command)
             for host in self.record.hosts:
                 provision.connect_host(self.layout, self.record, host)
         with self.progress.step(f"started {pluralize(len(names), 'Docker Engine')}"):
@@ -175,7 +192,8 @@ class Playground:
                 self._run_on_hosts(names, self._start_daemon)
         if self.record.daemon is not None and init:
             with self.progress.step(f"formed a cluster of {pluralize(len(names), 'node')}"):
-                api_calls.form_cluster(self.layout, self.record.hosts)
+                behind_nat = [h.name for h in self.record.hosts if not self.record.advertised(h)]
+                api_calls.form_cluster(self.layout, self.record.hosts, behind_nat)
         self.record = msgspec.structs.replace(self.record, phase="ready")
         state.save_record(self.layout, self.record)
 
@@ -197,7 +215,7 @@ class Playground:
     def host(self, name: str) -> HostStatus:
         """Return one host as it is now; NotFound if there is none of that name."""
         record, paths = self._find(name)
-        return read_host_status(record, paths, expects_daemon=self.record.daemon is not None)
+        return read_host_status(self.record, record, paths)
 
     def client(self, host: str) -> Client:
         """Return a client of a host's API."""
@@ -347,7 +365,8 @@ class Playground:
                 "group",
                 advice="for example: swarmlet playground partition m1,m2 m3,w1,w2",
             )
-        machine.run(["nft", "-f", "-"], stdin=commands.partition_script(self.layout, groups))
+        script = wiring.partition_script(self.layout, self.record, groups)
+        machine.run(["nft", "-f", "-"], stdin=script)
 
     def renumber(self, name: str, address: str = "") -> str:
         """Give a host another address (a free one, if none is named), and return it.
@@ -356,14 +375,15 @@ class Playground:
         """
         with machine.locked(self.layout.roots):
             self.record = state.load_record(self.layout)
-            host, paths = self._find(name)
+            host, _ = self._find(name)
             used_addresses = [other.address for other in self.record.hosts]
+            used_addresses += self.record.router_addresses
             new_address = layout.replacement_address(
-                IPv4Network(self.record.network), used_addresses, address
+                IPv4Network(self.record.subnet_of(name).network), used_addresses, address
             )
             if self.host(name).state != "off":
-                for command in commands.renumber_commands(
-                    paths, host.address, new_address, self.record.gateway
+                for command in wiring.renumber_commands(
+                    self.layout, self.record, name, host.address, new_address
                 ):
                     machine.run(command)
             hosts = tuple(
@@ -438,13 +458,16 @@ def _reserve(
                 advice=f"remove it (swarmlet playground down --name {site.name}) "
                 "or choose another --name",
             )
-        network = layout.choose_subnet(machine.networks_in_use())
+        used = machine.networks_in_use()
+        network = layout.choose_subnet(used)
+        subnets = topology.plan_subnets(network, used, options.subnets, options.nat)
+        homes = {host: IPv4Network(subnet.network) for subnet in subnets for host in subnet.hosts}
         record = PlaygroundRecord(
             name=site.name,
             network=str(network),
             gateway=str(layout.gateway(network)),
             hosts=tuple(
-                HostRecord(host, role, str(layout.host_address(network, index)))
+                HostRecord(host, role, str(layout.host_address(homes.get(host, network), index)))
                 for index, (host, role) in enumerate(hosts)
             ),
             data_root=str(site.roots.data),
@@ -452,10 +475,12 @@ def _reserve(
             engine=options.engine,
             engines=options.engines,
             engine_args=options.engine_args,
+            subnets=subnets,
+            ipv6=options.ipv6,
         )
         state.save_record(site, record)
         try:
-            for command in commands.bridge_commands(site, record.gateway):
+            for command in wiring.bridge_commands(site, record):
                 machine.run(command)
         except BaseException:
             provision.remove(site)

@@ -11,7 +11,7 @@ from typing import Final
 
 import swarmlet
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.playground import api_calls, cgroups, commands, machine, state
+from swarmlet.playground import api_calls, cgroups, commands, machine, state, wiring
 from swarmlet.playground.layout import CGROUP_ROOT, HostLayout, PlaygroundLayout
 from swarmlet.playground.state import HostRecord, PlaygroundRecord
 
@@ -63,9 +63,7 @@ class StartupFailed(FailedPrecondition):
 
 def connect_host(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
     """Make a host's network namespace, and its cable to the bridge."""
-    for command in commands.connect_commands(
-        site, site.host(host.name), host.address, record.gateway
-    ):
+    for command in wiring.connect_commands(site, record, host.name, host.address):
         machine.run(command)
 
 
@@ -145,7 +143,7 @@ def start_daemon(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRec
     paths = site.host(host.name)
     paths.state_dir.mkdir(parents=True, exist_ok=True)
     paths.socket.unlink(missing_ok=True)
-    command = commands.daemon_command(record.daemon or DAEMON, paths, host.address)
+    command = commands.daemon_command(record.daemon or DAEMON, paths, record.advertised(host))
     program = _Program("daemon", paths.daemon_pidfile, paths.log, paths.socket)
     program.launch(site, paths, command, daemon_environ())
     program.wait_ready(paths, DAEMON_WITHIN)
@@ -278,8 +276,11 @@ def exists(site: PlaygroundLayout) -> bool:
 
 def _remove_network(site: PlaygroundLayout) -> None:
     machine.run_quietly(["nft", "delete", "table", "bridge", site.filter_table])
-    while machine.run_quietly(["iptables", "-w", "-D", *commands.forward_rule(site)]):
-        pass  # a run that crashed may have left more than one
+    bridges = {site.bridge, *[name for name in machine.links(site) if name.startswith(site.bridge)]}
+    for bridge in sorted(bridges):
+        for program in ("iptables", "ip6tables"):
+            while machine.run_quietly([program, "-w", "-D", *wiring.forward_rule(bridge)]):
+                pass  # a run that crashed may have left more than one
     for link in machine.links(site):
         machine.run_quietly(["ip", "link", "del", link])
     for netns in machine.namespaces(site):

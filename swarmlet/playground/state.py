@@ -7,8 +7,9 @@ import msgspec
 
 from swarmlet import durable
 from swarmlet.errors import Damaged, NotFound
-from swarmlet.playground import cgroups, machine
+from swarmlet.playground import cgroups, machine, topology
 from swarmlet.playground.layout import DEFAULT_NAME, HostLayout, HostRole, PlaygroundLayout
+from swarmlet.playground.topology import Subnet
 
 # --- state file ---------------------------------------------------------------------------------
 
@@ -39,6 +40,39 @@ class PlaygroundRecord(msgspec.Struct, frozen=True):
     engine_args: tuple[str, ...] = ()
     phase: Literal["making", "ready"] = "making"
     format: int = FORMAT
+    #: The subnets beside ``network``.
+    subnets: tuple[Subnet, ...] = ()
+    ipv6: bool = False
+
+    @property
+    def networks(self) -> list[str]:
+        """The network of each subnet, by its number."""
+        return [self.network, *[subnet.network for subnet in self.subnets]]
+
+    @property
+    def routed(self) -> bool:
+        """Whether the hosts' gateway is a router of the playground, and not the machine."""
+        return bool(self.subnets) or self.ipv6
+
+    @property
+    def router_addresses(self) -> list[str]:
+        """The addresses that routers have."""
+        inner = [topology.router_address(network) for network in self.networks if self.routed]
+        return [*inner, *[subnet.nat_address for subnet in self.subnets if subnet.nat_address]]
+
+    def subnet_of(self, host: str) -> Subnet:
+        """The subnet of a host."""
+        first = Subnet(0, self.network, (host,))
+        return next((subnet for subnet in self.subnets if host in subnet.hosts), first)
+
+    def gateway_of(self, host: str) -> str:
+        """Where a host's default route leads."""
+        network = self.subnet_of(host).network
+        return topology.router_address(network) if self.routed else self.gateway
+
+    def advertised(self, host: HostRecord) -> str | None:
+        """The address that a host is told to advertise; none behind NAT."""
+        return None if self.subnet_of(host.name).nat_address else host.address
 
     def engine_of(self, host: str) -> str:
         """The dockerd of a host."""
@@ -109,9 +143,14 @@ class HostStatus(msgspec.Struct, frozen=True):
     state_dir: Path
     log: Path
     engine_log: Path
+    ipv6_address: str | None = None
+    #: The address that other subnets see, if a router masquerades the host.
+    nat_address: str | None = None
 
 
-def read_host_status(record: HostRecord, paths: HostLayout, *, expects_daemon: bool) -> HostStatus:
+def read_host_status(
+    playground: PlaygroundRecord, record: HostRecord, paths: HostLayout
+) -> HostStatus:
     """Return a host as it is now."""
     alive = cgroups.list_pids(paths.processes_cgroup)
     engine = machine.pid_in(paths.engine_pidfile, alive)
@@ -119,7 +158,7 @@ def read_host_status(record: HostRecord, paths: HostLayout, *, expects_daemon: b
     return HostStatus(
         name=record.name,
         role=record.role,
-        state=state_of(engine, daemon, expects_daemon=expects_daemon),
+        state=state_of(engine, daemon, expects_daemon=playground.daemon is not None),
         address=record.address,
         cable="up" if machine.link_is_up(paths.cable) else "cut",
         socket=paths.socket,
@@ -130,6 +169,8 @@ def read_host_status(record: HostRecord, paths: HostLayout, *, expects_daemon: b
         state_dir=paths.state_dir,
         log=paths.log,
         engine_log=paths.engine_log,
+        ipv6_address=topology.ipv6_address(record.address) if playground.ipv6 else None,
+        nat_address=playground.subnet_of(record.name).nat_address,
     )
 
 

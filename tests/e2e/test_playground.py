@@ -48,7 +48,7 @@ def lone(make_shared_playground):
 def traces(site: PlaygroundLayout) -> dict[str, list[str]]:
     """Everything on this machine that carries a playground's name, by kind."""
     mounts = Path("/proc/self/mountinfo").read_text().splitlines()
-    rules = machine.run(["iptables", "-w", "-S"]).splitlines()
+    rules = [line for f in ("ip", "ip6") for line in machine.run([f"{f}tables", "-S"]).splitlines()]
     tables = machine.run(["nft", "list", "tables"]).splitlines()
     folders = [site.run_dir, site.data_dir, site.state_file]
     groups = [root / site.cgroup for root, _ in cgroups.hierarchies()]
@@ -481,3 +481,28 @@ def test_options_can_be_given_by_their_names_of_the_first_release(capable):
     with Playground.up(unique_name(), managers=1, workers=0, wish=Wish(daemon=None)) as playground:
         assert playground.host("m1").engine_pid is not None
         assert playground.host("m1").daemon_pid is None
+
+
+def test_subnets_are_routed_and_a_host_behind_nat_only_connects_out(capable, monkeypatch):
+    for part in ("_start_engine", "_load_busybox"):
+        monkeypatch.setattr(Playground, part, lambda *_: None)
+    options = PlaygroundOptions(daemon=None, subnets=(("w1",),), nat=(("w2",),), ipv6=True)
+    with Playground.up(unique_name(), managers=1, workers=2, options=options) as playground:
+        m1, w1, w2 = playground.status()
+
+        def reaches(source, address):
+            inside = ["nsenter", f"--net=/run/netns/{source.netns}"]
+            return machine.run_quietly([*inside, "busybox", "ping", "-c1", "-W1", address])
+
+        assert len({host.address.rpartition(".")[0] for host in (m1, w1, w2)}) == 3
+        for family in ("address", "ipv6_address"):
+            for source, target in ((m1, w1), (w1, m1), (w2, m1), (w2, w1)):
+                assert eventually(partial(reaches, source, getattr(target, family)))
+            assert not reaches(m1, getattr(w2, family))
+        assert reaches(m1, w2.nat_address)
+        assert all(refuses(host.address) for host in (m1, w1, w2))
+        playground.partition(["m1"], ["w1"])
+        assert not reaches(m1, w1.address)
+        assert not reaches(m1, w1.ipv6_address)
+        assert reaches(w2, w1.address)
+    assert traces(playground.layout) == {}

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import msgspec
-from swarmlet.playground import commands
+from swarmlet.playground import commands, wiring
 from swarmlet.playground.layout import PlaygroundLayout
 from swarmlet.playground.state import PlaygroundRecord
 
@@ -63,7 +63,7 @@ def test_a_hosts_mounts_are_shared_as_on_a_real_machine():
 
 
 def test_a_partition_drops_frames_in_both_directions_and_replaces_an_earlier_one():
-    script = commands.partition_script(SITE, [["m1", "w1"], ["m2"]])
+    script = wiring.partition_script(SITE, RECORD, [["m1", "w1"], ["m2"]])
     tag = SITE.tag
     assert f'iifname {{ "sl{tag}-m1", "sl{tag}-w1" }} oifname {{ "sl{tag}-m2" }} drop' in script
     assert f'iifname {{ "sl{tag}-m2" }} oifname {{ "sl{tag}-m1", "sl{tag}-w1" }} drop' in script

@@ -1,0 +1,164 @@
+"""Render the commands that make a playground's network: bridges, cables, routers, partitions."""
+
+from collections.abc import Sequence
+from ipaddress import IPv4Network
+from typing import Final
+
+from swarmlet.playground import layout
+from swarmlet.playground.layout import PlaygroundLayout, mac_address
+from swarmlet.playground.state import PlaygroundRecord
+from swarmlet.playground.topology import ipv6_address, router_address
+
+Commands = list[list[str]]
+
+#: The rules of a router at home: hosts connect out with its address, and nothing connects in.
+_MASQUERADE: Final = (
+    "add table inet home; "
+    "add chain inet home outgoing { type nat hook postrouting priority 100; }; "
+    "add rule inet home outgoing oifname eth0 masquerade; "
+    "add chain inet home incoming { type filter hook forward priority 0; }; "
+    "add rule inet home incoming iifname eth0 ct state != { established, related } drop"
+)
+
+
+def bridge_commands(site: PlaygroundLayout, record: PlaygroundRecord) -> Commands:
+    """Return the commands that make the bridge of each subnet."""
+    made: Commands = []
+    for number, network in enumerate(record.networks):
+        bridge = site.bridge_of(number)
+        made += [
+            ["ip", "link", "add", bridge, "address", mac_address(bridge), "type", "bridge"],
+            *_add_address(["ip"], record, str(layout.gateway(IPv4Network(network))), bridge),
+            ["ip", "link", "set", bridge, "up"],
+            ["iptables", "-w", "-I", *forward_rule(bridge)],
+        ]
+        if record.ipv6:
+            made.append(["ip6tables", "-w", "-I", *forward_rule(bridge)])
+    return made
+
+
+def forward_rule(bridge: str) -> list[str]:
+    """Return the rule that lets hosts talk to each other, for ``iptables -I`` and ``-D``.
+
+    Where br_netfilter is loaded, bridged frames pass through FORWARD, and a Docker on the machine
+    sets that chain's policy to DROP. One rule of our own needs no change of a global setting.
+    """
+    return ["FORWARD", "-i", bridge, "-o", bridge, "-j", "ACCEPT"]
+
+
+def router_commands(site: PlaygroundLayout, record: PlaygroundRecord) -> Commands:
+    """Return the commands that make the router between the subnets, and those that masquerade."""
+    if not record.routed:
+        return []
+    hub = router_address(record.network)
+    legs = {s.number: router_address(s.network) for s in record.subnets if not s.nat_address}
+    inner = ["ip", "-n", site.router_netns(0)]
+    made = _router(site, record, 0, {0: hub, **legs})
+    made.append([*inner, "route", "add", "blackhole", "default"])
+    if record.ipv6:
+        made.append([*inner, "-6", "route", "add", "blackhole", "default"])
+    for subnet in record.subnets:
+        if subnet.nat_address:
+            netns = site.router_netns(subnet.number)
+            legs = {0: subnet.nat_address, subnet.number: router_address(subnet.network)}
+            made += _router(site, record, subnet.number, legs)
+            made += _default_route(["ip", "-n", netns], record, hub)
+            made.append(["nsenter", f"--net=/run/netns/{netns}", "nft", _MASQUERADE])
+    return made
+
+
+def _router(
+    site: PlaygroundLayout, record: PlaygroundRecord, number: int, legs: dict[int, str]
+) -> Commands:
+    """Make a namespace that forwards; ``legs`` has its address in each of its subnets."""
+    netns = site.router_netns(number)
+    sysctl = ["nsenter", f"--net=/run/netns/{netns}", "sysctl", "-qw"]
+    made = [*_namespace(netns), [*sysctl, "net.ipv4.ip_forward=1"]]
+    if record.ipv6:
+        # A router asks for its neighbours only once its link-local address is confirmed.
+        made.append([*sysctl, "net.ipv6.conf.all.forwarding=1"])
+        made.append([*sysctl, "net.ipv6.conf.default.accept_dad=0"])
+    for subnet, address in legs.items():
+        cable, device = f"{site.link_prefix}r{number}-{subnet}", f"eth{subnet}"
+        made += _plug(netns, device, cable, site.bridge_of(subnet))
+        made += _add_address(["ip", "-n", netns], record, address, device)
+    return made
+
+
+def connect_commands(
+    site: PlaygroundLayout, record: PlaygroundRecord, host: str, address: str
+) -> Commands:
+    """Return the commands that make a host's namespace and its cable."""
+    paths = site.host(host)
+    inner = ["ip", "-n", paths.netns]
+    return [
+        *_namespace(paths.netns),
+        *_plug(paths.netns, "eth0", paths.cable, site.bridge_of(record.subnet_of(host).number)),
+        *_add_address(inner, record, address, "eth0"),
+        *_default_route(inner, record, record.gateway_of(host)),
+    ]
+
+
+def renumber_commands(
+    site: PlaygroundLayout, record: PlaygroundRecord, host: str, before: str, address: str
+) -> Commands:
+    """Return the commands that give a host that is on another address, as a new lease does."""
+    inner = ["ip", "-n", site.host(host).netns]
+    old = [f"{before}/24", *([f"{ipv6_address(before)}/64"] if record.ipv6 else [])]
+    return [
+        *[[*inner, "addr", "del", prefix, "dev", "eth0"] for prefix in old],
+        *_add_address(inner, record, address, "eth0"),
+        *_default_route(inner, record, record.gateway_of(host)),  # it went with the old address
+    ]
+
+
+def _namespace(netns: str) -> Commands:
+    return [["ip", "netns", "add", netns], ["ip", "-n", netns, "link", "set", "lo", "up"]]
+
+
+def _plug(netns: str, device: str, cable: str, bridge: str) -> Commands:
+    card = ["name", device, "address", mac_address(cable), "netns", netns]
+    return [
+        ["ip", "link", "add", cable, "type", "veth", "peer", *card],
+        ["ip", "link", "set", cable, "master", bridge, "up"],
+        ["ip", "-n", netns, "link", "set", device, "up"],
+    ]
+
+
+def _add_address(ip: list[str], record: PlaygroundRecord, address: str, device: str) -> Commands:
+    made = [[*ip, "addr", "add", f"{address}/24", "dev", device]]
+    if record.ipv6:
+        made.append([*ip, "addr", "add", f"{ipv6_address(address)}/64", "dev", device, "nodad"])
+    return made
+
+
+def _default_route(ip: list[str], record: PlaygroundRecord, gateway: str) -> Commands:
+    made = [[*ip, "route", "replace", "default", "via", gateway]]
+    if record.ipv6:
+        made.append([*ip, "-6", "route", "replace", "default", "via", ipv6_address(gateway)])
+    return made
+
+
+def partition_script(
+    site: PlaygroundLayout, record: PlaygroundRecord, groups: Sequence[Sequence[str]]
+) -> str:
+    """Return the nftables script that drops every frame between hosts of different groups."""
+    rules: list[str] = []
+    for group in groups:
+        others = [host for other in groups if other is not group for host in other]
+        cables = _cables(site, group)
+        rules.append(f"iifname {cables} oifname {_cables(site, others)} drop")
+        if record.routed:  # such frames go to a router's cable, or come from one
+            four = [host.address for host in record.hosts if host.name in others]
+            for family, addresses in (("ip", four), ("ip6", map(ipv6_address, four))):
+                listed = "{ " + ", ".join(addresses) + " }"
+                rules.append(f"iifname {cables} {family} daddr {listed} drop")
+                rules.append(f"oifname {cables} {family} saddr {listed} drop")
+    body = "\n".join(f"  {rule}" for rule in rules)
+    table = f"table bridge {site.filter_table}"
+    chain = f"chain forward {{\n  type filter hook forward priority -300;\n{body}\n }}"
+    return f"{table} {{}}\ndelete {table}\n{table} {{\n {chain}\n}}\n"
+
+
+def _cables(site: PlaygroundLayout, hosts: Sequence[str]) -> str:
+    return "{ " + ", ".join(f'"{site.host(host).cable}"' for host in hosts) + " }"
