@@ -7,6 +7,7 @@ networks are told to all: there are few, and they change seldom.
 
 from typing import Final
 
+from swarmlet.model.allowed_clients import allowed_ranges
 from swarmlet.model.forwarding import (
     MAX_WEIGHT,
     PUBLISH_ADDRESS_LABEL,
@@ -78,9 +79,15 @@ def service_record(service: Service) -> ServiceRecord | None:
     if not service.attachments:
         return None
     ports = tuple(
-        PublishedPort(port.protocol or "tcp", port.published_port, port.target_port)
+        PublishedPort(
+            protocol,
+            port.published_port,
+            port.target_port,
+            allowed_ranges(service.spec.labels, protocol, port.published_port),
+        )
         for port in service.ports
         if port.publish_mode != "host"
+        for protocol in (port.protocol or "tcp",)
     )
     scaling = scaling_policy(service.spec)
     return ServiceRecord(

@@ -83,12 +83,17 @@ class Attachment(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     aliases: tuple[str, ...] = ()
 
 
-class PublishedPort(msgspec.Struct, frozen=True, gc=False):
-    """``published`` on every node leads to ``target`` of the tasks. Protocol tcp, udp or sctp."""
+class PublishedPort(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """``published`` on every node leads to ``target`` of the tasks. Protocol tcp, udp or sctp.
+
+    ``allowed`` are the ranges of its clients, IPv4 and IPv6; None for everybody. The processes of a
+    node may always use that node's port.
+    """
 
     protocol: str
     published: int
     target: int
+    allowed: tuple[str, ...] | None = None
 
 
 class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from swarmlet.model import (
+    allowed_clients,
     placement,
     prometheus,
     proxies,
@@ -32,6 +33,7 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     release.GROUP,
     placement.GROUP,
     proxies.GROUP,
+    allowed_clients.GROUP,
 )
 
 LABELS: Final = {label.name: label for group in GROUPS for label in group.labels}

@@ -1,0 +1,138 @@
+"""Which clients may use the published ports of a service (docs/hosts.md).
+
+The label is a list such as ``192.0.2.0/24,2001:db8::/32,5432=198.51.100.7``. A port that entries
+name has only their ranges; the other entries are for all other ports.
+"""
+
+import ipaddress
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from swarmlet.model.labels import LabelGroup, ServiceLabel
+from swarmlet.model.sizes import quote_input
+
+if TYPE_CHECKING:
+    from swarmlet.model.specs import ServiceSpec
+
+_PORT: Final = re.compile(r"([1-9][0-9]{0,4})(?:/(tcp|udp|sctp))?")
+_EXAMPLE: Final = "such as 192.0.2.0/24, 2001:db8::/32 or, for one port, 8080=192.0.2.7"
+
+AddressRange = ipaddress.IPv4Network | ipaddress.IPv6Network
+
+
+class AllowedRange(NamedTuple):
+    """One entry of the label. ``port`` is 0 for all ports, ``protocol`` "" for all protocols."""
+
+    clients: AddressRange
+    port: int = 0
+    protocol: str = ""
+
+    def names(self, protocol: str, port: int) -> bool:
+        """Whether the entry is for this published port in particular."""
+        return bool(port) and self.port == port and self.protocol in {"", protocol}
+
+
+def _parse(text: str) -> tuple[AllowedRange, ...]:
+    entries = text.replace(",", " ").split()
+    if not entries:
+        raise ValueError(f"ranges of addresses are wanted, {_EXAMPLE}")
+    return tuple(map(_parse_entry, entries))
+
+
+def _parse_entry(entry: str) -> AllowedRange:
+    port, has_port, clients = entry.rpartition("=")
+    if not has_port:
+        return AllowedRange(_parse_range(clients))
+    match = _PORT.fullmatch(port)
+    if match is None or int(match[1]) > 65_535:
+        raise ValueError(f"{quote_input(port)} is not a published port, such as 8080 or 53/udp")
+    return AllowedRange(_parse_range(clients), int(match[1]), match[2] or "")
+
+
+def _parse_range(text: str) -> AddressRange:
+    try:
+        written = ipaddress.ip_interface(text)
+    except ValueError:
+        written = None
+    if written is None or "%" in text:
+        raise ValueError(f"{quote_input(text)} is not an address or a range, {_EXAMPLE}")
+    if written.ip != written.network.network_address:
+        raise ValueError(
+            f"{text} is not the start of its range; write {written.network} for the range, "
+            f"or {written.ip} for one address"
+        )
+    if isinstance(written, ipaddress.IPv6Interface) and written.ipv4_mapped:
+        raise ValueError(f"{text} stands for IPv4 clients; write their IPv4 range")
+    return written.network
+
+
+ALLOW: Final = ServiceLabel(
+    "swarmlet.publish.allow",
+    _parse,
+    "--publish-allow",
+    "[PORT=]RANGE,...",
+    "Addresses of the only clients that may use the published ports.",
+)
+
+
+def allowed_ranges(labels: Mapping[str, str], protocol: str, port: int) -> tuple[str, ...] | None:
+    """The ranges, IPv4 and IPv6, whose clients may use a published port; None if all may.
+
+    They do not overlap. A malformed label, which an older release may have stored, allows nobody.
+    """
+    if ALLOW.name not in labels:
+        return None
+    entries = ALLOW.read(labels)
+    if entries is None:
+        return ()
+    ranges = [entry.clients for entry in entries if entry.names(protocol, port)]
+    ranges = ranges or [entry.clients for entry in entries if not entry.port]
+    ipv4 = ipaddress.collapse_addresses(r for r in ranges if isinstance(r, ipaddress.IPv4Network))
+    ipv6 = ipaddress.collapse_addresses(r for r in ranges if isinstance(r, ipaddress.IPv6Network))
+    return (*map(str, ipv4), *map(str, ipv6)) or None
+
+
+def is_allowed(client: str, ranges: Iterable[str] | None) -> bool:
+    """Whether an IPv4 or IPv6 address is in the ranges of :func:`allowed_ranges`."""
+    if ranges is None:
+        return True
+    address = ipaddress.ip_address(client)
+    return any(address in ipaddress.ip_network(text) for text in ranges)
+
+
+def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    """A limit that would not hold is refused: its port would be open without a word."""
+    for entry in ALLOW.get(spec.labels, ()):
+        if entry.port and not any(
+            entry.names(port.protocol or "tcp", port.published_port) for port in spec.ports
+        ):
+            name = f"{entry.port}/{entry.protocol}".rstrip("/")
+            yield (
+                ALLOW.name,
+                f"the service does not publish port {name}; name the port that clients connect to",
+            )
+    for port in spec.ports:
+        ranges = allowed_ranges(spec.labels, port.protocol or "tcp", port.published_port)
+        if port.publish_mode == "host" and ranges is not None:
+            yield (
+                ALLOW.name,
+                (
+                    f"cannot limit port {port.published_port or port.target_port}, which the "
+                    "engine opens (mode host); publish it in mode ingress, which also keeps the "
+                    "client's address, or limit only other ports (PORT=RANGE)"
+                ),
+            )
+    if any(network.target == "host" for network in spec.effective_networks):
+        yield (
+            ALLOW.name,
+            "cannot limit a service in the network host; use the firewall of its nodes",
+        )
+
+
+def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    if not spec.ports:
+        yield ALLOW.name, "has no effect: the service publishes no port"
+
+
+GROUP: Final = LabelGroup((ALLOW,), problems=_problems, warnings=_warnings)
