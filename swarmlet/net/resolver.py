@@ -14,11 +14,10 @@ import argparse
 import fcntl
 import logging
 import os
-import resource
 import signal
 import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -26,8 +25,10 @@ import trio
 
 from swarmlet import __version__
 from swarmlet.clock import system_rng
+from swarmlet.net.detached import process
+from swarmlet.net.detached.files import WatchedFile
 from swarmlet.net.dns import files
-from swarmlet.net.dns.files import BadNameTable, NameTable, WatchedFile
+from swarmlet.net.dns.files import BadNameTable, NameTable
 from swarmlet.net.dns.server import DnsServer
 from swarmlet.net.dns.upstreams import RESOLV_CONF, Upstreams
 
@@ -42,9 +43,6 @@ MIN_LOOK_INTERVAL: Final = 0.1
 
 #: Without a table there is nothing to do. It is written before this process is started.
 TABLE_WITHIN: Final = 10.0
-
-#: What is written to the ready descriptor.
-READY: Final = b"ready\n"
 
 log = logging.getLogger(__name__)
 
@@ -79,13 +77,7 @@ def parse_args(argv: Sequence[str]) -> ResolverOptions:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run until told to end; returns the exit status."""
     options = parse_args(sys.argv[1:] if argv is None else argv)
-    logging.basicConfig(
-        format="%(asctime)s %(levelname)-7s resolver[%(process)d] %(message)s",
-        level=logging.INFO,
-    )
-    logging.raiseExceptions = False  # who read our log may be gone, and that is no reason to end
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # nor is a terminal that closes
-    _raise_limit()
+    process.set_up("resolver")
     return trio.run(_run, options)
 
 
@@ -102,8 +94,10 @@ async def _run(options: ResolverOptions) -> int:
             return 1
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)
-            own_record = _PidFile(options.record, options.version) if options.record else None
-            _notify_ready(options.ready_fd)
+            own_record = (
+                process.PidFile(options.record, options.version) if options.record else None
+            )
+            process.notify_ready(options.ready_fd)
             log.info("resolver-ready version=%s", __version__)
             async with trio.open_nursery() as ends:
                 ends.start_soon(_wait_signal, signals, ends.cancel_scope)
@@ -149,7 +143,7 @@ class NameTableWatcher:
 
 
 async def _follow(
-    follower: NameTableWatcher, server: DnsServer, own_record: "_PidFile | None"
+    follower: NameTableWatcher, server: DnsServer, own_record: process.PidFile | None
 ) -> None:
     """Use each new table, until another process is the resolver."""
     with _directory_changes(follower.directory) as changes:
@@ -186,43 +180,6 @@ async def _wait_signal(signals: AsyncIterator[int], scope: trio.CancelScope) -> 
     async for number in signals:
         log.info("signal number=%d", number)
         scope.cancel()
-
-
-class _PidFile:
-    """The record, while it names this process."""
-
-    def __init__(self, path: Path, version: str) -> None:
-        self._path = path
-        self._text = files.encode_record(files.this_process(version))
-        files.replace(path, self._text)
-
-    def is_owned(self) -> bool:
-        """Whether it still names us."""
-        try:
-            return self._path.read_bytes() == self._text
-        except OSError:
-            return False
-
-    def release(self) -> None:
-        """Take our name off it, if it is on it."""
-        if self.is_owned():
-            with suppress(OSError):
-                self._path.unlink()
-
-
-def _notify_ready(descriptors: Sequence[int]) -> None:
-    for descriptor in descriptors:
-        with suppress(OSError):  # who wanted to know may be gone
-            os.write(descriptor, READY)
-        with suppress(OSError):
-            os.close(descriptor)
-
-
-def _raise_limit() -> None:
-    """As many files as are allowed: each question for others is a socket."""
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
 if __name__ == "__main__":

@@ -6,7 +6,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from swarmlet.net import resolver
+from swarmlet.net.detached import files as process_files
+from swarmlet.net.detached.process import READY
 from swarmlet.net.dns import files
 from swarmlet.net.dns.files import TABLE, NameTable
 
@@ -34,7 +35,7 @@ def named_host(engine_host, tmp_path_factory):
     """A resolver in the engine's namespace, that listens before the bridges are made."""
     assert engine_host.process is not None
     directory = tmp_path_factory.mktemp("names")
-    files.replace(directory / TABLE, files.encode_table(NAMES))
+    process_files.replace(directory / TABLE, files.encode_table(NAMES))
     (directory / "resolv.conf").write_text("nameserver 127.0.0.1\n")  # where nobody listens
     read_end, write_end = os.pipe()
     running = subprocess.Popen(
@@ -49,7 +50,7 @@ def named_host(engine_host, tmp_path_factory):
     os.close(write_end)
     try:
         with os.fdopen(read_end, "rb") as ready:
-            assert ready.read() == resolver.READY
+            assert ready.read() == READY
         for name, number, more in (("front", 1, ()), ("inner", 2, ("--internal",))):
             engine_host.docker(
                 *("network", "create", "--subnet", f"10.99.{number}.0/24"),

@@ -16,8 +16,9 @@ from typing import Final
 import trio
 
 from swarmlet.clock import Rng
+from swarmlet.net.detached.files import WatchedFile
 from swarmlet.net.dns import messages
-from swarmlet.net.dns.files import PORT, WatchedFile
+from swarmlet.net.dns.files import PORT
 
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 

@@ -19,8 +19,13 @@ from msgspec.structs import replace
 from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net import resolver
-from swarmlet.net.dns import files, supervisor
-from swarmlet.net.dns.files import RECORD, TABLE, BadNameTable, NameTable, ProcessRecord
+from swarmlet.net.detached import files as process_files
+from swarmlet.net.detached import supervisor
+from swarmlet.net.detached.files import ProcessRecord
+from swarmlet.net.detached.process import READY
+from swarmlet.net.dns import files
+from swarmlet.net.dns import supervisor as dns_supervisor
+from swarmlet.net.dns.files import RECORD, TABLE, BadNameTable, NameTable
 from swarmlet.net.dns.supervisor import ResolverSupervisor
 
 from tests.unit.net import dns_lab
@@ -83,7 +88,7 @@ def test_table_of_another_format_says_so():
 
 
 def test_table_is_its_owners_only(tmp_path):
-    files.replace(tmp_path / "new" / "file", b"x")
+    process_files.replace(tmp_path / "new" / "file", b"x")
     assert (tmp_path / "new" / "file").stat().st_mode & 0o777 == 0o600
     assert (tmp_path / "new").stat().st_mode & 0o777 == 0o700
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["file"]
@@ -91,19 +96,19 @@ def test_table_is_its_owners_only(tmp_path):
 
 def test_record_names_a_running_process_only(tmp_path):
     file = tmp_path / RECORD
-    assert files.read_record(file) is None
-    mine = files.this_process("1")
-    file.write_bytes(files.encode_record(mine))
-    assert files.read_record(file) == mine
+    assert process_files.read_record(file) is None
+    mine = process_files.this_process("1")
+    file.write_bytes(process_files.encode_record(mine))
+    assert process_files.read_record(file) == mine
     for other in (
         msgspec.structs.replace(mine, started=mine.started + 1),
         msgspec.structs.replace(mine, boot="another boot"),
         msgspec.structs.replace(mine, pid=2**22 + 1),
     ):
-        file.write_bytes(files.encode_record(other))
-        assert files.read_record(file) is None
+        file.write_bytes(process_files.encode_record(other))
+        assert process_files.read_record(file) is None
     file.write_bytes(b"{")
-    assert files.read_record(file) is None
+    assert process_files.read_record(file) is None
 
 
 # --- the process --------------------------------------------------------------------------------
@@ -123,7 +128,7 @@ async def process(directory: Path, *more: str) -> AsyncIterator[trio.Process]:
     try:
         async with trio.lowlevel.FdStream(read_end) as ready:
             with trio.fail_after(PATIENCE):
-                assert await ready.receive_some() == resolver.READY, (directory / "log").read_text()
+                assert await ready.receive_some() == READY, (directory / "log").read_text()
         yield running
     finally:
         with trio.CancelScope(shield=True):
@@ -133,7 +138,7 @@ async def process(directory: Path, *more: str) -> AsyncIterator[trio.Process]:
 
 def write(directory: Path, data: NameTable | bytes) -> None:
     raw = data if isinstance(data, bytes) else files.encode_table(data)
-    files.replace(directory / TABLE, raw)
+    process_files.replace(directory / TABLE, raw)
 
 
 def test_a_large_table_is_read_back():
@@ -177,7 +182,7 @@ async def test_process_follows_its_table_and_keeps_the_last_good_one(tmp_path):
 async def test_process_ends_at_sigterm_and_takes_its_name_off_the_record(tmp_path):
     write(tmp_path, with_backends(1, dns_lab.free_port()))
     async with process(tmp_path, "--record", str(tmp_path / RECORD)) as running:
-        record = files.read_record(tmp_path / RECORD)
+        record = process_files.read_record(tmp_path / RECORD)
         assert record is not None
         assert record.pid == running.pid
         running.send_signal(signal.SIGHUP)  # a terminal that closes: nothing
@@ -223,7 +228,7 @@ def directory(tmp_path):
     """Where a keeper keeps a resolver. It outlives its keeper, so it is killed here."""
     yield tmp_path
     (tmp_path / TABLE).unlink(missing_ok=True)
-    if (record := files.read_record(tmp_path / RECORD)) is not None:
+    if (record := process_files.read_record(tmp_path / RECORD)) is not None:
         os.kill(record.pid, signal.SIGKILL)
     (tmp_path / RECORD).unlink(missing_ok=True)  # so that any other one ends
 
@@ -245,7 +250,7 @@ async def running(keeper: ResolverSupervisor, *, but: int = 0) -> ProcessRecord:
     """The record of the resolver that runs, once it is another than ``but``."""
 
     def other() -> ProcessRecord | None:
-        found = files.read_record(keeper.record)
+        found = process_files.read_record(keeper.record)
         return found if found is not None and found.pid != but else None
 
     with trio.fail_after(PATIENCE):
@@ -300,7 +305,7 @@ async def test_resolver_killed_while_no_daemon_ran_is_started_by_the_next(direct
         await publish(keeper, 2)
         first = await running(keeper)
     os.kill(first.pid, signal.SIGKILL)
-    await eventually(lambda: files.read_record(keeper.record) is None)
+    await eventually(lambda: process_files.read_record(keeper.record) is None)
     async with kept(directory, port) as keeper:
         await running(keeper)
         assert await backends(port) == 2
@@ -331,7 +336,7 @@ async def test_stopped_resolver_ends_and_stays_ended_until_the_next_table(direct
         assert await keeper.problem() == ""
         await keeper.stop()
         assert await keeper.problem() == ""  # none is needed now
-        assert files.read_record(keeper.record) is None
+        assert process_files.read_record(keeper.record) is None
         assert await backends(port) == -1
         assert not keeper.table.exists()
         await publish(keeper, 2)
@@ -352,14 +357,14 @@ async def test_stop_ends_a_resolver_that_is_deaf(directory, monkeypatch):
 async def test_a_resolver_that_hangs_is_noticed_and_replaced(directory, monkeypatch):
     """It has its process and its port, and no word comes from it."""
     monkeypatch.setattr(supervisor, "ENDS_WITHIN", 0.2)
-    monkeypatch.setattr(supervisor, "ANSWERS_WITHIN", 0.2)
+    monkeypatch.setattr(dns_supervisor, "ANSWERS_WITHIN", 0.2)
     async with kept(directory) as keeper:
         await publish(keeper, 2)
         first = await running(keeper)
         os.kill(first.pid, signal.SIGSTOP)
         said = f"the resolver (process {first.pid}) does not answer at {dns_lab.GATEWAY}"
         assert await keeper.problem() == said
-        monkeypatch.setattr(supervisor, "ANSWERS_WITHIN", 5.0)
+        monkeypatch.setattr(dns_supervisor, "ANSWERS_WITHIN", 5.0)
         await keeper.restart()
         assert (await running(keeper, but=first.pid)).pid != first.pid
         await eventually_async(lambda: well(keeper))
