@@ -12,7 +12,7 @@ from swarmlet.model.networks import (
     NetworkSpec,
     find_overlap,
 )
-from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
+from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid, with_safety_margin
 from swarmlet.state.store import StoreView
 
 #: A link has no more addresses than such a subnet; what is wider, a host routes to many places.
@@ -42,7 +42,7 @@ def reserved_subnets(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
         pools, size, sorted({route.subnet for route in foreign}), networks
     )
     if first_free_subnet(pools, size, [*networks, *avoided_subnets, NODE_POOL]):
-        return avoided_subnets
+        return with_safety_margin(pools, size, avoided_subnets, networks)
     reason = f"no free /{size} is left in {', '.join(pools)} for network {spec.name}"
     advice = "choose a subnet that nobody uses (--subnet, or ipam in a stack file)"
     conflicts = [

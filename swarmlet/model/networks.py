@@ -16,6 +16,9 @@ from swarmlet.model.specs import Labels, Spec
 DEFAULT_POOLS: Final = ("10.0.0.0/8",)
 DEFAULT_SUBNET_SIZE: Final = 24
 
+#: The start of that pool, where clouds, offices and VPNs begin too. New subnets lie behind it.
+CROWDED_SUBNETS: Final = ("10.0.0.0/10", "10.64.0.0/13", "10.72.0.0/14")
+
 #: TCP port on which the nodes talk to each other.
 DEFAULT_CONTROL_PORT: Final = 2377
 

@@ -23,7 +23,7 @@ from swarmlet.state.commands import (
     PutNetwork,
     PutNode,
 )
-from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
+from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid, with_safety_margin
 from swarmlet.state.store import Store
 
 # --- a new cluster ------------------------------------------------------------------------------
@@ -98,6 +98,7 @@ def _ingress(cluster: Cluster, subnets: tuple[str, ...], rng: Rng) -> PutNetwork
     """
     pools = cluster.address_pools or DEFAULT_POOLS
     avoid = subnets_to_avoid(pools, cluster.subnet_size, subnets)
+    avoid = with_safety_margin(pools, cluster.subnet_size, avoid)
     free_subnet = first_free_subnet(pools, cluster.subnet_size, [*avoid, NODE_POOL])
     network = Network(
         id=ids.new_id(rng), spec=NetworkSpec(name=INGRESS, driver="overlay", ingress=True)

@@ -17,11 +17,14 @@ from swarmlet.clock import Instant
 from swarmlet.model.ids import ID_LENGTH, base36
 from swarmlet.model.networks import DEFAULT_POOLS, NODE_POOL
 from swarmlet.model.objects import Network, Service
-from swarmlet.state.ipam import first_free_subnet
+from swarmlet.state.ipam import first_free_subnet, with_safety_margin
 from swarmlet.state.store import Store, StoreView
 
 #: The format from which on there can be several.
 _SINCE: Final = 6
+
+#: The format from which on their subnets keep a distance from those of hosts.
+_MARGIN_SINCE: Final = 7
 
 #: Free addresses of a network that grows.
 _UNLIMITED: Final = 1 << 16
@@ -109,7 +112,10 @@ def _next_subnet(view: StoreView) -> str:
     pools = (cluster.address_pools if cluster else ()) or DEFAULT_POOLS
     size = cluster.subnet_size if cluster else 24
     used_subnets = [network.subnet for network in view.networks()]
-    return first_free_subnet(pools, size, [*used_subnets, *_node_subnets(view, pools), NODE_POOL])
+    avoided = tuple(_node_subnets(view, pools))
+    if view.effective_format >= _MARGIN_SINCE:
+        avoided = with_safety_margin(pools, size, avoided, used_subnets)
+    return first_free_subnet(pools, size, [*used_subnets, *avoided, NODE_POOL])
 
 
 def _node_subnets(view: StoreView, pools: tuple[str, ...]) -> Iterator[str]:

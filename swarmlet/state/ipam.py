@@ -18,11 +18,14 @@ from typing import Final
 import msgspec
 
 from swarmlet.clock import SECOND, Instant
-from swarmlet.model.networks import NODE_POOL
+from swarmlet.model.networks import CROWDED_SUBNETS, DEFAULT_POOLS, NODE_POOL
 
 #: Nobody may still believe in an address's last owner when it gets a new one: resolvers keep an
 #: answer for 5 s at most, and a node that missed the news for this long is lost.
 REST: Final = 10 * SECOND
+
+#: The usual prefix length of a site or a cloud network. A host has routes to only a part of it.
+_SITE_LENGTH: Final = 16
 
 
 class PoolSnapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -187,6 +190,27 @@ def subnets_to_avoid(
     return tuple(
         subnet for subnet in foreign if not any(_covers_half(subnet, pool) for pool in pools)
     )
+
+
+def with_safety_margin(
+    pools: tuple[str, ...], size: int, avoided: Collection[str], used_subnets: Collection[str] = ()
+) -> tuple[str, ...]:
+    """``avoided`` and, as far as the pools have room, what hosts may reach by a default route.
+
+    That is the site around each avoided subnet, and the crowded part of the default pool.
+    """
+    sites = sorted(set(map(_site, avoided)))
+    crowded = CROWDED_SUBNETS if pools == DEFAULT_POOLS else ()
+    for wider in ((*sites, *crowded), (*avoided, *crowded), tuple(sites)):
+        if first_free_subnet(pools, size, [*used_subnets, *wider, NODE_POOL]):
+            return wider
+    return tuple(avoided)
+
+
+@lru_cache(maxsize=1 << 14)
+def _site(subnet: str) -> str:
+    network = ipaddress.IPv4Network(subnet)
+    return str(network.supernet(new_prefix=min(network.prefixlen, _SITE_LENGTH)))
 
 
 def _covers_half(subnet: str, pool: str) -> bool:

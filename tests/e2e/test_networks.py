@@ -92,8 +92,8 @@ def test_wrong_networks_are_refused_in_words(cluster):
     def refused(*words: str) -> str:
         return cluster.docker("m1", "network", "create", *words, check=False).stderr
 
-    assert "subnet 10.0.0.0/23 overlaps 10.0.0.0/24 of network ingress" in refused(
-        "-d", "overlay", "--subnet", "10.0.0.0/23", "ov"
+    assert "subnet 10.76.0.0/23 overlaps 10.76.0.0/24 of network ingress" in refused(
+        "-d", "overlay", "--subnet", "10.76.0.0/23", "ov"
     )
     own = cluster.address("w1").rpartition(".")[0] + ".0/24"
     assert f"subnet {own} overlaps" in refused("-d", "overlay", "--subnet", own, "ov")

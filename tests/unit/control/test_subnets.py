@@ -36,12 +36,27 @@ def chosen(world: World, name: str = "shop") -> str:
 
 
 @pytest.mark.parametrize(
-    "wide", [("10.0.0.0/8",), ("10.0.0.0/9", "10.128.0.0/9"), ("10.0.0.0/8", "10.0.0.0/16")]
+    "wide", [("10.0.0.0/8",), ("10.0.0.0/9", "10.128.0.0/9"), ("10.0.0.0/8", "10.78.0.0/16")]
 )
 def test_one_nodes_wide_route_stops_no_network(wide):
     """What any node has more specifically is still avoided."""
-    world = a_cluster(w7=(*wide, "10.0.0.5/32"), w8=("10.0.1.0/24",))
-    assert chosen(world) == ("10.1.0.0/24" if "10.0.0.0/16" in wide else "10.0.2.0/24")
+    world = a_cluster(w7=(*wide, "10.76.0.5/32"), w8=("10.77.1.0/24",))
+    assert chosen(world) == ("10.79.0.0/24" if "10.78.0.0/16" in wide else "10.78.0.0/24")
+
+
+@pytest.mark.parametrize(
+    ("pools", "routed", "subnet"),
+    [
+        ((), ("10.0.5.0/24",), "10.76.0.0/24"),
+        ((), ("10.76.200.7/32",), "10.77.0.0/24"),
+        ((), ("10.64.0.0/10", "10.128.0.0/9", "10.0.5.0/24"), "10.1.0.0/24"),
+        (("10.0.0.0/15",), (), "10.0.0.0/24"),
+        (("10.0.0.0/15",), ("10.0.5.0/24",), "10.1.0.0/24"),
+        (("10.0.0.0/16",), ("10.0.0.0/24",), "10.0.1.0/24"),
+    ],
+)
+def test_subnets_keep_as_much_distance_from_hosts_as_the_pools_allow(pools, routed, subnet):
+    assert chosen(a_cluster(*pools, w7=routed)) == subnet
 
 
 def test_a_wide_route_is_avoided_while_there_is_room_beside_it():

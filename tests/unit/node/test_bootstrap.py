@@ -30,8 +30,8 @@ def ingress_subnet(store: Store) -> str:
 
 
 def test_a_cluster_has_an_ingress_network_that_keeps_clear_of_its_first_host():
-    assert ingress_subnet(founded(InitRequest())) == "10.0.0.0/24"
-    assert ingress_subnet(founded(InitRequest(), "10.0.0.0/16")) == "10.1.0.0/24"
+    assert ingress_subnet(founded(InitRequest())) == "10.76.0.0/24"
+    assert ingress_subnet(founded(InitRequest(), "10.76.9.0/24")) == "10.77.0.0/24"
 
 
 def test_networks_get_their_addresses_from_where_the_user_said():
@@ -43,7 +43,7 @@ def test_networks_get_their_addresses_from_where_the_user_said():
 
 
 def test_a_host_that_routes_the_whole_pool_can_still_found_a_cluster():
-    assert ingress_subnet(founded(InitRequest(), "10.0.0.0/8")) == "10.0.0.0/24"
+    assert ingress_subnet(founded(InitRequest(), "10.0.0.0/8")) == "10.76.0.0/24"
 
 
 def test_a_new_cluster_has_the_settings_of_its_ca_that_it_was_given():

@@ -1,5 +1,6 @@
 """Published ports need addresses for their tasks: there are as many as it takes."""
 
+import pytest
 from msgspec.structs import replace
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import PortConfig
@@ -105,14 +106,16 @@ def test_with_the_first_network_of_published_ports_all_are_removed():
     world.ok(PutNetwork(network=a_network("ingress", subnet="10.9.0.0/20")))
 
 
-def test_a_further_one_keeps_clear_of_what_nodes_route():
+@pytest.mark.parametrize(("level", "subnet"), [(6, "10.0.4.0/24"), (7, "10.77.0.0/24")])
+def test_a_further_one_keeps_clear_of_what_nodes_route(level, subnet):
     """But for a route as wide as the pool, which leaves no other choice."""
     world = a_world()
     (node,) = world.store.nodes()
     assert node.description is not None
-    said = replace(node.description, subnets=("10.0.2.0/23", "10.0.0.0/8", "rubbish"))
-    world.nodes(replace(node, description=said))
-    publish(world, 254)
-    assert ingress.list_ingress_networks(world.store)[1].subnet == "10.0.4.0/24"
+    routed = ("10.0.2.0/23", "10.76.5.0/24", "10.0.0.0/8", "rubbish")
+    world.nodes(replace(node, description=replace(node.description, subnets=routed)))
+    wishes = [PutService(service=a_service(f"s{i}", ports=PORT), expect=0) for i in range(254)]
+    apply(world.store, decode(encode(tuple(wishes), world.now, level)), world.store.index + 1)
+    assert ingress.list_ingress_networks(world.store)[1].subnet == subnet
     again = snapshot.restore_store(snapshot.snapshot_store(world.store)())
     assert ingress.list_ingress_networks(again) == ingress.list_ingress_networks(world.store)

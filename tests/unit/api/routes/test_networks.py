@@ -138,7 +138,7 @@ async def test_a_network_is_created_as_the_stock_client_asks(api):
     shown = await get(api, f"/v1.41/networks/{reply.json['Id']}")
     assert shown["Scope"] == "swarm"
     assert shown["Labels"] == {"com.docker.stack.namespace": "app"}
-    assert shown["IPAM"]["Config"] == [{"Subnet": "10.0.1.0/24", "Gateway": "10.0.1.1"}]
+    assert shown["IPAM"]["Config"] == [{"Subnet": "10.76.0.0/24", "Gateway": "10.76.0.1"}]
     assert "EnableIPv4" not in shown
 
 
@@ -271,11 +271,11 @@ async def test_subnets_keep_clear_of_those_of_the_nodes(api, backend):
     """Those that the cluster chooses, and those that a user does."""
     node = backend.add_node("h2")
     assert node.description is not None
-    subnets = ("10.0.0.0/22", "192.168.7.0/24", "nonsense")
+    subnets = ("10.76.0.0/22", "192.168.7.0/24", "nonsense")
     changed = NodeChange(id=node.id, description=replace(node.description, subnets=subnets))
     backend.apply(ChangeNodes(changes=(changed,)))
     await create(api)
-    assert (await get(api, "/networks/ov"))["IPAM"]["Config"][0]["Subnet"] == "10.0.4.0/24"
+    assert (await get(api, "/networks/ov"))["IPAM"]["Config"][0]["Subnet"] == "10.77.0.0/24"
     body = {"Name": "two", "Driver": "overlay", **with_subnet("192.168.0.0/16")}
     reply = await ask(api, "POST", "/networks/create", body)
     assert reply.status == 400
@@ -286,10 +286,10 @@ async def test_one_nodes_wide_route_stops_no_network(api, backend):
     """It is warned of where a user chose the subnet."""
     node = backend.add_node("h2")
     assert node.description is not None
-    changed = replace(node.description, subnets=("10.0.0.0/8", "10.0.1.7/32"))
+    changed = replace(node.description, subnets=("10.0.0.0/8", "10.76.1.7/32"))
     backend.apply(ChangeNodes(changes=(NodeChange(id=node.id, description=changed),)))
     await create(api)
-    assert (await get(api, "/networks/ov"))["IPAM"]["Config"][0]["Subnet"] == "10.0.2.0/24"
+    assert (await get(api, "/networks/ov"))["IPAM"]["Config"][0]["Subnet"] == "10.77.0.0/24"
     body = {"Name": "two", "Driver": "overlay", **with_subnet("10.9.0.0/24")}
     reply = await ask(api, "POST", "/networks/create", body)
     assert isinstance(reply.json, dict)
