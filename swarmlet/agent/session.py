@@ -48,6 +48,7 @@ from swarmlet.rpc.core.messages import (
     UsageResponse,
     Welcome,
 )
+from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.state.commands import FORMAT
 
 log = structlog.get_logger()
@@ -431,6 +432,7 @@ class AgentSession:
                 description=description,
                 listen_port=self._node.listen_port,
                 addr=self._node.advertised_ip(),
+                source=stream.local_host if isinstance(stream, TlsStream) else "",
                 swarmlet_version=__version__,
                 reads=FORMAT,
                 instance=self._node.instance,

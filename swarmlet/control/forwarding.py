@@ -8,6 +8,7 @@ networks are told to all: there are few, and they change seldom.
 from typing import Final
 
 from swarmlet.model.allowed_clients import allowed_ranges
+from swarmlet.model.encryption import Encryption, encryption_of
 from swarmlet.model.forwarding import (
     MAX_WEIGHT,
     PUBLISH_ADDRESS_LABEL,
@@ -44,7 +45,12 @@ PUBLISHED: Final = "*published"
 _REACH: Final = {NodeState.DOWN: Reachability.LOST, NodeState.DISCONNECTED: Reachability.SUSPECT}
 
 
-def peer_record(node: Node) -> PeerRecord | None:
+def cluster_encryption(view: StoreView) -> Encryption:
+    """How far the cluster encrypts all traffic between nodes."""
+    return encryption_of(view.cluster.spec.labels) if view.cluster else Encryption.OFF
+
+
+def peer_record(node: Node, encryption: Encryption = Encryption.OFF) -> PeerRecord | None:
     """A node that packets can be sent to; None before its address is known."""
     if not node.number or not node.status.addr:
         return None
@@ -56,6 +62,9 @@ def peer_record(node: Node) -> PeerRecord | None:
         reach=_REACH.get(node.status.state, Reachability.READY),
         hostname=node.hostname,
         tunnel=description.tunnel if description else None,
+        network_version=description.network_version if description else 0,
+        behind_nat=node.behind_nat,
+        encryption=encryption,
     )
 
 
@@ -216,7 +225,7 @@ def find_record(view: StoreView, ident: str) -> ForwardingRecord | None:
     if stored_service := view.service(ident):
         return service_record(stored_service)
     if node := view.node(ident):
-        return peer_record(node)
+        return peer_record(node, cluster_encryption(view))
     overlay = view.network(ident)
     return network_record(overlay) if overlay else None
 

@@ -19,6 +19,7 @@ from swarmlet.clock import SECOND, Instant
 from swarmlet.control import evictions, sleepers
 from swarmlet.control.decision import Decision, change_commands, shut_down
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
+from swarmlet.control.forwarding import cluster_encryption
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.measured_use import expected_usage
 from swarmlet.control.nodeset import NodeInfo, NodeSet
@@ -28,6 +29,7 @@ from swarmlet.control.ranking import NodeRank, rank_node, spread_levels
 from swarmlet.control.updater import scheduling_priority
 from swarmlet.model import placement
 from swarmlet.model.constraints import node_attribute
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.generic_resources import named_resources
 from swarmlet.model.objects import (
     Eviction,
@@ -89,9 +91,10 @@ def decide(
 def requirements(view: StoreView, policies: PolicyIndex, task: Task) -> TaskRequirements:
     """All that a task asks of a node."""
     networks = (view.network(attachment.network_id) for attachment in task.attachments)
+    encrypts_all = cluster_encryption(view) >= Encryption.SEND
     return TaskRequirements.from_task(
         task,
-        encrypted=any(network is not None and network.spec.encrypted for network in networks),
+        encrypted=any(n is not None and (encrypts_all or n.spec.encrypted) for n in networks),
         affinities=policies.affinities(view, task.service_id),
     )
 

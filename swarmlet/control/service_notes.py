@@ -3,7 +3,14 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from swarmlet.control import fallback, images, placement_notes, release, shutdown_delay
+from swarmlet.control import (
+    connectivity,
+    fallback,
+    images,
+    placement_notes,
+    release,
+    shutdown_delay,
+)
 from swarmlet.control.autoscaler import scaling_notes
 from swarmlet.control.schedules import schedule_notes
 from swarmlet.control.volumes import notes as volume_notes
@@ -22,6 +29,7 @@ def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
 _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "image": images.service_notes,
     "label": _invalid_labels,
+    "network": connectivity.service_notes,
     "volume": volume_notes.service_lines,
     "schedule": schedule_notes,
     "scaling": scaling_notes,

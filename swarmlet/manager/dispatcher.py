@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Seconds, WallClock
 from swarmlet.control import lost_nodes, roles
+from swarmlet.control.connectivity import daemon_host
 from swarmlet.control.traffic import NO_PACKET_LOG, OLD_RELEASE, TrafficTable
 from swarmlet.errors import IdentityInUse, OlderLeader, Unavailable
 from swarmlet.manager.core import agent_input, assignments
@@ -26,6 +27,7 @@ from swarmlet.manager.proposer import Committer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.manager.usage import UsagePoller
+from swarmlet.model import encryption
 from swarmlet.model.objects import Credentials, NodeDescription, NodeState, NodeStatus
 from swarmlet.model.specs import Role
 from swarmlet.pacing import RoundGate
@@ -83,6 +85,9 @@ SETTINGS_SPREAD: Final = 0.1
 
 #: Messages of agents that are handled in one round of a busy event loop.
 MESSAGES_PER_ROUND: Final = 32
+
+#: Probes that a node behind address translation must miss before it counts as behind NAT.
+NAT_PROBES: Final = 2
 
 #: Where a daemon listens unless it says otherwise.
 DEFAULT_PORT: Final = 2377
@@ -299,7 +304,8 @@ class Dispatcher:
         if hello.reads == formats.FIRST:
             self.traffic.sleep_blockers[session.node_id] = OLD_RELEASE
         host = self.hosts[session.node_id] = await self._host_of(session.node_id, hello, host)
-        await self._register(session.node_id, hello, host)
+        session.behind_nat = await self._is_behind_nat(session, host)
+        await self._register(session, host)
         view = self._replica.view
         node = view.node(session.node_id)
         if node is None:
@@ -331,8 +337,36 @@ class Dispatcher:
         log.warning("advertised-address-not-reached", node=node_id, address=hello.addr, used=host)
         return host
 
-    async def _register(self, node_id: str, hello: Hello, host: str) -> None:
+    async def _is_behind_nat(self, session: DispatcherSession, host: str) -> bool:
+        """Whether a worker's address is translated, and no connection gets through to it.
+
+        A finding stays until the node's addresses change: a lost probe must not reroute it.
+        """
+        view, hello = self._replica.view, session.hello
+        node = view.node(session.node_id)
+        if node is None or hello.source in ("", session.host) or view.format < encryption.FORMAT:
+            return False
+        if roles.effective_role(node) is Role.MANAGER:
+            return False
+        if node.behind_nat and hello.addr in ("", hello.source):
+            return True
+        was_judged = node.description is not None and node.description.network_version
+        if was_judged and not node.behind_nat and node.status.addr == host:
+            return False
+        for _ in range(1 if node.behind_nat else NAT_PROBES):
+            if await self._is_reachable(node.id, f"{host}:{hello.listen_port}"):
+                return False
+        return True
+
+    def renew_sessions(self) -> None:
+        """Have nodes introduce themselves again: the log has begun to record all that they say."""
+        for session in self.sessions.values():
+            if session.hello.description.network_version:
+                session.scope.cancel()
+
+    async def _register(self, session: DispatcherSession, host: str) -> None:
         """Record what the node says of itself and that it is ready, if that is news."""
+        node_id, hello = session.node_id, session.hello
         node = self._replica.view.node(node_id)
         if node is None:
             return
@@ -344,7 +378,7 @@ class Dispatcher:
         if stops:
             self._committer.submit(ChangeTasks(changes=tuple(stops)))
         same_status = replace(node.status, since=status.since) == status
-        description = self._validate_description(node_id, hello.description)
+        description = self._validate_description(session, hello.description)
         if node.description == description and same_status:
             return
         change = NodeChange(
@@ -363,8 +397,11 @@ class Dispatcher:
         if not session.describing:
             nursery.start_soon(self._describe, session)
 
-    def _validate_description(self, node_id: str, description: NodeDescription) -> NodeDescription:
-        """What a node may say of itself."""
+    def _validate_description(
+        self, session: DispatcherSession, description: NodeDescription
+    ) -> NodeDescription:
+        """What a node may say of itself, as the log can record it."""
+        node_id = session.node_id
         validated = agent_input.with_own_keys(self._replica.view, node_id, description)
         if validated != description:
             log.warning(
@@ -373,6 +410,9 @@ class Dispatcher:
                 consequence="the node cannot take part in encrypted networks",
                 fix="run swarmlet leave on that node and join again: the node then makes new keys",
             )
+        validated = replace(validated, behind_nat=session.behind_nat)
+        if (level := self._replica.view.format) < encryption.FORMAT:
+            validated = formats.downgrade(validated, level)
         return validated
 
     async def _describe(self, session: DispatcherSession) -> None:
@@ -381,7 +421,7 @@ class Dispatcher:
         while (description := session.described) is not None:
             session.described = None
             node = self._replica.view.node(session.node_id)
-            description = self._validate_description(session.node_id, description)
+            description = self._validate_description(session, description)
             if node is not None and node.description != description:
                 change = NodeChange(id=session.node_id, description=description)
                 await self._committer.submit(ChangeNodes(changes=(change,))).wait()
@@ -508,7 +548,7 @@ class Dispatcher:
     def probe_addr(self, node_id: str) -> str:
         """Where the daemon of a node answers probes."""
         node = self._replica.view.node(node_id)
-        host = node.status.addr if node else ""
+        host = daemon_host(node) if node else ""
         return f"{host}:{self.ports.get(node_id, DEFAULT_PORT)}"
 
 

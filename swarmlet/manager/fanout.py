@@ -226,6 +226,8 @@ class Fanout:
         self._other_backlog.update(
             change.networks, change.services, change.nodes, change.containers
         )
+        if change.cluster:  # records of nodes carry its encryption
+            self._other_backlog.update(node.id for node in view.nodes())
         for node_id in change.nodes:
             node = view.node(node_id)
             if node is None or node.status.state is not NodeState.READY:

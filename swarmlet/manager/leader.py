@@ -42,7 +42,7 @@ from swarmlet.manager.releases import ReleaseMonitor
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.volume_client import VolumeClient
 from swarmlet.manager.volumes import VolumeController
-from swarmlet.model import defaults, ids
+from swarmlet.model import defaults, encryption, ids
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.pacing import Pacer, RateLimiter
@@ -199,10 +199,12 @@ class Leader:
             view = self._replica.view
             reads = self.dispatcher.supported_formats() | {self._reach.me: FORMAT}
             level = min(formats.common_format(view.nodes(), reads), FORMAT)
-            if level > view.format:
+            if level > (before := view.format):
                 with suppress(SwarmletError):
                     await self._proposer.adopt_format(level)
                     log.info("format-raised", format=level)
+                    if level >= encryption.FORMAT > before:
+                        self.dispatcher.renew_sessions()
             await trio.sleep(FORMAT_CHECK)
 
     async def require_latest_certificate(

@@ -10,6 +10,7 @@ import trio
 from swarmlet.clock import Instant, Rng, WallClock
 from swarmlet.consensus.interface import Consensus, NotLeader, OutcomeUnknown
 from swarmlet.control import roles
+from swarmlet.control.connectivity import daemon_host
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError, Unavailable
 from swarmlet.manager.attachments import AttachmentHandler
 from swarmlet.manager.consistency import ConsistencyChecker
@@ -220,7 +221,7 @@ class Manager:
         return [
             Peer(
                 node.id,
-                node.manager_addr or f"{node.status.addr}:{ports.get(node.id, DEFAULT_PORT)}",
+                node.manager_addr or f"{daemon_host(node)}:{ports.get(node.id, DEFAULT_PORT)}",
             )
             for node in nodes
             if node.status.addr

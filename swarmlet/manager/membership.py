@@ -6,6 +6,7 @@ truth; :mod:`.role_changes` makes Raft's voters follow them.
 
 import ipaddress
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -13,9 +14,11 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import Rng, WallClock
+from swarmlet.clock import SECOND, Instant, Rng, WallClock
 from swarmlet.consensus.interface import Consensus, ProposalId, ReadRequester
 from swarmlet.control import roles
+from swarmlet.control.connectivity import daemon_host
+from swarmlet.control.forwarding import cluster_encryption
 from swarmlet.control.image_holders import require_other_copies
 from swarmlet.control.volumes.protection import require_dispensable
 from swarmlet.errors import (
@@ -32,7 +35,7 @@ from swarmlet.manager.lineage import LineageGuard
 from swarmlet.manager.proposer import Proposer, retry_on_conflict
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.role_changes import ROLE_CHANGE_TIMEOUT, RoleChanger
-from swarmlet.model import defaults, ids
+from swarmlet.model import defaults, encryption, ids
 from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeState, NodeStatus
 from swarmlet.model.specs import NodeSpec, Role
 from swarmlet.rpc.calls import (
@@ -40,6 +43,8 @@ from swarmlet.rpc.calls import (
     CaResponse,
     CheckRoleRequest,
     EmptyResponse,
+    JoinCheckRequest,
+    JoinCheckResponse,
     JoinClusterRequest,
     JoinClusterResponse,
     JoinRaftRequest,
@@ -47,6 +52,8 @@ from swarmlet.rpc.calls import (
     NodeKnownRequest,
     NodeKnownResponse,
     PositionedRequest,
+    ProbeBackRequest,
+    ProbeBackResponse,
     ProposeRequest,
     ProposeResponse,
     ReadIndexRequest,
@@ -57,6 +64,7 @@ from swarmlet.rpc.calls import (
     RpcRequest,
     RpcResponse,
     TransferLeadershipRequest,
+    WithdrawRequest,
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca, dates, tokens
@@ -84,6 +92,9 @@ UNDO_RETRY: Final = 1.0
 
 #: Seconds for which a removal waits for the leader to record that the node has just left.
 GOODBYE_TIMEOUT: Final = 2.0
+
+#: Seconds for a machine that wants to join to answer at its port; TCP tries twice in that time.
+JOINER_ANSWERS_WITHIN: Final = 2.5
 
 
 #: Whether the daemon of a node (identifier) answers at an address.
@@ -126,15 +137,55 @@ class MembershipServer:
                 return CaResponse(cert=self._cluster().root_ca.cert)
             case NodeKnownRequest():
                 return await self._is_known(request)
+            case JoinCheckRequest():
+                return await self._check_join(request, caller)
             case JoinClusterRequest():
                 return await self._join(request, caller)
             case _:
                 raise NotAllowed("a machine without a certificate can only ask to join")
 
+    async def _check_join(self, request: JoinCheckRequest, caller: RemoteNode) -> JoinCheckResponse:
+        role = await self._role_of(request.token)
+        addr = request.manager_addr if role is Role.MANAGER else request.addr
+        addr = complete_addr(addr, caller.host)
+        source = f"{caller.host}:{addr.rpartition(':')[2]}"
+        reached: set[str] = set()
+
+        async def connect(target: str) -> None:
+            if await _answers_with(target, request.nonce):
+                reached.add(target)
+                if target == addr:
+                    nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for target in {addr, source}:
+                nursery.start_soon(connect, target)
+        view, lifetime = self._replica.view, defaults.cert_expiry(self._cluster().spec)
+        valid = dates.CertificateDates.beginning(self._now(), lifetime)
+        if self.own_dates is not None:
+            valid = dates.dates_to_sign(self.own_dates(), self._now(), lifetime)
+        return JoinCheckResponse(
+            role=role,
+            addr=addr,
+            seen_from=caller.host,
+            reached=addr in reached,
+            reached_at_source=source in reached,
+            managers=manager_peers(view),
+            validity=(Instant(valid.issued - dates.TOLERANCE), valid.end),
+            encrypts=cluster_encryption(view) >= encryption.Encryption.SEND,
+            format=view.format,
+        )
+
     async def _join(self, request: JoinClusterRequest, caller: RemoteNode) -> JoinClusterResponse:
         role = await self._role_of(request.token)
         if role is Role.MANAGER:
             self.roles.require_log_format(request.reads)
+        if request.reads < encryption.FORMAT and cluster_encryption(self._replica.view):
+            raise FailedPrecondition(
+                "the cluster encrypts all traffic between nodes, which the release of swarmlet on "
+                "this machine cannot do",
+                advice="upgrade swarmlet on this machine, and join again",
+            )
         ca.load_request(request.csr)  # whoever sends rubbish leaves no node behind
         if len(self._replica.view.nodes()) >= LAST_NUMBER:
             raise _cluster_full()
@@ -236,7 +287,15 @@ class MembershipServer:
             await self.lineage.require_descent(caller.node_id, request.position)
         if isinstance(request, RenewRequest):
             return await self._renew(request, caller)
+        if isinstance(request, ProbeBackRequest):
+            return await self._probe_back(self._node(caller.node_id), request.port)
+        if isinstance(request, WithdrawRequest):
+            await retry_on_conflict(partial(self._withdraw, caller.node_id))
+            return EmptyResponse()
         self.require_manager(caller)
+        return await self._handle_manager_call(request, caller)
+
+    async def _handle_manager_call(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         match request:
             case ProposeRequest():
                 check_readable(request.command)
@@ -261,6 +320,21 @@ class MembershipServer:
             case _:
                 raise NotAllowed("this request belongs to another protocol")
         return EmptyResponse()
+
+    async def _probe_back(self, node: Node, port: int) -> ProbeBackResponse:
+        addr = node.manager_addr or f"{daemon_host(node)}:{port}"
+        reached = await self.probe(node.id, addr) or await self.probe(node.id, addr)
+        return ProbeBackResponse(addr=addr, reached=reached)
+
+    async def _withdraw(self, node_id: str) -> None:
+        await self._proposer.barrier()
+        node = self._node(node_id)
+        is_new = self._now() - node.created_at < JOIN_EXPIRY * SECOND
+        if not is_new or roles.effective_role(node) is Role.MANAGER:
+            raise NotAllowed("only a worker that has just joined can withdraw")
+        require_dispensable(self._replica.view, node_id)
+        await self._proposer.propose(DeleteNode(id=node_id, expect=node.version))
+        log.info("failed-join-removed", node=node_id, host=node.status.addr)
 
     async def check_leave(self, node_id: str) -> EmptyResponse:
         """Refuse to let a node leave with the only data of a volume. Raises FailedPrecondition."""
@@ -404,6 +478,15 @@ class MembershipServer:
         if node is None:
             raise NotFound(f"node {node_id} not found")
         return node
+
+
+async def _answers_with(addr: str, nonce: bytes) -> bool:
+    """Whether the program at an address sends these bytes: another machine may have its port."""
+    host, _, port = addr.rpartition(":")
+    with trio.move_on_after(JOINER_ANSWERS_WITHIN), suppress(OSError, trio.BrokenResourceError):
+        async with await trio.open_tcp_stream(host.strip("[]"), int(port)) as stream:
+            return bool(nonce) and await stream.receive_some(len(nonce)) == nonce
+    return False
 
 
 def _is_unused(node: Node) -> bool:

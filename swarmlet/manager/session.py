@@ -70,6 +70,7 @@ class DispatcherSession:
         self.node_id = node_id
         self.hello = hello
         self.host = host
+        self.behind_nat = False
         self.channel = channel
         self.scope = scope
         self._payloads = PayloadSync()

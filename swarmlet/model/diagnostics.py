@@ -23,6 +23,7 @@ class PeerCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     ``heard`` is what came in from the other meanwhile: a question that arrives but whose answer
     does not tells which way is broken. ``encrypted`` is tried where encrypted networks lead.
+    ``tunnelled``: all networks use the tunnels. ``obstacle`` is why the two have no path.
     """
 
     id: str
@@ -32,6 +33,8 @@ class PeerCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     overlay: Connectivity = Connectivity.UNTRIED
     heard: Connectivity = Connectivity.UNTRIED
     encrypted: Connectivity = Connectivity.UNTRIED
+    tunnelled: bool = False
+    obstacle: str = ""
 
 
 class TrafficKind(enum.StrEnum):

@@ -9,6 +9,7 @@ from typing import Final
 
 import msgspec
 
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.model.tunnels import TunnelKeys
 
@@ -46,7 +47,8 @@ class Reachability(enum.StrEnum):
 class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     """A node of the cluster: ``number`` (1 to 4095) is its own for life, ``addr`` an IP address.
 
-    ``tunnel`` are its keys for encrypted networks.
+    ``tunnel`` are its keys for encrypted networks. Of a node ``behind_nat``, ``addr`` is that of
+    its router. ``encryption`` is the cluster's setting.
     """
 
     number: int
@@ -54,6 +56,9 @@ class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     reach: Reachability = Reachability.READY
     hostname: str = ""
     tunnel: TunnelKeys | None = None
+    network_version: int = 0
+    behind_nat: bool = False
+    encryption: Encryption = Encryption.OFF
 
 
 class NetworkRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
@@ -156,3 +161,8 @@ class ForwardingTables(msgspec.Struct, frozen=True, kw_only=True):
     services: dict[str, ServiceRecord] = msgspec.field(default_factory=dict[str, ServiceRecord])
     tasks: dict[str, TaskRecord] = msgspec.field(default_factory=dict[str, TaskRecord])
     halted: frozenset[str] = frozenset()
+
+    @property
+    def own_peer(self) -> PeerRecord | None:
+        """The record of this node."""
+        return next((peer for peer in self.peers.values() if peer.number == self.me), None)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from swarmlet.model import (
     defaults,
+    encryption,
     forwarding,
     host_access,
     images,
@@ -61,6 +62,7 @@ SETTINGS: Final = {
     Place.CLUSTER: frozenset(
         {
             *(label.name for label in (*placement.CLUSTER_LABELS, *images.CLUSTER_LABELS)),
+            encryption.LABEL.name,
             host_access.ALLOWED,
             defaults.SUSPECT_LABEL,
             defaults.DOWN_LABEL,

@@ -431,6 +431,8 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     ``subnets`` are those of its own addresses and routes: overlay networks keep clear of them.
     ``data_addr`` is where packets of overlay networks reach it, "" where its daemon is reached.
     ``tunnel`` are its keys for encrypted networks; a node without cannot encrypt.
+    ``unreached`` are the nodes that do not answer its probes through the overlay. ``behind_nat`` is
+    the leader's finding: nobody can connect to the node, except through its tunnels.
     """
 
     hostname: str
@@ -439,6 +441,9 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     subnets: tuple[str, ...] = ()
     data_addr: str = ""
     tunnel: TunnelKeys | None = None
+    network_version: int = 0
+    unreached: tuple[str, ...] = ()
+    behind_nat: bool = False
     credentials: Credentials | None = None
     engine_version: str = ""
     engine_labels: Labels = msgspec.field(default_factory=dict[str, str])
@@ -473,6 +478,11 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
     def hostname(self) -> str:
         """Its hostname, "" before it first connected."""
         return self.description.hostname if self.description else ""
+
+    @property
+    def behind_nat(self) -> bool:
+        """Whether others reach it only through its tunnels."""
+        return self.description is not None and self.description.behind_nat
 
     @property
     def schedulable(self) -> bool:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarmlet.agent.description import describe_node
 from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.agent.networks.controller import NetworkManager
-from swarmlet.agent.networks.peer_health import PeerMonitor
+from swarmlet.agent.networks.peer_health import ALONE_AFTER, PeerMonitor
 from swarmlet.agent.networks.traffic import TrafficMonitor
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.agent.session import AgentSession
@@ -33,6 +33,7 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
+from swarmlet.model import paths
 from swarmlet.model.objects import NodeDescription, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.net.dns.supervisor import ResolverSupervisor
@@ -42,7 +43,13 @@ from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.images import NodeImages
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
-from swarmlet.rpc.calls import AttachmentRpcRequest, CallRefused, CheckLeaveRequest, RpcResponse
+from swarmlet.rpc.calls import (
+    AttachmentRpcRequest,
+    CallRefused,
+    CheckLeaveRequest,
+    RpcResponse,
+    WithdrawRequest,
+)
 from swarmlet.rpc.core.messages import (
     Assignments,
     ForwardingUpdate,
@@ -69,6 +76,9 @@ ATTACH_TIMEOUT: Final = 4.0
 
 #: Seconds that containers may take to stop; then the node goes without waiting for them.
 STOP_TIMEOUT: Final = 20.0
+
+#: Silent peers that a node names to the managers.
+MAX_UNREACHED: Final = 50
 
 
 class Agent:
@@ -164,15 +174,30 @@ class Agent:
         self._peer_monitor = PeerMonitor(
             self.session.disconnected_for,
             self.networking.probe_peers,
-            self.networking.set_unreachable,
+            self._set_unreachable,
         )
+        port.obstacle = self._obstacle
+
+    def _set_unreachable(self, numbers: frozenset[int]) -> None:
+        has_manager = self.session.disconnected_for() < ALONE_AFTER
+        if self.networking.set_unreachable(numbers, has_manager=has_manager):
+            self.session.refresh_description()
+
+    def _obstacle(self, node_id: str) -> str:
+        """Why this node has no way to the daemon of a node behind NAT, or ""."""
+        tables = self.networking.tables
+        peer = tables.peers.get(node_id)
+        if peer is None or not peer.behind_nat or (own_peer := tables.own_peer) in (None, peer):
+            return ""
+        reason = paths.obstacle(own_peer, peer)
+        return reason and f"{own_peer.hostname} does not reach {peer.hostname}: {reason}"
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Do what was assigned here, until cancelled. The session is run by who holds this."""
         async with trio.open_nursery() as nursery:
             await self._volumes.pauser.recover()
+            await nursery.start(self._keys.run)  # first: a plan without keys removes the tunnels
             await nursery.start(self.networking.run)
-            await nursery.start(self._keys.run)
             await nursery.start(self.images.run)
             await nursery.start(self._worker.run)
             nursery.start_soon(self._notes.last_leader.run)
@@ -224,8 +249,15 @@ class Agent:
             except SwarmletError as exc:
                 log.warning("volumes-not-checked", reason=exc.message)
 
+    async def withdraw(self) -> None:
+        """Have the managers forget this node, whose join has failed."""
+        try:
+            await self._call_managers(WithdrawRequest())
+        except SwarmletError as exc:
+            log.warning("node-left-in-list", reason=exc.message, advice="run swarmlet node rm")
+
     async def _call_managers(
-        self, request: AttachmentRpcRequest | CheckLeaveRequest
+        self, request: AttachmentRpcRequest | CheckLeaveRequest | WithdrawRequest
     ) -> RpcResponse:
         """Make a call to a manager, the leader first. Raises what it refused with, Unavailable."""
         leader = self.session.manager
@@ -306,6 +338,8 @@ class Agent:
             self._description,
             data_addr=self._notes.file.data_addr or _data_path(self.advertised_ip()),
             tunnel=self._keys.public,
+            network_version=paths.NETWORK_VERSION,
+            unreached=self.networking.unreached()[:MAX_UNREACHED],
             credentials=self._identities.credentials(),
         )
 

@@ -8,13 +8,16 @@ import trio
 
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.clock import Instant, WallClock
-from swarmlet.errors import NotAllowed, SwarmletError, Unavailable
+from swarmlet.errors import NotAllowed, NotSupported, SwarmletError, Unavailable
 from swarmlet.model.specs import Availability
 from swarmlet.node import addresses
+from swarmlet.node.join_checks import Joiner, require_reachable
 from swarmlet.rpc.calls import (
     CallRefused,
     CaRequest,
     CaResponse,
+    JoinCheckRequest,
+    JoinCheckResponse,
     JoinClusterRequest,
     JoinClusterResponse,
     NodeKnownRequest,
@@ -26,6 +29,7 @@ from swarmlet.rpc.channel import ConnectionLost, PeerExpired, PeerUntrusted
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import dial
+from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity
 from swarmlet.security.tls import joining_context
@@ -33,6 +37,9 @@ from swarmlet.state.commands import FORMAT
 
 #: Seconds for one manager to let a machine in, consensus included.
 JOIN_TIMEOUT = 10.0
+
+#: Seconds of these for a manager to answer at the address that it advertises.
+MANAGER_ANSWERS_WITHIN = 4.0
 
 
 class JoinUnreachable(Unavailable):
@@ -108,14 +115,18 @@ def check_clock_skew(cert: str, now: Instant) -> None:
 
     Certificates are dated back by an hour, so clocks may differ by that. Raises JoinRefused.
     """
-    starts, ends = ca.validity(cert)
+    leftover = "; then remove the node that this attempt left: swarmlet node ls, swarmlet node rm"
+    _require_valid(ca.validity(cert), now, leftover)
+
+
+def _require_valid(validity: tuple[Instant, Instant], now: Instant, more_advice: str = "") -> None:
+    starts, ends = validity
     if not starts <= now < ends:
         relation = "more than an hour ahead of" if now < starts else "far behind"
         raise JoinRefused(
             f"the clock of the cluster's leader is {relation} the clock of this machine",
-            advice="correct the wrong clock (sudo swarmlet doctor --fix clock) and join again; "
-            "then remove the node that this attempt left in swarmlet node ls: swarmlet node rm "
-            "NODE",
+            advice="correct the wrong clock (sudo swarmlet doctor --fix clock) and join again"
+            + more_advice,
         )
 
 
@@ -127,11 +138,17 @@ class JoinResult(msgspec.Struct, frozen=True):
 
 
 async def join_cluster(
-    remotes: Sequence[str], token: str, *, addr: str, availability: Availability, now: WallClock
+    remotes: Sequence[str],
+    token: str,
+    *,
+    addr: str,
+    availability: Availability,
+    now: WallClock,
+    joiner: Joiner | None = None,
 ) -> JoinResult:
-    """Join through the first manager that answers.
+    """Join through the first manager that answers. It tries a ``joiner`` first.
 
-    Raises TokenMalformed, TokenForeign, JoinRefused or JoinUnreachable.
+    Raises TokenMalformed, TokenForeign, JoinRefused, FailedPrecondition or JoinUnreachable.
     """
     parsed = tokens.parse(token)
     failures: list[str] = []
@@ -144,7 +161,7 @@ async def join_cluster(
         try:
             with trio.fail_after(JOIN_TIMEOUT):
                 admission = await _join_via(
-                    target, parsed, addr=addr, availability=availability, now=now
+                    target, parsed, addr=addr, availability=availability, now=now, joiner=joiner
                 )
         except (ConnectionLost, RemoteProtocolError) as exc:
             failures.append(exc.message)
@@ -177,7 +194,13 @@ _RETRYABLE = frozenset(
 
 
 async def _join_via(
-    target: str, token: tokens.JoinToken, *, addr: str, availability: Availability, now: WallClock
+    target: str,
+    token: tokens.JoinToken,
+    *,
+    addr: str,
+    availability: Availability,
+    now: WallClock,
+    joiner: Joiner | None,
 ) -> JoinResult:
     key = ca.new_key()
     request = JoinClusterRequest(
@@ -194,7 +217,13 @@ async def _join_via(
             verified = stream
         else:  # TLS also follows a cross certificate, and gives the reason of a refusal
             verified = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
-        answer = await call_once(verified, request, peer=target)
+        async with verified:
+            if joiner and (found := await _ask_check(verified, target, request, joiner)):
+                _require_valid(found.validity, now())
+                require_reachable(joiner, found, verified.local_host)
+                if not joiner.has_manager_setting:
+                    await _require_manager_reached(target, found.managers, authority)
+            answer = await call_once(verified, request, peer=target)
     if not isinstance(answer, JoinClusterResponse):
         raise RemoteProtocolError(f"{target} sent an unexpected answer")
     identity = Identity(
@@ -206,6 +235,43 @@ async def _join_via(
         ca=answer.ca or authority,
     )
     return JoinResult(identity, answer.managers)
+
+
+async def _ask_check(
+    stream: TlsStream, target: str, request: JoinClusterRequest, joiner: Joiner
+) -> JoinCheckResponse | None:
+    """Have a manager try this machine; None from one of an older release."""
+    question = JoinCheckRequest(
+        token=request.token,
+        addr=request.addr,
+        manager_addr=joiner.file.advertise_addr,
+        nonce=joiner.nonce,
+    )
+    try:
+        answer = await call_on(stream, question, peer=target)
+    except CallRefused as exc:
+        if exc.remote_code != NotSupported.code:
+            raise
+        return None
+    return answer if isinstance(answer, JoinCheckResponse) else None
+
+
+async def _require_manager_reached(target: str, managers: Sequence[Peer], authority: str) -> None:
+    """A node uses the addresses that managers advertise, not the one that it joined by."""
+    advertised = [peer.addr for peer in managers]
+    if target in advertised:
+        return
+    with trio.move_on_after(MANAGER_ANSWERS_WITHIN):
+        if await find_alive(advertised, authority):
+            return
+    host = addresses.split_host_port(target)[0]
+    raise JoinRefused(
+        f"the manager answers at {target}, but this machine cannot connect to "
+        f"{', '.join(advertised)}, which the managers advertise",
+        advice=f"give the manager an address that all nodes reach: swarmlet init --advertise-addr "
+        f'{host}, or in a cluster that you keep, advertise_addr = "{host}" in its '
+        "/etc/swarmlet/swarmletd.toml and a restart of swarmletd",
+    )
 
 
 async def _trusted_ca(stream: trio.abc.Stream, target: str, token: tokens.JoinToken) -> str:

@@ -35,9 +35,13 @@ from swarmlet.errors import (
 from swarmlet.host import probe
 from swarmlet.host.core import checks
 from swarmlet.manager.manager import Manager
+from swarmlet.model.encryption import encryption_of
 from swarmlet.model.networks import DEFAULT_DATA_PORT
-from swarmlet.node import addresses, bootstrap, join, transport
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.wireguard import WireGuard
+from swarmlet.node import addresses, bootstrap, join, join_checks, transport
 from swarmlet.node.bootstrap import ClusterBootstrap
+from swarmlet.node.join_checks import Joiner
 from swarmlet.node.manager_role import NO_STATE, RoleManager, manager_health
 from swarmlet.node.membership import Membership
 from swarmlet.node.membership_state import MembershipState
@@ -104,6 +108,8 @@ class MembershipOperations:
                 return self._membership_state.membership.identity.node_id
             self._require_no_cluster()
             await self._require_host_ready(data_port=request.data_port)
+            if encryption_of(request.spec.labels):
+                await _require_wireguard()
             file = self._addresses(request)
             founded = bootstrap.bootstrap_cluster(
                 request,
@@ -188,16 +194,18 @@ class MembershipOperations:
             self._require_no_cluster()
             await self._require_host_ready()
             file = self._addresses(request)
-            await transport.check_port_free(*addresses.split_host_port(file.listen_addr))
+            no_tunnel = await WireGuard(CommandRunner()).unsupported_reason()
             self._state.mark_incomplete()
             try:
-                admission = await join.join_cluster(
-                    request.remote_addrs,
-                    request.token,
-                    addr=file.advertise_addr if file.asked_addr else file.listen_addr,
-                    availability=request.availability,
-                    now=self._clock,
-                )
+                async with join_checks.answering(file.listen_addr) as nonce:
+                    admission = await join.join_cluster(
+                        request.remote_addrs,
+                        request.token,
+                        addr=file.advertise_addr if file.asked_addr else file.listen_addr,
+                        availability=request.availability,
+                        now=self._clock,
+                        joiner=Joiner(file, nonce, no_tunnel, bool(self._config.managers)),
+                    )
                 self._save(admission.identity, replace(file, managers=admission.managers))
                 self._state.mark_complete()  # from here on others may count on this node
                 membership = await self._membership_state.start(admission.identity)
@@ -210,8 +218,21 @@ class MembershipOperations:
                 raise Unavailable(
                     "Timeout was reached before node joined. The attempt to join the swarm will "
                     'continue in the background. Use the "docker info" command to see the '
-                    "current swarm status of your node."
+                    "current swarm status of your node.",
+                    advice=f"this node tries {', '.join(p.addr for p in membership.file.managers)}"
+                    "; sudo swarmlet doctor says more, and swarmlet leave ends the attempt",
                 )
+            if failure := await membership.reachability.join_failure():
+                await self._withdraw(membership)
+                raise failure
+
+    async def _withdraw(self, membership: Membership) -> None:
+        """Undo a join, here and in the list of nodes."""
+        await membership.send_goodbye(GoodbyeReason.LEAVE)
+        await membership.agent.tear_down()
+        await membership.agent.withdraw()
+        await self._membership_state.end()
+        log.warning("join-undone")
 
     async def leave(self, *, force: bool) -> None:
         """Leave the cluster: tasks stop, and this node forgets all of it."""
@@ -309,6 +330,13 @@ class MembershipOperations:
     def _save(self, identity: Identity, file: NodeFile) -> None:
         self._state.save_node(file)
         self._state.identity.save(identity)
+
+
+async def _require_wireguard() -> None:
+    if reason := await WireGuard(CommandRunner()).unsupported_reason():
+        raise FailedPrecondition(
+            "--encrypt needs WireGuard, which this machine does not have", advice=reason
+        )
 
 
 # --- leave --------------------------------------------------------------------------------------

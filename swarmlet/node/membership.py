@@ -25,6 +25,7 @@ from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.network_probe import NetworkChecker
 from swarmlet.node.peer_calls import NodeCalls
+from swarmlet.node.reachability import ReachabilityProbe
 from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
 from swarmlet.polling import coarse_deadline
@@ -107,6 +108,7 @@ class Membership:
             state, notes, self._identities, port, read_log=self._read_log, now=now, rng=rng
         )
         self.role_manager.on_leadership = self.agent.images.on_leadership
+        self.reachability = ReachabilityProbe(notes, port, self.agent.networking)
         self.node_calls = NodeCalls(
             notes,
             port,

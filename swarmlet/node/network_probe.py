@@ -7,12 +7,15 @@ from typing import Final, Protocol
 import trio
 from msgspec.structs import replace
 
+from swarmlet.agent.networks.peer_health import devices_to
 from swarmlet.clock import Rng, WallClock
 from swarmlet.errors import NotAllowed
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck, clock_offset
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.kernel.ping import TRIES, PingResults, ping_peers
+from swarmlet.model.paths import needs_tunnel, obstacle
+from swarmlet.net.kernel.ping import SMALL, TRIES, PingResults, ping_peers
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.rpc.calls import (
     CheckRequest,
@@ -109,12 +112,15 @@ class NetworkChecker:
         started_at = self._now()
         check = await self._networking.check(fix=fix)
         tables = self._networking.tables
+        own = tables.own_peer
         overlay = PingResults({}, {})
         encrypted = PingResults({}, {})
         control: dict[str, Connectivity] = {}
         ping = partial(self._ping, tries=TRIES if quick or len(peers) > AT_ONCE else PING_TRIES)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(ping, _overlay(tables, peers), check.mtu, overlay)
+            for device, addresses in _overlay(tables, peers).items():
+                mtu = check.mtu if device == DEVICE else check.encrypted_mtu or SMALL
+                nursery.start_soon(ping, addresses, mtu, overlay, device)
             if check.encrypted_mtu:
                 addresses = _encrypted_addresses(tables, peers)
                 nursery.start_soon(
@@ -136,8 +142,11 @@ class NetworkChecker:
                     overlay=overlay.round_trip.get(peer.id, Connectivity.UNKNOWN),
                     heard=overlay.inbound.get(peer.id, Connectivity.UNKNOWN),
                     encrypted=encrypted.round_trip.get(peer.id, Connectivity.UNTRIED),
+                    tunnelled=bool(own and record and needs_tunnel(own, record)),
+                    obstacle=obstacle(own, record) if own and record else "",
                 )
                 for peer in peers
+                for record in (tables.peers.get(peer.id),)
             ),
         )
 
@@ -174,12 +183,12 @@ class NetworkChecker:
             results[peer.id] = Connectivity.WELL if reachable else Connectivity.NONE
 
 
-def _overlay(tables: ForwardingTables, peers: Sequence[Peer]) -> dict[str, str]:
-    """The addresses inside the overlay of the nodes that this one was told of."""
+def _overlay(tables: ForwardingTables, peers: Sequence[Peer]) -> dict[str, dict[str, str]]:
+    """The addresses inside the overlay of the nodes that this one has a path to, by device."""
+    known = {record.number: record for peer in peers if (record := tables.peers.get(peer.id))}
     return {
-        peer.id: node_address(tables.peers[peer.id].number)
-        for peer in peers
-        if peer.id in tables.peers
+        device: {known[number].id: node_address(number) for number in numbers}
+        for device, numbers in devices_to(tables, known.values()).items()
     }
 
 
@@ -191,11 +200,13 @@ def _encrypted_addresses(tables: ForwardingTables, peers: Sequence[Peer]) -> dic
         for attachment in task.attachments
         if (network := tables.networks.get(attachment.network_id)) and network.encrypted
     }
+    own = tables.own_peer
     records = (tables.peers[peer.id] for peer in peers if peer.id in tables.peers)
     return {
         peer.id: node_address(peer.number, NodeAddressKind.ENCRYPTED)
         for peer in records
-        if peer.number in hosting_nodes and peer.tunnel is not None
+        if peer.number in hosting_nodes or peer.encryption is Encryption.RECEIVE
+        if peer.tunnel is not None and not (own and own.behind_nat and peer.behind_nat)
     }
 
 

@@ -394,6 +394,7 @@ async def gather_node_facts(
         facts,
         pools=cluster.address_pools if cluster else (),
         daemon=__version__,
+        reach=await membership.reachability.facts() if membership else facts.reach,
         member=replace(_membership(membership_state, local), set_aside=tuple(map(str, set_aside))),
     )
 

@@ -89,6 +89,8 @@ class NodeTransport:
         )
         #: Whether this node could run tasks.
         self.is_ready: Callable[[], bool] = lambda: True
+        #: Why there is no way to a node (identifier), or "".
+        self.obstacle: Callable[[str], str] = lambda _: ""
         #: Handlers of bulk streams, by purpose.
         self.bulk_handlers: dict[str, bulk.BulkHandler] = {}
         #: Who lets managers ask this node's engine.
@@ -221,6 +223,8 @@ class NodeTransport:
 
     async def _dial(self, addr: str, protocol: AlpnProtocol, name: str) -> TlsStream:
         """Connect to a node of this cluster. Raises ConnectionLost."""
+        if obstacle := self.obstacle(name):
+            raise ConnectionLost(obstacle)
         context = self._client_context(protocol)
         return await dial(addr, context, name=name, cluster_id=self._cluster_id)
 

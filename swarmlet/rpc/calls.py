@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 import trio
 
+from swarmlet.clock import Instant
 from swarmlet.errors import NotSupported, SwarmletError
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord
@@ -58,6 +59,35 @@ class NodeKnownResponse(RpcBody, frozen=True, kw_only=True, tag="KnownIs"):
 
     known: bool
     compared: bool = False
+
+
+class JoinCheckRequest(RpcBody, frozen=True, kw_only=True, tag="AskJoinCheck"):
+    """Could I join? The asker's port answers each connection with ``nonce``. Nothing is stored.
+
+    ``addr`` is as in :class:`JoinClusterRequest`; ``manager_addr`` counts for a manager's token.
+    """
+
+    token: str
+    addr: str
+    manager_addr: str
+    nonce: bytes
+
+
+class JoinCheckResponse(RpcBody, frozen=True, kw_only=True, tag="JoinChecked"):
+    """What a manager found: whether it ``reached`` the asker at ``addr``, or at the source address.
+
+    ``validity`` is that of a certificate that it would issue now, ``format`` that of its log.
+    """
+
+    role: Role
+    addr: str
+    seen_from: str
+    reached: bool
+    reached_at_source: bool
+    managers: tuple[Peer, ...]
+    validity: tuple[Instant, Instant]
+    encrypts: bool
+    format: int
 
 
 class JoinClusterRequest(RpcBody, frozen=True, kw_only=True, tag="AskJoin"):
@@ -222,6 +252,23 @@ class ScalingResponse(RpcBody, frozen=True, kw_only=True, tag="ScalingIs"):
     report: ScalingReport
 
 
+class ProbeBackRequest(RpcBody, frozen=True, kw_only=True, tag="AskProbeBack"):
+    """Connect to my ``port``, at the address that the cluster has for me (any node)."""
+
+    port: int
+
+
+class ProbeBackResponse(RpcBody, frozen=True, kw_only=True, tag="ProbedBack"):
+    """The address that was tried, and whether the asker answered there."""
+
+    addr: str
+    reached: bool
+
+
+class WithdrawRequest(RpcBody, frozen=True, kw_only=True, tag="Withdraw"):
+    """My join has failed: remove my node (workers that have just joined)."""
+
+
 class JoinRaftRequest(PositionedRequest, frozen=True, kw_only=True, tag="BecomeMember"):
     """My Raft member listens on ``addr``: make it a voter (managers, for themselves).
 
@@ -325,7 +372,10 @@ AttachmentRpcRequest = (
 RpcRequest = (
     CaRequest
     | NodeKnownRequest
+    | JoinCheckRequest
     | JoinClusterRequest
+    | ProbeBackRequest
+    | WithdrawRequest
     | RenewRequest
     | AttachmentRpcRequest
     | ProposeRequest
@@ -347,7 +397,9 @@ RpcRequest = (
 RpcResponse = (
     CaResponse
     | NodeKnownResponse
+    | JoinCheckResponse
     | JoinClusterResponse
+    | ProbeBackResponse
     | RenewResponse
     | ContainersResponse
     | NetworkResponse

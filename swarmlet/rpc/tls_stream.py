@@ -45,6 +45,8 @@ class TlsStream(trio.abc.Stream):
                 server_hostname=server_name,
                 do_handshake_on_connect=False,
             )
+        #: The address of this end.
+        self.local_host = str(self._socket.getsockname()[0]) if server_name else ""
         self._is_sending = False
         self._is_detached = False
         self._handshake_steps = handshake_steps

@@ -13,6 +13,7 @@ import msgspec
 from swarmlet.model.job_runs import JobRun
 from swarmlet.model.objects import (
     Node,
+    NodeDescription,
     Revision,
     ScalingStatus,
     Service,
@@ -33,6 +34,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     Service: {"scaling": 6},
     UpdateStatus: {"release": 6, "aborted": 6, "fallback": 7, "untested_steps": 7},
     ScalingStatus: {"busy": 7, "data_nodes": 7},
+    NodeDescription: {"network_version": 7, "unreached": 7, "behind_nat": 7},
     JobRun: {"timed_out": 7},
     ResourceRequirements: {"swap_bytes": 6, "memory_swappiness": 6},
     Task: {"eviction": 6, "nominated_node": 6, "usage": 6},

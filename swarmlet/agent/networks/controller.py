@@ -218,6 +218,7 @@ class NetworkManager:
         self._records = ForwardingReceiver(self._file.load())
         self._halted: frozenset[str] = frozenset()
         self._silent: frozenset[int] = frozenset()
+        self._has_manager = False
         self._version = 1  # of what the disk must show
         self._updated = trio.Event()
         self._follow_scope = trio.CancelScope()
@@ -234,17 +235,15 @@ class NetworkManager:
             self._notify_changed()
 
     def _forward(self) -> None:
-        self._forwarder.set_tables(self._own_tables())
+        self._forwarder.set_tables(self._reachable_tables())
 
     def _reachable_tables(self) -> ForwardingTables:
-        return peer_health.mark_suspects(self.tables, self._silent)
+        return peer_health.avoid_silent(
+            self._own_tables(), self._silent, has_manager=self._has_manager
+        )
 
     def _own_tables(self) -> ForwardingTables:
-        return replace(
-            self._reachable_tables(),
-            control_port=self._control_port,
-            halted=self._halted,
-        )
+        return replace(self.tables, control_port=self._control_port, halted=self._halted)
 
     def _notify_changed(self) -> None:
         self._dns.mark_dirty()
@@ -371,22 +370,27 @@ class NetworkManager:
 
     # --- other nodes ----------------------------------------------------------------------------
 
-    async def probe_peers(self) -> dict[int, bool]:
-        """Whether each node that managers call ready answers, by its number."""
-        return await peer_health.probe_peers(self.tables, self._rng)
+    async def probe_peers(self, only: Collection[int] | None = None) -> peer_health.ProbeReplies:
+        """Whether nodes answer, by their numbers: ``only`` these, or all that are not lost."""
+        return await peer_health.probe_peers(self._own_tables(), self._rng, only)
 
-    def set_unreachable(self, numbers: frozenset[int]) -> None:
-        """These nodes do not answer: no new connection goes to them, whatever managers said."""
-        if numbers != self._silent:
-            if numbers:
-                log.warning(
-                    "nodes-silent",
-                    numbers=sorted(numbers),
-                    consequence="this node opens no new connections to them",
-                )
-            self._silent = numbers
-            self._forward()
-            self._notify_changed()
+    def unreached(self) -> tuple[str, ...]:
+        """The identifiers of the nodes that do not answer."""
+        return tuple(sorted(p.id for p in self.tables.peers.values() if p.number in self._silent))
+
+    def set_unreachable(self, numbers: frozenset[int], *, has_manager: bool = False) -> bool:
+        """Send no new connection to these nodes, whatever managers said; whether that is news."""
+        if numbers == self._silent and (has_manager == self._has_manager or not numbers):
+            return False
+        if silent := sorted(numbers - self._silent):
+            consequence = "this node avoids their tasks"
+            log.warning("nodes-silent", numbers=silent, consequence=consequence)
+        if answering := sorted(self._silent - numbers):
+            log.info("nodes-no-longer-silent", numbers=answering)
+        self._silent, self._has_manager = numbers, has_manager
+        self._forward()
+        self._notify_changed()
+        return True
 
     # --- the engine's networks ------------------------------------------------------------------
 

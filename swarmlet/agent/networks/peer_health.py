@@ -1,12 +1,12 @@
-"""Probes the other nodes while no manager is reachable.
+"""Probes the other nodes over the data path, and keeps new connections away from silent ones.
 
-Managers detect failed nodes (docs/design/manager.md). Without them, a node would keep forwarding to
-peers that have failed since. So it probes its peers over the data path. A peer that stops answering
-gets no new connections. Its existing connections end only when a manager declares it down.
+Managers detect failed nodes (docs/design/manager.md), but not a path that a firewall has closed,
+and they may be away. Existing connections end only when a manager declares a node down.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
 from typing import Final, NoReturn
 
 import trio
@@ -14,62 +14,91 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Rng, Seconds, next_tick
 from swarmlet.model.diagnostics import Connectivity
-from swarmlet.model.forwarding import ForwardingTables, Reachability
+from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability
 from swarmlet.model.networks import node_address
-from swarmlet.net.kernel.ping import SMALL, ping_peers
+from swarmlet.model.paths import NETWORK_VERSION, PeerPath, path_between
+from swarmlet.net.kernel.ping import SMALL, answering_tcp, ping_peers
+from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 
 # --- which nodes are silent ---------------------------------------------------------------------
 
-#: Seconds without a manager before a node trusts its own eyes: elections and restarts are shorter.
+#: Seconds without a manager before a node probes all the time: elections and restarts are shorter.
 ALONE_AFTER: Final = Seconds(5.0)
 
-#: Seconds between two rounds of questions while alone.
+#: Seconds between two rounds while alone, and for peers whose answer has changed.
 ROUND: Final = Seconds(1.0)
 
-#: Seconds between two rounds with a manager, to learn who answers at all: soon after the start
-#: first, then seldom.
-FIRST_IDLE_ROUND: Final = Seconds(2.0)
-IDLE_ROUND: Final = Seconds(30.0)
+#: Seconds between two rounds with a manager.
+IDLE_ROUND: Final = Seconds(5.0)
 
-#: With more peers than this, those pauses grow in proportion: every node asks every other one.
-PEERS_PER_IDLE_ROUND: Final = 60
+#: With more peers than this, that pause grows in proportion: every node asks every other one.
+PEERS_PER_IDLE_ROUND: Final = 10
 
 #: Rounds in a row without an answer. Each is a few questions already.
 MISSES: Final = 2
+
+#: Answers in a row before a silent peer gets connections again. Each relapse doubles them, up to
+#: the limit; as many answers as that limit make a peer's relapses forgotten.
+ANSWERS: Final = 2
+MAX_ANSWERS: Final = 64
+
+#: Whether each node answered, by its number. None: it did not, but its release may ignore probes.
+ProbeReplies = Mapping[int, bool | None]
+
+
+@dataclass
+class _PeerState:
+    misses: int = 0
+    answers: int = 0
+    is_silent: bool = False
+    #: Answers that end its present or last silence; 0 without a recent one.
+    needed: int = 0
+
+    def record(self, *, answered: bool) -> None:
+        self.misses, self.answers = (0, self.answers + 1) if answered else (self.misses + 1, 0)
+        if self.is_silent:
+            self.is_silent = self.answers < self.needed
+        elif self.misses >= MISSES:
+            self.is_silent, self.needed = True, min(max(ANSWERS, 2 * self.needed), MAX_ANSWERS)
+        elif self.answers > MAX_ANSWERS:
+            self.needed = 0
 
 
 class PeerProbeHistory:
     """Who answered, round after round. Pure."""
 
     def __init__(self) -> None:
-        self._miss_counts: dict[int, int] = {}
+        self._peers: dict[int, _PeerState] = {}
 
-    def record_round(self, replies: Mapping[int, bool]) -> frozenset[int]:
-        """Take in a round: returns who was heard before and is silent now.
+    def record_round(self, replies: ProbeReplies, *, is_partial: bool = False) -> frozenset[int]:
+        """Take in a round; returns who is silent. A whole round forgets peers that it lacks."""
+        if not is_partial:
+            self._peers = {n: state for n, state in self._peers.items() if n in replies}
+        for number, answered in replies.items():
+            if answered is not None or number in self._peers:
+                self._peers.setdefault(number, _PeerState()).record(answered=bool(answered))
+        return frozenset(number for number, state in self._peers.items() if state.is_silent)
 
-        Who was never heard may have a firewall that lets other packets pass.
-        """
-        missed: dict[int, int] = {}
-        for number, reachable in replies.items():
-            if reachable:
-                missed[number] = 0
-            elif number in self._miss_counts:
-                missed[number] = self._miss_counts[number] + 1
-        self._miss_counts = missed
-        return frozenset(number for number, times in missed.items() if times >= MISSES)
+    def undecided(self) -> frozenset[int]:
+        """The peers whose last reply contradicts what is thought of them."""
+        return frozenset(
+            number
+            for number, state in self._peers.items()
+            if (state.answers if state.is_silent else state.misses)
+        )
 
 
 class PeerMonitor:
-    """Asks.
+    """Probes in rounds.
 
-    ``disconnected_for`` is for how long no manager was there, ``ask`` has all nodes asked, by their
-    numbers, ``on_change`` takes those that are silent.
+    ``disconnected_for`` is for how long no manager was there. ``ask`` probes some nodes, or all for
+    None. ``on_change`` takes those that are silent.
     """
 
     def __init__(
         self,
         disconnected_for: Callable[[], Seconds],
-        ask: Callable[[], Awaitable[Mapping[int, bool]]],
+        ask: Callable[[Collection[int] | None], Awaitable[ProbeReplies]],
         on_change: Callable[[frozenset[int]], None],
     ) -> None:
         self._disconnected_for = disconnected_for
@@ -77,54 +106,96 @@ class PeerMonitor:
         self._on_change = on_change
 
     async def run(self) -> NoReturn:
-        """Look out until cancelled."""
-        answers, next_round, pause = PeerProbeHistory(), trio.current_time(), FIRST_IDLE_ROUND
+        """Probe until cancelled."""
+        history, next_round = PeerProbeHistory(), trio.current_time()
         while True:
-            is_disconnected = self._disconnected_for() >= ALONE_AFTER
-            if not is_disconnected:
-                self._on_change(frozenset())
-            if is_disconnected or trio.current_time() >= next_round:
-                replies = await self._probe_peers()
-                silent = answers.record_round(replies)
-                next_round = trio.current_time() + pause * max(
-                    1, len(replies) / PEERS_PER_IDLE_ROUND
-                )
-                pause = Seconds(min(2 * pause, IDLE_ROUND))
-                if is_disconnected:
-                    self._on_change(silent)
+            is_alone = self._disconnected_for() >= ALONE_AFTER
+            if is_alone or trio.current_time() >= next_round:
+                replies = await self._probe_peers(None)
+                self._on_change(history.record_round(replies))
+                pause = IDLE_ROUND * max(1, len(replies) / PEERS_PER_IDLE_ROUND)
+                next_round = trio.current_time() + pause - ROUND / 2  # the tick before is due
+            elif undecided := history.undecided():
+                replies = await self._probe_peers(undecided)
+                self._on_change(history.record_round(replies, is_partial=True))
             # Nothing is due before the next round, or before the node can count as alone.
             now = trio.current_time()
-            due = min(next_round, now + ALONE_AFTER - self._disconnected_for()) - ROUND
-            await trio.sleep_until(next_tick(now if is_disconnected else max(now, due), ROUND))
+            due = min(next_round, now + ALONE_AFTER - self._disconnected_for() - ROUND / 2)
+            is_urgent = is_alone or history.undecided()
+            await trio.sleep_until(next_tick(now if is_urgent else max(now, due), ROUND))
 
 
 # --- probes -------------------------------------------------------------------------------------
 
 
-async def probe_peers(tables: ForwardingTables, rng: Rng) -> dict[int, bool]:
-    """Whether each node that managers call ready answers by the way that tasks' packets take.
+def devices_to(tables: ForwardingTables, peers: Collection[PeerRecord]) -> dict[str, list[int]]:
+    """The numbers of these peers by the device that leads to them; none of those without a path."""
+    own_peer = tables.own_peer
+    devices = {PeerPath.PLAIN: DEVICE, PeerPath.TUNNEL: ENCRYPTED_DEVICE}
+    by_device: dict[str, list[int]] = {}
+    for peer in peers:
+        if device := devices.get(path_between(own_peer, peer)):
+            by_device.setdefault(device, []).append(peer.number)
+    return by_device
 
-    One that could not be asked is left out.
+
+async def probe_peers(
+    tables: ForwardingTables, rng: Rng, only: Collection[int] | None = None
+) -> dict[int, bool | None]:
+    """Whether nodes that are not lost answer by the way that tasks' packets take.
+
+    One that ignores pings may still answer TCP. One that could not be asked is left out.
     """
-    numbers = {
-        node_address(peer.number): peer.number
-        for peer in tables.peers.values()
-        if peer.number != tables.me and peer.reach is Reachability.READY
-    }
-    reachable = (await ping_peers(list(numbers), mtu=SMALL, rng=rng)).round_trip
-    return {
-        numbers[address]: passage is Connectivity.WELL
-        for address, passage in reachable.items()
-        if passage is not Connectivity.UNTRIED
-    }
-
-
-def mark_suspects(tables: ForwardingTables, silent: AbstractSet[int]) -> ForwardingTables:
-    """The tables with silent nodes as suspects."""
     peers = {
-        ident: replace(peer, reach=Reachability.SUSPECT)
-        if peer.number in silent and peer.reach is Reachability.READY
-        else peer
-        for ident, peer in tables.peers.items()
+        peer.number: peer
+        for peer in tables.peers.values()
+        if peer.number != tables.me and peer.reach is not Reachability.LOST
+        if only is None or peer.number in only
     }
-    return replace(tables, peers=peers)
+    replies: dict[int, bool | None] = {}
+    for device, numbers in devices_to(tables, peers.values()).items():
+        addresses = {node_address(number): number for number in numbers}
+        pings = (await ping_peers(list(addresses), mtu=SMALL, rng=rng, device=device)).round_trip
+        missed = [address for address in pings if pings[address] is Connectivity.NONE]
+        answering = await answering_tcp(missed, tables.control_port, device=device)
+        for address, number in addresses.items():
+            if pings[address] is Connectivity.WELL or address in answering:
+                replies[number] = True
+            elif pings[address] is not Connectivity.UNTRIED:
+                replies[number] = (
+                    False if peers[number].network_version >= NETWORK_VERSION else None
+                )
+    return replies
+
+
+def avoid_silent(
+    tables: ForwardingTables, silent: AbstractSet[int], *, has_manager: bool
+) -> ForwardingTables:
+    """The tables without new connections to silent nodes.
+
+    If no peer answers although a manager does, the probes themselves may be at fault. Then a
+    service that has no backend on this node keeps the others.
+    """
+    if not silent:
+        return tables
+    ready = [peer for peer in tables.peers.values() if peer.reach is Reachability.READY]
+    probed = {n for numbers in devices_to(tables, ready).values() for n in numbers} - {tables.me}
+    if probed - silent or not has_manager:
+        suspects = {
+            peer.id: replace(peer, reach=Reachability.SUSPECT)
+            for peer in ready
+            if peer.number in silent
+        }
+        return replace(tables, peers=tables.peers | suspects)
+    served_here = {
+        task.service_id
+        for task in tables.tasks.values()
+        if task.node == tables.me and task.serving and task.service_id
+        if task.id not in tables.halted
+    }
+    avoided = {
+        task.id: replace(task, serving=False)
+        for task in tables.tasks.values()
+        if task.node in silent and task.service_id in served_here
+    }
+    return replace(tables, tasks=tables.tasks | avoided)

@@ -73,6 +73,8 @@ def _shape(node_id: str, check: NodeCheck) -> Json:
                 "Overlay": peer.overlay.value,
                 "Encrypted": peer.encrypted.value,
                 "Heard": peer.heard.value,
+                "Tunnelled": peer.tunnelled,
+                "Obstacle": peer.obstacle,
             }
             for peer in check.peers
         ],

@@ -8,12 +8,14 @@ from swarmlet.api import streaming
 from swarmlet.api.core import filters, json_stream, shapes
 from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view, require_unedited
 from swarmlet.api.routes.images import hand_over_images
+from swarmlet.control.connectivity import Gaps, find_gaps
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.objects import Node
 from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
 from swarmlet.model.validate.specs import node_problems, raise_problems
 from swarmlet.state.lookup import find_node
+from swarmlet.state.store import StoreView
 
 
 class NodeUpdate(msgspec.Struct, frozen=True, rename="pascal"):
@@ -26,7 +28,18 @@ class NodeUpdate(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 def _shape(call: ApiCall, node: Node) -> dict[str, object]:
-    return shapes.node_to_json(node, call.backend.view().cluster, call.backend.manager_health())
+    view = call.backend.view()
+    shape = shapes.node_to_json(node, view.cluster, call.backend.manager_health())
+    return shape | _connectivity(view, node, find_gaps(view))
+
+
+def _connectivity(view: StoreView, node: Node, gaps: Gaps) -> dict[str, object]:
+    """A key of swarmlet's own, only for a node that has something to say in it."""
+    others = filter(None, map(view.node, gaps.get(node.id, ())))
+    unreached = [{"Hostname": o.hostname, "Reason": gaps[node.id][o.id]} for o in others]
+    if not (unreached or node.behind_nat):
+        return {}
+    return {"Connectivity": {"BehindNAT": node.behind_nat, "Unreached": unreached}}
 
 
 async def list_nodes(call: ApiCall) -> ApiResponse:
@@ -36,7 +49,11 @@ async def list_nodes(call: ApiCall) -> ApiResponse:
     nodes = json_stream.sort_incrementally(
         await call.pacer.call(lambda: filters.filter_nodes(view, criteria))
     )
-    entries = (node and shapes.node_to_json(node, view.cluster, health) for node in nodes)
+    gaps = find_gaps(view)
+    entries = (
+        node and shapes.node_to_json(node, view.cluster, health) | _connectivity(view, node, gaps)
+        for node in nodes
+    )
     return await streaming.respond_json(call, json_stream.json_array(entries))
 
 

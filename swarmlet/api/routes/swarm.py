@@ -10,8 +10,10 @@ from msgspec.structs import replace
 from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster, require_unedited
+from swarmlet.control.connectivity import require_encryptable
 from swarmlet.errors import InvalidInput
 from swarmlet.manager.proposer import retry_on_conflict
+from swarmlet.model.encryption import encryption_of
 from swarmlet.model.naming import docker_name
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_POOLS, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import Cluster
@@ -152,6 +154,7 @@ async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     view = await fresh_view(call)
     cluster = require_cluster(call.backend)
     require_unedited(view, cluster, version)
+    require_encryptable(view, encryption_of(spec.labels))
     named_spec = replace(spec, name=spec.name or "default")
     rotate = call.checked_flag("rotateManagerUnlockKey")
     changed = replace(

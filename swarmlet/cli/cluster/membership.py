@@ -19,6 +19,7 @@ from swarmlet.cli.node.change import volume_losses
 from swarmlet.client import RemoteError, quote_segment
 from swarmlet.clock import Instant
 from swarmlet.errors import SwarmletError
+from swarmlet.model import encryption
 
 Json = Any
 
@@ -94,6 +95,7 @@ _AVAILABILITY: Final = click.option(
 @HEARTBEAT
 @CERT_EXPIRY
 @AUTOLOCK
+@click.option(encryption.LABEL.flag, is_flag=True, help=encryption.LABEL.help)
 @YES
 @FORMAT
 @pass_app
@@ -105,6 +107,11 @@ def init(
     On a pipe, stdout contains only the command for joining a worker.
     """
     force = bool(rest["force_new_cluster"])
+    if force and rest["encrypt"]:
+        raise BadValue(
+            "the cluster keeps its settings with --force-new-cluster",
+            advice="leave out --encrypt, and run swarmlet update --encrypt afterwards",
+        )
     if force:
         app.confirm(
             "--force-new-cluster makes this node the only manager; the others become workers.",
@@ -126,9 +133,13 @@ def init(
             cert_expiry=rest["cert_expiry"],
         ),
     }
+    if rest["encrypt"]:
+        body["Spec"]["Labels"] = {encryption.LABEL.name: encryption.Encryption.ON.text}
     with app.note_if_slow("creating the cluster …"):
         node_id = str(app.client_with_timeout(timeout=FORMING).post("/swarm/init", body))
     print_new_cluster(app, node_id, style=str(rest["style"]) or app.style)
+    if not force:
+        _report_network(app, "init")
     if force:
         app.note("\nThe other managers are workers now, also when they return.")
         app.note("Run swarmlet node promote or swarmlet node rm for each of them.")
@@ -221,20 +232,37 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
         else "This node joined the cluster."
     )
     app.out(str(swarm_info.get("NodeID", "")))
-    _warn_of_routes(app)
+    _report_network(app, "join")
 
 
-def _warn_of_routes(app: App) -> None:
-    """Tell what the doctor says of this machine's subnets, if it is no good."""
+def _report_network(app: App, command: str) -> None:
+    """Tell which address a new node has chosen, and what doctor finds wrong with its network."""
     from swarmlet.host.core import checks
     from swarmlet.host.core.facts import HostFacts
+    from swarmlet.model.paths import is_public
 
     try:
         facts = msgspec.convert(app.client.get("/swarmlet/host"), HostFacts)
     except (SwarmletError, msgspec.ValidationError):
         return  # it joined, and the doctor can be asked later
+    reach = facts.reach
+    if reach.behind_nat:
+        app.note(f"It is behind NAT ({reach.data_address}), and takes part through tunnels.")
+    if reach.other_addresses:
+        others = ", ".join(f"{addr} ({name})" for addr, name in reach.other_addresses.items())
+        leave = "swarmlet leave" + (" --force" if facts.member.managers else "")
+        app.warn(
+            f"this machine has several addresses: swarmlet chose {reach.data_address}, not "
+            f"{others}. To use another, run {leave}, and {command} again with --advertise-addr"
+        )
+    if not reach.peers and not reach.encryption and is_public(reach.data_address):
+        app.warn(
+            f"{reach.data_address} is a public address, and packets of networks between nodes are "
+            "not encrypted. To encrypt them: swarmlet update --encrypt"
+        )
     case = checks.CheckContext(facts, Instant(0), "")
-    for verdict in checks.run_checks(case, selected=("addresses",)):
+    names = ("addresses", "advertised", "peers", "encryption")
+    for verdict in checks.run_checks(case, selected=names) if command == "join" else ():
         if verdict.result != checks.OK:
             app.warn(f"{verdict.detail}; {verdict.fix}")
 

@@ -10,7 +10,7 @@ from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue, UsageError
-from swarmlet.model import host_access, images, placement, quantities
+from swarmlet.model import encryption, host_access, images, placement, quantities
 
 Json = Any
 
@@ -51,6 +51,7 @@ CERT_EXPIRY: Final = click.option(
     default=None,
     help="Allow services to use devices, GPUs and privileged containers.",
 )
+@click.option("--encrypt/--no-encrypt", default=None, help=encryption.LABEL.help)
 @pass_app
 def update(
     app: App,
@@ -60,13 +61,20 @@ def update(
     autolock: bool | None,
     no_autolock: bool,
     allow_privileged: bool | None,
+    encrypt: bool | None,
     **given: str | None,
 ) -> None:
     """Change settings of the cluster."""
     autolock = False if no_autolock else autolock
     labels = _take_labels(given)
     changes = _times(given)
+    if encrypt is not None:
+        from swarmlet.cli.cluster.encryption import set_encryption
+
+        set_encryption(app, enabled=encrypt)
     if not changes and not labels and {task_history_limit, autolock, allow_privileged} == {None}:
+        if encrypt is not None:
+            return
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     swarm = app.client.get("/swarm")
     spec = swarm["Spec"]

@@ -28,6 +28,8 @@ COLUMNS: Final = (
     Column("MANAGER STATUS", "ManagerStatus"),
     Column("ENGINE VERSION", "EngineVersion", 2),
 )
+#: Shown only if some node has something in it.
+NETWORK: Final = Column("NETWORK", "Network")
 FILTERS: Final = ("id", "label", "membership", "name", "node.label", "role")
 
 
@@ -42,7 +44,8 @@ def ls(app: App, wanted: FilterValues, style: str, *, quiet: bool, no_trunc: boo
     style = style or app.style or "table"
     cells = [_row(node, own_id, mark=style == "table") for node in nodes]
     ids = [str(node["ID"]) for node in nodes] if quiet or app.quiet else None
-    print_table(app, COLUMNS, cells, style=style, ids=ids, no_trunc=no_trunc)
+    columns = (*COLUMNS, NETWORK) if any("Connectivity" in node for node in nodes) else COLUMNS
+    print_table(app, columns, cells, style=style, ids=ids, no_trunc=no_trunc)
 
 
 def _row(node: Json, own_id: str, *, mark: bool) -> TableRow:
@@ -58,7 +61,20 @@ def _row(node: Json, own_id: str, *, mark: bool) -> TableRow:
             ((node.get("Description") or {}).get("Engine") or {}).get("EngineVersion", "")
         ),
         "Self": "true" if self_ else "false",
+        "Network": _network(node),
     }
+
+
+def _network(node: Json) -> str:
+    if "Connectivity" not in node:
+        return ""
+    from swarmlet.model.paths import name_some
+
+    found = node["Connectivity"]
+    parts = ["behind NAT"] if found["BehindNAT"] else []
+    if names := [peer["Hostname"] for peer in found["Unreached"]]:
+        parts.append(f"cannot reach {name_some(names)}")
+    return "; ".join(parts)
 
 
 def _manager(node: Json) -> str:
@@ -114,5 +130,7 @@ def inspect(app: App, node: tuple[str, ...], style: str, *, pretty: bool) -> Non
             "Engine": (description.get("Engine") or {}).get("EngineVersion", ""),
             "Labels": ", ".join(f"{k}={v}" for k, v in sorted((spec.get("Labels") or {}).items())),
         }
+        if network := _network(details):
+            facts["Network"] = network
         for name, value in facts.items():
             app.out(f"{name + ':':<14} {value}".rstrip())

@@ -47,14 +47,25 @@ def _notes(details: Json) -> Sequence[Json]:
     return list(details.get("Health", {}).get("Notes", ()))
 
 
+def warn_of_unreachable_tasks(app: App, deployed: Sequence[Json]) -> None:
+    """Name the nodes whose clients do not reach tasks of these services."""
+    nodes = app.client.find("/nodes") or ()
+    if any(node.get("Connectivity", {}).get("Unreached") for node in nodes):
+        for listed in deployed:
+            details, status = fetch_progress(app.client, listed["ID"], detailed=True)
+            for note in _notes(details):
+                if note["Topic"] == "network":
+                    app.warn(f"{status.name}: {note['Message']}")
+
+
 def explanation_lines(
     status: ServiceProgress, details: Json, *, has_conflicts: bool = False
 ) -> list[str]:
     """The explanation, a line each. It says that all is well only if no other line objects."""
     name, status = status.name, replace(status, ends_in_step=False)
     warnings = [f"  {warning}" for warning in status.remarks]
-    has_invalid_labels = any(note["Topic"] == "label" for note in _notes(details))
-    has_objections = has_conflicts or has_invalid_labels or bool(status.troubles)
+    has_bad_notes = any(note["Topic"] in {"label", "network"} for note in _notes(details))
+    has_objections = has_conflicts or has_bad_notes or bool(status.troubles)
     if status.scheduled:
         lines = [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
         lines += _explain_problems(status)

@@ -54,7 +54,7 @@ _CLUSTER_CHECKS: Final = frozenset({"autolock", "managers", "quorum", "roles"})
 _PORTS: Final = "published-ports"
 
 #: What nodes find out about each other in a better way.
-_BY_PAIRS: Final = frozenset({"firewall"})
+_BY_PAIRS: Final = frozenset({"firewall", "peers"})
 
 #: Seconds for the daemon's first sign of life; one that hangs gives none. Only then it has time to
 #: look around, which may be long.

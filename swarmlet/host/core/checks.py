@@ -11,13 +11,16 @@ from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import LET_THROUGH
 from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
 from swarmlet.model.diagnostics import TrafficKind
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.networks import (
     DEFAULT_POOLS,
     DEFAULT_SUBNET_SIZE,
     NODE_ADDRESSES,
     NODE_POOL,
 )
+from swarmlet.model.paths import BOTH_BEHIND_NAT, name_some
 from swarmlet.model.sizes import format_bytes
+from swarmlet.model.tunnels import lane_ports
 from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
 
 OK: Final = "ok"
@@ -370,11 +373,21 @@ def _firewall(case: CheckContext) -> CheckOutcome:
             f"packets from other nodes to {' and '.join(sorted(blocked))} are refused by {chains}"
         )
         return PROBLEM, detail, _firewall_fix(chains, list(blocked))
-    if facts.suspects and not facts.member.is_member:  # whether packets pass, nodes can try
+    reach = facts.reach
+    if reach.reached and reach.answering and not (reach.silent or reach.silent_tunnels):
+        return OK, "packets from other nodes arrive", ""
+    if facts.suspects:
         names = ", ".join(facts.suspects)
         detail = f"{names} may refuse packets from other nodes to {' and '.join(ports.values())}"
         return WARNING, detail, _firewall_fix(names, list(ports.values()))
-    return OK, "no firewall refuses packets from other nodes", ""
+    if reach.silent or reach.silent_tunnels or (reach.tried_at and not reach.reached):
+        detail = "probes of other nodes fail, though no rule in nftables here refuses them"
+        return (
+            WARNING,
+            detail,
+            "check iptables-legacy, the other nodes, and the provider's firewall",
+        )
+    return OK, "no rule in nftables refuses packets from other nodes", ""
 
 
 def _firewall_fix(names: str, ports: Sequence[str]) -> str:
@@ -496,13 +509,77 @@ def _roles(case: CheckContext) -> CheckOutcome:
 
 def _advertised_address(case: CheckContext) -> CheckOutcome:
     member = case.facts.member
-    if member.address_trouble:
+    reach = case.facts.reach
+    is_missed = bool(reach.tried_at) and not reach.reached
+    if reach.behind_nat and is_missed:
+        detail = "this node is behind NAT, and a manager cannot connect to it through its tunnel"
+        return PROBLEM, detail, _open_tunnels(case)
+    if member.address_trouble or is_missed:
         fix = (
             "if the address is right, open its port (2377/tcp by default) to all other nodes; "
             f"if not, {advertise_advice(installed=case.facts.unit)}"
         )
-        return PROBLEM, member.address_trouble, fix
-    return (OK, f"other nodes reach this node at {member.address}", "") if member.address else None
+        detail = (
+            f"another node cannot connect to this one at {reach.tried_at}: logs, exec, images and "
+            "volumes need that"
+        )
+        return PROBLEM, member.address_trouble or detail, fix
+    if reach.reached:
+        way = "through its tunnel: it is behind NAT" if reach.behind_nat else f"at {reach.tried_at}"
+        return OK, f"another node reached this one {way}", ""
+    if not member.address:
+        return None
+    if reach.peers:
+        fix = "swarmlet network doctor, on a manager, tries all nodes"
+        return WARNING, "no other node could be asked to connect to this one", fix
+    return OK, f"{member.address}, not tried: there is no other node to connect to it", ""
+
+
+def _open_tunnels(case: CheckContext) -> str:
+    port = case.facts.data_port.number
+    ports = " and ".join(f"{lane}/udp" for lane in lane_ports(port))
+    return f"open {ports} on nodes that are not behind NAT, and {port}/udp on swlw0 and swlw1"
+
+
+def _peers(case: CheckContext) -> CheckOutcome:
+    reach = case.facts.reach
+    if reach.silent or reach.silent_tunnels:
+        names = name_some((*reach.silent, *reach.silent_tunnels))
+        port = f"{case.facts.data_port.number}/udp"
+        fix = f"open {port} in both directions" if reach.silent else _open_tunnels(case)
+        detail = f"packets of networks do not pass between this node and {names}"
+        return PROBLEM, detail, f"{fix}; swarmlet network doctor, on a manager, says more"
+    if faults := {name: why for name, why in reach.obstacles.items() if why != BOTH_BEHIND_NAT}:
+        detail = f"this node does not reach {name_some(faults)}: {faults[min(faults)]}"
+        return PROBLEM, detail, "install WireGuard and the current release of swarmlet there"
+    if reach.obstacles:
+        detail = f"this node does not reach {name_some(reach.obstacles)}: {BOTH_BEHIND_NAT}"
+        return (
+            WARNING,
+            detail,
+            "use constraints to keep tasks that talk to each other off one of them",
+        )
+    if not reach.answering:
+        return None
+    return OK, f"{reach.answering} of {reach.peers} other nodes answer through the overlay", ""
+
+
+def _encryption(case: CheckContext) -> CheckOutcome:
+    reach = case.facts.reach
+    if reach.encryption is Encryption.ON:
+        return OK, "all traffic between nodes is encrypted", ""
+    if reach.encryption:
+        fix = "run swarmlet update with --encrypt or --no-encrypt"
+        return WARNING, "a change of the cluster's encryption is not complete", fix
+    if not reach.public:
+        return None
+    detail = (
+        f"packets of networks between this node ({reach.data_address}) and "
+        f"{name_some(reach.public)} use a public address and are not encrypted: others on the way "
+        "can read and forge them"
+    )
+    fix = "run swarmlet update --encrypt on a manager, or give nodes a private --advertise-addr"
+    return WARNING, detail, fix
 
 
 def _certificate(case: CheckContext) -> CheckOutcome:
@@ -623,6 +700,8 @@ CHECKS: Final[Mapping[str, Callable[[CheckContext], CheckOutcome]]] = {
     "daemon": _daemon,
     "membership": _membership,
     "advertised": _advertised_address,
+    "peers": _peers,
+    "encryption": _encryption,
     "certificate": _certificate,
     "autolock": _autolock,
     "managers": _managers,

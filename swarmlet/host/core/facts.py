@@ -7,6 +7,7 @@ import msgspec
 
 from swarmlet.clock import Instant
 from swarmlet.model.diagnostics import FirewallBlock
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 
 
@@ -59,7 +60,7 @@ class DiskFacts(_Facts, frozen=True, kw_only=True):
 class MembershipFacts(_Facts, frozen=True, kw_only=True):
     """This node's part in its cluster. ``state``: ``inactive``, ``active``, ``error``, ``locked``.
 
-    ``address`` is where other nodes reach it, ``address_trouble`` why they may not.
+    ``address`` is the one that it advertises, ``address_trouble`` why others may not reach it.
     ``seeks_leader_at`` are the addresses that it tries while it has no session.
     ``issued`` and ``expires`` are its certificate's, ``authority_expires`` is its CA's. Only
     managers know the rest: how many managers
@@ -92,6 +93,29 @@ class MembershipFacts(_Facts, frozen=True, kw_only=True):
     def is_member(self) -> bool:
         """Whether this machine is a node, well or not."""
         return self.state != "inactive"
+
+
+class ReachFacts(_Facts, frozen=True, kw_only=True):
+    """What a node found when it probed its ready ``peers``, and had one of them connect to it.
+
+    That one ``reached`` it at ``tried_at``, or not; "" if none tried. Peers are ``answering``
+    through the overlay, are ``silent`` (or their tunnels are), or have ``obstacles``, by name.
+    Those in ``public`` get unencrypted packets from or at a public address. ``other_addresses``,
+    with their interfaces, are those that swarmlet did not choose for ``data_address``.
+    """
+
+    tried_at: str = ""
+    reached: bool = False
+    data_address: str = ""
+    other_addresses: dict[str, str] = {}
+    behind_nat: bool = False
+    encryption: Encryption = Encryption.OFF
+    peers: int = 0
+    answering: int = 0
+    silent: tuple[str, ...] = ()
+    silent_tunnels: tuple[str, ...] = ()
+    obstacles: dict[str, str] = {}
+    public: tuple[str, ...] = ()
 
 
 class HostFacts(_Facts, frozen=True, kw_only=True):
@@ -131,3 +155,4 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     unit: bool = True
     packager: str = "apt-get"
     member: MembershipFacts = MembershipFacts()
+    reach: ReachFacts = ReachFacts()

@@ -4,10 +4,12 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from swarmlet.errors import LET_THROUGH
+from swarmlet.model.paths import BOTH_BEHIND_NAT
 
 Json = Any
 
 OK: Final = "ok"
+WARNING: Final = "warning"
 PROBLEM: Final = "problem"
 REPAIRED: Final = "repaired"
 
@@ -22,6 +24,9 @@ CLOCKS: Final = "clock"
 CONTROL: Final = "control port"
 VXLAN: Final = "vxlan"
 ENCRYPTED: Final = "encrypted networks"
+TUNNEL: Final = "tunnel"
+
+NODE_DOWN: Final = "the node is down"
 
 _LOG: Final = "the log of swarmletd on {} says why (of a service: journalctl -u swarmletd)"
 _FIX: Final = "swarmlet network doctor --fix"
@@ -110,7 +115,7 @@ def _down_node_finding(node: CheckTarget, reference: str) -> CheckResult:
     if node.manager:  # its removal is refused otherwise
         lost = f"swarmlet node demote {reference} && {lost}"
     fix = f"run sudo swarmlet doctor on {node.name}; if the node is permanently lost: {lost}"
-    return CheckResult(node.name, CONTROL, PROBLEM, "the node is down", fix)
+    return CheckResult(node.name, CONTROL, PROBLEM, NODE_DOWN, fix)
 
 
 def _describe_reachability(
@@ -260,15 +265,29 @@ def _pair_findings(
         if report is not None and peer is not None
     ]
     subject = f"{first.name} <-> {other.name}"
+    if reason := next(filter(None, (peer.get("Obstacle") for *_, peer in views)), ""):
+        yield _obstacle_finding(subject, reason)
+        return
     probed = [(a, b, p) for a, b, _, p in views if p["Control"] != "untried"]
     if probed:
         yield _control(subject, probed)
     overlay = [view for view in views if view[3]["Overlay"] != "untried"]
-    if overlay:
+    if any(peer.get("Tunnelled") for *_, peer in overlay):
+        yield _encryption_finding(subject, overlay, TUNNEL, "Overlay")
+    elif overlay:
         yield _vxlan(subject, overlay)
     sealed = [view for view in views if view[3]["Encrypted"] != "untried"]
     if sealed:
-        yield _encryption_finding(subject, sealed)
+        yield _encryption_finding(subject, sealed, ENCRYPTED, "Encrypted")
+
+
+def _obstacle_finding(subject: str, reason: str) -> CheckResult:
+    detail = f"they do not reach each other: {reason}"
+    if reason == BOTH_BEHIND_NAT:
+        fix = "use constraints to keep tasks that talk to each other off one of them"
+        return CheckResult(subject, TUNNEL, WARNING, detail, fix)
+    fix = "install WireGuard and the current release of swarmlet there"
+    return CheckResult(subject, TUNNEL, PROBLEM, detail, fix)
 
 
 def _peer(report: Json, node: CheckTarget) -> Json:
@@ -285,19 +304,24 @@ def _control(subject: str, probed: Sequence[tuple[CheckTarget, CheckTarget, Json
     return CheckResult(subject, CONTROL, PROBLEM, detail, fix)
 
 
-def _encryption_finding(subject: str, views: Sequence[NodePair]) -> CheckResult:
-    failing = [view for view in views if view[3]["Encrypted"] != "well"]
+def _encryption_finding(
+    subject: str, views: Sequence[NodePair], check: str, key: str
+) -> CheckResult:
+    """Of pings through the tunnels, whose results are under ``key``."""
+    failing = [view for view in views if view[3][key] != "well"]
     if not failing:
-        return CheckResult(subject, ENCRYPTED, detail="large packets pass")
+        return CheckResult(subject, check, detail="large packets pass")
     a, b, report, peer = failing[0]
-    if peer["Encrypted"] == "small":
+    if peer[key] == "small":
         detail = "large packets do not pass, small ones do"
         fix = _smaller(a, b)
     else:
         detail = f"{a.name} receives no answer"
         ports = " and ".join(map(str, report["EncryptedPorts"]))
         fix = f"allow udp {ports} in both directions {_describe_pair(a, b)}"
-    return CheckResult(subject, ENCRYPTED, PROBLEM, detail, fix)
+        if any(view[2]["Suspects"] for view in views):
+            fix += f", and udp {report['DataPathPort']} on their devices swlw0 and swlw1"
+    return CheckResult(subject, check, PROBLEM, detail, fix)
 
 
 def _vxlan(subject: str, views: Sequence[NodePair]) -> CheckResult:

@@ -12,7 +12,15 @@ from itertools import chain
 from typing import Final
 
 from swarmlet.clock import SECOND
-from swarmlet.model import defaults, host_access, images, label_places, placement, service_labels
+from swarmlet.model import (
+    defaults,
+    encryption,
+    host_access,
+    images,
+    label_places,
+    placement,
+    service_labels,
+)
 from swarmlet.model.problems import (
     INT64_MAX,
     NOT_YET,
@@ -271,13 +279,15 @@ _HEARTBEAT_MIN: Final = SECOND // 10
 def cluster_problems(spec: ClusterSpec) -> list[FieldProblem]:
     """Everything that is wrong with the cluster's spec."""
     labels = label_problems("Labels", spec.labels)
-    of_images = (
+    of_features = (
         FieldProblem(f"Labels.{label.name}", reason)
-        for label in images.CLUSTER_LABELS
+        for label in (*images.CLUSTER_LABELS, encryption.LABEL)
         if (reason := label.problem(spec.labels))
     )
     return list(
-        chain(labels, of_images, _allowance(spec), _placement(spec), _times(spec), _authority(spec))
+        chain(
+            labels, of_features, _allowance(spec), _placement(spec), _times(spec), _authority(spec)
+        )
     )
 
 

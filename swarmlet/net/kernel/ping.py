@@ -2,6 +2,7 @@
 
 import socket
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import trio
@@ -54,6 +55,30 @@ async def ping_peers(
         sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _IP_PMTUDISC_PROBE)
         pinger = _Pinger(sock, mtu=mtu, ident=rng.getrandbits(16), tries=tries)
         return await pinger.ping_all(addresses)
+
+
+async def answering_tcp(addresses: Sequence[str], port: int, *, device: str) -> set[str]:
+    """The addresses that accept or refuse a connection, through a device."""
+    answering: set[str] = set()
+    limit = trio.Semaphore(AT_ONCE)
+
+    async def connect(address: str) -> None:
+        with (
+            trio.move_on_after(TRIES * ANSWER_WITHIN),
+            suppress(OSError),
+            trio.socket.socket() as sock,
+        ):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
+            with suppress(ConnectionRefusedError):
+                await sock.connect((address, port))
+            answering.add(address)
+        limit.release()
+
+    async with trio.open_nursery() as nursery:
+        for address in addresses:
+            await limit.acquire()
+            nursery.start_soon(connect, address)
+    return answering
 
 
 class _Pinger:

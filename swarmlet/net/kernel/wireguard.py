@@ -153,11 +153,9 @@ class WireGuard:
     def _as_set(self, name: str, key: str, peer: TunnelPeer) -> TunnelPeer:
         """A peer with the endpoint that was set, if it has any."""
         configured = self._endpoints.get((name, key))
-        return (
-            replace(peer, endpoint=configured)
-            if configured and peer.endpoint != _NO_ENDPOINT
-            else peer
-        )
+        if configured is None or (configured and peer.endpoint == _NO_ENDPOINT):
+            return peer
+        return replace(peer, endpoint=configured)
 
     async def _dump(self, name: str) -> list[list[str]]:
         text = await self._wg("show", name, "dump")
@@ -183,7 +181,9 @@ class WireGuard:
 
 def _peer_arguments(key: str, peer: TunnelPeer) -> list[str]:
     return [
-        *("peer", key, "endpoint", peer.endpoint, "allowed-ips", f"{peer.address}/32"),
+        *("peer", key),
+        *(("endpoint", peer.endpoint) if peer.endpoint else ()),
+        *("allowed-ips", f"{peer.address}/32"),
         *("persistent-keepalive", str(peer.keepalive)),
     ]
 

@@ -121,13 +121,14 @@ def ip_chains(
         "nat_local": _nat("output", "-105", cluster_rules),
         "known": _ESTABLISHED,
         "forward": _forward(data_port, encrypted=encrypted),
-        "input": _INPUT,
+        "input": _input(vtep, control_port, encrypted=encrypted),
         "output": _OUTPUT,
         "nat_out": _nat_out(vtep, encrypted_vtep),
     }
     if encrypted:
         chains[FROM_PLAIN] = _FROM_PLAIN
         chains[FROM_TUNNEL] = _tunnel_input_chain(data_port)
+        chains["clamp"] = _CLAMP
         chains["sealed"] = _plaintext_guard_chain(data_port)
     if bridge_nf:
         chains["redirected"] = _REDIRECTED
@@ -368,16 +369,31 @@ def _forward(data_port: int, *, encrypted: bool) -> NftChain:
     )
 
 
-#: To this host: ports without a backend; names, past a firewall too; of internal networks nothing
-#: else.
-_INPUT: Final = NftChain(
-    (
-        _NO_BACKEND,
-        # Gateways answer names. The rest of this host is outside, its own resolvers too.
-        f"ct state new ip saddr @overlay ip daddr @overlay {_QUESTIONS} goto let",
-        f'ct state new {_ISOLATED} iifname != "lo" goto refuse',
-    ),
-    "type filter hook input priority filter - 5",
+def _input(vtep: str, control_port: int, *, encrypted: bool) -> NftChain:
+    """To this host: ports without a backend; names and probes, past a firewall too.
+
+    Of internal networks nothing else.
+    """
+    devices = _devices(encrypted=encrypted)
+    from_node = f"ct state new iifname {devices} ip saddr != @overlay ip daddr {vtep}"
+    return NftChain(
+        (
+            _NO_BACKEND,
+            # Gateways answer names. The rest of this host is outside, its own resolvers too.
+            f"ct state new ip saddr @overlay ip daddr @overlay {_QUESTIONS} goto let",
+            f'ct state new {_ISOLATED} iifname != "lo" goto refuse',
+            f"{from_node} icmp type echo-request goto let",
+            f"{from_node} tcp dport {control_port} goto let",
+        ),
+        "type filter hook input priority filter - 5",
+    )
+
+
+#: A tunnel carries less than the bridge of an unencrypted network, and a client's firewall may drop
+#: the ICMP message that says so.
+_CLAMP: Final = NftChain(
+    (f'oifname "{ENCRYPTED_DEVICE}" tcp flags syn tcp option maxseg size set rt mtu',),
+    "type filter hook forward priority mangle - 5",
 )
 
 #: From this host's own processes.

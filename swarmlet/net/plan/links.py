@@ -31,6 +31,7 @@ class Vxlan(msgspec.Struct, frozen=True):
 class TunnelPeer(msgspec.Struct, frozen=True):
     """A lane of another node: where its host takes packets, and its address inside.
 
+    ``endpoint`` is "" where WireGuard must learn it from the peer's packets.
     ``keepalive`` are the seconds after which an idle tunnel says something, 0 for never.
     """
 

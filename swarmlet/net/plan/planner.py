@@ -168,7 +168,7 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
                 underlay=host.underlay,
                 encrypted_vtep=(
                     node_address(topology.me, NodeAddressKind.ENCRYPTED)
-                    if topology.encrypted
+                    if topology.has_tunnels
                     else ""
                 ),
                 bridge_nf=host.bridge_nf,

@@ -76,13 +76,23 @@ def _peer_links(topology: Topology) -> LinkState:
         f"default table {FIRST_TABLE + n}": f"via {a} dev {DEVICE} onlink{limit}"
         for n, a in vteps.items()
     }
+    limit = reply_mtu(topology, encrypted=False, tunnelled=True)
+    for n in sorted(topology.tunnelled):
+        via = _through_tunnel(n)
+        routes[f"{vteps[n]}/32"] = f"{via} src {vtep}"
+        routes[f"default table {FIRST_TABLE + n}"] = f"{via}{limit}"
     return LinkState(
         addresses=frozenset([f"{vtep}/32 dev {DEVICE}"]),
-        fdb={f"{vtep_mac(n)} dev {DEVICE}": peer.addr for n, peer in peers.items()},
+        # The device drops what is for any other node.
+        fdb={f"{vtep_mac(n)} dev {DEVICE}": peers[n].addr for n in peers if n in topology.plain},
         neighbours={f"{a} dev {DEVICE}": vtep_mac(n) for n, a in vteps.items()},
         rules=_policy(peers),
         routes=routes,
     )
+
+
+def _through_tunnel(node: int) -> str:
+    return f"via {node_address(node, NodeAddressKind.ENCRYPTED)} dev {ENCRYPTED_DEVICE} onlink"
 
 
 @functools.lru_cache(maxsize=8)
@@ -93,14 +103,19 @@ def next_hops(topology: Topology) -> dict[str, dict[int, str]]:
     """
     reachable = [n for n in topology.peers if topology.reachability(n) is not Reachability.LOST]
     unencrypted = _nexthops(topology.me, reachable, NodeAddressKind.OVERLAY, DEVICE)
+    unencrypted |= {
+        n: f"{_through_tunnel(n)} src {node_address(topology.me)}"
+        for n in topology.tunnelled.intersection(reachable)
+    }
     keyed = topology.keyed.keys() & reachable
     sealed = _nexthops(topology.me, keyed, NodeAddressKind.ENCRYPTED, ENCRYPTED_DEVICE)
     by_network = {n: sealed if n in topology.encrypted else unencrypted for n in topology.networks}
     for n, network in topology.networks.items():
         if network.mtu:
-            mtu = path_mtu(network, topology.underlay_mtu)
+            mtu = functools.partial(path_mtu, network, topology.underlay_mtu)
             by_network[n] = {
-                node: nexthop and f"{nexthop} mtu {mtu}" for node, nexthop in by_network[n].items()
+                node: nexthop and f"{nexthop} mtu {mtu(tunnelled=node in topology.tunnelled)}"
+                for node, nexthop in by_network[n].items()
             }
     return by_network
 

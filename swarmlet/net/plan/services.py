@@ -146,7 +146,8 @@ def _changed_records(
     if nodes := {
         n
         for n in old.peers.keys() | topology.peers.keys()
-        if (old.reachability(n), n in old.keyed) != (topology.reachability(n), n in topology.keyed)
+        if (old.reachability(n), n in old.keyed, n in old.tunnelled)
+        != (topology.reachability(n), n in topology.keyed, n in topology.tunnelled)
     }:
         tasks.update(task.id for task in paced(tables.tasks.values()) if task.node in nodes)
     if networks := {ident for ident, _ in old.networks.items() ^ topology.networks.items()}:

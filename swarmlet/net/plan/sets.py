@@ -3,6 +3,7 @@
 import functools
 from collections.abc import Iterable, Iterator, Mapping
 
+from swarmlet.model.encryption import Encryption
 from swarmlet.net.plan.constants import (
     DEVICE,
     ENCRYPTED_DEVICE,
@@ -62,7 +63,7 @@ def ip_sets(
         "sources": _set("ifname . ipv4_addr", _sources(local)),
         "egress": _set("ipv4_addr", _egress(topology, local)),
     }
-    if topology.encrypted:
+    if topology.has_tunnels:
         # By which links may leave what is encrypted.
         sets["inside"] = _set("ifname", ('"lo"', f'"{ENCRYPTED_DEVICE}"', *names))
     return sets
@@ -78,7 +79,8 @@ def _topology_sets(topology: Topology) -> dict[str, NftSet]:
         "overlay": _ranges("ipv4_addr", subnets),
         "pairs": _ranges("ipv4_addr . ipv4_addr", (f"{s} . {s}" for s in subnets)),
         "internal": _ranges("ipv4_addr", (n.subnet for n in networks if n.internal)),
-        "peers": _set("ipv4_addr", (peer.addr for peer in topology.peers.values())),
+        # Everybody behind a node's router has that router's address.
+        "peers": _set("ipv4_addr", (p.addr for p in topology.peers.values() if not p.behind_nat)),
         "zones": NftSet(
             "typeof ether saddr : ct original zone", {vtep_mac(n): str(n) for n in macs}
         ),
@@ -86,7 +88,7 @@ def _topology_sets(topology: Topology) -> dict[str, NftSet]:
             "type ether_addr : mark", {vtep_mac(n): f"{n << ENTRY_SHIFT:#x}" for n in macs}
         ),
     }
-    if topology.encrypted:
+    if topology.has_tunnels:
         sets["encrypted"] = _ranges("ipv4_addr", (n.subnet for n in networks if n.encrypted))
     return sets
 
@@ -109,11 +111,12 @@ def frontend_maps(frontends: Frontends) -> dict[str, NftSet]:
 
 def _overlay_inputs(topology: Topology) -> dict[str, str]:
     """Where packets of other nodes come in."""
-    if not topology.encrypted:
+    if not topology.has_tunnels:
         return {f'"{DEVICE}"': f"goto {FROM_PEER}"}
     tunnels = {f'"{name}"': f"goto {FROM_TUNNEL}" for name in LANE_DEVICES}
+    accepts_plain = topology.encryption is not Encryption.ON and not topology.behind_nat
     return tunnels | {
-        f'"{DEVICE}"': f"goto {FROM_PLAIN}",
+        f'"{DEVICE}"': f"goto {FROM_PLAIN}" if accepts_plain else "drop",
         f'"{ENCRYPTED_DEVICE}"': f"goto {FROM_PEER}",
     }
 

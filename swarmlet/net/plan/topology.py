@@ -8,8 +8,10 @@ from collections.abc import Iterable, Iterator
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import NetworkRecord, PeerRecord, Reachability, TaskRecord
 from swarmlet.model.networks import is_address
+from swarmlet.model.paths import PeerPath, path_between
 from swarmlet.model.tunnels import is_key
 from swarmlet.net.plan.constants import ENCRYPTION_OVERHEAD, VXLAN_OVERHEAD, bridge_name
 from swarmlet.net.plan.facts import DEFAULT_MTU, LocalTunnel
@@ -42,23 +44,23 @@ def in_subnets(address: str, subnets: Iterable[str]) -> bool:
     )
 
 
-def path_mtu(network: NetworkRecord, underlay_mtu: int) -> int:
+def path_mtu(network: NetworkRecord, underlay_mtu: int, *, tunnelled: bool = False) -> int:
     """The largest packet of a network that goes to another node.
 
     Wrapped, it is no larger than the network's MTU, by which Docker means just that: who sets it
     knows of a path that carries less than the nodes' own links.
     """
-    overhead = VXLAN_OVERHEAD + (ENCRYPTION_OVERHEAD if network.encrypted else 0)
+    overhead = VXLAN_OVERHEAD + (ENCRYPTION_OVERHEAD if network.encrypted or tunnelled else 0)
     return min(network.mtu or underlay_mtu, underlay_mtu) - overhead
 
 
-def reply_mtu(topology: "Topology", *, encrypted: bool) -> str:
+def reply_mtu(topology: "Topology", *, encrypted: bool, tunnelled: bool = False) -> str:
     """As a route has it: the largest packet to a client that came in by another node, if limited.
 
     One route serves all networks, so the smallest MTU that somebody has set counts.
     """
     networks = [n for n in topology.networks.values() if n.mtu and n.encrypted is encrypted]
-    limits = [path_mtu(network, topology.underlay_mtu) for network in networks]
+    limits = [path_mtu(network, topology.underlay_mtu, tunnelled=tunnelled) for network in networks]
     return f" mtu {min(limits)}" if limits else ""
 
 
@@ -115,15 +117,26 @@ class Topology:
             for peer in sorted(peers, key=_identifier)
             if 0 < peer.number < 4096 and is_address(peer.addr)
         }
-        #: Nodes that get new connections.
-        self.ready = frozenset(
-            n for n in (own_number, *self.peers) if self.reachability(n) is Reachability.READY
-        )
         self.networks = dict(self._usable(networks))
         #: Networks whose packets between nodes are encrypted, and nodes they can be exchanged with.
         self.encrypted = frozenset(n for n, network in self.networks.items() if network.encrypted)
+        own_peer = self.peers.get(own_number)
+        self.behind_nat = own_peer is not None and own_peer.behind_nat
+        self.encryption = own_peer.encryption if own_peer else Encryption.OFF
+        paths = {n: path_between(own_peer, p) for n, p in self.peers.items() if n != own_number}
+        #: Nodes that get plain VXLAN.
+        self.plain = frozenset(n for n, path in paths.items() if path is PeerPath.PLAIN)
+        #: Whether the node has tunnels whatever tasks there are, and whether it has their rules.
+        self.keeps_tunnels = bool(self.encryption) or len(self.plain) < len(paths)
+        self.has_tunnels = self.keeps_tunnels or bool(self.encrypted)
         self.keyed = (
-            dict(self._peers_with_keys(own_tunnel)) if self.encrypted and own_tunnel else {}
+            dict(self._peers_with_keys(own_tunnel)) if self.has_tunnels and own_tunnel else {}
+        )
+        #: Nodes that get the packets of all networks through tunnels.
+        self.tunnelled = frozenset(n for n in self.keyed if paths[n] is PeerPath.TUNNEL)
+        #: Nodes that get new connections.
+        self.ready = frozenset(
+            n for n in (own_number, *self.peers) if self.reachability(n) is Reachability.READY
         )
 
     def _usable(self, networks: Iterable[NetworkRecord]) -> Iterator[tuple[str, NetworkRecord]]:
@@ -156,6 +169,9 @@ class Topology:
             tunnel = peer.tunnel
             if number == self.me or tunnel is None or not tunnel.usable:
                 continue
+            is_wanted = self.encrypted or self.encryption or number not in self.plain
+            if not is_wanted or (self.behind_nat and peer.behind_nat):
+                continue
             name = peer.hostname or peer.id
             for key in filter(is_key, tunnel.lanes):
                 if key in key_owners:
@@ -171,8 +187,8 @@ class Topology:
         """What is thought of a node; this one knows better of itself."""
         if number == self.me:
             return Reachability.READY
-        peer = self.peers.get(number)
-        return Reachability.LOST if peer is None else peer.reach
+        has_path = number in self.plain or number in self.tunnelled
+        return self.peers[number].reach if has_path else Reachability.LOST
 
     def can_reach(self, node: int, network: str) -> bool:
         """Whether packets of a network can be exchanged with a node."""

@@ -4,6 +4,8 @@ Their packets have a VXLAN device of their own. It sends to other nodes' address
 tunnels, to which no other way leads; replies to the node that a client came in by have policy rules
 of their own, which refuse what finds no route. Rules that stop what would leave, or comes, any
 other way are in :mod:`swarmlet.net.plan.filtering`.
+
+Other networks use the same device towards nodes behind NAT, and in a cluster that encrypts all.
 """
 
 import functools
@@ -11,6 +13,7 @@ from collections.abc import Iterator
 from collections.abc import Set as AbstractSet
 from typing import Final
 
+from swarmlet.model.forwarding import PeerRecord
 from swarmlet.model.networks import LANE_POOL, NodeAddressKind, node_address
 from swarmlet.model.tunnels import LANES, is_key, lane_ports
 from swarmlet.net.plan.constants import (
@@ -41,6 +44,10 @@ _LANE_PLACES: Final = (NodeAddressKind.FIRST_LANE, NodeAddressKind.SECOND_LANE)
 #: were seen to do so for 27.
 KEEPALIVE: Final = 20
 
+#: Seconds, for a node behind NAT: only its own packets open its router, and show the others a new
+#: address or port.
+NAT_KEEPALIVE: Final = 5
+
 #: Where a packet to another node's tunnel goes that finds no tunnel.
 _UNREACHABLE_ROUTE: Final = f"unreachable {LANE_POOL}"
 
@@ -52,14 +59,17 @@ def tunnel_problems(
 
     ``no_tunnel`` says why this node has no keys, where it has none.
     """
-    if not topology.encrypted:
+    if not topology.has_tunnels:
         return
     if topology.own is None:
         if no_tunnel:
-            yield f"this node cannot reach other nodes in encrypted networks: {no_tunnel}"
+            scope = "through tunnels" if topology.keeps_tunnels else "in encrypted networks"
+            yield f"this node cannot reach other nodes {scope}: {no_tunnel}"
         return
     for number in sorted(hosting_nodes - {topology.me} - topology.keyed.keys()):
         peer = topology.peers.get(number)
+        if peer and peer.behind_nat and topology.behind_nat:
+            continue
         name = (peer.hostname or peer.id) if peer else str(number)
         yield (
             f"node {name} has no tunnel key: this node cannot reach its tasks in encrypted networks"
@@ -72,10 +82,10 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
 
     ``required``: packets of them may have to go to other nodes, or come from there.
     """
-    if not topology.encrypted:
+    if not topology.has_tunnels:
         return LinkState()
     own_tunnel = topology.own
-    if own_tunnel is None or not required:
+    if own_tunnel is None or not (required or topology.keeps_tunnels):
         return LinkState(routes={_UNREACHABLE_ROUTE: ""})
     vtep = node_address(topology.me, NodeAddressKind.ENCRYPTED)
     vteps = {n: node_address(n, NodeAddressKind.ENCRYPTED) for n in topology.keyed}
@@ -137,9 +147,9 @@ def _tunnels(
                 mtu=underlay_mtu - ENCRYPTION_OVERHEAD,
                 peers={
                     peer.tunnel.lanes[peer_lane]: TunnelPeer(
-                        endpoint=f"{peer.addr}:{ports[peer_lane]}",
+                        endpoint="" if peer.behind_nat else f"{peer.addr}:{ports[peer_lane]}",
                         address=node_address(n, _LANE_PLACES[peer_lane]),
-                        keepalive=KEEPALIVE if is_active and peer_lane == peer.tunnel.lane else 0,
+                        keepalive=_keepalive(topology, peer, peer_lane) if is_active else 0,
                     )
                     for n, peer_lane in _peer_lanes(topology)
                     for peer in (topology.keyed[n],)
@@ -147,6 +157,13 @@ def _tunnels(
                 },
             ),
         )
+
+
+def _keepalive(topology: Topology, peer: PeerRecord, lane: int) -> int:
+    """A node behind NAT keeps both lanes of a peer open, which cannot open its next one."""
+    if topology.behind_nat:
+        return NAT_KEEPALIVE
+    return KEEPALIVE if peer.tunnel and lane == peer.tunnel.lane and not peer.behind_nat else 0
 
 
 def _peer_lanes(topology: Topology) -> Iterator[tuple[int, int]]:

@@ -54,7 +54,7 @@ class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
     ``reads`` is the newest format of the managers' log that it knows (:mod:`swarmlet.state.formats`
     says what for).
     ``addr`` is the IP address at which other nodes reach this one, "" where that is the one that
-    the session comes from.
+    the session comes from. ``source`` is the address that this connection has at the node's end.
     ``instance`` is a random name of the daemon's process: a copy of the disk has another one.
     ``resumed``: that process had a session before, perhaps with another leader. ``copy``: it knows
     that another machine is this node, and only wants that to be known.
@@ -67,6 +67,7 @@ class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
     description: NodeDescription
     listen_port: int
     addr: str = ""
+    source: str = ""
     swarmlet_version: str
     reads: int = FIRST
     instance: str = ""

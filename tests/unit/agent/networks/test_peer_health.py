@@ -1,29 +1,72 @@
-"""Nodes without managers look for themselves."""
+"""Nodes probe each other, and avoid those that do not answer."""
 
 import errno
 import random
 
+import pytest
 import trio
 import trio.testing
 from swarmlet.agent.networks.peer_health import (
-    ALONE_AFTER,
+    IDLE_ROUND,
+    MAX_ANSWERS,
     PeerMonitor,
     PeerProbeHistory,
+    avoid_silent,
     probe_peers,
 )
 from swarmlet.clock import Seconds
-from swarmlet.model.forwarding import ForwardingTables, PeerRecord
+from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability, TaskRecord
 
 
-def test_who_falls_silent_is_suspected_after_the_second_round():
-    """And no more once it answers; one that was never heard is not judged."""
-    answers = PeerProbeHistory()
-    assert answers.record_round({2: True, 3: False, 4: True}) == frozenset()
-    assert answers.record_round({2: False, 3: False, 4: True}) == frozenset()
-    assert answers.record_round({2: False, 3: False, 4: False}) == {2}
-    assert answers.record_round({2: True, 3: False, 4: False}) == {4}
-    assert answers.record_round({2: False, 3: True}) == frozenset()
-    assert answers.record_round({2: False, 4: False}) == {2}
+def silent_after(history: PeerProbeHistory, replies: str) -> str:
+    """For each reply of node 2 (``+`` or ``-``), whether it is then silent (``S``)."""
+    return "".join("S" if history.record_round({2: reply == "+"}) else "." for reply in replies)
+
+
+def test_two_missed_rounds_make_a_peer_silent_and_two_answers_end_that():
+    assert silent_after(PeerProbeHistory(), "+-+--+++") == "....SS.."
+    assert silent_after(PeerProbeHistory(), "--") == ".S", "also one that never answered"
+
+
+def test_a_peer_that_relapses_must_answer_for_longer():
+    history = PeerProbeHistory()
+    assert silent_after(history, "--++--+++-++++") == ".SS..SSSSSSSS."
+    silent_after(history, "+" * MAX_ANSWERS)
+    assert silent_after(history, "--++") == ".SS."
+
+
+def test_a_peer_of_an_older_release_is_judged_only_if_it_has_answered_before():
+    history = PeerProbeHistory()
+    history.record_round({2: True, 3: None})
+    history.record_round({2: None, 3: None})
+    assert history.record_round({2: None, 3: None}) == {2}
+
+
+def test_a_partial_round_keeps_what_is_known_of_other_peers():
+    history = PeerProbeHistory()
+    history.record_round({2: False, 3: True})
+    history.record_round({2: False, 3: False})
+    assert history.undecided() == {3}
+    assert history.record_round({3: True}, is_partial=True) == {2}
+    assert history.record_round({3: True}) == frozenset()
+
+
+def test_a_node_that_hears_no_peer_keeps_the_last_backends_of_a_service():
+    peers = {f"n{n}": PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2, 3)}
+    tasks = {
+        name: TaskRecord(id=name, service_id=name[:-1], name=name, node=int(name[-1]), serving=True)
+        for name in ("web1", "web2", "db2")
+    }
+    tables = ForwardingTables(me=1, peers=peers, tasks=tasks)
+
+    def backends(silent: set[int], *, has_manager: bool = True) -> set[str]:
+        left = avoid_silent(tables, silent, has_manager=has_manager)
+        ready = {peer.number for peer in left.peers.values() if peer.reach is Reachability.READY}
+        return {task.id for task in left.tasks.values() if task.serving and task.node in ready}
+
+    assert backends({2}) == {"web1"}
+    assert backends({2, 3}) == {"web1", "db2"}
+    assert backends({2, 3}, has_manager=False) == {"web1"}
 
 
 async def test_a_node_without_a_descriptor_to_ask_with_judges_nobody(monkeypatch):
@@ -51,7 +94,7 @@ class Node:
         since = self.alone_since
         return Seconds(0 if since is None else trio.current_time() - since)
 
-    async def ask(self) -> dict[int, bool]:
+    async def ask(self, _only) -> dict[int, bool]:
         await trio.lowlevel.checkpoint()
         self.asked += 1
         return {2: self.answers}
@@ -60,51 +103,31 @@ class Node:
         self.silent = numbers
 
 
-async def test_only_a_node_without_managers_judges(nursery, autojump_clock):
-    """And it takes that back when a manager is there again."""
+@pytest.mark.parametrize(("is_alone", "within"), [(False, IDLE_ROUND + 2), (True, 3)])
+async def test_a_silent_peer_is_avoided_until_it_answers(nursery, autojump_clock, is_alone, within):
     node = Node()
+    node.alone_since = trio.current_time() if is_alone else None
     nursery.start_soon(node.lookout.run)
     await trio.sleep(60)
-    asked, node.answers = node.asked, False
-    await trio.sleep(300)
-    assert node.silent == frozenset()
-    assert node.asked - asked <= 12, "with a manager there is no hurry"
-    node.answers = True
-    await trio.sleep(60)
-    node.alone_since, node.answers = trio.current_time(), False
-    await trio.sleep(ALONE_AFTER - 1)
-    assert node.silent == frozenset()
-    await trio.sleep(5)
-    assert node.silent == {2}
-    node.answers = True
-    await trio.sleep(3)
-    assert node.silent == frozenset()
-    node.answers = False
-    await trio.sleep(5)
-    assert node.silent == {2}
-    node.alone_since = None
-    await trio.sleep(3)
-    assert node.silent == frozenset()
-
-
-async def test_who_answers_is_known_soon_after_the_start(nursery, autojump_clock):
-    """The first round may have come before anybody was known; managers may be lost any time."""
-    node = Node()
-    nursery.start_soon(node.lookout.run)
-    await trio.sleep(10)
-    assert node.asked >= 3
+    for answers, silent in ((False, {2}), (True, set())):
+        node.answers = answers
+        await trio.sleep(within)
+        assert node.silent == silent
+        asked = node.asked
+        await trio.sleep(100)
+        assert is_alone or node.asked - asked <= 100 / IDLE_ROUND + 1
 
 
 async def test_idle_questions_do_not_grow_with_the_cluster(autojump_clock):
     async def questions(peers: int) -> int:
         rounds = []
 
-        async def ask() -> dict[int, bool]:
+        async def ask(_only) -> dict[int, bool]:
             rounds.append(peers)
             return dict.fromkeys(range(peers), True)
 
         with trio.move_on_after(1200):
             await PeerMonitor(lambda: Seconds(0), ask, lambda _: None).run()
-        return sum(rounds[5:])  # the first rounds come sooner
+        return sum(rounds[1:])
 
-    assert 0 < await questions(600) <= await questions(60)
+    assert 0 < await questions(600) <= 1.1 * await questions(60)

@@ -637,7 +637,7 @@ def test_who_deployed_is_told_where_services_answer():
     ]
     web = swarm.service("shop_web") | {"Endpoint": {"Ports": ports}}
     assert [*describe_published_ports([web])] == [
-        "shop_web answers on ports 8000-8002, 53/udp of every node"
+        "shop_web is published on ports 8000-8002, 53/udp of every node"
     ]
 
 

@@ -60,7 +60,7 @@ def troubles(facts: HostFacts) -> dict[str, str]:
 
 def test_of_a_machine_that_is_well_each_check_says_what_it_found():
     found = judged(replace(WELL, member=MANAGER))
-    assert set(found) == CHECKS.keys() - {"root", "roles"}
+    assert set(found) == CHECKS.keys() - {"root", "roles", "peers", "encryption"}
     assert {one.result for one in found.values()} == {OK}
     assert not [one for one in found.values() if one.fix or not one.detail]
     assert found["certificate"].detail.startswith("it is valid for another 80 days")

@@ -1,0 +1,68 @@
+"""``update --encrypt``: takes a cluster through the stages of encryption, one by one."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.network.doctor import ChecksFailed, check_all_networks
+from swarmlet.host.core.network_checks import (
+    CONTROL,
+    ENCRYPTED,
+    NODE_DOWN,
+    PROBLEM,
+    TUNNEL,
+    CheckResult,
+)
+from swarmlet.model.encryption import LABEL, Encryption, encryption_of
+
+#: Checks of new tunnels, which may need a second handshake.
+TRIES: Final = 3
+
+#: Seconds for a stage to reach the nodes: the leader may gather changes for so long.
+_SPREAD: Final = 2.0
+
+
+def set_encryption(app: App, *, enabled: bool) -> None:
+    """Go to the last stage or the first. Raises ChecksFailed if the tunnels do not work."""
+    first = stage = encryption_of(app.client.get("/swarm")["Spec"].get("Labels") or {})
+    goal = Encryption.ON if enabled else Encryption.OFF
+    while stage is not goal:
+        if enabled and stage is Encryption.RECEIVE and (failures := _failing_tunnels(app)):
+            if first is Encryption.OFF:
+                _set_stage(app, first)
+            raise ChecksFailed(
+                f"traffic is not encrypted: {failures[0].where}: {failures[0].detail}",
+                why="tunnels must work between all nodes before they are used",
+                advice=failures[0].fix,
+            )
+        stage = Encryption(stage + (1 if enabled else -1))
+        _set_stage(app, stage)
+        app.sleep(_SPREAD)
+    if not enabled:
+        app.note("Traffic between nodes is encrypted only in encrypted networks, and behind NAT.")
+    elif failures := _failing_tunnels(app):
+        app.warn(f"encryption is on, but {failures[0].where}: {failures[0].detail}")
+    else:
+        app.note("All traffic between nodes is encrypted.")
+
+
+def _set_stage(app: App, stage: Encryption) -> None:
+    swarm = app.client.get("/swarm")
+    spec = swarm["Spec"]
+    spec["Labels"] = (spec.get("Labels") or {}) | {LABEL.name: stage.text}
+    app.client.post("/swarm/update", spec, {"version": str(swarm["Version"]["Index"])})
+
+
+def _failing_tunnels(app: App) -> Sequence[CheckResult]:
+    """Also nodes that cannot be asked, unless they are down."""
+    failures: list[CheckResult] = []
+    for _ in range(TRIES):
+        failures = [
+            finding
+            for finding in check_all_networks(app)
+            if finding.result == PROBLEM and finding.check in {CONTROL, ENCRYPTED, TUNNEL}
+            if finding.detail != NODE_DOWN
+        ]
+        if not failures:
+            break
+    return failures

@@ -1,0 +1,105 @@
+"""Which nodes do not reach each other, by their own probes and by where they are."""
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from swarmlet.control import forwarding
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model import paths
+from swarmlet.model.encryption import FORMAT, Encryption
+from swarmlet.model.forwarding import PeerRecord
+from swarmlet.model.networks import DEFAULT_DATA_PORT, node_address
+from swarmlet.model.objects import Node, NodeState, Service
+from swarmlet.model.tunnels import lane_ports
+from swarmlet.state.store import StoreView
+
+_MAX_LINES: Final = 5
+
+#: Nodes without a path that are named for each node.
+_MAX_PEERS: Final = 50
+
+#: For each node, the nodes that it does not reach, and why.
+Gaps = dict[str, dict[str, str]]
+
+
+def daemon_host(node: Node) -> str:
+    """Where other nodes connect to a node's daemon: behind NAT, inside the overlay."""
+    return node_address(node.number) if node.behind_nat else node.status.addr
+
+
+def find_gaps(view: StoreView) -> Gaps:
+    """The pairs of ready nodes that exchange no packets of networks, from both ends."""
+    encryption = forwarding.cluster_encryption(view)
+    ready = [node for node in view.nodes() if node.status.state is NodeState.READY]
+    reports = {n.id: n.description.unreached for n in ready if n.description}
+    if not (encryption or any(reports.values()) or any(node.behind_nat for node in ready)):
+        return {}
+    peers = {n.id: peer for n in ready if (peer := forwarding.peer_record(n, encryption))}
+    pairs = [(peers[n], peers[o]) for n in peers for o in reports.get(n, ()) if o in peers]
+    port = view.cluster.data_port if view.cluster else DEFAULT_DATA_PORT
+    gaps: Gaps = {}
+    for first, second in (*pairs, *_without_path(list(peers.values()), encryption)):
+        reason = paths.obstacle(first, second) or _silence(first, second, port)
+        gaps.setdefault(first.id, {})[second.id] = gaps.setdefault(second.id, {})[first.id] = reason
+    return gaps
+
+
+def _without_path(
+    peers: list[PeerRecord], encryption: Encryption
+) -> Iterator[tuple[PeerRecord, PeerRecord]]:
+    translated = [peer for peer in peers if peer.behind_nat]
+    for peer in peers:
+        lacks_tunnel = bool(paths.tunnel_lack(peer))
+        if lacks_tunnel or peer.behind_nat:
+            needs_all = lacks_tunnel and (peer.behind_nat or encryption >= Encryption.SEND)
+            others = (other for other in (peers if needs_all else translated) if other is not peer)
+            yield from ((peer, other) for other in islice(others, _MAX_PEERS))
+
+
+def _silence(first: PeerRecord, second: PeerRecord, data_port: int) -> str:
+    ports = lane_ports(data_port) if paths.needs_tunnel(first, second) else (data_port,)
+    return f"probes through {' and '.join(f'{port}/udp' for port in ports)} get no answer"
+
+
+def require_encryptable(view: StoreView, wanted: Encryption) -> None:
+    """Refuse more encryption while it would cut a node off. Raises FailedPrecondition."""
+    if wanted <= forwarding.cluster_encryption(view):
+        return
+    if view.format < FORMAT:
+        raise FailedPrecondition(
+            "the cluster cannot encrypt all traffic: a manager runs an older release of swarmlet",
+            advice="upgrade all nodes",
+        )
+    peers = (forwarding.peer_record(node) for node in view.nodes() if node.description)
+    if lacks := [lack for peer in peers if peer and (lack := paths.tunnel_lack(peer))]:
+        raise FailedPrecondition(
+            f"the cluster cannot encrypt all traffic: {paths.name_some(lacks)}",
+            advice="sudo swarmlet doctor names what to install there, and a node notices it "
+            "within a minute; or remove the node",
+        )
+
+
+def service_notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The gaps between a service's tasks and nodes that may have clients of it."""
+    if service.attachments and (gaps := find_gaps(view)):
+        lines = list(dict.fromkeys(_service_gaps(view, service, gaps)))
+        yield from lines[:_MAX_LINES]
+        if len(lines) > _MAX_LINES:
+            yield f"and {len(lines) - _MAX_LINES} more; swarmlet network doctor names all"
+
+
+def _service_gaps(view: StoreView, service: Service, gaps: Gaps) -> Iterator[str]:
+    hosts = {task.node_id for task in view.active_tasks(service.id)} & gaps.keys()
+    networks = {attachment.network_id for attachment in service.attachments}
+    others = {other for host in hosts for other in gaps[host]}
+    if not forwarding.is_published(service):
+        others = {other for other in others if networks & forwarding.networks_on(view, other)}
+    names = {node.id: node.hostname or node.id for node in view.nodes()}
+    for host in sorted(hosts, key=names.__getitem__):
+        by_reason: dict[str, list[str]] = {}
+        for other in gaps[host].keys() & others:
+            by_reason.setdefault(gaps[host][other], []).append(names[other])
+        for reason, clients in sorted(by_reason.items()):
+            named = paths.name_some(clients)
+            yield (f"its tasks on {names[host]} cannot be reached from {named}: {reason}")

@@ -1,0 +1,41 @@
+"""The cluster's setting that encrypts all traffic between nodes."""
+
+import enum
+from collections.abc import Mapping
+from typing import Final
+
+from swarmlet.model.labels import ServiceLabel, one_of
+
+
+class Encryption(enum.IntEnum):
+    """The stages between plain and encrypted. Nodes one stage apart lose no packet."""
+
+    OFF = 0
+    #: Nodes have tunnels and receive through them, but send plain packets.
+    RECEIVE = 1
+    #: Nodes send through tunnels, and still accept plain packets.
+    SEND = 2
+    ON = 3
+
+    @property
+    def text(self) -> str:
+        """The value of the label."""
+        return _TEXTS[self]
+
+
+_TEXTS: Final = ("false", "receive", "send", "true")
+
+#: The first format of the log that records what nodes can do with tunnels.
+FORMAT: Final = 7
+
+LABEL: Final = ServiceLabel(
+    "swarmlet.network.encrypt",
+    lambda text: Encryption(_TEXTS.index(one_of(*_TEXTS)(text))),
+    "--encrypt",
+    help="Encrypt all traffic between nodes, with WireGuard.",
+)
+
+
+def encryption_of(labels: Mapping[str, str]) -> Encryption:
+    """The stage of a cluster with these labels."""
+    return LABEL.get(labels, Encryption.OFF)

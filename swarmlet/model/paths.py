@@ -1,0 +1,81 @@
+"""How the packets of unencrypted networks travel between two nodes, if they can."""
+
+import enum
+import ipaddress
+from collections.abc import Collection
+from typing import Final
+
+from swarmlet.model.encryption import Encryption
+from swarmlet.model.forwarding import PeerRecord
+
+#: Nodes of this version send any network through tunnels, and answer probes past a firewall.
+NETWORK_VERSION: Final = 1
+
+#: The obstacle that is no fault: nobody relays between two such nodes.
+BOTH_BEHIND_NAT: Final = "both are behind NAT"
+
+#: Nodes that a message names.
+_NAMED: Final = 5
+
+#: Ranges that the internet does not route (RFC 1918, 6598, 2544, 3927, 1122).
+_PRIVATE: Final = tuple(
+    ipaddress.IPv4Network(subnet)
+    for subnet in (
+        *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10"),
+        *("198.18.0.0/15", "169.254.0.0/16", "127.0.0.0/8"),
+    )
+)
+
+
+class PeerPath(enum.Enum):
+    """The way between two nodes."""
+
+    PLAIN = "plain"
+    TUNNEL = "tunnel"
+    NONE = "none"
+
+
+def path_between(first: PeerRecord | None, second: PeerRecord) -> PeerPath:
+    """The same from both ends. ``first`` is None for a node that lacks its own record."""
+    if not needs_tunnel(first or second, second):
+        return PeerPath.PLAIN
+    return PeerPath.NONE if first is None or obstacle(first, second) else PeerPath.TUNNEL
+
+
+def needs_tunnel(first: PeerRecord, second: PeerRecord) -> bool:
+    """Whether plain VXLAN cannot, or must not, pass between two nodes."""
+    return first.behind_nat or second.behind_nat or first.encryption >= Encryption.SEND
+
+
+def obstacle(first: PeerRecord, second: PeerRecord) -> str:
+    """Why two nodes have no path, or ""."""
+    if not needs_tunnel(first, second):
+        return ""
+    if first.behind_nat and second.behind_nat:
+        return BOTH_BEHIND_NAT
+    cause = "NAT" if first.behind_nat or second.behind_nat else "encryption"
+    lack = tunnel_lack(first) or tunnel_lack(second)
+    return lack and f"{cause} needs a tunnel, but {lack}"
+
+
+def tunnel_lack(peer: PeerRecord) -> str:
+    """Why a node cannot send all networks through tunnels, or ""."""
+    name = peer.hostname or peer.id
+    if peer.network_version < NETWORK_VERSION:
+        return f"{name} runs an older release of swarmlet"
+    return "" if peer.tunnel and peer.tunnel.usable else f"{name} has no WireGuard"
+
+
+def name_some(names: Collection[str]) -> str:
+    """The first few of these nodes, and how many more there are."""
+    more = len(names) - _NAMED
+    return ", ".join(sorted(names)[:_NAMED]) + (f" and {more} more" if more > 0 else "")
+
+
+def is_public(host: str) -> bool:
+    """Whether it is an IPv4 address outside the ranges of private networks."""
+    try:
+        address = ipaddress.IPv4Address(host)
+    except ValueError:
+        return False
+    return not any(address in subnet for subnet in _PRIVATE)

@@ -1,0 +1,150 @@
+"""Whether a join can work: tried before the cluster stores anything, and once more after it."""
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final, NamedTuple
+
+import trio
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model import encryption
+from swarmlet.model.forwarding import ForwardingTables, PeerRecord
+from swarmlet.model.paths import obstacle
+from swarmlet.model.specs import Role
+from swarmlet.model.tunnels import lane_ports
+from swarmlet.node import addresses, transport
+from swarmlet.node.state_dir import NodeFile
+from swarmlet.rpc.calls import JoinCheckResponse
+
+_NONCE_BYTES: Final = 16
+
+
+class Joiner(NamedTuple):
+    """A machine that wants to join. ``no_tunnel`` says why it has no WireGuard, or is "".
+
+    Its port answers with ``nonce``. One that ``has_manager_setting`` knows further addresses.
+    """
+
+    file: NodeFile
+    nonce: bytes = b""
+    no_tunnel: str = ""
+    has_manager_setting: bool = False
+
+
+@asynccontextmanager
+async def answering(listen_addr: str) -> AsyncIterator[bytes]:
+    """Answer each connection to the node's port with new random bytes. Raises InvalidInput."""
+    nonce = os.urandom(_NONCE_BYTES)
+    listeners = await transport.bind(*addresses.split_host_port(listen_addr))
+
+    async def answer(stream: trio.SocketStream) -> None:
+        with suppress(trio.BrokenResourceError):
+            await stream.send_all(nonce)
+
+    failure: Exception | None = None
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trio.serve_listeners, answer, listeners)
+            try:
+                yield nonce
+            except Exception as exc:  # noqa: BLE001 - raised below, outside of an exception group
+                failure = exc
+            nursery.cancel_scope.cancel()
+    finally:
+        for listener in listeners:
+            listener.socket.close()
+    if failure is not None:
+        raise failure
+
+
+def require_reachable(joiner: Joiner, found: JoinCheckResponse, source: str) -> None:
+    """Refuse a machine that the cluster could not work with. Raises FailedPrecondition.
+
+    ``source`` is this end's address of the connection to the manager. A worker whose port is merely
+    closed may join: its tasks work.
+    """
+    if found.encrypts and joiner.no_tunnel:
+        raise FailedPrecondition(
+            "the cluster encrypts all traffic between nodes, and this machine has no WireGuard",
+            advice=f"{joiner.no_tunnel}; then join again",
+        )
+    if found.reached:
+        return
+    host, port = addresses.split_host_port(found.addr)
+    failure = f"the manager cannot connect to this machine at {found.addr}"
+    is_translated = found.seen_from != source
+    if found.reached_at_source:
+        raise FailedPrecondition(
+            f"{failure}, but it can at {found.seen_from}",
+            advice=f"join with --advertise-addr {found.seen_from}",
+        )
+    if found.role is Role.MANAGER and is_translated:
+        raise FailedPrecondition(
+            f"{failure}: it is behind NAT ({found.seen_from}), and all nodes must be able to "
+            "connect to a manager",
+            advice=f"join as a worker; or forward {port}/tcp and the UDP ports of networks to this "
+            f"machine, and join with --advertise-addr {found.seen_from}",
+        )
+    if found.role is Role.MANAGER or not (host == found.seen_from or addresses.has_address(host)):
+        raise FailedPrecondition(
+            f"{failure}; it sees this machine as {found.seen_from}",
+            advice=f"open {port}/tcp to the other nodes, or give the address at which they reach "
+            "this machine with --advertise-addr",
+        )
+    if is_translated and (lack := _lack_behind_nat(joiner, found)):
+        raise FailedPrecondition(
+            f"{failure}: it is behind NAT and needs a tunnel, but {lack[0]}",
+            advice=f"{lack[1]}; or forward {port}/tcp and the UDP ports of networks to this "
+            f"machine, and join with --advertise-addr {found.seen_from}",
+        )
+
+
+def _lack_behind_nat(joiner: Joiner, found: JoinCheckResponse) -> tuple[str, str] | None:
+    """What keeps a worker from working through tunnels, and the way out."""
+    if joiner.no_tunnel:
+        return "it has no WireGuard", joiner.no_tunnel
+    if found.format < encryption.FORMAT:
+        return "a manager runs an older release of swarmlet", "upgrade all managers"
+    if not addresses.is_wildcard(addresses.split_host_port(joiner.file.listen_addr)[0]):
+        return "it listens at one address only", "leave out --listen-addr"
+    return None
+
+
+def data_path_failure(
+    tables: ForwardingTables, manager: PeerRecord, file: NodeFile
+) -> FailedPrecondition | None:
+    """The error of a worker whose probes a manager does not answer through the overlay.
+
+    None if its addresses are plausible: then a firewall is at fault, which can be opened later.
+    """
+    own = tables.own_peer
+    if own is None:
+        return None
+    if own.behind_nat:
+        ports = " and ".join(f"{port}/udp" for port in lane_ports(tables.data_port))
+        if reason := obstacle(own, manager):
+            return FailedPrecondition(
+                f"this machine is behind NAT ({own.addr}) and cannot reach {manager.hostname} at "
+                f"{manager.addr}: {reason}",
+                advice=f"sudo swarmlet doctor on {manager.hostname} names what to install; or "
+                f"forward this machine's ports, and join with --advertise-addr {own.addr}",
+            )
+        return FailedPrecondition(
+            f"this machine is behind NAT ({own.addr}), and its tunnel to {manager.hostname} at "
+            f"{manager.addr} gets no answer",
+            advice=f"open {ports} on the other nodes, and let the firewalls at both ends accept "
+            f"{tables.data_port}/udp on the devices swlw0 and swlw1; or forward this machine's "
+            f"ports, and join with --advertise-addr {own.addr}",
+        )
+    source = addresses.source_address(manager.addr)
+    if source == own.addr or not (file.data_addr or addresses.has_address(own.addr)):
+        return None
+    option = "--data-path-addr" if file.data_addr else "--advertise-addr"
+    return FailedPrecondition(
+        f"packets of networks do not pass between {own.addr}, the address of this machine, and "
+        f"{manager.addr}, that of {manager.hostname}",
+        advice=f"join with {option} {source or 'ADDRESS'}; or give {manager.hostname} an address "
+        f"in the network of {own.addr} with its --advertise-addr; if both addresses are right, "
+        f"open {tables.data_port}/udp between them",
+    )
