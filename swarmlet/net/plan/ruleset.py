@@ -261,5 +261,7 @@ def _text(value: object) -> str:
             return f"{address}/{length}"
         case {"goto": {"target": target}}:
             return f"goto {target}"
+        case {"drop": None}:
+            return "drop"
         case _:
             return str(value)
