@@ -5,13 +5,15 @@ that is published (any node takes a client's packet to any published service). A
 networks are told to all: there are few, and they change seldom.
 """
 
+from collections.abc import Mapping
 from typing import Final
+
+from msgspec.structs import replace
 
 from swarmlet.model.allowed_clients import allowed_ranges
 from swarmlet.model.encryption import Encryption, encryption_of
 from swarmlet.model.forwarding import (
     MAX_WEIGHT,
-    PUBLISH_ADDRESS_LABEL,
     STICKY_LABEL,
     WEIGHT_LABEL,
     ForwardingRecord,
@@ -32,6 +34,7 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
 )
+from swarmlet.model.publish_addresses import ANY_IPV4, EVERYWHERE, RELAY_TARGET, publish_addresses
 from swarmlet.model.scaling import is_load_balanced, scaling_policy
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text
@@ -99,17 +102,31 @@ def service_record(service: Service) -> ServiceRecord | None:
         for protocol in (port.protocol or "tcp",)
     )
     scaling = scaling_policy(service.spec)
-    return ServiceRecord(
+    record = ServiceRecord(
         id=service.id,
         name=service.spec.name,
         attachments=service.attachments,
         ports=ports,
         sticky=service.spec.labels.get(STICKY_LABEL) == "client-ip",
-        publish_address=service.spec.labels.get(PUBLISH_ADDRESS_LABEL, ""),
         metered=bool(service.release or (scaling and scaling.needs_traffic)),
         on_demand=scaling is not None and scaling.sleeps and is_load_balanced(service.spec),
         release=service.release.canary_version if service.release else 0,
         canary_share=service.release.share if service.release else 0,
+    )
+    return published_at(record, service.spec.labels)
+
+
+def published_at(record: ServiceRecord, labels: Mapping[str, str]) -> ServiceRecord:
+    """The record with the addresses that these labels name."""
+    addresses = publish_addresses(labels)
+    if addresses == EVERYWHERE:
+        return record
+    return replace(
+        record,
+        # Also older nodes keep the ports from IPv4 clients if only the relay's address has them.
+        publish_address="" if addresses.ipv4 == ANY_IPV4 else addresses.ipv4 or RELAY_TARGET,
+        ipv6_address=addresses.ipv6,
+        ipv4_only=addresses == (ANY_IPV4, ""),
     )
 
 

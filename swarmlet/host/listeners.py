@@ -26,17 +26,21 @@ _PROXY: Final = "docker-proxy"
 _OWN_PROGRAM: Final = "swarmlet"
 _DNS: Final = 53
 
+#: The relay for IPv6 clients has the ports of services.
+_RELAY: Final = "swarmlet.net.relay"
+
 #: Whoever has a port without a process: WireGuard, NFS. VXLAN devices share theirs.
 _KERNEL: Final = "the kernel"
 
 
 class ListeningSocket(NamedTuple):
-    """A socket that listens: at one IPv4 address, or ("") at all."""
+    """A socket that listens: at one address, or ("") at all."""
 
     protocol: str
     address: str
     port: int
     inode: str
+    ipv6: bool = False
 
 
 async def send_listeners(stream: trio.abc.SendStream) -> None:
@@ -54,7 +58,9 @@ def list_listeners() -> tuple[Listener, ...]:
                 sockets.update(parse_sockets(table, protocol))
     programs = _programs({sock.inode for sock in sockets})
     unique = {
-        Listener(sock.protocol, sock.port, programs.get(sock.inode, _KERNEL), sock.address)
+        Listener(
+            sock.protocol, sock.port, programs.get(sock.inode, _KERNEL), sock.address, sock.ipv6
+        )
         for sock in sockets
     }
     return tuple(
@@ -65,27 +71,30 @@ def list_listeners() -> tuple[Listener, ...]:
                 listener.port,
                 listener.program,
                 listener.address,
+                listener.ipv6,
             ),
         )
     )
 
 
 def _is_for_containers(listener: Listener) -> bool:
-    return listener.program == _PROXY or (
+    return listener.program in {_PROXY, _RELAY} or (
         listener.program == _OWN_PROGRAM and listener.port == _DNS
     )
 
 
 def parse_sockets(table: str, protocol: str) -> Iterator[ListeningSocket]:
-    """Read ``/proc/net/tcp`` or its like. What is bound to an IPv6 address is in nobody's way."""
+    """Read ``/proc/net/tcp`` or its like."""
     for line in table.splitlines()[1:]:
         fields = line.split()
         address, _, port = fields[1].partition(":")
-        if fields[3] == _OPEN[protocol] and (host := _address(address)) is not None:
-            yield ListeningSocket(protocol, host, int(port, 16), fields[9])
+        if fields[3] == _OPEN[protocol]:
+            host = _address(address)
+            is_ipv6 = len(address) > 8 and "." not in host
+            yield ListeningSocket(protocol, host, int(port, 16), fields[9], is_ipv6)
 
 
-def _address(text: str) -> str | None:
+def _address(text: str) -> str:
     """An address as the kernel prints it: words of 4 bytes, each as this machine has them."""
     words = (int(text[offset : offset + 8], 16) for offset in range(0, len(text), 8))
     raw = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
@@ -93,8 +102,8 @@ def _address(text: str) -> str | None:
         return ""
     if len(raw) == 4:
         return str(ipaddress.IPv4Address(raw))
-    mapped = ipaddress.IPv6Address(raw).ipv4_mapped
-    return str(mapped) if mapped else None
+    address = ipaddress.IPv6Address(raw)
+    return str(address.ipv4_mapped or address)
 
 
 def _programs(inodes: Collection[str]) -> dict[str, str]:
@@ -109,12 +118,7 @@ def _programs(inodes: Collection[str]) -> dict[str, str]:
             if os.readlink(f"/proc/{pid}/ns/net") != own_namespace:
                 continue  # a container's
             if links := _open_files(pid) & inode_by_link.keys():
-                process = Path("/proc", pid)
-                name = (
-                    _OWN_PROGRAM
-                    if _is_own_process(process)
-                    else (process / "comm").read_text().strip()
-                )
+                name = _program_name(Path("/proc", pid))
                 # Of several that have one, such as a server's workers, the first.
                 programs = {inode_by_link[link]: name for link in links} | programs
     return programs
@@ -129,7 +133,11 @@ def _open_files(pid: str) -> set[str]:
     return targets
 
 
-def _is_own_process(process: Path) -> bool:
-    """Whether it is a daemon or a resolver of swarmlet's."""
-    words = (process / "cmdline").read_bytes().split(b"\0")
-    return any(word.rpartition(b"/")[2].startswith(b"swarmlet") for word in words[:4])
+def _program_name(process: Path) -> str:
+    """The name of a process; swarmlet's own would all be called python."""
+    words = (process / "cmdline").read_bytes().split(b"\0")[:4]
+    if _RELAY.encode() in words:
+        return _RELAY
+    if any(word.rpartition(b"/")[2].startswith(b"swarmlet") for word in words):
+        return _OWN_PROGRAM
+    return (process / "comm").read_text().strip()

@@ -11,11 +11,12 @@ import msgspec
 
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
+from swarmlet.model.publish_addresses import ADDRESS_LABEL, ANY_IPV6, RELAY_TARGET
 from swarmlet.model.tunnels import TunnelKeys
 
 #: Service labels of swarmlet's own.
 STICKY_LABEL: Final = "swarmlet.lb.sticky"
-PUBLISH_ADDRESS_LABEL: Final = "swarmlet.publish.address"
+PUBLISH_ADDRESS_LABEL: Final = ADDRESS_LABEL
 
 #: Container label of a template: the share of new connections that each of its tasks gets.
 WEIGHT_LABEL: Final = "swarmlet.lb.weight"
@@ -119,6 +120,21 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     #: Identifies the release in progress, if any; and its canaries' percentage of new connections.
     release: int = 0
     canary_share: int = 0
+    #: The IPv6 address that its label names; and whether it turns IPv6 clients away.
+    ipv6_address: str = ""
+    ipv4_only: bool = False
+
+    @property
+    def ipv6_listen_address(self) -> str:
+        """Where the relay listens for its IPv6 clients; "" if they are not served."""
+        return self.ipv6_address or ("" if self.publish_address or self.ipv4_only else ANY_IPV6)
+
+    @property
+    def ipv4_addresses(self) -> tuple[str, ...]:
+        """Where the kernel forwards its ports ("" for everywhere), also for the relay."""
+        if self.ipv6_address and self.publish_address not in {"", RELAY_TARGET}:
+            return self.publish_address, RELAY_TARGET
+        return (self.publish_address,)
 
 
 class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):

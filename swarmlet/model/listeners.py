@@ -1,7 +1,7 @@
 """Listening ports of hosts, and their conflicts with published ports. Pure.
 
 A published port of the cluster is open at every address of every node, and comes before whatever
-program listens there.
+program listens there. IPv6 clients are the exception: the relay cannot open a port that is taken.
 """
 
 from collections import defaultdict
@@ -9,6 +9,8 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 import msgspec
+
+from swarmlet.model.publish_addresses import ANY_IPV4, ANY_IPV6, EVERYWHERE, PublishAddresses
 
 #: Service label: its published ports are meant to come before programs of hosts, ssh included.
 OVERRIDE_LABEL: Final = "swarmlet.publish.override"
@@ -25,12 +27,16 @@ _MAX_NAMES: Final = 3
 
 
 class Listener(msgspec.Struct, frozen=True, omit_defaults=True, rename="pascal"):
-    """A program that has a port of its host, at one IPv4 address or ("") at all."""
+    """A program that has a port of its host, at one address or ("") at all.
+
+    An ``ipv6`` socket at all addresses may have those of IPv4 too.
+    """
 
     protocol: str
     port: int
     program: str
     address: str = ""
+    ipv6: bool = False
 
     @property
     def is_ssh(self) -> bool:
@@ -57,6 +63,9 @@ class PortConflict(NamedTuple):
     is_ssh: bool
     #: The one address at which it is published; "" for all.
     address: str = ""
+    #: Whether the program loses IPv4 clients to the service, and whether it keeps IPv6 clients.
+    loses_ipv4: bool = True
+    keeps_ipv6: bool = False
 
     @property
     def node_list(self) -> str:
@@ -69,36 +78,54 @@ class PortConflict(NamedTuple):
 
     def __str__(self) -> str:
         where = f"at {self.address}" if self.address else "there"
+        lost = f"clients that connect to it {where} reach the service instead"
+        kept = "IPv6 clients do not reach the service there while that program has the port"
+        effects = [lost] * self.loses_ipv4 + [kept] * self.keeps_ipv6
         return (
             f"port {self.port}/{self.protocol} is in use by {self.program} on {self.node_list}: "
-            f"clients that connect to it {where} reach the service instead"
+            + ", but ".join(effects)
         )
 
 
 def find_conflicts(
-    ports: Collection[tuple[str, int]], hosts: Collection[HostListeners], *, address: str = ""
+    ports: Collection[tuple[str, int]],
+    hosts: Collection[HostListeners],
+    *,
+    addresses: PublishAddresses = EVERYWHERE,
 ) -> list[PortConflict]:
-    """Who loses these ports (each a protocol and a number), published at one address or ("") all.
+    """Who loses these ports (each a protocol and a number), or keeps their IPv6 clients.
 
     At one address a program that listens at all of them loses only that one: nobody is locked out.
     Any node may have an address by which none is known: 127.0.0.1, or that of a second interface.
     """
+    address = "" if addresses.ipv4 == ANY_IPV4 else addresses.ipv4
     is_known = any(host.addr == address for host in hosts)
     nodes: defaultdict[tuple[str, int, str], set[str]] = defaultdict(set)
     ssh = set[tuple[str, int]]()
+    losers, keepers = set[tuple[str, int, str]](), set[tuple[str, int, str]]()
     for host in hosts:
         # What listens at all addresses of a host has this one only if the host has it.
         taken = {address, ""} if host.addr == address or not is_known else {address}
         for listener in host.listeners:
-            key = (listener.protocol, listener.port)
-            if key not in ports or (address and listener.address not in taken):
+            if (listener.protocol, listener.port) not in ports:
                 continue
-            nodes[*key, listener.program].add(host.name)
-            if listener.is_ssh and not address:
-                ssh.add(key)
+            key = (listener.protocol, listener.port, listener.program)
+            if listener.ipv6 and _overlap(listener.address or ANY_IPV6, addresses.ipv6):
+                keepers.add(key)
+                nodes[key].add(host.name)
+            has_ipv4 = bool(addresses.ipv4) and ":" not in listener.address
+            if has_ipv4 and (not address or listener.address in taken):
+                losers.add(key)
+                nodes[key].add(host.name)
+                if listener.is_ssh and not address:
+                    ssh.add(key[:2])
     return [
         PortConflict(
-            protocol, port, program, tuple(sorted(names)), (protocol, port) in ssh, address
+            *key, tuple(sorted(names)), key[:2] in ssh, address, key in losers, key in keepers
         )
-        for (protocol, port, program), names in sorted(nodes.items())
+        for key, names in sorted(nodes.items())
     ]
+
+
+def _overlap(listening: str, published: str) -> bool:
+    return bool(published) and (listening == published or ANY_IPV6 in {listening, published})

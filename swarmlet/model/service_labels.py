@@ -12,6 +12,7 @@ from swarmlet.model import (
     placement,
     prometheus,
     proxies,
+    publish_addresses,
     release,
     scaling,
     schedules,
@@ -33,6 +34,7 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     release.GROUP,
     placement.GROUP,
     proxies.GROUP,
+    publish_addresses.GROUP,
     allowed_clients.GROUP,
 )
 

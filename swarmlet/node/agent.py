@@ -38,6 +38,7 @@ from swarmlet.model.objects import NodeDescription, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.net.forwarder import Forwarder
+from swarmlet.net.relay.supervisor import RelaySupervisor
 from swarmlet.node import addresses
 from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.images import NodeImages
@@ -125,6 +126,7 @@ class Agent:
             engine,
             forwarder,
             ResolverSupervisor(state.forwarding),
+            relay=RelaySupervisor(state.forwarding),
             control_port=self.listen_port,
             directory=state.tasks,
             rng=rng,

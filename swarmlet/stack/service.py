@@ -9,15 +9,15 @@ from functools import partial
 from typing import Any, Final
 
 from swarmlet.model import quantities
-from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.stack import values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.extensions import convert_extensions
 from swarmlet.stack.labels import read_labels, warn_of_overridden_labels
+from swarmlet.stack.port_addresses import address_labels, unique_ports
 from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty
 from swarmlet.stack.resources import NetworkConverter
-from swarmlet.stack.spec_parts import PortBinding, convert_ports, convert_restart, unknown_port_mode
+from swarmlet.stack.spec_parts import convert_ports, convert_restart, unknown_port_mode
 
 Json = Any
 
@@ -54,8 +54,8 @@ class ServiceConverter:
         One that others wait for until it ``completes`` is a job, unless its own keys say else.
         """
         extra_labels = convert_extensions(self._deploy)
-        ports = self._ports()
-        labels = read_labels(self._deploy) | extra_labels.service | self._address(ports)
+        ports, address = self._ports()
+        labels = read_labels(self._deploy) | extra_labels.service | address
         warn_of_overridden_labels(self._deploy, labels)
         warn_of_overridden_labels(self._reader, extra_labels.container)
         image = self._reader.text("image") or ""
@@ -76,7 +76,7 @@ class ServiceConverter:
                 spec[name] = _update(self._deploy.child(key))
         endpoint = {
             "Mode": self._deploy.text("endpoint_mode"),
-            "Ports": [port.spec for port in ports],
+            "Ports": ports,
         }
         return spec | omit_empty({"EndpointSpec": omit_empty(endpoint)})
 
@@ -219,45 +219,22 @@ class ServiceConverter:
 
     # -- ports -------------------------------------------------------------------------------------
 
-    def _ports(self) -> list[PortBinding]:
-        """In Docker's order: a stack that its client deployed stays as it is."""
+    def _ports(self) -> tuple[list[Json], dict[str, str]]:
+        """The ports, and the labels for the addresses that they name."""
         for node, path in self._reader.items("ports"):
             if warning := unknown_port_mode(node):
                 message = (
                     f"{warning} is no mode: it is published on every node (ingress), as in Docker"
                 )
                 self._reader.findings.warn(node.fields["mode"].mark, f"{path}.mode", message)
-        port_configs = [
+        bindings = [
             port for ports in self._reader.parse_items("ports", convert_ports) for port in ports
         ]
-        # Ranges may overlap, and a port may be named for 0.0.0.0 and for [::].
-        unique = {
-            (port.address, frozenset(port.spec.items()))
-            if port.spec.get("PublishedPort")
-            else i: port
-            for i, port in enumerate(port_configs)
-        }
-        return sorted(unique.values(), key=lambda port: port.spec.get("PublishedPort") or 0)
-
-    def _address(self, ports: list[PortBinding]) -> dict[str, str]:
-        """Ports of one address are published there, on the node that has it, and nowhere else.
-
-        A service has one for all, of IPv4. With others each port is published everywhere, as in
-        Docker.
-        """
-        addresses = {port.address for port in ports}
-        if len(addresses) > 1 or any(":" in address for address in addresses):
-            address_list = ", ".join(sorted(filter(None, addresses)))
-            message = (
-                f"all are published at every address, not only at {address_list}: "
-                "a service has one IPv4 address for all its ports, or none"
-            )
-            self._reader.findings.warn(
-                self._reader.mark("ports"), self._reader.path_of("ports"), message
-            )
-            return {}
-        address = "".join(addresses)
-        return {PUBLISH_ADDRESS_LABEL: address} if address else {}
+        labels, warning = address_labels(bindings)
+        if warning:
+            reader = self._reader
+            reader.findings.warn(reader.mark("ports"), reader.path_of("ports"), warning)
+        return unique_ports(bindings), labels
 
 
 def _memory(text: str) -> int | None:

@@ -48,8 +48,8 @@ class PortBinding(NamedTuple):
     address: str = ""
 
 
-#: Words for every address.
-_WILDCARDS: Final = frozenset({"0.0.0.0", "[::]", "::"})  # noqa: S104 - nobody listens here
+#: Words for every address of both families.
+_WILDCARDS: Final = frozenset({"[::]", "::"})
 
 
 def convert_ports(node: YamlNode) -> list[PortBinding]:

@@ -194,15 +194,40 @@ class DataPlane(
         ...
 
 
+class Ipv6Relay(Protocol):
+    """What serves IPv6 clients of published ports (:mod:`swarmlet.net.relay.supervisor`)."""
+
+    async def run(self) -> None:
+        """Follow the tables until cancelled; clients are still served then."""
+        ...
+
+    def set_tables(self, tables: ForwardingTables) -> None:
+        """Serve the ports of these from now on."""
+        ...
+
+    async def wait_applied(self) -> None:
+        """Return once it listens as the tables say, or after a while."""
+        ...
+
+    async def problems(self, *, fix: bool) -> tuple[str, ...]:
+        """Why some clients are not served; ``fix`` has a broken relay replaced first."""
+        ...
+
+    async def stop(self) -> None:
+        """Serve no more."""
+        ...
+
+
 class NetworkManager:
     """:class:`swarmlet.agent.tasks.executor.TaskNetworks`; also receives forwarding records."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - one parameter for each part
         self,
         engine: Engine,
         forwarder: DataPlane,
         names: DnsService,
         *,
+        relay: Ipv6Relay,
         control_port: int,
         directory: Path,
         rng: Rng,
@@ -210,6 +235,7 @@ class NetworkManager:
         self._control_port = control_port
         self._forwarder = forwarder
         self._names = names
+        self._relay = relay
         self._dns = DnsPublisher(names, self._reachable_tables)
         self._bridges = BridgeManager(engine, forwarder)
         self._identification = PortOwnerResolver(engine, forwarder, rng=rng)
@@ -235,7 +261,9 @@ class NetworkManager:
             self._notify_changed()
 
     def _forward(self) -> None:
-        self._forwarder.set_tables(self._reachable_tables())
+        tables = self._reachable_tables()
+        self._forwarder.set_tables(tables)
+        self._relay.set_tables(tables)
 
     def _reachable_tables(self) -> ForwardingTables:
         return peer_health.avoid_silent(
@@ -273,6 +301,7 @@ class NetworkManager:
                 await nursery.start(self._forwarder.run)
                 nursery.start_soon(self._identification.run)
                 nursery.start_soon(self._dns.run)
+                nursery.start_soon(self._relay.run)
                 nursery.start_soon(self._follow_disk)
                 task_status.started()
 
@@ -282,6 +311,7 @@ class NetworkManager:
         Nothing that managers say is followed any more, or it would all come back.
         """
         self._follow_scope.cancel()
+        await self._relay.stop()
         await self._names.stop()
         try:
             with trio.fail_after(SWEEP_TIMEOUT):
@@ -311,6 +341,7 @@ class NetworkManager:
         )
         return replace(
             report,
+            problems=(*report.problems, *await self._relay.problems(fix=fix)),
             engine=self._bridges.firewall_problem(),
             unmade=self._bridges.failed_networks(self.tables.networks),
         )
@@ -350,6 +381,7 @@ class NetworkManager:
         endpoints = [await self._endpoint(attachment) for attachment in attachments]
         self.set_nameservers({ident: nameservers})
         await _ready(self._dns.wait_published())
+        await self._relay.wait_applied()
         return endpoints
 
     def set_halted(self, task_ids: frozenset[str]) -> None:

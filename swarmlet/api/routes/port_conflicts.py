@@ -9,9 +9,9 @@ from swarmlet.api.backend import Backend
 from swarmlet.api.core import json_stream
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
 from swarmlet.model.listeners import OVERRIDE_LABEL, HostListeners, PortConflict, find_conflicts
 from swarmlet.model.objects import Service
+from swarmlet.model.publish_addresses import ANY_IPV4, publish_addresses
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.state.allocator import FIRST_PORT, LAST_PORT
 from swarmlet.state.store import PortKey, StoreView, ingress_ports
@@ -46,7 +46,10 @@ async def check_rollback(backend: Backend, spec: ServiceSpec, old: Service) -> l
 def _newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
     """The ports that a spec takes at an address where the ``old`` service does not have them."""
     ports = set(ingress_ports(spec.ports))
-    if old is None or _address(old.spec) not in {"", _address(spec)}:
+    if old is None:
+        return ports
+    before, now = publish_addresses(old.spec.labels), publish_addresses(spec.labels)
+    if before.ipv4 not in {ANY_IPV4, now.ipv4} and now.ipv4:
         return ports
     return ports - set(ingress_ports(old.ports))
 
@@ -94,11 +97,7 @@ def _list_entries(
 def _conflicts(
     spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
 ) -> list[PortConflict]:
-    return find_conflicts(ports, hosts, address=_address(spec))
-
-
-def _address(spec: ServiceSpec) -> str:
-    return spec.labels.get(PUBLISH_ADDRESS_LABEL, "")
+    return find_conflicts(ports, hosts, addresses=publish_addresses(spec.labels))
 
 
 async def _hosts(backend: Backend) -> list[HostListeners]:

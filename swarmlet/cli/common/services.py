@@ -8,6 +8,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client import RemoteError, quote_segment
 from swarmlet.model import scaling
+from swarmlet.model.publish_addresses import ADDRESS_LABEL
 
 Json = Any
 
@@ -21,8 +22,6 @@ COLUMNS: Final = (
 )
 SHORT_ID: Final = 12
 FILTERS: Final = ("id", "label", "mode", "name")
-
-_PUBLISH_ADDRESS: Final = "swarmlet.publish.address"
 
 
 def fetch_services(app: App, query: Mapping[str, str] | None = None) -> list[Json]:
@@ -110,13 +109,20 @@ def _format_autoscaling(labels: Mapping[str, str]) -> str:
     return f" (auto {bounds[0]}-{bounds[1]}{state})"
 
 
+def limited_addresses(service: Json) -> list[str]:
+    """The addresses that a service keeps its ports to, IPv6 in brackets; none for all."""
+    text = (service["Spec"].get("Labels") or {}).get(ADDRESS_LABEL) or ""
+    words = [word.strip(" []") for word in text.split(",") if word]
+    return [f"[{word}]" if ":" in word else word for word in words]
+
+
 def format_ports(service: Json) -> str:
     """``*:8080->80/tcp``; for a port that is bound on the tasks' nodes only, ``… host``.
 
     Instead of the star there is the address that the service keeps its ports to. Those side by side
     are joined, as Docker does it.
     """
-    publish_address = (service["Spec"].get("Labels") or {}).get(_PUBLISH_ADDRESS) or "*"
+    publish_address = "|".join(limited_addresses(service)) or "*"
     endpoint = (service.get("Endpoint") or {}).get("Ports")
     if endpoint is None:
         endpoint = (service["Spec"].get("EndpointSpec") or {}).get("Ports")

@@ -303,7 +303,8 @@ def describe_published_ports(deployed: Sequence[Json]) -> Iterator[str]:
         if ports:
             is_plural = len(ports) > 1 or "-" in ports[0]
             port_list = f"port{'s' if is_plural else ''} {', '.join(ports)}"
-            yield f"{service['Spec']['Name']} is published on {port_list} of every node"
+            where = " and ".join(services.limited_addresses(service)) or "every node"
+            yield f"{service['Spec']['Name']} is published on {port_list} of {where}"
 
 
 def _published_ports(endpoint: Json) -> Iterator[tuple[ProtocolPort, str]]:

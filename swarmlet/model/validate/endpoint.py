@@ -1,6 +1,5 @@
 """Validates the networks, published ports and load balancing labels of a service."""
 
-import ipaddress
 from itertools import chain
 from typing import Final
 
@@ -15,6 +14,7 @@ from swarmlet.model.forwarding import (
 from swarmlet.model.listeners import OVERRIDE_LABEL
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.problems import FieldProblem, FieldProblems, problem_if
+from swarmlet.model.publish_addresses import parse_addresses
 from swarmlet.model.specs import EndpointSpec, NetworkAttachment, PortConfig, ServiceSpec
 
 #: Where a label has an effect that was found on the container.
@@ -157,11 +157,9 @@ def _publish_address(text: str | None, ports: tuple[PortConfig, ...]) -> FieldPr
         f"default) to open it only at {text}",
     )
     try:
-        ipaddress.IPv4Address(text)
-    except ValueError:
-        yield FieldProblem(
-            f"Labels.{PUBLISH_ADDRESS_LABEL}", f'"{text}": an IPv4 address of a node is needed'
-        )
+        parse_addresses(text)
+    except ValueError as exc:
+        yield FieldProblem(f"Labels.{PUBLISH_ADDRESS_LABEL}", f'"{text}": {exc}')
 
 
 def _integer_label(spec: ServiceSpec, name: str, maximum: int) -> FieldProblems:

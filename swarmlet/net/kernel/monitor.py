@@ -42,6 +42,7 @@ _NETLINK_NETFILTER: Final = 12
 _GROUP_NFTABLES: Final = 7
 #: RTNLGRP_LINK, NEIGH, IPV4_IFADDR, IPV4_ROUTE, IPV4_RULE, IPV4_NETCONF.
 _ROUTE_GROUPS: Final = (1, 3, 5, 7, 8, 24)
+_GROUP_IPV6_ADDRESSES: Final = 9
 #: NFNL_SUBSYS_NFTABLES, NFT_MSG_NEWGEN.
 _NEW_GENERATION: Final = 10 << 8 | 15
 _NFTA_GEN_PROC_PID: Final = 2
@@ -124,6 +125,17 @@ async def watch_links(
         while True:
             for datagram in await read_datagrams(sock):
                 notify(reader.read(datagram) if datagram else KernelChange.LINKS)
+
+
+async def watch_ipv6_addresses(
+    notify: Callable[[], None], *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+) -> None:
+    """Tell whenever this machine gets or loses an IPv6 address."""
+    with _subscribe(_NETLINK_ROUTE, _GROUP_IPV6_ADDRESSES) as sock:
+        task_status.started()
+        while True:
+            await read_datagrams(sock)
+            notify()
 
 
 def _subscribe(protocol: int, *groups: int) -> socket.socket:

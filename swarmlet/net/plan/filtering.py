@@ -7,6 +7,7 @@ set of peers does or an option of the host, and not when tasks come and go.
 from collections.abc import Iterable
 from typing import Final
 
+from swarmlet.model.publish_addresses import RELAY_TARGET
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.plan.constants import (
     ACCEPTED,
@@ -400,6 +401,8 @@ _CLAMP: Final = NftChain(
 _OUTPUT: Final = NftChain(
     (
         _NO_BACKEND,
+        # The relay reaches published ports only, and never a program of this host in their place.
+        f"ip daddr {RELAY_TARGET} goto refuse",
         # What was redirected to a virtual address still seems to leave by "lo".
         f"{_DEAD} fib daddr type != local goto refuse",
     ),

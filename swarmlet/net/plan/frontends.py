@@ -67,14 +67,19 @@ def build_frontends(
     outlet = _published_backends(topology, service, serving) if service.ports else ()
     outlet = split_traffic(outlet, service.canary_share)
     for port in service.ports:
-        _publish(service_frontends, service, port, outlet)
+        for address in service.ipv4_addresses:
+            _publish(service_frontends, service, address, port, outlet)
     return service_frontends
 
 
 def _publish(
-    service_frontends: Frontends, service: ServiceRecord, port: PublishedPort, backends: Backends
+    service_frontends: Frontends,
+    service: ServiceRecord,
+    address: str,
+    port: PublishedPort,
+    backends: Backends,
 ) -> None:
-    frontend, address = f"{port.protocol} . {port.published}", service.publish_address
+    frontend = f"{port.protocol} . {port.published}"
     if port.protocol not in PROTOCOLS or (address and not is_address(address)):
         service_frontends.problems.append(
             f"port {frontend} at {address or 'all addresses'}: not valid"

@@ -268,9 +268,9 @@ def _names(tables: ForwardingTables) -> dict[str, str]:
         names |= {
             attachment.address: f"service {service.name}" for attachment in service.attachments
         }
-        prefix = f"{service.publish_address} . " if service.publish_address else ""
         names |= {
             f"{prefix}{port.protocol} . {port.published}": f"service {service.name}"
+            for prefix in (f"{at} . " if at else "" for at in service.ipv4_addresses)
             for port in service.ports
         }
     names.pop("", None)

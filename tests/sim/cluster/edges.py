@@ -138,6 +138,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (listeners, "list_listeners", tuple),
         (agent, "Forwarder", Kernel),
         (agent, "ResolverSupervisor", Kernel),
+        (agent, "RelaySupervisor", Kernel),
         (peer_health, "probe_peers", returning({})),
         (controller.NetworkManager, "check", returning(NodeCheck())),
         (network_probe.NetworkChecker, "_ping", _pass),

@@ -24,14 +24,15 @@ TCP6 = """\
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
 def test_sockets_are_read_as_the_kernel_lists_them():
-    """Those that listen, at IPv4 addresses: IPv6's "any" is one of them, too."""
+    """Only those that listen. A mapped address is one of IPv4."""
     assert list(parse_sockets(TCP, "tcp")) == [
-        ("tcp", "", 22, "811"),
-        ("tcp", "127.0.0.1", 3306, "812"),
+        ("tcp", "", 22, "811", False),
+        ("tcp", "127.0.0.1", 3306, "812", False),
     ]
     assert list(parse_sockets(TCP6, "tcp")) == [
-        ("tcp", "", 80, "821"),
-        ("tcp", "192.0.2.2", 82, "823"),
+        ("tcp", "", 80, "821", True),
+        ("tcp", "::1", 81, "822", True),
+        ("tcp", "192.0.2.2", 82, "823", False),
     ]
 
 

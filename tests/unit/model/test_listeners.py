@@ -1,6 +1,7 @@
 """What programs of hosts lose when a service publishes their ports."""
 
 from swarmlet.model.listeners import HostListeners, Listener, find_conflicts
+from swarmlet.model.publish_addresses import parse_addresses
 
 SSH = Listener("tcp", 22, "sshd")
 
@@ -33,14 +34,34 @@ def test_ssh_is_known_by_its_port_or_its_program():
 
 def test_a_port_at_one_address_takes_only_that():
     """From who listens there, or everywhere on the node that has it; all can still be reached."""
-    (found,) = find_conflicts({("tcp", 22)}, hosts(SSH, count=3), address="192.0.2.2")
+    (found,) = find_conflicts(
+        {("tcp", 22)}, hosts(SSH, count=3), addresses=parse_addresses("192.0.2.2")
+    )
     assert (found.nodes, found.is_ssh) == (("m2",), False)
     elsewhere = Listener("tcp", 22, "sshd", "192.0.2.9")
-    assert find_conflicts({("tcp", 22)}, hosts(elsewhere), address="192.0.2.1") == []
+    assert (
+        find_conflicts({("tcp", 22)}, hosts(elsewhere), addresses=parse_addresses("192.0.2.1"))
+        == []
+    )
 
 
 def test_any_node_may_have_an_address_by_which_none_is_known():
     for address in ("127.0.0.1", "203.0.113.5"):
-        (found,) = find_conflicts({("tcp", 22)}, hosts(SSH, count=2), address=address)
+        (found,) = find_conflicts(
+            {("tcp", 22)}, hosts(SSH, count=2), addresses=parse_addresses(address)
+        )
         assert (found.nodes, found.is_ssh) == (("m1", "m2"), False)
         assert f"connect to it at {address} reach the service" in str(found)
+
+
+def test_a_program_keeps_the_ipv6_clients_of_its_port():
+    (found,) = find_conflicts({("tcp", 80)}, hosts(Listener("tcp", 80, "nginx", ipv6=True)))
+    assert "reach the service instead, but IPv6 clients do not reach the service" in str(found)
+
+
+def test_ssh_at_one_ipv6_address_loses_nothing_and_is_only_warned_of():
+    sshd = hosts(Listener("tcp", 22, "sshd", "2001:db8::1", ipv6=True))
+    (found,) = find_conflicts({("tcp", 22)}, sshd)
+    assert (found.is_ssh, found.loses_ipv4, found.keeps_ipv6) == (False, False, True)
+    for elsewhere in ("::1", "0.0.0.0"):
+        assert find_conflicts({("tcp", 22)}, sshd, addresses=parse_addresses(elsewhere)) == []

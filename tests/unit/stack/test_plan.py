@@ -459,7 +459,7 @@ def test_an_option_that_no_mount_has_is_passed_over_with_a_warning():
 
 @pytest.mark.parametrize(
     ("ports", "only"),
-    [("['127.0.0.1:8080:80', '443:443']", "127.0.0.1"), ("['[::1]:8080:80']", "::1")],
+    [("['127.0.0.1:8080:80', '443:443']", "127.0.0.1"), ("['[fe80::1]:8080:80']", "fe80::1")],
 )
 def test_addresses_that_a_service_cannot_have_are_warned_of(ports, only):
     """Its ports are published everywhere, as in Docker."""
@@ -468,7 +468,7 @@ def test_addresses_that_a_service_cannot_have_are_warned_of(ports, only):
     [warning] = stack.warnings
     assert warning.message == (
         f"all are published at every address, not only at {only}: "
-        "a service has one IPv4 address for all its ports, or none"
+        "all ports of a service share one IPv4 address and one IPv6 address, or name none"
     )
 
 

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import create_autospec
 
 import msgspec
 import pytest
@@ -37,6 +38,7 @@ from swarmlet.net.kernel.conntrack import ConnectionCounts
 from swarmlet.net.kernel.port_owners import Sandbox
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts
 from swarmlet.net.plan.planner import ForwardingPlan, build_plan
+from swarmlet.net.relay.supervisor import RelaySupervisor
 from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
@@ -213,6 +215,7 @@ async def a_node(fake: FakeEngine, directory: Path) -> AsyncIterator[Node]:
             engine,
             forwarder,
             names,
+            relay=create_autospec(RelaySupervisor, instance=True, **{"problems.return_value": ()}),
             control_port=2377,
             directory=directory,
             rng=random.Random(1),

@@ -139,7 +139,7 @@ def test_a_sound_service_has_no_problems(spec):
         (template(Networks=[{"Target": ""}]), "TaskTemplate.Networks[0].Target: a network must"),
         (template(Networks=[{"Target": "n", "Aliases": ["a", ""]}]), 'Aliases: "" is not a valid'),
         (service(Labels={"swarmlet.lb.sticky": "cookie"}), '"cookie": client-ip is needed'),
-        (service(Labels={"swarmlet.publish.address": "::1"}), '"::1": an IPv4 address of a'),
+        (service(Labels={"swarmlet.publish.address": "lan"}), '"lan": an IPv4 address of a'),
         (
             service(
                 Labels={"swarmlet.publish.address": "127.0.0.1"},

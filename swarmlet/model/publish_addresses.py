@@ -1,0 +1,78 @@
+"""At which addresses of the nodes a service's ports are published (docs/hosts.md)."""
+
+import ipaddress
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
+
+if TYPE_CHECKING:
+    from swarmlet.model.specs import ServiceSpec
+
+ANY_IPV4: Final = "0.0.0.0"  # noqa: S104 - nobody listens here
+ANY_IPV6: Final = "::"
+
+#: The loopback address at which the relay for IPv6 clients connects to a node's published ports.
+RELAY_TARGET: Final = "127.0.6.4"
+
+ADDRESS_LABEL: Final = "swarmlet.publish.address"
+
+IPV6: Final = ServiceLabel(
+    "swarmlet.publish.ipv6",
+    one_of("true", "false"),
+    "--publish-ipv6",
+    "true|false",
+    "Whether the published ports serve IPv6 clients (default: true).",
+)
+
+
+class PublishAddresses(NamedTuple):
+    """The address of each family; "" if its clients are not served."""
+
+    ipv4: str = ANY_IPV4
+    ipv6: str = ANY_IPV6
+
+
+EVERYWHERE: Final = PublishAddresses()
+
+
+def parse_addresses(text: str) -> PublishAddresses:
+    """One address, or one of each family with a comma between them. Raises ValueError."""
+    by_version: dict[int, str] = {}
+    for word in text.split(","):
+        try:
+            address = ipaddress.ip_address(word.strip().strip("[]"))
+        except ValueError:
+            address = None
+        if address is None or address.version in by_version:
+            raise ValueError("an IPv4 address of a node is needed, an IPv6 address, or one of each")
+        if isinstance(address, ipaddress.IPv6Address) and (
+            address.is_link_local or address.is_multicast or address.ipv4_mapped or address.scope_id
+        ):
+            raise ValueError("an IPv6 address must be global, unique local or ::1")
+        by_version[address.version] = str(address)
+    return PublishAddresses(by_version.get(4, ""), by_version.get(6, ""))
+
+
+def publish_addresses(labels: Mapping[str, str]) -> PublishAddresses:
+    """Where a service with these labels publishes; nowhere if its address is malformed."""
+    try:
+        found = parse_addresses(labels[ADDRESS_LABEL]) if ADDRESS_LABEL in labels else EVERYWHERE
+    except ValueError:
+        return PublishAddresses("", "")
+    return found._replace(ipv6="") if labels.get(IPV6.name, "true") != "true" else found
+
+
+def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    is_wanted, addresses = spec.labels[IPV6.name] == "true", spec.labels.get(ADDRESS_LABEL)
+    if addresses is not None and is_wanted != (":" in addresses):
+        names = "no" if is_wanted else "an"
+        yield IPV6.name, f"{ADDRESS_LABEL} names {names} IPv6 address; remove one of the two labels"
+
+
+def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
+    if any(port.publish_mode == "host" for port in spec.ports):
+        yield IPV6.name, "has no effect on ports in mode host, which the engine opens"
+
+
+GROUP: Final = LabelGroup((IPV6,), problems=_problems, warnings=_warnings)

@@ -1,0 +1,57 @@
+"""Which ports the relay for IPv6 clients listens on, and from which addresses it connects."""
+
+import zlib
+from typing import Final
+
+import msgspec
+
+from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.model.publish_addresses import ANY_IPV6, RELAY_TARGET
+from swarmlet.model.tunnels import lane_ports
+
+#: The relay connects from 127.128.0.0/9, which leaves out :data:`RELAY_TARGET`.
+_FIRST_SOURCE: Final = 0x7F80_0001
+_SOURCES: Final = (1 << 23) - 2
+
+
+class RelayPort(msgspec.Struct, frozen=True, omit_defaults=True):
+    """A published port at one IPv6 address or at all. ``allowed`` has IPv6 ranges, None for all."""
+
+    protocol: str
+    port: int
+    address: str = ANY_IPV6
+    allowed: tuple[str, ...] | None = None
+
+    @property
+    def target(self) -> tuple[str, int]:
+        """Where the relay connects to: there the kernel balances as for any client."""
+        return RELAY_TARGET, self.port
+
+    def __str__(self) -> str:
+        return f"[{self.address}]:{self.port}/{self.protocol}"
+
+
+def relay_ports(tables: ForwardingTables) -> tuple[RelayPort, ...]:
+    """The published ports that serve IPv6 clients: all but SCTP and the cluster's own ports."""
+    reserved = {("udp", port) for port in (tables.data_port, *lane_ports(tables.data_port))}
+    reserved.add(("tcp", tables.control_port))
+    return tuple(
+        RelayPort(port.protocol, port.published, address, _ipv6_ranges(port.allowed))
+        for service in tables.services.values()
+        if service.ports and (address := service.ipv6_listen_address)
+        for port in service.ports
+        if port.protocol in {"tcp", "udp"} and (port.protocol, port.published) not in reserved
+    )
+
+
+def _ipv6_ranges(allowed: tuple[str, ...] | None) -> tuple[str, ...] | None:
+    return None if allowed is None else tuple(text for text in allowed if ":" in text)
+
+
+def source_address(client: str) -> str:
+    """The loopback address that stands for a client, the same on every node.
+
+    Sticky balancing hashes it, so each client keeps its own task. The task does not see it.
+    """
+    number = _FIRST_SOURCE + zlib.crc32(client.encode()) % _SOURCES
+    return ".".join(map(str, number.to_bytes(4, "big")))

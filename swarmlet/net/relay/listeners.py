@@ -1,0 +1,95 @@
+"""The IPv6 sockets at which clients arrive, and the IPv4 sockets by which they are passed on."""
+
+import ipaddress
+import socket
+import struct
+from typing import Final
+
+from swarmlet.net.plan.relay import RelayPort, source_address
+
+#: linux/in.h
+_IP_FREEBIND: Final = 15
+_IP_BIND_ADDRESS_NO_PORT: Final = 24
+
+#: Values of SO_LINGER: what closing a TCP socket sends.
+RESET: Final = struct.pack("ii", 1, 0)
+FINISH: Final = struct.pack("ii", 0, 0)
+
+#: Bytes that may wait in the kernel for a slow reader, beside those on their way.
+_UNSENT_BYTES: Final = 128 * 1024
+
+#: Seconds of silence after which a peer is asked whether it is still there.
+_KEEPALIVE_AFTER: Final = 600
+
+LOOPBACK: Final = "::1"
+
+
+class Listener:
+    """A socket for the clients of one port."""
+
+    def __init__(self, sock: socket.socket, port: RelayPort) -> None:
+        self.sock = sock
+        self.set_port(port)
+
+    def set_port(self, port: RelayPort) -> None:
+        """Use the allowed ranges of this entry of the table."""
+        self.port = port
+        self._ranges = [ipaddress.IPv6Network(text) for text in port.allowed or ()]
+
+    def admits(self, client: str) -> bool:
+        """Whether a client with this address may use the port."""
+        if self.port.allowed is None or client == LOOPBACK:
+            return True
+        address = ipaddress.IPv6Address(client)
+        return any(address in network for network in self._ranges)
+
+
+def listen(port: RelayPort) -> socket.socket:
+    """Open a port, also at an address that the machine gets later. Raises OSError.
+
+    Without SO_REUSEPORT: the clients of another program that sets it would be shared with that.
+    """
+    sock = _new_socket(socket.AF_INET6, port.protocol)
+    try:
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+        if port.protocol == "tcp":
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.bind((port.address, port.port))
+            sock.listen(socket.SOMAXCONN)
+        else:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+            sock.bind((port.address, port.port))
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+def connect(port: RelayPort, client: str) -> socket.socket:
+    """Begin to connect to the node's IPv4 port for a client. Raises OSError."""
+    sock = _new_socket(socket.AF_INET, port.protocol)
+    try:
+        sock.setsockopt(socket.IPPROTO_IP, _IP_BIND_ADDRESS_NO_PORT, 1)
+        sock.bind((source_address(client), 0))
+        sock.connect(port.target)
+    except BlockingIOError:
+        pass  # it becomes writable when it is connected
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+def _new_socket(family: socket.AddressFamily, protocol: str) -> socket.socket:
+    """Accepted sockets inherit the options of their listener."""
+    if protocol == "udp":
+        return socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    # If the relay is killed, no peer must take a part of a stream for all of it.
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_AFTER)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+    return sock

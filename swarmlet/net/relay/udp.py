@@ -1,0 +1,127 @@
+"""Relays UDP datagrams. Each client gets a socket of its own, by which its answers are known."""
+
+import socket
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import suppress
+from selectors import EVENT_READ, BaseSelector
+from typing import Final, NamedTuple
+
+from swarmlet.net.relay import listeners
+from swarmlet.net.relay.listeners import Listener
+
+#: Seconds without a datagram after which a flow is forgotten, as in the kernel's tracking.
+IDLE_AFTER: Final = 120.0
+
+#: Datagrams that are read from one socket before others get their turn.
+_BATCH: Final = 64
+
+_MAX_DATAGRAM: Final = 65_535
+
+#: struct in6_pktinfo: the address that was asked, then the number of an interface.
+_ADDRESS_SIZE: Final = 16
+_ANY_INTERFACE: Final = bytes(4)
+_PKTINFO_SPACE: Final = socket.CMSG_SPACE(_ADDRESS_SIZE + len(_ANY_INTERFACE))
+
+_MULTICAST: Final = 0xFF
+
+
+class FlowKey(NamedTuple):
+    """A client's socket address, and the packed address and the port that it asked."""
+
+    client: tuple[str, int, int, int]
+    asked: bytes
+    port: int
+
+
+class Flow:
+    """The datagrams between one client and one port."""
+
+    __slots__ = ("_owner", "key", "listener", "sock", "used_at")
+
+    def __init__(
+        self, owner: "UdpRelay", listener: Listener, key: FlowKey, sock: socket.socket
+    ) -> None:
+        self._owner = owner
+        self.listener = listener
+        self.key = key
+        self.sock = sock
+        self.used_at = time.monotonic()
+
+    def __call__(self, _sock: socket.socket, _events: int) -> None:
+        """Send the task's answers to the client, from the address that the client asked."""
+        source = [(socket.IPPROTO_IPV6, socket.IPV6_PKTINFO, self.key.asked + _ANY_INTERFACE)]
+        for _ in range(_BATCH):
+            try:
+                data = self.sock.recv(_MAX_DATAGRAM)
+            except BlockingIOError:
+                break
+            except OSError:  # refused: the client's next datagram is balanced anew
+                self._owner.close(self)
+                return
+            with suppress(OSError):  # lost, as any datagram may be
+                self.listener.sock.sendmsg([data], source, 0, self.key.client)
+        self._owner.touch(self)
+
+
+class UdpRelay:
+    """All flows, the idlest first. Beyond ``limit`` of them, it gives way to a new one."""
+
+    def __init__(self, selector: BaseSelector) -> None:
+        self._selector = selector
+        self.flows: OrderedDict[FlowKey, Flow] = OrderedDict()
+        self.limit = 0
+
+    def receive(self, listener: Listener) -> None:
+        """Pass on the datagrams that wait at a port."""
+        for _ in range(_BATCH):
+            try:
+                data, ancillary, _flags, client = listener.sock.recvmsg(
+                    _MAX_DATAGRAM, _PKTINFO_SPACE
+                )
+            except OSError:
+                return
+            key = FlowKey(client, ancillary[0][2][:_ADDRESS_SIZE], listener.port.port)
+            with suppress(OSError):  # lost, as any datagram may be
+                if flow := self.flows.get(key) or self._open(listener, key):
+                    self.touch(flow)
+                    flow.sock.send(data)
+
+    def _open(self, listener: Listener, key: FlowKey) -> Flow | None:
+        if key.asked[0] == _MULTICAST or not listener.admits(key.client[0]):
+            return None
+        self.close_idle(keep=self.limit - 1)
+        return self.add(listener, key, listeners.connect(listener.port, key.client[0]))
+
+    def add(self, listener: Listener, key: FlowKey, sock: socket.socket) -> Flow:
+        """Relay a flow by a socket that is connected."""
+        flow = Flow(self, listener, key, sock)
+        self._selector.register(sock, EVENT_READ, flow)
+        self.flows[key] = flow
+        return flow
+
+    def touch(self, flow: Flow) -> None:
+        """Note that a flow is in use."""
+        flow.used_at = time.monotonic()
+        self.flows.move_to_end(flow.key)
+
+    def close(self, flow: Flow) -> None:
+        """Forget a flow."""
+        del self.flows[flow.key]
+        self._selector.unregister(flow.sock)
+        flow.sock.close()
+
+    def close_idle(self, *, keep: int) -> None:
+        """Forget the flows that have been idle for long, and the idlest beyond ``keep``."""
+        oldest = time.monotonic() - IDLE_AFTER
+        while flow := next(iter(self.flows.values()), None):
+            if flow.used_at > oldest and len(self.flows) <= keep:
+                return
+            self.close(flow)
+
+    def close_unless(self, is_wanted: Callable[[Listener, str], bool]) -> None:
+        """Forget the flows whose port or client is not wanted any more."""
+        for flow in list(self.flows.values()):
+            if not is_wanted(flow.listener, flow.key.client[0]):
+                self.close(flow)

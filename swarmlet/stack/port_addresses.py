@@ -1,0 +1,61 @@
+"""The addresses that the ports of a service name in a stack file, as labels. Pure."""
+
+from collections import defaultdict
+from collections.abc import Hashable, Sequence
+
+from swarmlet.model.publish_addresses import ADDRESS_LABEL, ANY_IPV4, IPV6, parse_addresses
+from swarmlet.stack.spec_parts import Json, PortBinding
+
+
+def _identity(index: int, binding: PortBinding) -> Hashable:
+    """Ranges may overlap, and a port may be named for an address of each family."""
+    return frozenset(binding.spec.items()) if binding.spec.get("PublishedPort") else index
+
+
+def unique_ports(bindings: Sequence[PortBinding]) -> list[Json]:
+    """Each port once, in Docker's order: a stack that its client deployed stays as it is."""
+    unique = {_identity(index, binding): binding.spec for index, binding in enumerate(bindings)}
+    return sorted(unique.values(), key=lambda spec: spec.get("PublishedPort") or 0)
+
+
+def address_labels(bindings: Sequence[PortBinding]) -> tuple[dict[str, str], str]:
+    """The labels that keep ports to their addresses, and a warning if none can.
+
+    All ports of a service share one address of each family. With others, each port is published
+    everywhere, as in Docker; but for IPv6 clients only if some port asks for that.
+    """
+    by_port = defaultdict[Hashable, set[str]](set)
+    for index, binding in enumerate(bindings):
+        is_unlimited = binding.address == ANY_IPV4 and _is_host_mode(binding)
+        by_port[_identity(index, binding)].add("" if is_unlimited else binding.address)
+    choices = {
+        frozenset(addresses - {ANY_IPV4} if "" in addresses else addresses)
+        for addresses in by_port.values()
+    }
+    named = sorted({address for choice in choices for address in choice if address})
+    if not named:
+        return {}, ""
+    is_ipv4 = all(address and ":" not in address for choice in choices for address in choice)
+    fallback = {IPV6.name: "false"} if is_ipv4 else {}
+    if is_ipv4 and named == [ANY_IPV4]:
+        return fallback, ""
+    text = ",".join(sorted(named, key=lambda address: ":" in address))
+    is_engines = ":" in text and any(map(_is_host_mode, bindings))
+    if choices == {frozenset(named)} and _is_valid(text) and not is_engines:
+        return {ADDRESS_LABEL: text}, ""
+    return fallback, (
+        f"all are published at every address, not only at {', '.join(named)}: "
+        "all ports of a service share one IPv4 address and one IPv6 address, or name none"
+    )
+
+
+def _is_host_mode(binding: PortBinding) -> bool:
+    return bool(binding.spec.get("PublishMode") == "host")
+
+
+def _is_valid(text: str) -> bool:
+    try:
+        parse_addresses(text)
+    except ValueError:
+        return False
+    return True

@@ -1,0 +1,53 @@
+"""From a service's labels to the ports of the relay and those of the kernel."""
+
+import pytest
+from swarmlet.control.forwarding import published_at
+from swarmlet.model.forwarding import ForwardingTables, PublishedPort, ServiceRecord
+from swarmlet.model.publish_addresses import ADDRESS_LABEL, IPV6, RELAY_TARGET
+from swarmlet.net.plan.frontends import build_frontends
+from swarmlet.net.plan.relay import RelayPort, relay_ports, source_address
+from swarmlet.net.plan.topology import Topology
+
+WEB = PublishedPort("tcp", 80, 8000)
+
+
+def relayed(service):
+    return relay_ports(ForwardingTables(me=1, services={service.id: service}))
+
+
+@pytest.mark.parametrize(
+    ("labels", "ipv4", "ipv6"),
+    [
+        ({}, [""], ["::"]),
+        ({IPV6.name: "false"}, [""], []),
+        ({ADDRESS_LABEL: "0.0.0.0"}, [""], []),
+        ({ADDRESS_LABEL: "192.0.2.1"}, ["192.0.2.1"], []),
+        ({ADDRESS_LABEL: "[::1]"}, [RELAY_TARGET], ["::1"]),
+        ({ADDRESS_LABEL: "::"}, [RELAY_TARGET], ["::"]),
+        ({ADDRESS_LABEL: "127.0.0.1,::1"}, ["127.0.0.1", RELAY_TARGET], ["::1"]),
+        ({ADDRESS_LABEL: "nonsense"}, [RELAY_TARGET], []),
+    ],
+)
+def test_a_port_is_open_at_the_addresses_that_its_labels_name(labels, ipv4, ipv6):
+    service = published_at(ServiceRecord(id="web", name="web", ports=(WEB,)), labels)
+    frontends = build_frontends(Topology(1, 4789, (), (), None), service, ())
+    keys = frontends.ports | frontends.ports_at
+    assert [key.removesuffix("tcp . 80").rstrip(" .") for key in keys] == ipv4
+    assert [port.address for port in relayed(service)] == ipv6
+
+
+def test_the_ports_of_the_cluster_and_sctp_are_not_relayed():
+    ports = [("tcp", 2377), ("udp", 4789), ("udp", 4793), ("sctp", 80), ("udp", 2377)]
+    service = ServiceRecord(id="a", name="a", ports=tuple(PublishedPort(*p, 1) for p in ports))
+    assert relayed(service) == (RelayPort("udp", 2377),)
+
+
+def test_a_port_that_allows_only_ipv4_ranges_allows_no_ipv6_client():
+    port = PublishedPort("tcp", 80, 80, ("0.0.0.0/0",))
+    assert relayed(ServiceRecord(id="a", name="a", ports=(port,)))[0].allowed == ()
+
+
+def test_clients_get_different_loopback_addresses():
+    sources = {source_address(f"2001:db8::{number:x}") for number in range(100)}
+    assert len(sources) == 100
+    assert all(source.startswith("127.") for source in sources)
