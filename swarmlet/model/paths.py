@@ -14,6 +14,13 @@ NETWORK_VERSION: Final = 1
 #: The obstacle that is no fault: nobody relays between two such nodes.
 BOTH_BEHIND_NAT: Final = "both are behind NAT"
 
+#: Why an IPv6 address does not do for a node, and the way out.
+NEEDS_IPV4: Final = "packets of networks pass between nodes over IPv4 only"
+GIVE_IPV4: Final = (
+    "give each node an IPv4 address that the others reach (a private network or a VPN will do), "
+    "and name it with --advertise-addr"
+)
+
 #: Nodes that a message names.
 _NAMED: Final = 5
 
@@ -56,6 +63,14 @@ def obstacle(first: PeerRecord, second: PeerRecord) -> str:
     cause = "NAT" if first.behind_nat or second.behind_nat else "encryption"
     lack = tunnel_lack(first) or tunnel_lack(second)
     return lack and f"{cause} needs a tunnel, but {lack}"
+
+
+def ipv4_lack(*peers: PeerRecord) -> str:
+    """Why one of these nodes takes no part in networks for its IPv6 address, or ""."""
+    peer = next((peer for peer in peers if ":" in peer.addr), None)
+    if peer is None:
+        return ""
+    return f"{peer.hostname or peer.id} has the IPv6 address {peer.addr}, but {NEEDS_IPV4}"
 
 
 def tunnel_lack(peer: PeerRecord) -> str:

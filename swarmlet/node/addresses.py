@@ -105,9 +105,7 @@ def has_link(addr: str) -> bool:
         with suppress(InvalidInput):
             if _interface_address(name, "advertise") == host:
                 return _is_running(name)
-    with suppress(InvalidInput):
-        return bool(_default_source())
-    return False
+    return has_default_route()
 
 
 def _is_running(name: str) -> bool:
@@ -219,6 +217,13 @@ def is_host(text: str) -> bool:
     except ValueError:
         return _HOST.fullmatch(text) is not None
     return True
+
+
+def has_default_route() -> bool:
+    """Whether this machine has a default route for IPv4."""
+    with suppress(InvalidInput):
+        return bool(_default_source())
+    return False
 
 
 def _default_source() -> str:

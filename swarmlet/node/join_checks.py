@@ -14,6 +14,7 @@ from swarmlet.model.paths import obstacle
 from swarmlet.model.specs import Role
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.node import addresses, transport
+from swarmlet.node.ipv4_checks import refuse_ipv6_address
 from swarmlet.node.state_dir import NodeFile
 from swarmlet.rpc.calls import JoinCheckResponse
 
@@ -69,6 +70,7 @@ def require_reachable(joiner: Joiner, found: JoinCheckResponse, source: str) -> 
             "the cluster encrypts all traffic between nodes, and this machine has no WireGuard",
             advice=f"{joiner.no_tunnel}; then join again",
         )
+    refuse_ipv6_address(found.addr, joiner.file.data_addr)
     if found.reached:
         return
     host, port = addresses.split_host_port(found.addr)

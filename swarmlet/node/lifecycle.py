@@ -41,6 +41,7 @@ from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.wireguard import WireGuard
 from swarmlet.node import addresses, bootstrap, join, join_checks, transport
 from swarmlet.node.bootstrap import ClusterBootstrap
+from swarmlet.node.ipv4_checks import refuse_ipv6_address, refuse_ipv6_only_machine
 from swarmlet.node.join_checks import Joiner
 from swarmlet.node.manager_role import NO_STATE, RoleManager, manager_health
 from swarmlet.node.membership import Membership
@@ -110,6 +111,7 @@ class MembershipOperations:
             await self._require_host_ready(data_port=request.data_port)
             if encryption_of(request.spec.labels):
                 await _require_wireguard()
+            await refuse_ipv6_only_machine(request.advertise_addr or self._config.advertise_addr)
             file = self._addresses(request)
             founded = bootstrap.bootstrap_cluster(
                 request,
@@ -193,7 +195,9 @@ class MembershipOperations:
         async with self._lock:
             self._require_no_cluster()
             await self._require_host_ready()
+            await refuse_ipv6_only_machine(request.advertise_addr or self._config.advertise_addr)
             file = self._addresses(request)
+            refuse_ipv6_address(file.advertise_addr, file.data_addr)
             no_tunnel = await WireGuard(CommandRunner()).unsupported_reason()
             self._state.mark_incomplete()
             try:

@@ -14,7 +14,7 @@ from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck, clock
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.model.paths import needs_tunnel, obstacle
+from swarmlet.model.paths import ipv4_lack, needs_tunnel, obstacle
 from swarmlet.net.kernel.ping import SMALL, TRIES, PingResults, ping_peers
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.rpc.calls import (
@@ -143,7 +143,9 @@ class NetworkChecker:
                     heard=overlay.inbound.get(peer.id, Connectivity.UNKNOWN),
                     encrypted=encrypted.round_trip.get(peer.id, Connectivity.UNTRIED),
                     tunnelled=bool(own and record and needs_tunnel(own, record)),
-                    obstacle=obstacle(own, record) if own and record else "",
+                    obstacle=(ipv4_lack(own, record) or obstacle(own, record))
+                    if own and record
+                    else "",
                 )
                 for peer in peers
                 for record in (tables.peers.get(peer.id),)

@@ -262,7 +262,7 @@ def _report_network(app: App, command: str) -> None:
         )
     case = checks.CheckContext(facts, Instant(0), "")
     names = ("addresses", "advertised", "peers", "encryption")
-    for verdict in checks.run_checks(case, selected=names) if command == "join" else ():
+    for verdict in checks.run_checks(case, selected=names if command == "join" else ("peers",)):
         if verdict.result != checks.OK:
             app.warn(f"{verdict.detail}; {verdict.fix}")
 

@@ -18,7 +18,7 @@ from swarmlet.model.networks import (
     NODE_ADDRESSES,
     NODE_POOL,
 )
-from swarmlet.model.paths import BOTH_BEHIND_NAT, name_some
+from swarmlet.model.paths import BOTH_BEHIND_NAT, GIVE_IPV4, NEEDS_IPV4, name_some
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
@@ -543,6 +543,9 @@ def _open_tunnels(case: CheckContext) -> str:
 
 def _peers(case: CheckContext) -> CheckOutcome:
     reach = case.facts.reach
+    if ":" in reach.data_address:
+        detail = f"this node has the IPv6 address {reach.data_address}, but {NEEDS_IPV4}"
+        return PROBLEM if reach.peers else WARNING, detail, GIVE_IPV4
     if reach.silent or reach.silent_tunnels:
         names = name_some((*reach.silent, *reach.silent_tunnels))
         port = f"{case.facts.data_port.number}/udp"

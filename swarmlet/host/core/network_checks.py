@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from swarmlet.errors import LET_THROUGH
-from swarmlet.model.paths import BOTH_BEHIND_NAT
+from swarmlet.model.paths import BOTH_BEHIND_NAT, GIVE_IPV4, NEEDS_IPV4
 
 Json = Any
 
@@ -283,6 +283,8 @@ def _pair_findings(
 
 def _obstacle_finding(subject: str, reason: str) -> CheckResult:
     detail = f"they do not reach each other: {reason}"
+    if reason.endswith(NEEDS_IPV4):
+        return CheckResult(subject, VXLAN, PROBLEM, detail, GIVE_IPV4)
     if reason == BOTH_BEHIND_NAT:
         fix = "use constraints to keep tasks that talk to each other off one of them"
         return CheckResult(subject, TUNNEL, WARNING, detail, fix)
