@@ -125,19 +125,19 @@ def data_path_failure(
         return None
     if own.behind_nat:
         ports = " and ".join(f"{port}/udp" for port in lane_ports(tables.data_port))
+        router = "ROUTER" if addresses.has_address(own.addr) else own.addr
+        forward = f"or forward this machine's ports, and join with --advertise-addr {router}"
         if reason := obstacle(own, manager):
             return FailedPrecondition(
-                f"this machine is behind NAT ({own.addr}) and cannot reach {manager.hostname} at "
+                f"this machine is behind NAT and cannot reach {manager.hostname} at "
                 f"{manager.addr}: {reason}",
-                advice=f"sudo swarmlet doctor on {manager.hostname} names what to install; or "
-                f"forward this machine's ports, and join with --advertise-addr {own.addr}",
+                advice=f"sudo swarmlet doctor on {manager.hostname} names what to install; "
+                + forward,
             )
         return FailedPrecondition(
-            f"this machine is behind NAT ({own.addr}), and its tunnel to {manager.hostname} at "
+            f"this machine is behind NAT, and its tunnel to {manager.hostname} at "
             f"{manager.addr} gets no answer",
-            advice=f"open {ports} on the other nodes, and let the firewalls at both ends accept "
-            f"{tables.data_port}/udp on the devices swlw0 and swlw1; or forward this machine's "
-            f"ports, and join with --advertise-addr {own.addr}",
+            advice=f"open {ports} on the other nodes; {forward}",
         )
     source = addresses.source_address(manager.addr)
     if source == own.addr or not (file.data_addr or addresses.has_address(own.addr)):

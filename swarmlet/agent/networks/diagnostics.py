@@ -6,7 +6,8 @@ import trio
 
 from swarmlet.clock import Seconds
 from swarmlet.errors import ForwardingFailed
-from swarmlet.model.diagnostics import FirewallBlock, NodeCheck
+from swarmlet.model.diagnostics import FirewallBlock, NodeCheck, TrafficKind
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.net.plan.planner import ForwardingPlan
@@ -87,13 +88,21 @@ async def check_networking(
         failure=failure or forwarder.failure,
         problems=plan.problems[:NAMED],
         resolver=resolver,
-        refusals=refusals,
+        refusals=tuple(block for block in refusals if block.traffic not in _unneeded(tables)),
         suspects=suspects,
         mtu=device.mtu if device else 0,
         encrypted_mtu=sealed.mtu if sealed else 0,
         data_port=tables.data_port,
         control_port=tables.control_port,
     )
+
+
+def _unneeded(tables: ForwardingTables) -> set[TrafficKind]:
+    """What a firewall may refuse, because tunnels take its place."""
+    own_peer = tables.own_peer
+    if own_peer and own_peer.behind_nat:
+        return {TrafficKind.VXLAN, TrafficKind.CONTROL, TrafficKind.WIREGUARD}
+    return {TrafficKind.VXLAN} if own_peer and own_peer.encryption is Encryption.ON else set()
 
 
 async def _lasting_differences(forwarder: ForwardingInspector) -> list[str]:

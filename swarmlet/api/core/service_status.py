@@ -6,7 +6,7 @@ from typing import Any
 
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.control import health
+from swarmlet.control import connectivity, health
 from swarmlet.control.health import SlotProblem, SlotProblemCause, unmet_requirements
 from swarmlet.control.release import STARTING, awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
@@ -50,7 +50,7 @@ def health_to_json(
         "Reasons": json_array(_reasons(status.reasons, view, detailed=detailed)),
         "RolledBackByItself": status.automatic,
         "Since": rfc3339(status.since) if status.since else "",
-        "Remarks": json_array(_remarks(service, status.remarks, view, detailed=detailed)),
+        "Remarks": json_array(_remarks(service, status, view, detailed=detailed)),
         "UnheardNodes": Counter(_host(task, view) for task in status.unheard),
     }
     if status.failing_checks:
@@ -70,13 +70,16 @@ def health_to_json(
 
 
 def _remarks(
-    service: Service, tasks: Iterable[Task], view: StoreView, *, detailed: bool
+    service: Service, status: health.ServiceHealth, view: StoreView, *, detailed: bool
 ) -> Iterator[Json]:
-    """What a command warns of when its wait ends. Details have the release's warning as a note."""
-    for task in tasks:
+    """What a command warns of when its wait ends. Details have all but the tasks' as notes."""
+    for task in status.remarks:
         yield {"Node": _host(task, view), "Message": task.status.err}
     if not detailed and (warning := evidence_warning(service.update_status)):
         yield {"Node": "", "Message": warning}
+    if not detailed and status.converged:
+        for line in connectivity.service_notes(view, service):
+            yield {"Node": "", "Message": line}
 
 
 def _reasons(

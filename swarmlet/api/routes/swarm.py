@@ -13,7 +13,7 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_clust
 from swarmlet.control.connectivity import require_encryptable
 from swarmlet.errors import InvalidInput
 from swarmlet.manager.proposer import retry_on_conflict
-from swarmlet.model.encryption import encryption_of
+from swarmlet.model.encryption import LABEL, encryption_of
 from swarmlet.model.naming import docker_name
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_POOLS, DEFAULT_SUBNET_SIZE
 from swarmlet.model.objects import Cluster
@@ -154,6 +154,9 @@ async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     view = await fresh_view(call)
     cluster = require_cluster(call.backend)
     require_unedited(view, cluster, version)
+    if (stage := cluster.spec.labels.get(LABEL.name)) is not None:
+        # Some clients send a spec without labels. Only "false" ends encryption.
+        spec = replace(spec, labels={LABEL.name: stage} | spec.labels)
     require_encryptable(view, encryption_of(spec.labels))
     named_spec = replace(spec, name=spec.name or "default")
     rotate = call.checked_flag("rotateManagerUnlockKey")

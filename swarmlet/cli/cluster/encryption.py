@@ -60,8 +60,9 @@ def _failing_tunnels(app: App) -> Sequence[CheckResult]:
         failures = [
             finding
             for finding in check_all_networks(app)
-            if finding.result == PROBLEM and finding.check in {CONTROL, ENCRYPTED, TUNNEL}
-            if finding.detail != NODE_DOWN
+            if finding.result == PROBLEM and finding.detail != NODE_DOWN
+            if finding.check in {ENCRYPTED, TUNNEL}
+            or (finding.check == CONTROL and not finding.is_of_pair)
         ]
         if not failures:
             break

@@ -247,7 +247,7 @@ def _report_network(app: App, command: str) -> None:
         return  # it joined, and the doctor can be asked later
     reach = facts.reach
     if reach.behind_nat:
-        app.note(f"It is behind NAT ({reach.data_address}), and takes part through tunnels.")
+        app.note("It is behind NAT, and takes part through tunnels.")
     if reach.other_addresses:
         others = ", ".join(f"{addr} ({name})" for addr, name in reach.other_addresses.items())
         leave = "swarmlet leave" + (" --force" if facts.member.managers else "")

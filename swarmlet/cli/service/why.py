@@ -47,17 +47,6 @@ def _notes(details: Json) -> Sequence[Json]:
     return list(details.get("Health", {}).get("Notes", ()))
 
 
-def warn_of_unreachable_tasks(app: App, deployed: Sequence[Json]) -> None:
-    """Name the nodes whose clients do not reach tasks of these services."""
-    nodes = app.client.find("/nodes") or ()
-    if any(node.get("Connectivity", {}).get("Unreached") for node in nodes):
-        for listed in deployed:
-            details, status = fetch_progress(app.client, listed["ID"], detailed=True)
-            for note in _notes(details):
-                if note["Topic"] == "network":
-                    app.warn(f"{status.name}: {note['Message']}")
-
-
 def explanation_lines(
     status: ServiceProgress, details: Json, *, has_conflicts: bool = False
 ) -> list[str]:

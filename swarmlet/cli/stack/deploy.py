@@ -15,7 +15,6 @@ from swarmlet.cli.common.options import DETACH, ENV_FILE, FILE, HUSH, PROFILE, S
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import InvalidSpec, NoSuchObject
 from swarmlet.cli.service.change import wait_unless_detached
-from swarmlet.cli.service.why import warn_of_unreachable_tasks
 from swarmlet.cli.stack import changes, config, idempotent, secrets
 from swarmlet.cli.stack import networks as stack_networks
 from swarmlet.cli.stack import rollout as stack_rollout
@@ -137,7 +136,6 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         app.note(f"{name}: {count} converged in {app.monotonic() - start:.0f} s")
     for line in describe_published_ports(services):
         app.note(line)
-    warn_of_unreachable_tasks(app, services)
 
 
 def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> list[Json]:

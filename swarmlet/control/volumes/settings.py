@@ -76,6 +76,12 @@ def unsuitable_reason(view: StoreView, group: VolumeGroup, node: Node) -> str:
     return ""
 
 
+def can_receive(view: StoreView, group: VolumeGroup, node: Node) -> bool:
+    """Whether the primary can send a node its data: not if both are behind NAT."""
+    primary = view.node(group.primary)
+    return not (node.behind_nat and primary and primary.behind_nat)
+
+
 def is_usable(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
     """Whether the tasks of a group could run on a node, if it were empty."""
     node = view.node(node_id)
@@ -179,6 +185,7 @@ def choose_target(
         if node.id not in excluded
         and node.schedulable
         and is_capable(node.id)
+        and can_receive(view, group, node)
         and all(is_eligible(spec, node) for spec in specs)
     )
     is_copy = kind is OperationKind.COPY

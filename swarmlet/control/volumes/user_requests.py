@@ -35,6 +35,12 @@ def move(view: StoreView, group: VolumeGroup, target: Node, request_id: str) -> 
         return replace(group, requested=None)
     _require_data(view, group)
     _require_suitable(view, group, target)
+    if not settings.can_receive(view, group, target):
+        raise FailedPrecondition(
+            f"node {node_name(view, group.primary)} does not reach {target.hostname}: both are "
+            "behind NAT",
+            advice="move the volume to a node that is not behind NAT first",
+        )
     # Tasks that run there on other data of this name will be stopped.
     if not any(t.is_active and t.node_id == target.id for t in tasks_of(view, *group.names)):
         needs = settings.colocation_needs(view, group)

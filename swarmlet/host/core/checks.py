@@ -366,6 +366,9 @@ def _firewall(case: CheckContext) -> CheckOutcome:
         TrafficKind.CONTROL: f"{facts.control_port.number}/tcp",
         TrafficKind.VXLAN: f"{facts.data_port.number}/udp",
     }
+    reach = facts.reach
+    if reach.reached and reach.answering and not (reach.silent or reach.silent_tunnels):
+        return OK, "packets from other nodes arrive", ""
     blocked = {ports[r.traffic]: r.chain for r in facts.refusals if r.traffic in ports}
     if blocked:
         chains = ", ".join(sorted(set(blocked.values())))
@@ -373,20 +376,14 @@ def _firewall(case: CheckContext) -> CheckOutcome:
             f"packets from other nodes to {' and '.join(sorted(blocked))} are refused by {chains}"
         )
         return PROBLEM, detail, _firewall_fix(chains, list(blocked))
-    reach = facts.reach
-    if reach.reached and reach.answering and not (reach.silent or reach.silent_tunnels):
-        return OK, "packets from other nodes arrive", ""
     if facts.suspects:
         names = ", ".join(facts.suspects)
         detail = f"{names} may refuse packets from other nodes to {' and '.join(ports.values())}"
         return WARNING, detail, _firewall_fix(names, list(ports.values()))
     if reach.silent or reach.silent_tunnels or (reach.tried_at and not reach.reached):
         detail = "probes of other nodes fail, though no rule in nftables here refuses them"
-        return (
-            WARNING,
-            detail,
-            "check iptables-legacy, the other nodes, and the provider's firewall",
-        )
+        fix = "check iptables-legacy, the other nodes, and the provider's firewall"
+        return WARNING, detail, fix
     return OK, "no rule in nftables refuses packets from other nodes", ""
 
 
@@ -530,8 +527,8 @@ def _advertised_address(case: CheckContext) -> CheckOutcome:
     if not member.address:
         return None
     if reach.peers:
-        fix = "swarmlet network doctor, on a manager, tries all nodes"
-        return WARNING, "no other node could be asked to connect to this one", fix
+        detail = "this node's address was not tried: no other node answers, or its release is older"
+        return WARNING, detail, "swarmlet network doctor, on a manager, tries all nodes"
     return OK, f"{member.address}, not tried: there is no other node to connect to it", ""
 
 

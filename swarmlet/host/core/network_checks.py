@@ -41,6 +41,11 @@ class CheckResult(NamedTuple):
     detail: str = ""
     fix: str = ""
 
+    @property
+    def is_of_pair(self) -> bool:
+        """Whether it is about the way between two nodes."""
+        return " <-> " in self.where
+
 
 class CheckTarget(NamedTuple):
     """A node of the cluster. ``addr`` is its address; ``up``: managers do not call it down.

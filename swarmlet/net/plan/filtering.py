@@ -4,7 +4,7 @@ They name sets and maps only; :mod:`swarmlet.net.plan.sets` fills those. So they
 set of peers does or an option of the host, and not when tasks come and go.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from swarmlet.model.publish_addresses import RELAY_TARGET
@@ -260,6 +260,23 @@ def _tunnel_input_chain(data_port: int) -> NftChain:
     """VXLAN, and nothing else: tunnels are no way past a firewall of the underlay."""
     vxlan_match = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH} fib daddr type local"
     return NftChain((f"{vxlan_match} notrack accept", "drop"))
+
+
+def nat_tunnel_chains(data_port: int, senders: Collection[str]) -> dict[str, NftChain]:
+    """Chains that let VXLAN out of the tunnels of these addresses past a firewall of the host.
+
+    A machine at home opens no port. That needs the mark of a connection, so it is tracked.
+    """
+    if not senders:
+        return {}
+    match = f"ip saddr {{ {', '.join(senders)} }} udp dport {data_port} {_ENCRYPTED_VNI_MATCH}"
+    untracked = _tunnel_input_chain(data_port).rules
+    return {
+        FROM_TUNNEL: NftChain((f"{match} fib daddr type local accept", *untracked)),
+        "nat_tunnels": NftChain(
+            (f"iifname {_LANES} {match} goto let",), "type filter hook input priority filter - 6"
+        ),
+    }
 
 
 #: A task sends from its own addresses only, whichever of its links the packet takes.

@@ -173,6 +173,7 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
                 ),
                 bridge_nf=host.bridge_nf,
             )
+            | filtering.nat_tunnel_chains(topology.data_port, tunnels.lanes_across_nat(topology))
             | {"published": filtering.published_ports_chain(host.ports.values())},
         ),
         bridge=NftTable(

@@ -159,6 +159,16 @@ def _tunnels(
         )
 
 
+def lanes_across_nat(topology: Topology) -> list[str]:
+    """The addresses inside the tunnels of peers, where one of the two ends is behind NAT."""
+    return [
+        node_address(n, place)
+        for n, peer in topology.keyed.items()
+        if topology.behind_nat or peer.behind_nat
+        for place in _LANE_PLACES
+    ]
+
+
 def _keepalive(topology: Topology, peer: PeerRecord, lane: int) -> int:
     """A node behind NAT keeps both lanes of a peer open, which cannot open its next one."""
     if topology.behind_nat:

@@ -62,16 +62,6 @@ def updated(cluster: Cluster) -> bool:
     return True
 
 
-def remove_refused_joins(cluster: Cluster) -> bool:
-    """A join that the machine refuses for its clock leaves a node, and says to remove it."""
-    members = {cluster.client(host).get("/info")["Swarm"]["NodeID"] for host in cluster.hosts}
-    manager = cluster.client("m2")
-    for node in manager.get("/nodes"):
-        if node["ID"] not in members and "Hostname" not in node["Description"]:
-            manager.delete(f"/nodes/{node['ID']}", {"force": "1"})
-    return True
-
-
 def has_roles(cluster: Cluster) -> bool:
     """Whether each host is one node, in its first role, and just the managers answer as such."""
     nodes = cluster.client("m2").get("/nodes")
@@ -153,7 +143,6 @@ def audit(cluster: Cluster, monkey: Monkey, history: Mapping[str, SeenTask]) -> 
     """Wait until all of it holds. ``history`` has the earlier tasks of the steady service."""
     eventually(partial(updated, cluster), "updates end", within=UPDATES, seen=lambda: monkey.story)
     claims = {
-        "refused joins are removed": partial(remove_refused_joins, cluster),
         "roles are as asked": partial(has_roles, cluster),
         "every slot runs once": partial(settled, cluster),
         "addresses are those of the records": partial(addressed, cluster),

@@ -36,6 +36,7 @@ from swarmlet.rpc.core.messages import (
     Welcome,
 )
 from swarmlet.state.commands import (
+    FORMAT,
     ChangeNodes,
     ChangeTasks,
     DeleteNode,
@@ -608,3 +609,36 @@ async def test_new_tasks_gather_in_a_large_cluster_but_stops_do_not(rig, autojum
         stop = TaskChange(id="t1", desired=TaskState.SHUTDOWN)
         await rig.proposer.propose(ChangeTasks(changes=(stop,)))
         assert await received() == (0.6, ["t1"])
+
+
+@pytest.mark.parametrize(
+    ("source", "answers", "behind_nat"),
+    [
+        pytest.param("192.168.1.7", [False, False], True, id="masqueraded"),
+        pytest.param("192.168.1.7", [False, True], False, id="forwarded"),
+        pytest.param("10.0.0.9", [], False, id="not-translated"),
+        pytest.param("", [], False, id="older-release"),
+    ],
+)
+async def test_a_worker_is_probed_for_nat_in_its_first_session_only(
+    rig, monkeypatch, *, source, answers, behind_nat, autojump_clock
+):
+    await rig.proposer.adopt_format(FORMAT)
+    remaining = list(answers)
+
+    async def reaches(_node_id: str, _addr: str) -> bool:
+        await trio.lowlevel.checkpoint()
+        return remaining.pop(0)
+
+    monkeypatch.setattr(rig.dispatcher, "_is_reachable", reaches)
+    description = replace(DESCRIPTION, network_version=1, behind_nat=not behind_nat)
+    hello = Hello(description=description, listen_port=2377, source=source, swarmlet_version="0")
+    async with rig.running() as nursery:
+        for _ in range(2):
+            ours, theirs = trio.testing.memory_stream_pair()
+            channel: Channel[ManagerMessage] = Channel(theirs, ManagerMessage, peer="manager")
+            nursery.start_soon(rig.dispatcher.serve, ours, "w1", "10.0.0.9")
+            await channel.send(hello)
+            await channel.receive()
+            assert rig.the_node("w1").behind_nat == behind_nat
+    assert rig.dispatcher.probe_addr("w1").startswith("100.64." if behind_nat else "10.0.0.9")

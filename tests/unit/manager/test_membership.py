@@ -27,6 +27,7 @@ from swarmlet.rpc.calls import (
     RenewRequest,
     RenewResponse,
     TransferLeadershipRequest,
+    WithdrawRequest,
 )
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.security import ca, ca_rotation, tokens
@@ -400,3 +401,30 @@ async def test_a_full_cluster_refuses_a_join(noticed_by, rig, monkeypatch, autoj
     with trio.move_on_after(2):
         await rig.members.undo_failed_joins()
     assert node_ids(rig) == {"m1", last.node_id}
+
+
+async def test_only_a_worker_that_has_just_joined_can_withdraw(rig, monkeypatch):
+    for name in ("w1", "w2"):
+        await rig.node(name)
+
+    async def withdraw(name: str, role: Role = Role.WORKER) -> None:
+        await rig.members.handle_node_call(WithdrawRequest(), RemoteNode(name, role, "c1", "h"))
+
+    await withdraw("w1")
+    with pytest.raises(NotAllowed):
+        await withdraw("m1", Role.MANAGER)
+    monkeypatch.setattr("swarmlet.manager.membership.JOIN_EXPIRY", 0)
+    with pytest.raises(NotAllowed):
+        await withdraw("w2")
+    assert {node.id for node in rig.replica.view.nodes()} == {"m1", "w2"}
+
+
+async def test_an_older_release_cannot_join_a_cluster_that_encrypts(rig):
+    cluster = rig.replica.view.cluster
+    spec = replace(cluster.spec, labels={"swarmlet.network.encrypt": "true"})
+    await rig.proposer.propose(
+        PutCluster(cluster=replace(cluster, spec=spec), expect=cluster.version)
+    )
+    with pytest.raises(FailedPrecondition, match="encrypts"):
+        await rig.members.handle_join_call(_ask(cluster.tokens.worker), STRANGER)
+    assert len(rig.replica.view.nodes()) == 1

@@ -16,6 +16,8 @@ from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Availability, Role
 from swarmlet.node import join
+from swarmlet.node.join_checks import Joiner
+from swarmlet.node.state_dir import NodeFile
 from swarmlet.rpc.calls import CaRequest, CaResponse, NodeKnownResponse, serve_calls
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import Peer
@@ -23,8 +25,10 @@ from swarmlet.rpc.listener import RemoteNode, serve
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity, IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, server_context
+from swarmlet.state.commands import ChangeNodes, NodeChange
 
 from tests.unit.manager.rig import Rig
+from tests.unit.manager.rig import now as rig_now
 
 NOW = wall_clock()
 DAY = Nanos(24 * 3600 * SECOND)
@@ -190,3 +194,32 @@ async def test_the_token_goes_only_to_a_manager_of_its_ca(
         )
     assert carried == token_on
     assert ("clock" in caught.value.advice) == ("expired" in caught.value.message)
+
+
+@pytest.mark.parametrize(
+    ("hours_behind", "advertised", "message"),
+    [(2, "", "clock"), (0, "127.0.0.1:1", "cannot connect to 127.0.0.1:1")],
+)
+async def test_a_refused_join_leaves_no_node(hours_behind, advertised, message, tmp_path, nursery):
+    files, rig = IdentityFiles(tmp_path), Rig()
+    root = await rig.found()
+    files.save(identity("m1", root, root))
+    [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    target = f"127.0.0.1:{listener.socket.getsockname()[1]}"
+    change = NodeChange(id="m1", manager_addr=advertised or target)
+    await rig.proposer.propose(ChangeNodes(changes=(change,)))
+
+    async def answer(stream, who):
+        await serve_calls(stream, lambda r: rig.members.handle_join_call(r, who), peer=who.host)
+
+    nursery.start_soon(serve, listener, lambda: server_context(files), {AlpnProtocol.JOIN: answer})
+    with pytest.raises(join.JoinRefused, match=message):
+        await join.join_cluster(
+            [target],
+            rig.replica.view.cluster.tokens.worker,
+            addr="0.0.0.0:1",
+            availability=Availability.ACTIVE,
+            now=lambda: Instant(rig_now() - hours_behind * 3600 * SECOND),
+            joiner=Joiner(NodeFile(listen_addr="0.0.0.0:1", advertise_addr="127.0.0.1:1")),
+        )
+    assert len(rig.replica.view.nodes()) == 1

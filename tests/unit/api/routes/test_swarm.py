@@ -28,6 +28,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.specs import Availability, ContainerSpec, Role
 from swarmlet.security import ca, ca_rotation
 from swarmlet.state.commands import (
+    FORMAT,
     AnyCommand,
     ChangeNodes,
     NodeChange,
@@ -38,6 +39,7 @@ from swarmlet.state.commands import (
 
 from tests.fakes.backend import START, FakeBackend
 from tests.unit.api.http_client import Reply, ask
+from tests.unit.net.clusters import keys
 
 Json = Any
 
@@ -1137,3 +1139,19 @@ async def test_values_that_the_decoder_passes_over_are_warned_of(api):
         "TaskTemplate.ContainerSpec.Privileged has no effect: there is no such field",
         "EndpointSpec.Ports[1].PublishMode: the value is unknown and counts as ingress",
     ]
+
+
+async def test_encryption_needs_nodes_with_tunnels_and_outlives_a_spec_without_labels(api, backend):
+    async def update(labels):
+        path = f"/swarm/update?version={(await get(api, '/swarm'))['Version']['Index']}"
+        return await ask(api, "POST", path, {"Labels": labels})
+
+    encrypted = {"swarmlet.network.encrypt": "true"}
+    backend.store.format = backend.store.effective_format = FORMAT
+    [node] = backend.store.nodes()
+    assert "older release" in (await update(encrypted)).message
+    description = replace(node.description, network_version=1, tunnel=keys(1))
+    backend.apply(ChangeNodes(changes=(NodeChange(id=node.id, description=description),)))
+    assert (await update(encrypted)).status == 200
+    assert (await update({})).status == 200
+    assert (await get(api, "/swarm"))["Spec"]["Labels"] == encrypted

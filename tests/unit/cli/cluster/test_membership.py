@@ -5,9 +5,11 @@ import threading
 
 import pytest
 from swarmlet.cli import app
+from swarmlet.host.core.network_checks import CheckTarget
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
+from tests.unit.host.core.test_network_checks import peer, report
 
 TOKENS = {"Worker": "SWMTKN-1-aaa-worker", "Manager": "SWMTKN-1-aaa-manager"}
 SWARM = {"JoinTokens": TOKENS, "Version": {"Index": 9}, "Spec": {"Labels": {"a": "b"}}}
@@ -318,3 +320,38 @@ def test_an_address_that_nobody_will_reach_is_warned_of(cli, api):
     here["ManagerStatus"]["Addr"] = "127.0.0.1:2377"
     api.on(f"GET /nodes/{here['ID']}", here)
     assert "no interface" not in cli("init").err
+
+
+def test_init_names_the_address_that_it_chose_and_warns_of_a_public_one(cli, api):
+    reach = {"DataAddress": "203.0.113.10", "OtherAddresses": {"10.1.0.2": "eth1"}}
+    api.on("GET /swarmlet/host", {"Reach": reach})
+    warnings = cli("init").err
+    assert "chose 203.0.113.10, not 10.1.0.2 (eth1)" in warnings
+    assert "--advertise-addr" in warnings
+    assert "not encrypted" in warnings
+    api.on("GET /swarmlet/host", {"Reach": {"DataAddress": "203.0.113.10", "Encryption": 3}})
+    assert "not encrypted" not in cli("init", "--encrypt").err
+    assert api.sent("POST /swarm/init")[1].body["Spec"]["Labels"] == {
+        "swarmlet.network.encrypt": "true"
+    }
+
+
+@pytest.mark.parametrize(
+    ("start", "flag", "tunnel", "stages"),
+    [
+        ("false", "--encrypt", "well", ["receive", "send", "true"]),
+        ("false", "--encrypt", "none", ["receive", "false"]),
+        ("send", "--encrypt", "well", ["true"]),
+        ("true", "--no-encrypt", "none", ["send", "receive", "false"]),
+    ],
+)
+def test_encryption_changes_by_stages_and_only_if_tunnels_work(
+    cli, api, *, start, flag, tunnel, stages
+):
+    label, ids = "swarmlet.network.encrypt", [swarm.node(n)["ID"] for n in ("mgr-1", "wrk-1")]
+    peers = [peer(CheckTarget(ident, ident)) | {"Encrypted": tunnel} for ident in ids]
+    api.on("GET /swarmlet/network/check", report(*peers))
+    api.on("GET /swarm", SWARM | {"Spec": {"Labels": {label: start}}})
+    result = cli("update", flag)
+    assert [r.body["Labels"][label] for r in api.sent("POST /swarm/update")] == stages
+    assert ("4793" in result.err) == bool(result.status) == (stages == ["receive", "false"])

@@ -15,9 +15,18 @@ from swarmlet.host.core.checks import (
     blocking_problems,
     run_checks,
 )
-from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts, MembershipFacts, PortFacts
+from swarmlet.host.core.facts import (
+    DiskFacts,
+    EngineFacts,
+    HostFacts,
+    MembershipFacts,
+    PortFacts,
+    ReachFacts,
+)
 from swarmlet.host.repair import FIXES
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
+from swarmlet.model.encryption import Encryption
+from swarmlet.model.paths import BOTH_BEHIND_NAT
 
 DAY = 86_400 * SECOND
 NOW = Instant(1_000 * DAY)
@@ -219,3 +228,28 @@ def test_what_a_fix_promises_can_be_mended():
     promised = [one.fix.split()[-1] for one in judged(poor).values() if "--fix" in one.fix]
     assert promised == ["ip-forward", "clock", "daemon"]
     assert set(promised) <= FIXES.keys() <= CHECKS.keys()
+
+
+REACHED = ReachFacts(tried_at="10.0.0.3:2377", reached=True, peers=2, answering=2)
+
+
+@pytest.mark.parametrize(
+    ("reach", "suspects", "expected"),
+    [
+        (REACHED, ("ufw",), {}),
+        (ReachFacts(), ("ufw",), {"firewall": WARNING}),
+        (ReachFacts(peers=2), (), {"advertised": WARNING}),
+        (replace(REACHED, reached=False), (), {"firewall": WARNING, "advertised": PROBLEM}),
+        (replace(REACHED, silent=("w1",)), ("ufw",), {"firewall": WARNING, "peers": PROBLEM}),
+        (replace(REACHED, obstacles={"w1": BOTH_BEHIND_NAT}), (), {"peers": WARNING}),
+        (replace(REACHED, obstacles={"w1": "w1 has no WireGuard"}), (), {"peers": PROBLEM}),
+        (replace(REACHED, public=("w1",)), (), {"encryption": WARNING}),
+        (replace(REACHED, encryption=Encryption.SEND), (), {"encryption": WARNING}),
+    ],
+)
+def test_a_member_is_called_reachable_only_by_probes(reach, suspects, expected):
+    assert troubles(replace(WELL, member=MANAGER, reach=reach, suspects=suspects)) == expected
+
+
+def test_an_address_that_nobody_could_try_is_not_called_reached():
+    assert "not tried" in judged(replace(WELL, member=MANAGER))["advertised"].detail

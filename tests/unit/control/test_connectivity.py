@@ -1,0 +1,70 @@
+"""What is said of nodes that do not reach each other, and what is refused for them."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import connectivity, roles
+from swarmlet.control.volumes import settings, user_requests
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.objects import NodeState
+from swarmlet.model.volumes import OperationKind
+from swarmlet.state.commands import ChangeNodes, NodeChange
+
+from tests.fakes.volumes import VolumeWorld, with_volumes
+from tests.fakes.world import a_network, a_service
+from tests.unit.net.clusters import keys
+
+NAT = {"behind_nat": True}
+
+
+def cluster(**descriptions: dict) -> VolumeWorld:
+    """Three nodes with tunnels, n1 to n3."""
+    world = VolumeWorld()
+    for node in list(world.store.nodes()):
+        fields = {"network_version": 1, "tunnel": keys(node.number)} | descriptions.get(node.id, {})
+        change = NodeChange(id=node.id, description=replace(node.description, **fields))
+        world.ok(ChangeNodes(changes=(change,)))
+    return world
+
+
+@pytest.mark.parametrize(
+    ("descriptions", "reason"),
+    [
+        ({"n1": {"unreached": ("n2", "removed")}}, "4789/udp"),
+        ({"n1": NAT | {"unreached": ("n2",)}}, "4793/udp"),
+        ({"n1": NAT, "n2": NAT}, "both are behind NAT"),
+        ({"n1": NAT, "n2": {"tunnel": None}}, "host-n2 has no WireGuard"),
+        ({"n1": NAT, "n2": {"network_version": 0}}, "host-n2 runs an older release"),
+    ],
+)
+def test_a_gap_is_named_from_both_ends_while_they_are_ready(descriptions, reason):
+    world = cluster(**descriptions)
+    gaps = connectivity.find_gaps(world.store)
+    assert {node: set(others) for node, others in gaps.items()} == {"n1": {"n2"}, "n2": {"n1"}}
+    assert reason in gaps["n2"]["n1"]
+    world.node_state("n2", NodeState.DOWN)
+    assert not connectivity.find_gaps(world.store)
+
+
+@pytest.mark.parametrize(("replicas", "lines"), [(1, 0), (3, 2)])
+def test_a_service_is_told_of_gaps_between_the_nodes_of_its_network(replicas, lines):
+    world = cluster(n1=NAT, n2=NAT)
+    world.networks(a_network("back"))
+    world.service(a_service("web", replicas=replicas, networks=("back",)))
+    world.rest()
+    assert len(list(connectivity.service_notes(world.store, world.found()))) == lines
+
+
+def test_a_node_behind_nat_cannot_be_promoted():
+    with pytest.raises(FailedPrecondition, match="behind NAT"):
+        roles.check_promotion(cluster(n1=NAT).store.node("n1"))
+
+
+def test_a_volume_does_not_go_from_one_node_behind_nat_to_another():
+    world = cluster(n1=NAT, n2=NAT)
+    world.disks["n1"].volumes["data"] = ("first",)
+    world.service(with_volumes("web", "data", volumes_policy="move"))
+    world.rest()
+    group = world.group("data")
+    assert settings.choose_target(world.store, group, OperationKind.COPY, lambda _: True) == "n3"
+    with pytest.raises(FailedPrecondition, match="both are behind NAT"):
+        user_requests.move(world.store, group, world.store.node("n2"), "r")

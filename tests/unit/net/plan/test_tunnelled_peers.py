@@ -1,0 +1,114 @@
+"""Plans for nodes behind NAT, and for clusters that encrypt all traffic."""
+
+import itertools
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.model.encryption import Encryption
+from swarmlet.model.forwarding import (
+    Attachment,
+    ForwardingTables,
+    PeerRecord,
+    ServiceRecord,
+    TaskRecord,
+)
+from swarmlet.net.plan.constants import FIRST_TABLE
+from swarmlet.net.plan.facts import HostNetworkFacts, LocalTunnel
+from swarmlet.net.plan.planner import build_plan
+
+from tests.unit.net.clusters import keys, network
+
+HOST = HostNetworkFacts(tunnel=LocalTunnel(keys(1)))
+VIP = "10.1.0.100"
+
+
+def cluster(encryption: Encryption = Encryption.OFF, **changes: dict) -> ForwardingTables:
+    """Node 1 of three. Node N has the task 10.1.0.1N of one service, in an unencrypted network."""
+    peers, tasks = {}, {}
+    for n in (1, 2, 3):
+        peer = PeerRecord(
+            id=f"n{n}",
+            number=n,
+            addr=f"192.0.2.{n}",
+            tunnel=keys(n),
+            network_version=1,
+            encryption=encryption,
+        )
+        peers[peer.id] = replace(peer, **changes.get(peer.id, {}))
+        place = Attachment("net1", f"10.1.0.1{n}")
+        tasks[f"t{n}"] = TaskRecord(
+            id=f"t{n}", service_id="s", name="t", node=n, attachments=(place,), serving=True
+        )
+    service = ServiceRecord(id="s", name="s", attachments=(Attachment("net1", VIP),))
+    return ForwardingTables(
+        me=1, peers=peers, networks={"net1": network(1)}, services={"s": service}, tasks=tasks
+    )
+
+
+def devices(plan) -> dict[int, str]:
+    """By node, the device that its task, its own address and replies to its clients all take."""
+    found = {}
+    for n in (2, 3):
+        if route := plan.links.routes.get(f"10.1.0.1{n}/32"):
+            others = (
+                plan.links.routes[key]
+                for key in (f"100.64.0.{n}/32", f"default table {FIRST_TABLE + n}")
+            )
+            [found[n]] = {text.partition("dev ")[2].split()[0] for text in (route, *others)}
+    assert len(plan.balanced[VIP]) == len(found) + 1
+    return found
+
+
+def plain_hosts(plan) -> set[str]:
+    return {host for entry, host in plan.links.fdb.items() if entry.endswith("swl0")}
+
+
+def test_only_a_peer_behind_nat_gets_a_tunnel_and_its_router_is_not_trusted():
+    plan = build_plan(cluster(n3={"behind_nat": True}), HOST)
+    assert devices(plan) == {2: "swl0", 3: "swl1"}
+    [peer] = plan.links.tunnels["swlw0"].peers.values()
+    assert (peer.endpoint, peer.keepalive) == ("", 0)
+    assert "192.0.2.3" not in plan.rules["ip"].sets["peers"].items
+    assert "nat_tunnels" in plan.rules["ip"].chains
+
+
+def test_a_node_behind_nat_keeps_all_lanes_open_and_does_not_reach_its_like():
+    behind = {"behind_nat": True}
+    plan = build_plan(cluster(n1=behind, n2={"tunnel": keys(2, both=True)}, n3=behind), HOST)
+    assert devices(plan) == {2: "swl1"}
+    lanes = plan.links.tunnels["swlw0"].peers.values()
+    assert {p.endpoint for p in lanes if p.keepalive} == {"192.0.2.2:4793", "192.0.2.2:4794"}
+
+
+@pytest.mark.parametrize(
+    ("stage", "device", "accepts_plain"),
+    [
+        (Encryption.RECEIVE, "swl0", True),
+        (Encryption.SEND, "swl1", True),
+        (Encryption.ON, "swl1", False),
+    ],
+)
+def test_each_stage_of_encryption_accepts_what_its_neighbours_send(stage, device, accepts_plain):
+    plan = build_plan(cluster(stage), HOST)
+    assert devices(plan) == {2: device, 3: device}
+    assert len(plan.links.tunnels["swlw0"].peers) == 2
+    assert (plan.rules["ip"].sets["doors"].items['"swl0"'] != "drop") == accepts_plain
+
+
+@pytest.mark.parametrize("lack", [{"tunnel": None}, {"network_version": 0}])
+def test_a_cluster_that_encrypts_sends_nothing_to_a_node_that_cannot(lack):
+    plan = build_plan(cluster(Encryption.ON, n3=lack), HOST)
+    assert (devices(plan), plain_hosts(plan)) == ({2: "swl1"}, set())
+
+
+def test_a_node_whose_tunnels_fail_does_not_fall_back_to_plain_packets():
+    plan = build_plan(cluster(Encryption.ON), HostNetworkFacts(no_tunnel="wg fails"))
+    assert (devices(plan), plain_hosts(plan)) == ({}, set())
+    assert "wg fails" in plan.problems[0]
+
+
+def test_a_plan_that_follows_another_has_the_new_paths():
+    versions = [*map(cluster, Encryption), cluster(n3={"behind_nat": True})]
+    for old, new in itertools.permutations(versions, 2):
+        changed = build_plan(replace(old, peers=new.peers), HOST, build_plan(old, HOST))
+        assert devices(changed) == devices(build_plan(new, HOST))

@@ -1,0 +1,106 @@
+"""A join that cannot work names the address and the way out, and leaves no node."""
+
+import pytest
+import trio
+from msgspec.structs import replace
+from swarmlet.clock import SECOND, Instant
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.forwarding import ForwardingTables, PeerRecord
+from swarmlet.model.specs import Role
+from swarmlet.node import addresses
+from swarmlet.node.join_checks import Joiner, answering, data_path_failure, require_reachable
+from swarmlet.node.state_dir import NodeFile
+from swarmlet.rpc.calls import JoinCheckRequest, JoinCheckResponse
+from swarmlet.rpc.listener import RemoteNode
+
+from tests.unit.manager.rig import Rig
+from tests.unit.net.clusters import keys
+
+OWN, SECOND_OWN, ROUTER = "192.0.2.7", "198.51.100.7", "203.0.113.50"
+FILE = NodeFile(listen_addr="0.0.0.0:2377", advertise_addr=f"{OWN}:2377")
+MISSED = JoinCheckResponse(
+    role=Role.WORKER,
+    addr=f"{OWN}:2377",
+    seen_from=OWN,
+    reached=False,
+    reached_at_source=False,
+    managers=(),
+    validity=(Instant(0), Instant(SECOND)),
+    encrypts=False,
+    format=7,
+)
+BEHIND_NAT = replace(MISSED, addr=f"{ROUTER}:2377", seen_from=ROUTER)
+
+
+@pytest.fixture(autouse=True)
+def two_interfaces(monkeypatch):
+    monkeypatch.setattr(
+        addresses, "source_address", lambda host: host if host == SECOND_OWN else OWN
+    )
+
+
+@pytest.mark.parametrize("found", [MISSED, BEHIND_NAT, replace(BEHIND_NAT, addr=MISSED.addr)])
+def test_a_worker_may_join_with_a_closed_port_or_behind_nat(found):
+    require_reachable(Joiner(FILE), found, OWN)
+
+
+@pytest.mark.parametrize(
+    ("joiner", "found", "message", "advice"),
+    [
+        (
+            Joiner(FILE),
+            replace(MISSED, addr=f"{SECOND_OWN}:2377", reached_at_source=True),
+            SECOND_OWN,
+            f"--advertise-addr {OWN}",
+        ),
+        (Joiner(FILE), replace(MISSED, addr="192.0.2.99:2377"), "192.0.2.99", "--advertise-addr"),
+        (Joiner(FILE), replace(MISSED, role=Role.MANAGER), OWN, "open 2377/tcp"),
+        (Joiner(FILE), replace(BEHIND_NAT, role=Role.MANAGER), "behind NAT", "as a worker"),
+        (Joiner(FILE, no_tunnel="install wg"), BEHIND_NAT, "no WireGuard", "install wg"),
+        (Joiner(FILE), replace(BEHIND_NAT, format=6), "older release", "upgrade"),
+        (Joiner(replace(FILE, listen_addr=MISSED.addr)), BEHIND_NAT, "NAT", "--listen-addr"),
+        (
+            Joiner(FILE, no_tunnel="install wg"),
+            replace(MISSED, reached=True, encrypts=True),
+            "encrypts",
+            "install wg",
+        ),
+    ],
+)
+def test_a_machine_that_cannot_take_part_is_refused(joiner, found, message, advice):
+    with pytest.raises(FailedPrecondition, match=message) as caught:
+        require_reachable(joiner, found, OWN)
+    assert advice in caught.value.advice
+
+
+def test_a_dead_overlay_undoes_a_join_unless_only_a_firewall_can_be_the_cause():
+    manager = PeerRecord(id="m", number=1, addr="203.0.113.1", tunnel=keys(1), network_version=1)
+
+    def advice(**own: object) -> str:
+        peer = replace(manager, id="w", number=2, **own)
+        failure = data_path_failure(ForwardingTables(me=2, peers={"w": peer}), manager, FILE)
+        return failure.advice if failure else ""
+
+    assert not advice(addr=OWN)
+    assert f"--advertise-addr {OWN}" in advice(addr=SECOND_OWN)
+    assert "4793/udp" in advice(addr=ROUTER, behind_nat=True)
+
+
+async def test_a_manager_tells_the_joiner_from_another_program_at_its_port():
+    rig = Rig()
+    await rig.found()
+    [free] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    addr = f"127.0.0.1:{free.socket.getsockname()[1]}"
+    await free.aclose()
+
+    async def reached(nonce: bytes) -> bool:
+        token = rig.replica.view.cluster.tokens.worker
+        request = JoinCheckRequest(token=token, addr=addr, manager_addr="", nonce=nonce)
+        caller = RemoteNode("", None, "", "127.0.0.1")
+        return (await rig.members.handle_join_call(request, caller)).reached
+
+    async with answering(addr) as nonce:
+        assert await reached(nonce)
+        assert not await reached(bytes(16))
+    assert not await reached(nonce)
+    assert len(rig.replica.view.nodes()) == 1
