@@ -122,7 +122,7 @@ def ip_chains(
         "nat_local": _nat("output", "-105", cluster_rules),
         "known": _ESTABLISHED,
         "forward": _forward(data_port, encrypted=encrypted),
-        "input": _input(vtep, control_port, encrypted=encrypted),
+        "input": _input(vtep, encrypted_vtep, control_port),
         "output": _OUTPUT,
         "nat_out": _nat_out(vtep, encrypted_vtep),
     }
@@ -387,13 +387,14 @@ def _forward(data_port: int, *, encrypted: bool) -> NftChain:
     )
 
 
-def _input(vtep: str, control_port: int, *, encrypted: bool) -> NftChain:
+def _input(vtep: str, encrypted_vtep: str, control_port: int) -> NftChain:
     """To this host: ports without a backend; names and probes, past a firewall too.
 
     Of internal networks nothing else.
     """
-    devices = _devices(encrypted=encrypted)
-    from_node = f"ct state new iifname {devices} ip saddr != @overlay ip daddr {vtep}"
+    devices = _devices(encrypted=bool(encrypted_vtep))
+    own = f"{{ {vtep}, {encrypted_vtep} }}" if encrypted_vtep else vtep
+    from_node = f"ct state new iifname {devices} ip saddr != @overlay ip daddr {own}"
     return NftChain(
         (
             _NO_BACKEND,
