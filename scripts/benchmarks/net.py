@@ -8,17 +8,21 @@ the path is measured and not the load.
 """
 
 import re
+import socket
 import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from scripts.benchmarks import image
 from scripts.benchmarks.figures import Figure, at_least, at_most
 from scripts.benchmarks.lab import IMAGE, WORKERS, Lab, at_once, say, until
+from swarmlet.playground import machine
+from swarmlet.playground.topology import ipv6_address
 
 #: Seconds of load in each round, and connections at the same time.
 SECONDS: Final = 1
@@ -49,7 +53,7 @@ def traffic(lab: Lab, trials: int) -> list[Figure]:
         lab.wait_running(leader, client, 1)
         backend = _address(task)
         vip = _vip(lab.client(leader).get(f"/services/{service}"))
-        with _plain(lab, NEAR), _proxies(lab, Path(folder), backend):
+        with _ipv6(lab), _plain(lab, NEAR), _proxies(lab, Path(folder), backend):
             figures = _rounds(lab, trials, backend=backend, vip=vip, client=client)
     lab.remove(leader, service, client)
     until(lambda: lab.client(leader).delete("/networks/bench") is None, "the network is removed")
@@ -63,6 +67,9 @@ def _rounds(lab: Lab, trials: int, *, backend: str, vip: str, client: str) -> li
         "docker": lambda: _here(f"http://{near}:{PLAIN_PORT}/"),
         "ingress local": lambda: _here(f"http://{near}:{MESH_PORT}/"),
         "ingress remote": lambda: _here(f"http://{far}:{MESH_PORT}/"),
+        "docker IPv6": lambda: _here(f"http://[{ipv6_address(near)}]:{PLAIN_PORT}/"),
+        "IPv6 local": lambda: _here(f"http://[{ipv6_address(near)}]:{MESH_PORT}/"),
+        "IPv6 remote": lambda: _here(f"http://[{ipv6_address(far)}]:{MESH_PORT}/"),
         "haproxy local": lambda: _here(f"http://{near}:{PROXY_PORTS['local']}/"),
         "haproxy remote": lambda: _here(f"http://{far}:{PROXY_PORTS['remote']}/"),
         "direct": lambda: _inside(lab, NEAR, inside, f"http://{backend}:80/"),
@@ -86,6 +93,11 @@ def _rounds(lab: Lab, trials: int, *, backend: str, vip: str, client: str) -> li
         ratio("ingress remote", "docker", 0.6),
         ratio("ingress local", "haproxy local", 1.0),
         ratio("ingress remote", "haproxy remote", 1.0),
+        Figure("ingress local, IPv4", "/s", tuple(rates["ingress local"])),
+        Figure("ingress local, IPv6", "/s", tuple(rates["IPv6 local"])),
+        ratio("IPv6 local", "ingress local"),
+        ratio("IPv6 remote", "ingress remote"),
+        ratio("IPv6 local", "docker IPv6"),
         Figure("direct, same node, overlay", "/s", tuple(rates["direct"])),
         ratio("vip", "direct", 0.95),
     ]
@@ -204,6 +216,28 @@ def _client(host: str) -> Json:
 
 
 @contextmanager
+def _ipv6(lab: Lab) -> Iterator[None]:
+    """IPv6 between this machine and the workers. Other measurements run without the relay."""
+    site, record = lab.playground.layout, lab.playground.record
+    links = [(["ip"], record.gateway, site.bridge)]
+    links += [(["ip", "-n", site.host(h).netns], _host_address(lab, h), "eth0") for h in WORKERS]
+    with ExitStack() as stack:
+        for ip, address, device in links:
+            words = [f"{ipv6_address(address)}/64", "dev", device]
+            machine.run([*ip, "addr", "add", *words, "nodad"])
+            stack.callback(machine.run, [*ip, "addr", "del", *words])
+        for host in WORKERS:
+            until(partial(_answers, ipv6_address(_host_address(lab, host))), "the relay listens")
+        yield
+
+
+def _answers(address: str) -> bool:
+    with socket.socket(socket.AF_INET6) as probe:
+        probe.settimeout(1)
+        return probe.connect_ex((address, MESH_PORT)) == 0
+
+
+@contextmanager
 def _plain(lab: Lab, host: str) -> Iterator[None]:
     """A container with a published port of the engine's own."""
     engine = lab.engine(host)
@@ -253,8 +287,8 @@ def _here(url: str) -> float:
 
 
 def _inside(lab: Lab, host: str, container: str, url: str) -> float:
-    socket = lab.playground.layout.host(host).engine_socket
-    return _rate(["docker", "-H", f"unix://{socket}", "exec", container, *_wrk(url)])
+    engine = lab.playground.layout.host(host).engine_socket
+    return _rate(["docker", "-H", f"unix://{engine}", "exec", container, *_wrk(url)])
 
 
 def _wrk(url: str) -> list[str]:
