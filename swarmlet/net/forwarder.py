@@ -579,7 +579,7 @@ class Forwarder:
         ``full_reload``: the tables may not know where flows went so far.
         """
         waiting = await stale_flows.stalled_connections(self._commands, self._plan, new)
-        if full_reload:
+        if full_reload or new.limits != self._plan.limits:
             await stale_flows.flush_stale_flows(self._commands, self._nft, new)
         else:
             await stale_flows.flush_changed_flows(

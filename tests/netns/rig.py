@@ -150,6 +150,11 @@ class Server:
         threading.Thread(target=self._tcp, args=(tcp,), daemon=True).start()
         threading.Thread(target=self._udp, args=(udp,), daemon=True).start()
 
+    @property
+    def newest(self) -> socket.socket:
+        """Its end of the last connection."""
+        return self._open[-1]
+
     def _answer(self, address: str) -> bytes:
         return self.name + b" " + address.encode()
 

@@ -239,7 +239,7 @@ def test_a_connection_that_never_pauses_is_busy_at_every_look(fresh):
 
 #: Things that others do, and what the log calls each.
 HARM = {
-    "iptables -F DOCKER-USER": "accepting rule in iptables chain DOCKER-USER is missing",
+    "iptables -D FORWARD 3": "accepting rule in iptables chain FORWARD is missing",
     "nft flush ruleset": "nft table ip swarmlet is missing",
     "nft delete table bridge swarmlet": "nft table bridge swarmlet is missing",
     "nft flush set ip swarmlet live": "nft ip live: 10.10.9.1",
@@ -248,7 +248,7 @@ HARM = {
     "ip route del 10.10.9.12/32": "route 10.10.9.12/32 (task web2) is missing",
     "ip route add 10.10.9.77/32 dev lo proto 94": "route 10.10.9.77/32 should not be there",
     "ip route flush table 7002": "route default table 7002 (replies by node 10.88.0.2) is missing",
-    "ip rule del pref 7001": "rule 7001 fwmark 0x20000/0xfff0000 (replies by node 10.88.0.2) is",
+    "ip rule del pref 6991": "rule 6991 fwmark 0x2000002/0x2001fff (replies by node 10.88.0.2) is",
     "ip neigh flush dev swl0 nud permanent": "neighbour 100.64.0.2 dev swl0 (node 10.88.0.2) is",
     "bridge fdb del 0a:58:64:40:00:02 dev swl0": "fdb entry 0a:58:64:40:00:02 dev swl0 (node 10.88",
     "ip addr flush dev swl0": "address 100.64.0.1/32 dev swl0 is missing",

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import ForwardingTables
-from swarmlet.net.kernel import iptables, rtnetlink
+from swarmlet.net.kernel import ip_forward, iptables, rtnetlink
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.iptables import IptablesChains
 from swarmlet.net.kernel.monitor import InterfaceIndexes
@@ -26,6 +26,7 @@ from swarmlet.net.plan.checkpoints import checkpoint, paced
 from swarmlet.net.plan.constants import BRIDGE_PREFIX, LANE_DEVICES, OUR_DEVICES, PROTOCOL
 from swarmlet.net.plan.facts import DEFAULT_MTU, BridgePort, HostNetworkFacts
 from swarmlet.net.plan.links import LinkChanges, LinkState, Vxlan
+from swarmlet.net.plan.policy_rules import first_priority
 from swarmlet.net.plan.routing import host_sysctls
 from swarmlet.net.worker import compute
 
@@ -35,6 +36,9 @@ _FORWARD: Final = "net/ipv4/ip_forward"
 
 #: The settings of the host as they were before us, in the directory that the caller gives.
 REMEMBERED: Final = "host-settings.json"
+
+#: An empty file there: we have switched forwarding on, also if it was on when we first came.
+_SWITCHED_ON: Final = "switched-forwarding-on"
 
 #: What one ``ip -batch`` asks for. Without filters that can fail: each line must give one answer.
 _QUESTIONS: Final = (
@@ -81,6 +85,7 @@ class Kernel:
         self._commands = commands
         self.wireguard = WireGuard(commands)
         self._saved_sysctls_path = directory / REMEMBERED
+        self._switched_on_path = directory / _SWITCHED_ON
 
     async def read_state(
         self, tables: ForwardingTables, sysctls: "dict[str, str] | None" = None
@@ -101,9 +106,18 @@ class Kernel:
             observed = await compute(
                 lambda: _parse_state(tables, documents, chains, sysctls or {}), is_long=is_long
             )
-            return replace(observed, links=replace(observed.links, tunnels=tunnels))
+            blocks_transit = not chains.drops_forwarded and self._forwards_for_us_alone()
+            return replace(
+                observed,
+                facts=replace(observed.facts, blocks_transit=blocks_transit),
+                links=replace(observed.links, tunnels=tunnels),
+            )
         except (ValueError, KeyError, TypeError) as exc:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
+
+    def _forwards_for_us_alone(self) -> bool:
+        was_off = "0" in (_settings([_FORWARD]).get(_FORWARD), self._memory().get(_FORWARD))
+        return ip_forward.is_ours_alone(switched_on=was_off or self._switched_on_path.exists())
 
     async def read_bridges(self) -> BridgeState:
         """Read our bridges alone."""
@@ -150,7 +164,7 @@ class Kernel:
             *self.write_sysctls(changes.sysctls),
         ]
         for chain in changes.accept:
-            failures += await iptables.change_accept_rule(self._commands, "-I", chain)
+            failures += await iptables.place_rule(self._commands, chain)
         _raise(failures)
 
     async def finish(self, changes: LinkChanges) -> None:
@@ -159,7 +173,7 @@ class Kernel:
         for change in changes.gone_tunnels:
             await self.wireguard.remove(change.name)
         for chain in changes.no_accept:
-            failures += await iptables.change_accept_rule(self._commands, "-D", chain)
+            failures += await iptables.remove_rule(self._commands, chain)
         _raise(failures)
 
     def read_sysctls(self, keys: Iterable[str]) -> dict[str, str]:
@@ -181,6 +195,8 @@ class Kernel:
         """
         if host_keys := sysctls.keys() & host_sysctls().keys():
             self._remember(sorted(host_keys))
+        if _FORWARD in sysctls and _settings([_FORWARD]).get(_FORWARD) == "0":
+            self._switched_on_path.touch()
         failures: list[str] = []
         for key, value in sysctls.items():
             try:
@@ -210,6 +226,7 @@ class Kernel:
                 failures.append(f"{key}: {exc.strerror}")
         _raise(failures)
         self._saved_sysctls_path.unlink(missing_ok=True)
+        self._switched_on_path.unlink(missing_ok=True)
 
     async def _batch(self, program: str, lines: list[str]) -> list[str]:
         if not lines:
@@ -278,8 +295,9 @@ def _parse_state(
     devices, routes, rules, neighbours, fdb = documents
     bridges = _bridges(devices)
     own_devices = {d["ifname"]: d for d in devices if d.get("ifname") in OUR_DEVICES}
+    first_rule = first_priority(rule["priority"] for rule in rules if not _is_own_rule(rule))
     return KernelState(
-        _facts(tables, devices, chains),
+        replace(_facts(tables, devices, chains), first_rule=first_rule),
         LinkState(
             devices={
                 name: _vxlan(device)
@@ -426,6 +444,9 @@ def _rule(rule: dict[str, Any]) -> tuple[str, str]:
         return str(rule["priority"]), "nop"
     action = f"goto {rule['goto']}" if "goto" in rule else f"lookup {rule.get('table', '')}"
     action = rule.get("action", action)
+    if "dst" in rule:
+        action += f" suppress_prefixlength {rule.get('suppress_prefixlen')}"
+        return f"{rule['priority']} to {rule['dst']}/{rule.get('dstlen', 32)}", action
     return f"{rule['priority']} fwmark {rule.get('fwmark', 0)}/{rule.get('fwmask', 0)}", action
 
 

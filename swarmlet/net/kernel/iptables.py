@@ -1,33 +1,76 @@
-"""Keeps an accept rule in each iptables chain that would drop swarmlet's traffic."""
+"""Keeps a rule in each iptables chain that would drop swarmlet's traffic.
+
+In FORWARD the place matters. Connections within the cluster pass before the operator's chain, and
+those from outside directly after it. Nothing of ours is in that chain: a RETURN would skip it.
+"""
 
 import re
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from swarmlet.errors import ForwardingFailed
+from swarmlet.model.networks import NODE_ADDRESSES
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.plan.constants import (
-    ACCEPT_CHAINS,
     ACCEPTED,
+    BEFORE_ENGINE_CHAIN,
     BRIDGE_PREFIX,
     ENGINE_CHAIN,
+    EXTERNAL,
+    FORWARD_CHAIN,
     INPUT_CHAIN,
+    ISOLATION_CHAIN,
+    PUBLISHED,
     RAW_CHAIN,
+    TAILSCALE_CHAIN,
 )
+
+
+class _Rule(NamedTuple):
+    """A rule of ours, in the words of ``iptables -S``."""
+
+    chain: str
+    text: str
+
+    @property
+    def line(self) -> str:
+        return f"-A {_name(self.chain)} {self.text}"
+
 
 _ACCEPT: Final = f"-m connmark --mark {ACCEPTED:#x}/{ACCEPTED:#x} -j ACCEPT"
 
-#: In table raw packets have no connection yet. These are all devices that bring them from nodes.
-_ACCEPT_RAW: Final = "-i swl+ -j ACCEPT"
+#: Our rules by their places.
+_RULES: Final = {
+    FORWARD_CHAIN: _Rule(FORWARD_CHAIN, _ACCEPT),
+    BEFORE_ENGINE_CHAIN: _Rule(
+        FORWARD_CHAIN,
+        f"-m connmark --mark {ACCEPTED:#x}/{ACCEPTED | PUBLISHED | EXTERNAL:#x} -j ACCEPT",
+    ),
+    ISOLATION_CHAIN: _Rule(ISOLATION_CHAIN, _ACCEPT),
+    # Never planned: releases up to 0.2 left it there.
+    ENGINE_CHAIN: _Rule(ENGINE_CHAIN, _ACCEPT),
+    INPUT_CHAIN: _Rule(INPUT_CHAIN, _ACCEPT),
+    TAILSCALE_CHAIN: _Rule(TAILSCALE_CHAIN, f"-s {NODE_ADDRESSES} -i swl+ -j RETURN"),
+    # In table raw packets have no connection yet. These are all devices that bring them from nodes.
+    RAW_CHAIN: _Rule(RAW_CHAIN, "-i swl+ -j ACCEPT"),
+}
+
+#: Chains that are read only if another one calls them.
+_CALLED_BY: Final = {ISOLATION_CHAIN: FORWARD_CHAIN, TAILSCALE_CHAIN: INPUT_CHAIN}
+
+_ENGINE_JUMP: Final = f"-A {FORWARD_CHAIN} -j {ENGINE_CHAIN}"
+
+#: Follows the name of a place whose rule has been moved.
+_MISPLACED: Final = " (out of order)"
 
 #: A rule of the engine that drops what comes to one of our bridges from elsewhere.
 _CLOSED_BRIDGE: Final = re.compile(rf"! -i {BRIDGE_PREFIX}\S+ -j DROP$")
 
 
 class IptablesChains(msgspec.Struct, frozen=True):
-    """The chains that hold our rule, and what there is to know of them.
+    """The places that hold a rule of ours, and what there is to know of the chains.
 
     See :class:`HostNetworkFacts`.
     """
@@ -35,19 +78,27 @@ class IptablesChains(msgspec.Struct, frozen=True):
     accept: frozenset[str] = frozenset()
     accept_chain: str = ""
     guarded: frozenset[str] = frozenset()
+    drops_forwarded: bool = False
 
 
 async def read_chains(commands: CommandRunner) -> IptablesChains:
     """Read the chains; none where there is no iptables."""
-    rules_by_chain = {}
-    for chain in (RAW_CHAIN, INPUT_CHAIN, *ACCEPT_CHAINS):
+    rules_by_chain: dict[str, list[str]] = {}
+    for chain in (RAW_CHAIN, INPUT_CHAIN, FORWARD_CHAIN, ENGINE_CHAIN, *_CALLED_BY):
+        if chain in _CALLED_BY and not _is_called(chain, rules_by_chain):
+            continue
         try:
-            output = await commands.run("iptables", "-w", *_arguments("-S", chain))
+            if rules := await _list_chain(commands, chain):
+                rules_by_chain[chain] = rules
         except ForwardingFailed:
             return IptablesChains()
-        if output.status == 0:
-            rules_by_chain[chain] = output.stdout.decode(errors="replace").splitlines()
     return evaluate_chains(rules_by_chain)
+
+
+async def _list_chain(commands: CommandRunner, chain: str) -> list[str]:
+    """Its declaration and its rules; nothing if there is no such chain."""
+    output = await commands.run("iptables", "-w", "-t", _table(chain), "-S", _name(chain))
+    return [] if output.status else output.stdout.decode(errors="replace").splitlines()
 
 
 def has_legacy_tables() -> bool:
@@ -61,48 +112,83 @@ def has_legacy_tables() -> bool:
 def evaluate_chains(rules_by_chain: dict[str, list[str]]) -> IptablesChains:
     """What the rules of these chains mean for us."""
     installed = {
-        chain
-        for chain, rules in rules_by_chain.items()
-        if f"-A {_name(chain)} {_rule(chain)}" in rules
+        place if _is_in_order(place, rules) else place + _MISPLACED
+        for place, rule in _RULES.items()
+        if rule.line in (rules := rules_by_chain.get(rule.chain, []))
     }
+    drops = f"-P {FORWARD_CHAIN} DROP" in rules_by_chain.get(FORWARD_CHAIN, ())
+    without_engine = FORWARD_CHAIN if drops else ""
     return IptablesChains(
         accept=frozenset(installed),
-        accept_chain=next(
-            (c for c in ACCEPT_CHAINS if c in rules_by_chain and _can_drop(c, rules_by_chain[c])),
-            "",
-        ),
+        accept_chain=ENGINE_CHAIN if ENGINE_CHAIN in rules_by_chain else without_engine,
         guarded=frozenset(
-            c for c in (INPUT_CHAIN, RAW_CHAIN) if _refuses(c, rules_by_chain.get(c, []))
+            chain
+            for chain in (INPUT_CHAIN, RAW_CHAIN, *_CALLED_BY)
+            if _refuses(chain, rules_by_chain)
         ),
+        drops_forwarded=drops,
     )
 
 
-def _can_drop(chain: str, rules: list[str]) -> bool:
-    return chain == ENGINE_CHAIN or f"-P {chain} DROP" in rules
+def _is_called(chain: str, rules_by_chain: dict[str, list[str]]) -> bool:
+    caller = _CALLED_BY[chain]
+    return f"-A {caller} -j {chain}" in rules_by_chain.get(caller, ())
 
 
-def _refuses(chain: str, rules: list[str]) -> bool:
+def _is_in_order(place: str, rules: list[str]) -> bool:
+    """Whether a rule that its chain has is where it belongs."""
+    rule = _RULES[place]
+    if rule.chain != FORWARD_CHAIN or _ENGINE_JUMP not in rules:
+        return True
+    distance = rules.index(rule.line) - rules.index(_ENGINE_JUMP)
+    return distance < 0 if place == BEFORE_ENGINE_CHAIN else distance == 1
+
+
+def _refuses(chain: str, rules_by_chain: dict[str, list[str]]) -> bool:
     """Whether a chain may refuse packets. Table raw has rules of many kinds."""
+    if chain in _CALLED_BY:
+        return _is_called(chain, rules_by_chain)
+    rules = rules_by_chain.get(chain, [])
     if chain == RAW_CHAIN:
         return any(_CLOSED_BRIDGE.search(rule) for rule in rules)
-    return bool(set(rules) - {f"-A {chain} {_rule(chain)}", f"-P {chain} ACCEPT"})
+    return bool(set(rules) - {_RULES[chain].line, f"-P {chain} ACCEPT"})
 
 
-async def change_accept_rule(commands: CommandRunner, action: str, chain: str) -> list[str]:
-    """Insert our rule (``-I``) or delete it (``-D``); returns what failed."""
-    words = [*_arguments(action, chain), *_rule(chain).split()]
-    output = await commands.run("iptables", "-w", *words)
-    return [f"iptables {' '.join(words)}: {output.stderr.decode()}"] if output.status else []
+async def place_rule(commands: CommandRunner, place: str) -> list[str]:
+    """Insert our rule, or move it to its place in one step; returns what failed."""
+    rule = _RULES[place]
+    rules = await _list_chain(commands, rule.chain)
+    others = [line for line in rules[1:] if line != rule.line]
+    position = 1
+    if rule.chain == FORWARD_CHAIN and _ENGINE_JUMP in others:
+        position += others.index(_ENGINE_JUMP) + (place != BEFORE_ENGINE_CHAIN)
+    insertion = f"-I {_name(rule.chain)} {position} {rule.text}"
+    return await _commit(commands, rule.chain, [*_deletions(rule, rules), insertion])
 
 
-def _arguments(action: str, chain: str) -> list[str]:
-    table = ["-t", "raw"] if chain == RAW_CHAIN else []
-    return [*table, action, _name(chain)]
+async def remove_rule(commands: CommandRunner, place: str) -> list[str]:
+    """Delete our rule, unless it was misplaced and is in order now; returns what failed."""
+    proper_place = place.removesuffix(_MISPLACED)
+    rule = _RULES[proper_place]
+    rules = await _list_chain(commands, rule.chain)
+    if rule.line not in rules or (place != proper_place and _is_in_order(proper_place, rules)):
+        return []
+    return await _commit(commands, rule.chain, _deletions(rule, rules))
+
+
+def _deletions(rule: _Rule, rules: list[str]) -> list[str]:
+    return [f"-D {_name(rule.chain)} {rule.text}"] * rules.count(rule.line)
+
+
+async def _commit(commands: CommandRunner, chain: str, lines: list[str]) -> list[str]:
+    script = "\n".join([f"*{_table(chain)}", *lines, "COMMIT", ""])
+    output = await commands.run("iptables-restore", "-w", "-n", stdin=script)
+    return [f"iptables {lines[-1]}: {output.stderr.decode()}"] if output.status else []
+
+
+def _table(chain: str) -> str:
+    return "raw" if chain == RAW_CHAIN else "filter"
 
 
 def _name(chain: str) -> str:
     return chain.rpartition(" ")[2]
-
-
-def _rule(chain: str) -> str:
-    return _ACCEPT_RAW if chain == RAW_CHAIN else _ACCEPT

@@ -23,12 +23,15 @@ from swarmlet.net.core.netlink import HEADER, encode_attribute, parse_attributes
 from swarmlet.net.plan.constants import (
     BRIDGE_PREFIX,
     ENGINE_CHAIN,
-    FIRST_ENCRYPTED_RULE,
+    FIRST_RULE,
+    FORWARD_CHAIN,
     INPUT_CHAIN,
-    LAST_RULE,
+    ISOLATION_CHAIN,
     OUR_DEVICES,
     PROTOCOL,
+    RULE_PRIORITIES,
     TABLE,
+    TAILSCALE_CHAIN,
 )
 
 # --- monitor ------------------------------------------------------------------------------------
@@ -77,8 +80,10 @@ _READ_BATCH: Final = 256
 _OUR_TABLE: Final = encode_attribute(1, TABLE.encode() + b"\0")
 #: What concerns our rules in chains of iptables: these chains, and in table raw our bridges.
 _IPTABLES: Final = (
-    (encode_attribute(1, b"filter\0"), ENGINE_CHAIN.encode() + b"\0"),
-    (encode_attribute(1, b"filter\0"), INPUT_CHAIN.encode() + b"\0"),
+    *(
+        (encode_attribute(1, b"filter\0"), chain.encode() + b"\0")
+        for chain in (FORWARD_CHAIN, ENGINE_CHAIN, ISOLATION_CHAIN, INPUT_CHAIN, TAILSCALE_CHAIN)
+    ),
     (encode_attribute(1, b"raw\0"), BRIDGE_PREFIX.encode()),
 )
 
@@ -245,7 +250,7 @@ class LinkChangeDecoder:
             relevant = body[5] == PROTOCOL
         elif kind in _RTM_RULE:
             pref = dict(parse_attributes(body[12:])).get(_FRA_PRIORITY, b"")
-            relevant = FIRST_ENCRYPTED_RULE <= int.from_bytes(pref, sys.byteorder) <= LAST_RULE
+            relevant = int.from_bytes(pref, sys.byteorder) < FIRST_RULE + RULE_PRIORITIES
         elif kind == _RTM_NETCONF:
             raw_index = dict(parse_attributes(body[4:])).get(_NETCONFA_IFINDEX, b"")
             ifindex = int.from_bytes(raw_index, sys.byteorder, signed=True)

@@ -35,7 +35,15 @@ from swarmlet.net.kernel.conntrack import (
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.rtnetlink import lookup_route_type
 from swarmlet.net.plan.checkpoints import paced
-from swarmlet.net.plan.constants import FLOW_TARGETS, PROMPT, PUBLISHED, TABLE, UDP_TARGETS
+from swarmlet.net.plan.client_limits import ClientLimit
+from swarmlet.net.plan.constants import (
+    FLOW_TARGETS,
+    PROMPT,
+    PUBLISHED,
+    REDIRECTED_PORTS,
+    TABLE,
+    UDP_TARGETS,
+)
 from swarmlet.net.plan.planner import (
     ForwardingPlan,
     is_large,
@@ -49,30 +57,52 @@ from swarmlet.net.worker import compute
 # --- stale flows --------------------------------------------------------------------------------
 
 _DNS = 53
+_PROTOCOL_NUMBERS: Final = {"tcp": socket.IPPROTO_TCP, "udp": IPPROTO_UDP, "sctp": 132}
 
 
 async def flush_stale_flows(commands: CommandRunner, nft: Nft, new: ForwardingPlan) -> None:
-    """End the flows to what is no backend or not alive, whoever redirected them and when.
+    """End the flows to what is no backend or not alive, and those of clients that are not allowed.
 
-    The targets of the other flows are recorded again: a new table has empty sets.
+    The other flows are recorded again: a new table has empty sets.
     """
     paths, live = await _udp_routes(new), new.live
-    targets, udp_targets = set[str](), set[str]()
+    targets, udp_targets, tcp_ports = set[str](), set[str](), set[str]()
+    is_refused = _refused_clients(new.limits)
 
     def stale(flow: Flow) -> bool:
         is_udp = flow.protocol == IPPROTO_UDP
-        if is_udp and paths.is_stale(flow):
+        if is_refused(flow) or (is_udp and paths.is_stale(flow)):
             return True
         if flow.reply_address not in live:
             return not is_udp and paths.overlay(flow.reply_address)
         if flow.redirected:
             (udp_targets if is_udp else targets).add(flow.reply_address)
+            if flow.protocol == socket.IPPROTO_TCP and not paths.overlay(flow.server):
+                tcp_ports.add(f"{flow.server} . {flow.port}")
         return False
 
     await delete_flows(commands, stale)
     with suppress(ForwardingFailed):  # a set is full; then flows end at the next full comparison
         await _change_set(nft, "add", FLOW_TARGETS, targets)
         await _change_set(nft, "add", UDP_TARGETS, udp_targets)
+        await _change_set(nft, "add", REDIRECTED_PORTS, tcp_ports)
+
+
+def _refused_clients(limits: Iterable[ClientLimit]) -> Callable[[Flow], bool]:
+    """Whether a flow came through a published port from a client that may not use it."""
+    allowed = {
+        (_PROTOCOL_NUMBERS[limit.protocol], limit.port): _subnet_matcher(limit.ranges)
+        for limit in limits
+    }
+    route_type = functools.cache(lookup_route_type)
+
+    def is_refused(flow: Flow) -> bool:
+        is_allowed = allowed.get((flow.protocol, flow.port))
+        if is_allowed is None or not flow.mark & PUBLISHED or is_allowed(flow.client):
+            return False
+        return route_type(flow.client) is not RouteType.LOCAL
+
+    return is_refused
 
 
 async def flush_changed_flows(

@@ -27,20 +27,14 @@ ENCRYPTION_OVERHEAD: Final = 80
 #: ``proto`` of our routes and rules: no entry of rt_protos has it, so what bears it is ours.
 PROTOCOL: Final = 94
 
-#: Policy rules: one that skips the next for packets that carry no peer's number, one for each peer,
-#: all of one preference, and the target of the skip. Others' rules must have no room in between:
-#: packets would skip those as well. Each peer has a table; peers' numbers end at 4095.
-FIRST_RULE: Final = 7000
-PEER_RULE: Final = 7001
-LAST_RULE: Final = 7002
-FIRST_TABLE: Final = 7000
+#: The priority of our first policy rule unless other programs have earlier ones, and how many
+#: priorities we take. Releases up to 0.2 used 2000 to 2003 and 7000 to 7002.
+FIRST_RULE: Final = 6990
+RULE_PRIORITIES: Final = 5
 
-#: The same for the replies of encrypted networks, whose rules come first and let none of them fall
-#: through: behind those for peers there is one that refuses.
-FIRST_ENCRYPTED_RULE: Final = 2000
-ENCRYPTED_PEER_RULE: Final = 2001
-REFUSING_RULE: Final = 2002
-LAST_ENCRYPTED_RULE: Final = 2003
+#: Each peer has a routing table for replies, and one for those of encrypted networks. Peers'
+#: numbers end at 4095.
+FIRST_TABLE: Final = 7000
 FIRST_ENCRYPTED_TABLE: Final = 12_000
 
 #: nft tables ``ip swarmlet`` and ``bridge swarmlet``.
@@ -49,26 +43,39 @@ TABLE: Final = "swarmlet"
 #: The netfilter log group by which the kernel tells of clients of sleeping services.
 LOG_GROUP: Final = 7001
 
-#: Bits of packet marks and connection marks.
+#: Bits of packet marks and connection marks; docs/design/net.md lists those of other programs.
+#: wg-quick copies connection marks to packets, so no connection may have the bit REPLY.
 #: Connection: let through by us (iptables rules accept by it).
 ACCEPTED: Final = 0x1000_0000
 #: Connection: to a published port.
 PUBLISHED: Final = 0x2000_0000
+#: Connection: let through, with one end outside the cluster's networks, by no port of ours.
+EXTERNAL: Final = 0x0100_0000
 #: Connection: to a published port that has no backend.
 EMPTY: Final = 0x4000_0000
 #: Packet: redirected inside a bridge (bridge-nf-call-iptables); connections use the bit for EMPTY.
 REDIRECTED: Final = 0x4000_0000
 #: Packet: one that makes a client speak; connections use the bit for PUBLISHED.
 PROMPT: Final = 0x2000_0000
-#: Both: the node that a client's connection came in by.
-ENTRY: Final = 0x0FFF_0000
-ENTRY_SHIFT: Final = 16
-#: Packet: of an encrypted network, on its way back to the node that its client came in by.
-ENCRYPTED: Final = 0x8000_0000
+#: Packet: on its way back to the node that its client came in by. Only with this bit do the next
+#: two mean anything: that node's number, and that the packet is of an encrypted network.
+REPLY: Final = 0x0200_0000
+ENTRY: Final = 0x0000_0FFF
+ENCRYPTED: Final = 0x0000_1000
 
-#: iptables chains where forwarded packets can be accepted, best first.
+#: The iptables chain of forwarded packets, and the one that an engine calls first: the operator's.
+FORWARD_CHAIN: Final = "FORWARD"
 ENGINE_CHAIN: Final = "DOCKER-USER"
-ACCEPT_CHAINS: Final = (ENGINE_CHAIN, "FORWARD")
+
+#: The place of the rule for connections within the cluster, which the operator's rules do not see.
+BEFORE_ENGINE_CHAIN: Final = f"{FORWARD_CHAIN}, before {ENGINE_CHAIN}"
+
+#: The chain in which engines before 28 drop packets from one bridge to another. For each new
+#: network they move it in front of our rule in FORWARD.
+ISOLATION_CHAIN: Final = "DOCKER-ISOLATION-STAGE-1"
+
+#: The chain in which Tailscale drops packets from 100.64.0.0/10, where our nodes' addresses are.
+TAILSCALE_CHAIN: Final = "ts-input"
 
 #: The iptables chain of packets to this host.
 INPUT_CHAIN: Final = "INPUT"
@@ -80,6 +87,9 @@ RAW_CHAIN: Final = "raw PREROUTING"
 #: Sets of the addresses to which flows were redirected: flows of UDP, and flows of any protocol.
 UDP_TARGETS: Final = "datagrams"
 FLOW_TARGETS: Final = "targets"
+
+#: The set of this host's addresses and TCP ports from which connections were redirected to tasks.
+REDIRECTED_PORTS: Final = "redirected_ports"
 
 
 def vtep_mac(number: int) -> str:

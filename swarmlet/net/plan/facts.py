@@ -5,6 +5,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.tunnels import TunnelKeys
+from swarmlet.net.plan.constants import FIRST_RULE
 
 #: Ethernet's, for a host whose underlay device is not known.
 DEFAULT_MTU: Final = 1500
@@ -59,7 +60,9 @@ class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     be; ``guarded`` are other chains that may refuse packets: to this host, or from other nodes.
     ``ports`` are those of our bridges, ``gateways`` the bridges' own hardware addresses. Without a
     ``tunnel`` this node cannot encrypt; ``no_tunnel`` says why. Without ``can_log`` its kernel
-    refuses the rule that logs the clients of a sleeping service.
+    refuses the rule that logs the clients of a sleeping service. ``first_rule`` is the priority at
+    which our policy rules begin. ``blocks_transit``: the host forwards packets only because of us,
+    and no other firewall keeps it from being a router.
     """
 
     has_address: bool = True
@@ -73,3 +76,5 @@ class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     tunnel: LocalTunnel | None = None
     no_tunnel: str = ""
     can_log: bool = True
+    first_rule: int = FIRST_RULE
+    blocks_transit: bool = False

@@ -2,6 +2,9 @@
 
 They name sets and maps only; :mod:`swarmlet.net.plan.sets` fills those. So they change when the
 set of peers does or an option of the host, and not when tasks come and go.
+
+An address in a network's subnet does not make a packet ours: a neighbour of the host may have it
+too. Ours is what enters or leaves by our links, and what we redirected.
 """
 
 from collections.abc import Collection, Iterable
@@ -9,23 +12,28 @@ from typing import Final
 
 from swarmlet.model.publish_addresses import RELAY_TARGET
 from swarmlet.model.tunnels import lane_ports
+from swarmlet.net.plan.client_limits import LIMIT_CLIENTS, LIMIT_SOURCE_PORTS
 from swarmlet.net.plan.constants import (
     ACCEPTED,
+    BRIDGE_PREFIX,
     DEVICE,
     EMPTY,
     ENCRYPTED,
     ENCRYPTED_DEVICE,
     ENCRYPTED_VNI,
     ENTRY,
+    EXTERNAL,
     FLOW_TARGETS,
     LANE_DEVICES,
     PROMPT,
     PUBLISHED,
     REDIRECTED,
+    REDIRECTED_PORTS,
+    REPLY,
     UDP_TARGETS,
     VNI,
 )
-from swarmlet.net.plan.facts import BridgePort
+from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts
 from swarmlet.net.plan.ruleset import NftChain
 
 _PROTOCOLS: Final = "meta l4proto { tcp, udp, sctp }"
@@ -39,16 +47,33 @@ _ENCRYPTED_VNI_MATCH: Final = f"@th,96,24 {ENCRYPTED_VNI}"
 _PLAIN: Final = f'"{DEVICE}"'
 _BOTH_DEVICES: Final = f'{{ "{DEVICE}", "{ENCRYPTED_DEVICE}" }}'
 _LANES: Final = "{ " + ", ".join(f'"{name}"' for name in LANE_DEVICES) + " }"
-_ENTRY_MATCH: Final = f"ct mark and {ENTRY:#x} != 0"
-_TO_ENTRY: Final = f"meta mark set ct mark and {ENTRY:#x}"
+_ANY_BRIDGE: Final = f'"{BRIDGE_PREFIX}*"'
+
+#: A connection that came from another node has that node's number as its zone, in one direction.
+_REPLY_TO_PEER: Final = "ct original zone != 0 ct direction reply"
+_TO_ENTRY: Final = "ct reply zone 0 meta mark set ct original zone map @entries"
 _TO_ENCRYPTED: Final = f"meta mark set meta mark or {ENCRYPTED:#x}"
-_NO_ENTRY: Final = f"meta mark set meta mark and {0xFFFF_FFFF ^ (ENTRY | ENCRYPTED):#x}"
+_NO_ENTRY: Final = f"meta mark set meta mark and {0xFFFF_FFFF ^ (REPLY | ENTRY | ENCRYPTED):#x}"
+_NOT_PUBLISHED: Final = f"ct mark and {PUBLISHED:#x} == 0"
 _QUESTIONS: Final = "meta l4proto { tcp, udp } th dport 53"
 
 #: From a task that is in internal networks only.
 _ISOLATED: Final = "ip saddr @internal ip saddr != @egress"
 
 _DEAD: Final = "ip daddr @overlay ip daddr != @live"
+
+#: Redirected to a task from a port of this host: by us, or by the engine (mode=host, -p).
+_FROM_HOST_PORT: Final = "ip daddr @overlay ct status dnat ct original ip daddr != @overlay"
+
+#: A segment outside the window is not translated. Whoever gets it so would reset the connection.
+_STRAY: Final = "ct state invalid meta l4proto tcp"
+
+#: A server's segment after its connection's entry was lost. It would take the place of the entry
+#: that the client's next segment makes again.
+_ORPHAN: Final = "tcp flags and syn == 0 tcp sport < 32768"
+
+#: To this host, also by broadcast or multicast: the kernel's VXLAN socket takes those too.
+_TO_HOST: Final = "fib daddr type != unicast"
 
 #: In this direction only: the refusal itself passes the same hooks.
 _NO_BACKEND: Final = f"ct direction original ct mark and {EMPTY:#x} != 0 goto refuse"
@@ -59,6 +84,9 @@ REFUSE: Final = NftChain(("meta l4proto tcp reject with tcp reset", "reject"))
 #: What we let through is let through by the engine's rules too: they accept connections so marked.
 #: Not the packets: the device for peers looks up the way for every marked one anew.
 LET: Final = NftChain((f"ct mark set ct mark or {ACCEPTED:#x}", "accept"))
+
+#: The same for connections that the operator's rules in DOCKER-USER must see first.
+_LET_EXTERNAL: Final = NftChain((f"ct mark set ct mark or {ACCEPTED | EXTERNAL:#x}", "accept"))
 
 #: Chains for packets by the link they come in by.
 FROM_PEER: Final = "from_peer"
@@ -92,10 +120,9 @@ def published_ports_chain(ports: Iterable[BridgePort]) -> NftChain:
 def ip_chains(
     data_port: int,
     control_port: int,
+    host: HostNetworkFacts,
     *,
     vtep: str,
-    underlay: str,
-    bridge_nf: bool,
     encrypted_vtep: str = "",
 ) -> dict[str, NftChain]:
     """The chains of table ``ip swarmlet`` that are the same whatever runs.
@@ -109,8 +136,10 @@ def ip_chains(
     chains = {
         "refuse": REFUSE,
         "let": LET,
+        "let_external": _LET_EXTERNAL,
+        "arriving": _ARRIVING,
         "published": published_ports_chain(()),
-        "tunnel": _tunnel(underlay),
+        "tunnel": _tunnel(host.underlay),
         FROM_PEER: _FROM_PEERS,
         FROM_TASK: _FROM_TASKS,
         "raw": _raw(data_port, encrypted=encrypted),
@@ -118,76 +147,32 @@ def ip_chains(
         "entry": _entry(encrypted=encrypted),
         "entry_local": _entry_local(encrypted_vtep),
         "leave": _leave(encrypted=encrypted),
-        "nat_in": _nat("prerouting", "dstnat - 5", cluster_rules),
-        "nat_local": _nat("output", "-105", cluster_rules),
+        "nat_in": _nat("prerouting", "dstnat - 5", cluster_rules, "arriving"),
+        "nat_local": _nat("output", "-105", cluster_rules, "published"),
         "known": _ESTABLISHED,
+        "gone": _gone(encrypted=encrypted),
         "forward": _forward(data_port, encrypted=encrypted),
-        "input": _input(vtep, encrypted_vtep, control_port),
+        "of_node": _forward_of_node(encrypted=encrypted),
+        "of_outside": _forward_of_outside(encrypted=encrypted),
+        "way_out": _WAY_OUT,
+        "transit": _transit(host.underlay) if host.blocks_transit else NftChain(()),
+        "input": _INPUT,
+        "input_new": _input_new(vtep, encrypted_vtep, control_port),
+        "input_stray": _input_stray(encrypted=encrypted),
         "output": _OUTPUT,
+        "output_dead": _output_dead(vtep, encrypted_vtep),
+        "nat_away": _NAT_AWAY,
         "nat_out": _nat_out(vtep, encrypted_vtep),
     }
     if encrypted:
         chains[FROM_PLAIN] = _FROM_PLAIN
         chains[FROM_TUNNEL] = _tunnel_input_chain(data_port)
         chains["clamp"] = _CLAMP
+        chains["leak"] = _leak(encrypted_vtep)
         chains["sealed"] = _plaintext_guard_chain(data_port)
-    if bridge_nf:
+    if host.bridge_nf:
         chains["redirected"] = _REDIRECTED
     return chains
-
-
-#: A frame of VLAN 0 has a priority only: the kernel takes what it carries as if there were no tag.
-#: Rules do not see what that is.
-_TAGGED: Final = "ether type { 8021q, 8021ad }"
-
-#: From a container that is known: with what its engine gave it, and nothing else.
-_OWNED: Final = NftChain(
-    (
-        f"{_TAGGED} drop",
-        "iifname . ether saddr != @macs drop",
-        "ether type ip iifname . ip saddr != @pins drop",
-        "ether type arp iifname . arp saddr ether != @macs drop",
-        "ether type arp iifname . arp saddr ip != @pins drop",
-    )
-)
-
-#: From one that is not known yet (or from a bridge of others): nothing that is a known one's.
-_UNKNOWN_PORT: Final = NftChain(
-    (
-        f"ether daddr @gateways {_TAGGED} drop",
-        "ether saddr @taken drop",
-        "ether type ip ip saddr @overlay ip saddr != @unclaimed drop",
-        "ether type arp arp saddr ether @taken drop",
-        "ether type arp arp saddr ip @overlay arp saddr ip != @unclaimed drop",
-    )
-)
-
-
-def bridge_chains() -> dict[str, NftChain]:
-    """The chains of table ``bridge swarmlet``: nothing passes from port to port of a bridge.
-
-    All goes up to the IP layer, where rules are: the bridge answers ARP for every neighbour.
-    """
-    return {
-        # Before connection tracking of bridge-nf (-200 in its own way), and before the bridge
-        # learns who is where: a forged packet is no flow, and draws nobody else's packets.
-        "ports": NftChain(
-            ("iifname @owned goto owned", "goto strange"),
-            "type filter hook prerouting priority -300",
-        ),
-        "owned": _OWNED,
-        "strange": _UNKNOWN_PORT,
-        "across": NftChain(
-            (
-                f"meta mark and {REDIRECTED:#x} != 0 accept",
-                "arp saddr ip @overlay drop",
-                "arp daddr ip @overlay drop",
-                "ip saddr @overlay drop",
-                "ip daddr @overlay drop",
-            ),
-            "type filter hook forward priority -10",
-        ),
-    }
 
 
 def _devices(*, encrypted: bool) -> str:
@@ -196,13 +181,14 @@ def _devices(*, encrypted: bool) -> str:
 
 def _raw(data_port: int, *, encrypted: bool) -> NftChain:
     """Before connection tracking: what cannot be true is dropped."""
-    outer = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH} fib daddr type local"
+    outer = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH} {_TO_HOST}"
     return NftChain(
         (
             *((f"{outer} iifname != {_LANES} drop",) if encrypted else ()),
-            f"udp dport {data_port} {_VNI_MATCH} fib daddr type local goto tunnel",
+            f"udp dport {data_port} {_VNI_MATCH} {_TO_HOST} goto tunnel",
             "iifname vmap @doors",
-            'ip saddr @overlay iifname != "lo" drop',
+            f"iifname {_ANY_BRIDGE} drop",
+            'ip saddr @live iifname != "lo" drop',
         ),
         "type filter hook prerouting priority raw - 5",
     )
@@ -284,23 +270,24 @@ _FROM_TASKS: Final = NftChain((_NO_LOOPBACK, "iifname . ip saddr != @sources dro
 
 
 def _entry(*, encrypted: bool) -> NftChain:
-    """Which node a client came in by, and back to that node with the replies."""
-    devices = _devices(encrypted=encrypted)
-    reply = f"{_ENTRY_MATCH} ct direction reply iifname != {devices}"
+    """Replies go back to the node that their client came in by.
+
+    After the mangle rules of others: wg-quick overwrites the marks of UDP packets there.
+    """
+    reply = f"{_REPLY_TO_PEER} iifname != {_devices(encrypted=encrypted)}"
     return NftChain(
         (
             # Tasks too: this node may take no part in their network, and know no way back to them.
-            f"ct state new iifname {devices} ct mark set ether saddr map @entries",
             f"{reply} {_TO_ENTRY}",
             *((f"{reply} ip saddr @encrypted {_TO_ENCRYPTED}",) if encrypted else ()),
         ),
-        "type filter hook prerouting priority mangle - 5",
+        "type filter hook prerouting priority mangle + 5",
     )
 
 
 def _entry_local(encrypted_vtep: str) -> NftChain:
     """This node's own answers, too: a refusal in the name of a task that is dead."""
-    reply = f"{_ENTRY_MATCH} ct direction reply"
+    reply = _REPLY_TO_PEER
     sealed = (
         f"{reply} ip saddr @encrypted {_TO_ENCRYPTED}",
         f"{reply} ip saddr {encrypted_vtep} {_TO_ENCRYPTED}",
@@ -310,7 +297,7 @@ def _entry_local(encrypted_vtep: str) -> NftChain:
             f"{reply} {_TO_ENTRY}",
             *(sealed if encrypted_vtep else ()),
         ),
-        "type route hook output priority mangle - 5",
+        "type route hook output priority mangle + 5",
     )
 
 
@@ -318,7 +305,7 @@ def _leave(*, encrypted: bool) -> NftChain:
     """The way is chosen. The outer packet inherits the mark, and would be sent round with it."""
     devices = _devices(encrypted=encrypted)
     return NftChain(
-        (f"meta mark and {ENTRY:#x} != 0 oifname {devices} {_NO_ENTRY}",),
+        (f"meta mark and {REPLY:#x} != 0 oifname {devices} {_NO_ENTRY}",),
         "type filter hook postrouting priority mangle - 5",
     )
 
@@ -327,14 +314,21 @@ def _leave(*, encrypted: bool) -> NftChain:
 _NAMES: Final = f"ip daddr @overlay {_QUESTIONS} return"
 
 
-def _nat(hook: str, priority: str, cluster_rules: tuple[str, ...]) -> NftChain:
+#: To an address of this host, from anywhere but its own processes. The kernel would refuse a
+#: loopback address only after we have redirected the packet.
+_ARRIVING: Final = NftChain(
+    ("ip daddr 127.0.0.0/8 return", f"jump {LIMIT_CLIENTS}", "goto published")
+)
+
+
+def _nat(hook: str, priority: str, cluster_rules: tuple[str, ...], ports_chain: str) -> NftChain:
     """Virtual addresses and published ports, before the engine's own rules (priority -100).
 
     Not what the cluster itself lives by (``cluster_rules``): whoever published that would cut it
     off, and with it every way to take that back.
     """
     return NftChain(
-        ("ip daddr vmap @vips", *cluster_rules, "fib daddr type local jump published"),
+        ("ip daddr vmap @vips", *cluster_rules, f"fib daddr type local jump {ports_chain}"),
         f"type nat hook {hook} priority {priority}",
     )
 
@@ -350,19 +344,36 @@ _REDIRECTED: Final = NftChain(
 _ESTABLISHED: Final = NftChain(
     (
         # Back to the node that a client came in by, which knows that client; this one may not.
-        f"{_ENTRY_MATCH} ct direction reply accept",
+        f"{_REPLY_TO_PEER} accept",
         f"ct mark and {ACCEPTED:#x} != 0 ip daddr @live accept",
-        # Somebody took the mark away.
-        "ip daddr @live goto let",
-        # What is connected to a task that went is reset.
-        "ip daddr @overlay goto refuse",
-        f"ct mark and {ACCEPTED:#x} == 0 ip saddr @live goto let",
+        # A task's own connection to the outside, or somebody took the mark away.
+        "ip daddr @live goto let_external",
+        "ip daddr @overlay goto gone",
+        f"ct mark and {ACCEPTED:#x} == 0 ip saddr @live goto let_external",
     )
 )
 
 
+def _gone(*, encrypted: bool) -> NftChain:
+    """What is connected to a task that went is reset, unless the address is a neighbour's."""
+    devices = _devices(encrypted=encrypted)
+    return NftChain(
+        (
+            f"oifname {_ANY_BRIDGE} goto refuse",
+            f"oifname {devices} goto refuse",
+            f"ct direction original ct status dnat ct mark and {ACCEPTED:#x} != 0 goto refuse",
+            f"iifname {devices} {_NOT_PUBLISHED} goto refuse",
+        )
+    )
+
+
+def _elsewhere(*, encrypted: bool) -> str:
+    """Packets that leave by no link of ours."""
+    return f"oifname != {_ANY_BRIDGE} oifname != {_devices(encrypted=encrypted)}"
+
+
 def _forward(data_port: int, *, encrypted: bool) -> NftChain:
-    """Who may talk to whom."""
+    """Who may talk to whom. What tasks of this node begin is judged here."""
     return NftChain(
         (
             # Only the host itself sends into tunnels: what others put there would seem to be its.
@@ -370,41 +381,101 @@ def _forward(data_port: int, *, encrypted: bool) -> NftChain:
             # Through this node's own masquerading a container would look like this node to a peer.
             f"udp dport {data_port} {_VNI_MATCH} ip daddr @peers drop",
             "ct state established,related goto known",
-            "ip saddr != @overlay ip daddr != @overlay return",
+            f"iifname {_devices(encrypted=encrypted)} goto of_node",
+            "iifname != @bridges goto of_outside",
+            f"{_STRAY} drop",
+            f"{_ORPHAN} ip saddr . ip daddr != @pairs drop",
+            f"{_elsewhere(encrypted=encrypted)} {_NOT_PUBLISHED} goto way_out",
             # Dead tasks, and virtual addresses without a backend.
             f"{_DEAD} goto refuse",
             "ip saddr . ip daddr @pairs goto let",
-            # The peer looked at it as we do. It may be of another network, to a published port.
-            f"iifname {_devices(encrypted=encrypted)} goto let",
             f"{_ISOLATED} reject with icmp admin-prohibited",
             f"ct mark and {PUBLISHED:#x} != 0 goto let",
-            # To a port that the engine published for what is plugged in here (mode=host, -p).
-            "ip daddr @overlay ct status dnat ct original ip daddr != @overlay goto let",
-            "ip daddr @overlay ip saddr @overlay reject with icmp admin-prohibited",
-            "ip daddr @overlay drop",
+            f"{_FROM_HOST_PORT} goto let_external",
+            "ip daddr @overlay reject with icmp admin-prohibited",
         ),
         "type filter hook forward priority filter - 5",
     )
 
 
-def _input(vtep: str, encrypted_vtep: str, control_port: int) -> NftChain:
-    """To this host: ports without a backend; names and probes, past a firewall too.
+_WAY_OUT: Final = NftChain((f"{_ISOLATED} reject with icmp admin-prohibited",))
+
+
+def _forward_of_node(*, encrypted: bool) -> NftChain:
+    """The peer looked at it as we do. It may be of another network, to a published port."""
+    return NftChain(
+        (
+            f"{_STRAY} drop",
+            f"{_DEAD} goto refuse",
+            f"{_elsewhere(encrypted=encrypted)} ct status and dnat == 0 drop",
+            "goto let",
+        )
+    )
+
+
+def _forward_of_outside(*, encrypted: bool) -> NftChain:
+    """Other machines and containers enter only through published ports."""
+    return NftChain(
+        (
+            f"{_elsewhere(encrypted=encrypted)} {_NOT_PUBLISHED} goto transit",
+            f"{_STRAY} drop",
+            f"{_DEAD} goto refuse",
+            f"ct mark and {PUBLISHED:#x} != 0 goto let",
+            f"{_FROM_HOST_PORT} goto let_external",
+            "drop",
+        )
+    )
+
+
+def _transit(underlay: str) -> NftChain:
+    """Of the packets that are not ours, only those of containers and virtual machines pass."""
+    from_bridge = 'meta iifkind "bridge"'
+    guests = (
+        f'{from_bridge} iifname != "{underlay}" return',
+        # With bridge-nf-call-iptables, frames that stay in a bridge come here too.
+        f'{from_bridge} oifname "{underlay}" return',
+    )
+    return NftChain(
+        ("ct status dnat return", *(guests if underlay else (f"{from_bridge} return",)), "drop")
+    )
+
+
+_INPUT: Final = NftChain(
+    (_NO_BACKEND, "ct state new goto input_new", f"{_STRAY} goto input_stray"),
+    "type filter hook input priority filter - 5",
+)
+
+
+def _input_stray(*, encrypted: bool) -> NftChain:
+    """Those of the host's own connections are left to its TCP."""
+    return NftChain(
+        (
+            "iifname @bridges drop",
+            f"iifname {_devices(encrypted=encrypted)} drop",
+            f"ip daddr . tcp dport @{REDIRECTED_PORTS} drop",
+        )
+    )
+
+
+def _input_new(vtep: str, encrypted_vtep: str, control_port: int) -> NftChain:
+    """To this host: names and probes, past a firewall too.
 
     Of internal networks nothing else.
     """
     devices = _devices(encrypted=bool(encrypted_vtep))
     own = f"{{ {vtep}, {encrypted_vtep} }}" if encrypted_vtep else vtep
-    from_node = f"ct state new iifname {devices} ip saddr != @overlay ip daddr {own}"
+    from_node = f"iifname {devices} ip saddr != @overlay ip daddr {own}"
     return NftChain(
         (
-            _NO_BACKEND,
+            f'ip daddr @gateways iifname != @bridges iifname != {devices} iifname != "lo" drop',
+            f"{_ORPHAN} ip saddr @live drop",
             # Gateways answer names. The rest of this host is outside, its own resolvers too.
-            f"ct state new ip saddr @overlay ip daddr @overlay {_QUESTIONS} goto let",
-            f'ct state new {_ISOLATED} iifname != "lo" goto refuse',
+            f"ip saddr @overlay ip daddr @gateways {_QUESTIONS} goto let",
+            f"iifname @bridges {_ISOLATED} goto refuse",
+            f"iifname {devices} {_ISOLATED} goto refuse",
             f"{from_node} icmp type echo-request goto let",
             f"{from_node} tcp dport {control_port} goto let",
-        ),
-        "type filter hook input priority filter - 5",
+        )
     )
 
 
@@ -422,31 +493,51 @@ _OUTPUT: Final = NftChain(
         # The relay reaches published ports only, and never a program of this host in their place.
         f"ip daddr {RELAY_TARGET} goto refuse",
         # What was redirected to a virtual address still seems to leave by "lo".
-        f"{_DEAD} fib daddr type != local goto refuse",
+        f"{_DEAD} fib daddr type != local goto output_dead",
     ),
     "type filter hook output priority filter - 5",
 )
 
 
+def _output_dead(vtep: str, encrypted_vtep: str) -> NftChain:
+    """Refuse what was meant for a task or a service, and not for a neighbour in their subnet."""
+    own_addresses = ", ".join(filter(None, (vtep, encrypted_vtep)))
+    signs = (
+        f"oifname {_ANY_BRIDGE}",
+        f"ip saddr {{ {own_addresses} }}",
+        "ct direction original ct status dnat",
+    )
+    return NftChain(tuple(f"{sign} {rule}" for sign in signs for rule in _REFUSALS))
+
+
+_REFUSALS: Final = (f"{_STRAY} drop", "goto refuse")
+
+
 def _nat_out(vtep: str, encrypted_vtep: str) -> NftChain:
     """Sources: a client's own address stays, but where its replies would not come back this way."""
-    devices = _devices(encrypted=bool(encrypted_vtep))
+    front = "ct original ip daddr . ct original proto-dst"
     return NftChain(
         (
             # Redirected: where to, so that it is known whose flows must end when it leaves.
             f"meta l4proto udp ip daddr @overlay ct status dnat add @{UDP_TARGETS} {{ ip daddr }}",
             f"ct status dnat ip daddr @overlay add @{FLOW_TARGETS} {{ ip daddr }}",
+            f"meta l4proto tcp {_FROM_HOST_PORT} add @{REDIRECTED_PORTS} {{ {front} }}",
+            f"{_elsewhere(encrypted=bool(encrypted_vtep))} goto nat_away",
             # A task that reaches itself.
             "ip saddr . ip daddr @selves masquerade",
             *(_nat_out_encrypted(vtep, encrypted_vtep) if encrypted_vtep else ()),
             # Processes of this host, and of the other nodes: their replies go back through here.
             f"ip daddr @overlay ct status dnat fib saddr type local snat to {vtep}",
             f"ip daddr @overlay ip saddr @peers snat to {vtep}",
-            "ip saddr @overlay ip daddr @overlay return",
-            f"ip saddr @overlay oifname != {devices} masquerade",
         ),
         "type nat hook postrouting priority srcnat - 5",
     )
+
+
+#: The way out of this node's tasks: each of their addresses is paired with itself in that set.
+_NAT_AWAY: Final = NftChain(
+    ("ip saddr . ip saddr != @selves return", f"jump {LIMIT_SOURCE_PORTS}", "masquerade")
+)
 
 
 def _nat_out_encrypted(vtep: str, encrypted_vtep: str) -> tuple[str, ...]:
@@ -468,8 +559,24 @@ def _plaintext_guard_chain(data_port: int) -> NftChain:
     return NftChain(
         (
             f"{outer} fib saddr type local oifname != {_LANES} drop",
-            "ip saddr @encrypted oifname != @inside drop",
-            "ip daddr @encrypted oifname != @inside drop",
+            "ip saddr @encrypted oifname != @inside goto leak",
+            "ip daddr @encrypted oifname != @inside goto leak",
         ),
         "type filter hook postrouting priority 300",
     )
+
+
+def _leak(encrypted_vtep: str) -> NftChain:
+    """Only the traffic of the host and its neighbours may have such an address out there."""
+    signs = (
+        f"oifname {_PLAIN}",
+        "ip saddr @live",
+        "ip daddr @live",
+        "ip saddr @gateways",
+        f"ip saddr {encrypted_vtep}",
+        "ct state invalid,untracked",
+        f"ct mark and {ACCEPTED | EXTERNAL:#x} == {ACCEPTED:#x}",
+        "ct original zone != 0",
+        "ct status dnat",
+    )
+    return NftChain(tuple(f"{sign} drop" for sign in signs))

@@ -15,9 +15,10 @@ from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.plan import filtering, sets, traffic, tunnels
+from swarmlet.net.plan import bridge_filtering, filtering, sets, traffic, tunnels
 from swarmlet.net.plan.balancing import FEW_BACKENDS, WeightedBackend
 from swarmlet.net.plan.checkpoints import paced
+from swarmlet.net.plan.client_limits import ClientLimit, client_limits, limit_chains
 from swarmlet.net.plan.constants import TABLE
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.links import LinkState
@@ -61,6 +62,7 @@ class ForwardingPlan(msgspec.Struct, frozen=True, kw_only=True):
     balanced: dict[str, tuple[WeightedBackend, ...]] = msgspec.field(
         default_factory=dict[str, tuple[WeightedBackend, ...]]
     )
+    limits: tuple[ClientLimit, ...] = ()
     problems: tuple[str, ...] = ()
     tables: ForwardingTables = ForwardingTables()
     frame: BasePlan = BasePlan()
@@ -110,18 +112,21 @@ def build_plan(
     chains = clients.chains
     if clients.held and not host.can_log:
         chains = traffic.without_log(chains)
+    same_services = before.tables.me and tables.services is before.tables.services
+    limits = before.limits if same_services else client_limits(paced(tables.services.values()))
     return ForwardingPlan(
         links=_links(frame, tasks.routes, before),
         rules={
             "ip": replace(
                 ip,
                 sets=ip.sets | sets.live_set(tasks.live) | sets.frontend_maps(clients),
-                chains=ip.chains | chains,
+                chains=ip.chains | limit_chains(limits) | chains,
             ),
             "bridge": frame.bridge,
         },
         bridges=frame.bridges,
         balanced=clients.balanced,
+        limits=limits,
         problems=(
             *topology.problems,
             *new_parts.disputes,
@@ -164,14 +169,13 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
             chains=filtering.ip_chains(
                 topology.data_port,
                 control_port,
+                host,
                 vtep=node_address(topology.me),
-                underlay=host.underlay,
                 encrypted_vtep=(
                     node_address(topology.me, NodeAddressKind.ENCRYPTED)
                     if topology.has_tunnels
                     else ""
                 ),
-                bridge_nf=host.bridge_nf,
             )
             | filtering.nat_tunnel_chains(topology.data_port, tunnels.lanes_across_nat(topology))
             | {"published": filtering.published_ports_chain(host.ports.values())},
@@ -179,8 +183,8 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
         bridge=NftTable(
             family="bridge",
             name=TABLE,
-            sets=sets.bridge_sets(topology, host, local),
-            chains=filtering.bridge_chains(),
+            sets=sets.bridge_sets(host, local),
+            chains=bridge_filtering.bridge_chains(sorted(b.subnet for b in bridges.values())),
         ),
         bridges=bridges,
     )

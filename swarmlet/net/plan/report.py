@@ -10,11 +10,11 @@ from msgspec.structs import replace
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import node_address
 from swarmlet.net.plan.checkpoints import paced
-from swarmlet.net.plan.constants import FIRST_TABLE, vtep_mac
+from swarmlet.net.plan.constants import FIRST_RULE, FIRST_TABLE, vtep_mac
 from swarmlet.net.plan.links import LinkState, Tunnel
 from swarmlet.net.plan.planner import BasePlan, ForwardingPlan
+from swarmlet.net.plan.policy_rules import return_path_rule
 from swarmlet.net.plan.revisions import diff
-from swarmlet.net.plan.routing import return_path_rule
 from swarmlet.net.plan.ruleset import ObservedTable, expected_listing
 from swarmlet.net.plan.services import ServicePlans
 
@@ -52,7 +52,7 @@ def find_drift(plan: ForwardingPlan, observed: ObservedHost) -> list[str]:
         yield from _rule_differences(plan, observed.rules, names)
 
     # To collect the names takes longer than to find that nothing differs.
-    return list(differences(_names(plan.tables))) if any(differences({})) else []
+    return list(differences(_names(plan))) if any(differences({})) else []
 
 
 def without_pending(
@@ -73,7 +73,7 @@ def without_pending(
 
 
 def _dump(plan: ForwardingPlan) -> Iterator[str]:
-    names = _names(plan.tables)
+    names = _names(plan)
     links = plan.links
     yield f"node {plan.tables.me}"
     for problem in plan.problems:
@@ -250,15 +250,17 @@ def _name_suffix(names: Mapping[str, str], key: str) -> str:
     return f" ({name})" if name else ""
 
 
-def _names(tables: ForwardingTables) -> dict[str, str]:
+def _names(plan: ForwardingPlan) -> dict[str, str]:
     """Whose an address, a port or a way back is."""
+    tables, basis = plan.tables, plan.frame.basis
+    first_rule = basis.host.first_rule if basis else FIRST_RULE
     names: dict[str, str] = {}
     for peer in tables.peers.values():
         node = f"node {peer.hostname or peer.addr}"
         names |= {vtep_mac(peer.number): node, node_address(peer.number): node}
         reply_label = f"replies by {node}"
         names |= {
-            return_path_rule(peer.number): reply_label,
+            return_path_rule(first_rule, peer.number): reply_label,
             f"default table {FIRST_TABLE + peer.number}": reply_label,
         }
     for task in paced(tables.tasks.values()):

@@ -6,20 +6,19 @@ from collections.abc import Iterable
 from swarmlet.model.forwarding import Reachability
 from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.plan.constants import (
+    BEFORE_ENGINE_CHAIN,
     DEVICE,
     ENCRYPTED_DEVICE,
-    ENTRY,
-    ENTRY_SHIFT,
-    FIRST_RULE,
+    ENGINE_CHAIN,
     FIRST_TABLE,
-    LAST_RULE,
-    PEER_RULE,
+    FORWARD_CHAIN,
     VNI,
     VXLAN_OVERHEAD,
     vtep_mac,
 )
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.links import LinkState, Vxlan
+from swarmlet.net.plan.policy_rules import policy_rules
 from swarmlet.net.plan.topology import Bridge, Topology, path_mtu, reply_mtu
 
 
@@ -48,7 +47,7 @@ def plan_links(
         addresses=peers.addresses | encrypted.addresses,
         fdb=peers.fdb | encrypted.fdb,
         neighbours=peers.neighbours | encrypted.neighbours,
-        rules=peers.rules | encrypted.rules,
+        rules=_rules(topology, host.first_rule, encrypts=bool(encrypted.devices)),
         routes=peers.routes | encrypted.routes,
         sysctls=sysctls,
         accept=_accept(host),
@@ -57,11 +56,20 @@ def plan_links(
 
 
 def _accept(host: HostNetworkFacts) -> frozenset[str]:
-    """The iptables chains that would refuse what we let through: to tasks, and names to this host.
-
-    Each holds one rule of ours.
-    """
+    """The places in iptables where a rule of ours must keep others from refusing our packets."""
+    if host.accept_chain == ENGINE_CHAIN:
+        return host.guarded | {BEFORE_ENGINE_CHAIN, FORWARD_CHAIN}
     return host.guarded | frozenset(filter(None, [host.accept_chain]))
+
+
+@functools.lru_cache(maxsize=8)
+def _rules(topology: Topology, first: int, *, encrypts: bool) -> dict[str, str]:
+    return policy_rules(
+        first,
+        [n for n in topology.peers if n != topology.me],
+        topology.keyed if encrypts else (),
+        (network.subnet for network in topology.networks.values()),
+    )
 
 
 @functools.lru_cache(maxsize=8)
@@ -86,7 +94,6 @@ def _peer_links(topology: Topology) -> LinkState:
         # The device drops what is for any other node.
         fdb={f"{vtep_mac(n)} dev {DEVICE}": peers[n].addr for n in peers if n in topology.plain},
         neighbours={f"{a} dev {DEVICE}": vtep_mac(n) for n, a in vteps.items()},
-        rules=_policy(peers),
         routes=routes,
     )
 
@@ -128,22 +135,6 @@ def _nexthops(
         n: f"via {node_address(n, location)} dev {device} onlink src {source}" for n in nodes
     }
     return by_node | {own_number: ""}
-
-
-def _policy(peers: Iterable[int]) -> dict[str, str]:
-    """Replies to a client go back through the node that it came in by."""
-    if not peers:
-        return {}
-    rules = {
-        f"{FIRST_RULE} fwmark 0/{ENTRY:#x}": f"goto {LAST_RULE}",
-        f"{LAST_RULE}": "nop",
-    }
-    return rules | {return_path_rule(n): f"lookup {FIRST_TABLE + n}" for n in peers}
-
-
-def return_path_rule(number: int) -> str:
-    """The rule for replies to clients that came in by a node."""
-    return f"{PEER_RULE} fwmark {number << ENTRY_SHIFT:#x}/{ENTRY:#x}"
 
 
 def host_sysctls() -> dict[str, str]:

@@ -1,15 +1,16 @@
 """The elements of the sets and maps that :mod:`swarmlet.net.plan.filtering` refers to."""
 
 import functools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from swarmlet.model.encryption import Encryption
 from swarmlet.net.plan.constants import (
     DEVICE,
     ENCRYPTED_DEVICE,
-    ENTRY_SHIFT,
     FLOW_TARGETS,
     LANE_DEVICES,
+    REDIRECTED_PORTS,
+    REPLY,
     UDP_TARGETS,
     bridge_name,
     vtep_mac,
@@ -46,7 +47,7 @@ def allowed_sources(local: LocalAddresses) -> dict[str, frozenset[str]]:
 
 
 def ip_sets(
-    topology: Topology, bridges: Iterable[Bridge], local: LocalAddresses
+    topology: Topology, bridges: Collection[Bridge], local: LocalAddresses
 ) -> dict[str, NftSet]:
     """Those of table ``ip swarmlet`` that are the same whatever runs on other nodes."""
     names = [f'"{bridge.name}"' for bridge in bridges]
@@ -54,12 +55,14 @@ def ip_sets(
     hairpins = (f"{a} . {b}" for a, all_ in allowed_sources(local).items() for b in all_)
     sets = _topology_sets(topology) | {
         "bridges": _set("ifname", names),
+        "gateways": _set("ipv4_addr", (bridge.gateway for bridge in bridges)),
         "doors": NftSet("type ifname : verdict", input_verdicts),
         "selves": _set("ipv4_addr . ipv4_addr", hairpins),
         # Rules add the targets of redirected flows. The kernel limits each set to 65,535 elements;
         # with a stated size it would allocate all buckets at once, and scan them every second.
         UDP_TARGETS: NftSet("type ipv4_addr; flags dynamic", {}),
         FLOW_TARGETS: NftSet("type ipv4_addr; flags dynamic", {}),
+        REDIRECTED_PORTS: NftSet("type ipv4_addr . inet_service; flags dynamic", {}),
         "sources": _set("ifname . ipv4_addr", _sources(local)),
         "egress": _set("ipv4_addr", _egress(topology, local)),
     }
@@ -85,7 +88,7 @@ def _topology_sets(topology: Topology) -> dict[str, NftSet]:
             "typeof ether saddr : ct original zone", {vtep_mac(n): str(n) for n in macs}
         ),
         "entries": NftSet(
-            "type ether_addr : mark", {vtep_mac(n): f"{n << ENTRY_SHIFT:#x}" for n in macs}
+            "typeof ct original zone : meta mark", {str(n): f"{REPLY | n:#x}" for n in macs}
         ),
     }
     if topology.has_tunnels:
@@ -142,15 +145,12 @@ def _sources(local: LocalAddresses) -> Iterator[str]:
                 yield f'"{bridge_name(network)}" . {address}'
 
 
-def bridge_sets(
-    topology: Topology, host: HostNetworkFacts, local: LocalAddresses
-) -> dict[str, NftSet]:
+def bridge_sets(host: HostNetworkFacts, local: LocalAddresses) -> dict[str, NftSet]:
     """Whose a port is, and what it may bring; and what the others may not, or may."""
     task_sources = allowed_sources(local)
     owners = {name: port.owner for name, port in sorted(host.ports.items()) if port.owner}
     owned = {owner.address for owner in owners.values()}
     return {
-        "overlay": _ranges("ipv4_addr", (n.subnet for n in topology.networks.values())),
         "owned": _set("ifname", (f'"{name}"' for name in owners)),
         "pins": _set(
             "ifname . ipv4_addr",

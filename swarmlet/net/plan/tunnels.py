@@ -17,18 +17,11 @@ from swarmlet.model.forwarding import PeerRecord
 from swarmlet.model.networks import LANE_POOL, NodeAddressKind, node_address
 from swarmlet.model.tunnels import LANES, is_key, lane_ports
 from swarmlet.net.plan.constants import (
-    ENCRYPTED,
     ENCRYPTED_DEVICE,
-    ENCRYPTED_PEER_RULE,
     ENCRYPTED_VNI,
     ENCRYPTION_OVERHEAD,
-    ENTRY,
-    ENTRY_SHIFT,
-    FIRST_ENCRYPTED_RULE,
     FIRST_ENCRYPTED_TABLE,
     LANE_DEVICES,
-    LAST_ENCRYPTED_RULE,
-    REFUSING_RULE,
     VXLAN_OVERHEAD,
     vtep_mac,
 )
@@ -125,7 +118,6 @@ def plan_tunnel_links(topology: Topology, underlay_mtu: int, *, required: bool) 
             if peer.tunnel
         },
         neighbours={f"{a} dev {device}": vtep_mac(n) for n, a in vteps.items()},
-        rules=_policy(topology),
         routes=routes,
     )
 
@@ -181,18 +173,3 @@ def _peer_lanes(topology: Topology) -> Iterator[tuple[int, int]]:
         for lane in LANES:
             if peer.tunnel and is_key(peer.tunnel.lanes[lane]):
                 yield n, lane
-
-
-def _policy(topology: Topology) -> dict[str, str]:
-    """Replies to a client of another node: through that node, encrypted, or not at all."""
-    mask = ENTRY | ENCRYPTED
-    rules = {
-        f"{FIRST_ENCRYPTED_RULE} fwmark 0/{ENCRYPTED:#x}": f"goto {LAST_ENCRYPTED_RULE}",
-        f"{REFUSING_RULE} fwmark {ENCRYPTED:#x}/{ENCRYPTED:#x}": "unreachable",
-        f"{LAST_ENCRYPTED_RULE}": "nop",
-    }
-    return rules | {
-        f"{ENCRYPTED_PEER_RULE} fwmark {n << ENTRY_SHIFT | ENCRYPTED:#x}/{mask:#x}": "lookup "
-        f"{FIRST_ENCRYPTED_TABLE + n}"
-        for n in topology.keyed
-    }

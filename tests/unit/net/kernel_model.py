@@ -92,7 +92,7 @@ class Model:
     def rule(self, verb: str, _: str, pref: str, *words: str) -> None:
         assert words[-2:] == ("protocol", "94"), "somebody else's rule"
         body = words[:-2]
-        selector = 2 if body[0] == "fwmark" else 0
+        selector = 2 if body[0] in {"fwmark", "to"} else 0
         key, to = " ".join([pref, *body[:selector]]), " ".join(body[selector:])
         if verb == "del":
             assert self.rules.pop(key) == to

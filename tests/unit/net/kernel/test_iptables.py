@@ -35,3 +35,23 @@ OURS = "-m connmark --mark 0x10000000/0x10000000 -j ACCEPT"
 def test_our_rule_is_needed_where_packets_would_be_refused(held, accept, accept_chain, guarded):
     found = evaluate_chains(held)
     assert (found.accept, found.accept_chain, found.guarded) == (accept, accept_chain, guarded)
+
+
+INNER = "-A FORWARD -m connmark --mark 0x10000000/0x31000000 -j ACCEPT"
+OUTER = f"-A FORWARD {OURS}"
+JUMP = "-A FORWARD -j DOCKER-USER"
+ENGINE = "-A FORWARD -j DOCKER-FORWARD"
+
+
+@pytest.mark.parametrize(
+    ("rules", "in_order"),
+    [
+        ([INNER, JUMP, OUTER, ENGINE], {"FORWARD", "FORWARD, before DOCKER-USER"}),
+        ([JUMP, ENGINE, INNER, OUTER], set()),
+        ([INNER, OUTER, JUMP], {"FORWARD, before DOCKER-USER"}),
+        ([ENGINE, OUTER], {"FORWARD"}),
+    ],
+)
+def test_our_rules_in_forward_count_only_around_the_operators_chain(rules, in_order):
+    found = evaluate_chains({"FORWARD": ["-P FORWARD DROP", *rules]}).accept
+    assert {place for place in found if "out of order" not in place} == in_order

@@ -115,9 +115,9 @@ def setting(index: int) -> bytes:
         (80, setting(9), False),
         (80, setting(-1), True),
         (80, setting(-2), False),
-        (33, bytes(12) + encode_attribute(6, (7002).to_bytes(4, sys.byteorder)), True),
+        (33, bytes(12) + encode_attribute(6, (6993).to_bytes(4, sys.byteorder)), True),
         (33, bytes(12) + encode_attribute(6, (2002).to_bytes(4, sys.byteorder)), True),
-        (33, bytes(12) + encode_attribute(6, (100).to_bytes(4, sys.byteorder)), False),
+        (33, bytes(12) + encode_attribute(6, (32765).to_bytes(4, sys.byteorder)), False),
     ],
 )
 def test_foreign_links_are_news(kind, body, concerns):

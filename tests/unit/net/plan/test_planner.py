@@ -547,7 +547,7 @@ def test_a_port_of_two_services_is_the_first_ones():
     [
         ({"devices": {}}, f"device {DEVICE} is missing"),
         ({"routes": {}}, "route 10.1.0.9/32 (task far) is missing"),
-        ({"accept": frozenset()}, "accepting rule in iptables chain DOCKER-USER is missing"),
+        ({"accept": frozenset()}, "accepting rule in iptables chain FORWARD is missing"),
     ],
 )
 def test_differences_are_named(change, name):

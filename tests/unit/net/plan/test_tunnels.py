@@ -167,9 +167,7 @@ def test_a_plan_can_be_shown():
 
 def test_ports_of_tunnels_cannot_be_published():
     """As those of the control connection and of VXLAN cannot."""
-    for chain in ("nat_in", "nat_local"):
-        rules = ip_chains(4789, 2377, vtep="100.64.0.1", underlay="eth0", bridge_nf=False)[
-            chain
-        ].rules
+    for chain, ports in (("nat_in", "arriving"), ("nat_local", "published")):
+        rules = ip_chains(4789, 2377, HostNetworkFacts(), vtep="100.64.0.1")[chain].rules
         own = rules.index("udp dport { 4789, 4793, 4794 } return")
-        assert own < rules.index("fib daddr type local jump published")
+        assert own < rules.index(f"fib daddr type local jump {ports}")

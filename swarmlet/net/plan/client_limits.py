@@ -1,0 +1,80 @@
+"""Rules for published ports that only some clients may use.
+
+They come before the port's own chain, so a refused client wakes no sleeping service. Processes of
+this host do not pass them.
+"""
+
+import functools
+import ipaddress
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from swarmlet.model.forwarding import ServiceRecord
+from swarmlet.model.networks import is_address
+from swarmlet.net.plan.constants import EMPTY
+from swarmlet.net.plan.frontends import PROTOCOLS
+from swarmlet.net.plan.ruleset import NftChain
+
+LIMIT_CLIENTS: Final = "limit_clients"
+LIMIT_SOURCE_PORTS: Final = "limit_source_ports"
+
+
+class ClientLimit(NamedTuple):
+    """The IPv4 ranges that may use a port. ``address`` is "" for all addresses of the host."""
+
+    protocol: str
+    port: int
+    address: str
+    ranges: tuple[str, ...]
+
+
+def client_limits(services: Iterable[ServiceRecord]) -> tuple[ClientLimit, ...]:
+    """The limits of these services' ports, in a fixed order."""
+    limits = (
+        ClientLimit(port.protocol, port.published, service.publish_address, _ipv4(port.allowed))
+        for service in services
+        for port in service.ports
+        if port.allowed is not None
+        and port.protocol in PROTOCOLS
+        and (not service.publish_address or is_address(service.publish_address))
+    )
+    return tuple(sorted(limits))
+
+
+@functools.lru_cache(maxsize=1024)
+def _ipv4(ranges: tuple[str, ...]) -> tuple[str, ...]:
+    networks: list[ipaddress.IPv4Network] = []
+    for text in ranges:
+        with suppress(ValueError):
+            networks.append(ipaddress.IPv4Network(text))
+    return tuple(map(str, ipaddress.collapse_addresses(networks)))
+
+
+@functools.lru_cache(maxsize=2)
+def limit_chains(limits: tuple[ClientLimit, ...]) -> dict[str, NftChain]:
+    """The two chains that :mod:`swarmlet.net.plan.filtering` calls for new connections."""
+    return {
+        LIMIT_CLIENTS: NftChain(tuple(_refusals(limits))),
+        LIMIT_SOURCE_PORTS: NftChain(tuple(_source_port_changes(limits))),
+    }
+
+
+def _refusals(limits: Iterable[ClientLimit]) -> Iterator[str]:
+    """Other clients are not redirected, and are refused as by a port without backends."""
+    for limit in limits:
+        address = f"ip daddr {limit.address} " if limit.address else ""
+        yield (
+            f"{address}{limit.protocol} dport {limit.port} {_outside('saddr', limit)}"
+            f"ct mark set ct mark or {EMPTY:#x} accept"
+        )
+
+
+def _source_port_changes(limits: Iterable[ClientLimit]) -> Iterator[str]:
+    """What a task sends from the port's number would open that port to the receiver's answers."""
+    for limit in limits:
+        yield f"{limit.protocol} sport {limit.port} {_outside('daddr', limit)}masquerade random"
+
+
+def _outside(field: str, limit: ClientLimit) -> str:
+    return f"ip {field} != {{ {', '.join(limit.ranges)} }} " if limit.ranges else ""

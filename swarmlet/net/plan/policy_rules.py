@@ -1,0 +1,64 @@
+"""Policy routing: replies return through the node that their client came in by.
+
+A VPN's rules catch packets whatever their marks, so ours come before those of other programs.
+"""
+
+import ipaddress
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from swarmlet.model.networks import NODE_ADDRESSES
+from swarmlet.net.plan.constants import (
+    ENCRYPTED,
+    ENTRY,
+    FIRST_ENCRYPTED_TABLE,
+    FIRST_RULE,
+    FIRST_TABLE,
+    REPLY,
+    RULE_PRIORITIES,
+)
+
+#: We do not go before rules below this priority. A rule that is added without one goes before the
+#: first of the host, and wg-quick's two rules need two free numbers there to keep their order.
+_LOWEST_OVERTAKEN: Final = 32
+
+
+def first_priority(foreign: Iterable[int]) -> int:
+    """The priority of our first rule on a host whose other rules have these."""
+    earlier = (priority - RULE_PRIORITIES for priority in foreign if priority >= _LOWEST_OVERTAKEN)
+    return min(FIRST_RULE, min(earlier, default=FIRST_RULE))
+
+
+def policy_rules(
+    first: int, peers: Collection[int], encrypted_peers: Iterable[int], subnets: Iterable[str]
+) -> dict[str, str]:
+    """Our rules from priority ``first`` on. Unmarked packets skip those for peers."""
+    rules = _main_table_rules(first + 4, subnets) if first < FIRST_RULE else {}
+    if not peers:
+        return rules
+    sealed = REPLY | ENCRYPTED
+    rules |= {
+        f"{first} fwmark 0/{REPLY:#x}": f"goto {first + 3}",
+        # What is encrypted must not fall through to the main table.
+        f"{first + 2} fwmark {sealed:#x}/{sealed:#x}": "unreachable",
+        f"{first + 3}": "nop",
+    }
+    rules |= {return_path_rule(first, n): f"lookup {FIRST_TABLE + n}" for n in peers}
+    return rules | {
+        return_path_rule(first, ENCRYPTED | n): f"lookup {FIRST_ENCRYPTED_TABLE + n}"
+        for n in encrypted_peers
+    }
+
+
+def return_path_rule(first: int, number: int) -> str:
+    """The rule for replies to clients that came in by a node."""
+    return f"{first + 1} fwmark {REPLY | number:#x}/{REPLY | ENCRYPTED | ENTRY:#x}"
+
+
+def _main_table_rules(priority: int, subnets: Iterable[str]) -> dict[str, str]:
+    """Our routes to tasks and nodes count before a VPN's. Wider routes of main do not."""
+    ranges = ipaddress.collapse_addresses(map(ipaddress.IPv4Network, (NODE_ADDRESSES, *subnets)))
+    return {
+        f"{priority} to {block}": f"lookup main suppress_prefixlength {max(block.prefixlen - 1, 0)}"
+        for block in ranges
+    }
