@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.plan import bridge_filtering, filtering, sets, traffic, tunnels
+from swarmlet.net.plan import bridge_filtering, downgrade, filtering, sets, traffic, tunnels
 from swarmlet.net.plan.balancing import FEW_BACKENDS, WeightedBackend
 from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.client_limits import ClientLimit, client_limits, limit_chains
@@ -159,13 +159,14 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
         n: bridge_of(topology.networks[n], host.underlay_mtu) for n in _local_networks(local)
     }
     encrypted = tunnels.plan_tunnel_links(topology, host.underlay_mtu, required=sealed)
+    old_marks = downgrade.entry_marks(topology)
     return BasePlan(
         basis=basis,
         links=plan_links(topology, host, bridges.values(), encrypted),
         ip=NftTable(
             family="ip",
             name=TABLE,
-            sets=sets.ip_sets(topology, bridges.values(), local),
+            sets=sets.ip_sets(topology, bridges.values(), local) | old_marks.sets,
             chains=filtering.ip_chains(
                 topology.data_port,
                 control_port,
@@ -178,7 +179,8 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
                 ),
             )
             | filtering.nat_tunnel_chains(topology.data_port, tunnels.lanes_across_nat(topology))
-            | {"published": filtering.published_ports_chain(host.ports.values())},
+            | {"published": filtering.published_ports_chain(host.ports.values())}
+            | old_marks.chains,
         ),
         bridge=NftTable(
             family="bridge",

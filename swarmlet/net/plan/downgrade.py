@@ -1,0 +1,36 @@
+"""Connection marks that let a node return to release 0.2 without losing open connections.
+
+That release reads a client's entry node from bits 16 to 27, some of which are Tailscale's. So they
+are set only while the cluster has a node of an older release.
+"""
+
+from typing import Final
+
+from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE, TABLE
+from swarmlet.net.plan.ruleset import NftChain, NftSet, NftTable
+from swarmlet.net.plan.topology import Topology
+
+_ENTRY_SHIFT: Final = 16
+
+_MARK: Final = NftChain(
+    (
+        (
+            f'ct state new iifname {{ "{DEVICE}", "{ENCRYPTED_DEVICE}" }} '
+            "ct mark set ct original zone map @old_entries"
+        ),
+    ),
+    "type filter hook prerouting priority mangle - 5",
+)
+
+
+def entry_marks(topology: Topology) -> NftTable:
+    """The set and the chain that make these marks; none once all nodes are upgraded."""
+    if all(peer.network_version for peer in topology.peers.values()):
+        return NftTable(family="ip", name=TABLE)
+    marks = {str(n): f"{n << _ENTRY_SHIFT:#x}" for n in topology.peers if n != topology.me}
+    return NftTable(
+        family="ip",
+        name=TABLE,
+        sets={"old_entries": NftSet("typeof ct original zone : ct mark", marks)},
+        chains={"old_entry": _MARK},
+    )
