@@ -1,0 +1,65 @@
+"""Open connections across the upgrade from 0.2, which marks them in other bits."""
+
+import socket
+import sys
+
+import pytest
+from swarmlet.playground.playground import PlaygroundOptions
+
+from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.test_releases import LAUNCH
+from tests.e2e.visitor import Visitors
+from tests.releases import RELEASES, TODAY, unpacked
+
+pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
+
+HOSTS = ("m1", "w1")
+
+#: Echoes on port 7, and serves a page on port 80.
+SERVER = ("sh", "-c", "echo page >/index.html; httpd -p 80 -h /; exec nc -ll -p 7 -e cat")
+
+
+def test_no_connection_is_lost_on_the_way_up_or_back(make_shared_playground, tmp_path):
+    released = unpacked(RELEASES[1], tmp_path)
+    for host in HOSTS:
+        (tmp_path / host).write_text(str(released))
+    argv = ("sh", "-c", LAUNCH, str(tmp_path), sys.executable, "-m", "swarmlet", "daemon")
+    playground = make_shared_playground(managers=1, workers=1, wish=PlaygroundOptions(daemon=argv))
+    cluster, connections = Cluster(playground), list[socket.socket]()
+
+    def open_more_and_use_all() -> None:
+        for host in HOSTS * 4:
+            connections.append(socket.create_connection((cluster.address(host), 7000), 10))
+        for connection in connections:
+            connection.sendall(b"x")
+            assert connection.recv(1) == b"x"
+
+    def has_new_rules(host: str) -> bool:
+        rules = playground.run(host, "ip", "rule").stdout
+        return "6991:" in rules and "7001:" not in rules
+
+    with diagnosed(playground):
+        cluster.swarmlet("m1", "update", "--suspect-after=30s", "--down-after=60s")
+        options = ("--mode=global", "--publish=7000:7", "--publish=8080:80", "--stop-signal=KILL")
+        cluster.create("echo", *options, command=SERVER)
+        cluster.wait_running("echo", 2)
+        cluster.wait_serving("echo", *HOSTS, port=7)
+        with Visitors([], *(f"{cluster.address(host)}:8080" for host in HOSTS)) as visitors:
+            open_more_and_use_all()
+            for host, code in (("w1", TODAY), ("w1", released), ("m1", TODAY), ("w1", TODAY)):
+                (tmp_path / host).write_text(str(code))
+                cluster.bounce_daemon(host)
+                eventually(lambda: has_new_rules(host) == (code is TODAY), "the rules changed")  # noqa: B023
+                cluster.wait_all_ready()
+                open_more_and_use_all()
+        assert visitors.answered
+        assert visitors.failures == []
+        for host in HOSTS:
+            eventually(
+                lambda: "old_entries" not in playground.run(host, "nft", "list", "ruleset").stdout,  # noqa: B023
+                "the old marks are no longer set",
+            )
+            assert "connmark" not in playground.run(host, "iptables", "-S", "DOCKER-USER").stdout
+        open_more_and_use_all()
+    for connection in connections:
+        connection.close()
