@@ -153,7 +153,7 @@ HARM = (
     "ip route flush table 12001",
     "ip route del 10.10.12.11/32",
     "ip route del 100.64.32.1/32",
-    "ip rule del pref 2001",
+    "ip rule del pref 6991 table 12001",
     "bridge fdb del 0a:58:64:40:00:01 dev swl1",
     "nft flush ruleset",
 )
