@@ -125,11 +125,11 @@ def main() -> int:
     os.umask(0o077)  # for the control socket
     relay = RelayProcess(options.table)
     relay.start(options.record)
-    record = process.PidFile(options.record, options.version)
+    # It is never released: a successor may write its own at that moment.
+    process.PidFile(options.record, options.version)
     process.notify_ready(options.ready_fd or ())
     log.info("relay-ready version=%s", __version__)
     relay.run()
-    record.release()
     log.info("relay-ends")
     return 0
 

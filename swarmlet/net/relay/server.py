@@ -112,7 +112,8 @@ class RelayServer:
         )
 
     def _listen(self, port: RelayPort) -> socket.socket:
-        if len(self._listeners) >= self._files // 2:  # the other half is for clients
+        of_clients = 2 * len(self._tcp.connections) + len(self._udp.flows)
+        if len(self._listeners) >= min(self._files // 2, self._files - of_clients):
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         return listeners.listen(port)
 
