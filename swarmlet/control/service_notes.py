@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from swarmlet.control import (
+    client_limits,
     connectivity,
     fallback,
     images,
@@ -38,6 +39,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "placing": placement_notes.policy_notes,
     "eviction": placement_notes.eviction_notes,
     "stopping": shutdown_delay.notes,
+    "clients": client_limits.notes,
 }
 
 

@@ -20,7 +20,7 @@ from swarmlet.api.routes.network_lookup import (
     with_changed_networks,
     with_network_ids,
 )
-from swarmlet.control import scaling_edits, schedules
+from swarmlet.control import client_limits, scaling_edits, schedules
 from swarmlet.control.release import without_promotion
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
@@ -298,6 +298,7 @@ async def _warnings(call: ApiCall, spec: ServiceSpec) -> list[str]:
     ignored = await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec)
     of_volumes = list(volume_warnings(call.backend.view(), spec))
     of_spec = await call.step(service_warnings, spec)
+    of_spec += client_limits.warnings(call.backend.view(), spec)
     return of_spec + constraints.preference_warnings(placement) + ignored + of_volumes
 
 

@@ -1,0 +1,44 @@
+"""Which nodes do not enforce the allowed clients of a service."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from swarmlet.model.allowed_clients import ALLOW
+from swarmlet.model.objects import Service
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.state.store import StoreView
+
+#: The format of the release that the label came with.
+_SINCE: Final = 7
+
+_NAMED_NODES: Final = 5
+
+
+def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    """Where a port is open to everybody in spite of the label."""
+    if ALLOW.name not in spec.labels or not spec.ports:
+        return
+    if view.format < _SINCE:
+        yield (
+            f"{ALLOW.name}: a manager runs an older release, so the ports may be open to all "
+            "clients on every node; upgrade swarmlet on all nodes"
+        )
+        return
+    older = sorted(
+        node.hostname or node.id
+        for node in view.nodes()
+        if node.description and not node.description.network_version
+    )
+    if older:
+        rest = f" and {len(older) - _NAMED_NODES} more" if len(older) > _NAMED_NODES else ""
+        yield (
+            f"{ALLOW.name}: the ports are open to all clients on nodes with an older release "
+            f"({', '.join(older[:_NAMED_NODES])}{rest}); upgrade swarmlet there"
+        )
+
+
+def notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The limit, so that ``service why`` explains refused clients, and where it does not hold."""
+    if service.ports and ALLOW.read(service.spec.labels):
+        yield f"published ports are limited to {service.spec.labels[ALLOW.name]}"
+    yield from warnings(view, service.spec)
