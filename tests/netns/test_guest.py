@@ -113,7 +113,8 @@ def test_a_neighbour_in_the_subnet_of_a_network_is_heard_and_enters_no_overlay(l
         lan.network(name, third, encrypted=name == "sealed")
     lan.give()
     ours, theirs = lan.serve(host, "host", 99), lan.serve(neighbour, "neighbour", 99)
-    host.ip(f"route add default via {CLIENT}")
+    for node in lan.hosts.values():
+        node.space.ip(f"route add default via {CLIENT}")
     for address in ("10.10.20.50", "10.10.21.50"):
         neighbour.ip(f"address add {address}/32 dev eth0")
         assert tcp(host, address, 99) == f"neighbour {ENTRY}"
