@@ -57,8 +57,11 @@ def return_path_rule(first: int, number: int) -> str:
 
 def _main_table_rules(priority: int, subnets: Iterable[str]) -> dict[str, str]:
     """Our routes to tasks and nodes count before a VPN's. Wider routes of main do not."""
-    ranges = ipaddress.collapse_addresses(map(ipaddress.IPv4Network, (NODE_ADDRESSES, *subnets)))
+    ranges = ipaddress.collapse_addresses(map(ipaddress.IPv4Network, subnets))
+    suppressed = {str(block): max(block.prefixlen - 1, 0) for block in ranges}
+    # Only routes to single nodes: a tailnet may have other addresses of that range.
+    suppressed[NODE_ADDRESSES] = 31
     return {
-        f"{priority} to {block}": f"lookup main suppress_prefixlength {max(block.prefixlen - 1, 0)}"
-        for block in ranges
+        f"{priority} to {block}": f"lookup main suppress_prefixlength {length}"
+        for block, length in suppressed.items()
     }
