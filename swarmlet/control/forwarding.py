@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.model.allowed_clients import allowed_ranges
-from swarmlet.model.encryption import Encryption, encryption_of
+from swarmlet.model.encryption import FORMAT, Encryption, encryption_of
 from swarmlet.model.forwarding import (
     MAX_WEIGHT,
     STICKY_LABEL,
@@ -49,8 +49,10 @@ _REACH: Final = {NodeState.DOWN: Reachability.LOST, NodeState.DISCONNECTED: Reac
 
 
 def cluster_encryption(view: StoreView) -> Encryption:
-    """How far the cluster encrypts all traffic between nodes."""
-    return encryption_of(view.cluster.spec.labels) if view.cluster else Encryption.OFF
+    """How far the cluster encrypts all traffic; not at all while a manager's release is older."""
+    if view.cluster is None or view.format < FORMAT:
+        return Encryption.OFF
+    return encryption_of(view.cluster.spec.labels)
 
 
 def peer_record(node: Node, encryption: Encryption = Encryption.OFF) -> PeerRecord | None:

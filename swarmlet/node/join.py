@@ -223,6 +223,8 @@ async def _join_via(
                 require_reachable(joiner, found, verified.local_host)
                 if not joiner.has_manager_setting:
                     await _require_manager_reached(target, found.managers, authority)
+            elif joiner:  # release 0.1 hangs up on a request that it does not know
+                verified = await dial(target, joining_context(authority), name=ca.MANAGER_NAME)
             answer = await call_once(verified, request, peer=target)
     if not isinstance(answer, JoinClusterResponse):
         raise RemoteProtocolError(f"{target} sent an unexpected answer")
@@ -252,6 +254,8 @@ async def _ask_check(
     except CallRefused as exc:
         if exc.remote_code != NotSupported.code:
             raise
+        return None
+    except ConnectionLost:
         return None
     return answer if isinstance(answer, JoinCheckResponse) else None
 

@@ -5,6 +5,7 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.network.doctor import ChecksFailed, check_all_networks
+from swarmlet.errors import FailedPrecondition
 from swarmlet.host.core.network_checks import (
     CONTROL,
     ENCRYPTED,
@@ -22,8 +23,19 @@ TRIES: Final = 3
 _SPREAD: Final = 2.0
 
 
+def require_support(app: App) -> None:
+    """Refuse a daemon of an older release: it would store the setting, and encrypt nothing."""
+    if "Reach" not in (app.client.find("/swarmlet/host") or {}):
+        raise FailedPrecondition(
+            "this swarmletd is an older release, which cannot encrypt all traffic",
+            advice="upgrade all nodes, and restart swarmletd",
+        )
+
+
 def set_encryption(app: App, *, enabled: bool) -> None:
     """Go to the last stage or the first. Raises ChecksFailed if the tunnels do not work."""
+    if enabled:
+        require_support(app)
     first = stage = encryption_of(app.client.get("/swarm")["Spec"].get("Labels") or {})
     goal = Encryption.ON if enabled else Encryption.OFF
     while stage is not goal:

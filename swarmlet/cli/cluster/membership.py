@@ -134,6 +134,9 @@ def init(
         ),
     }
     if rest["encrypt"]:
+        from swarmlet.cli.cluster.encryption import require_support
+
+        require_support(app)
         body["Spec"]["Labels"] = {encryption.LABEL.name: encryption.Encryption.ON.text}
     with app.note_if_slow("creating the cluster …"):
         node_id = str(app.client_with_timeout(timeout=FORMING).post("/swarm/init", body))

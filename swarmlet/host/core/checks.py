@@ -528,7 +528,8 @@ def _advertised_address(case: CheckContext) -> CheckOutcome:
         return None
     if reach.peers:
         detail = "this node's address was not tried: no other node answers, or its release is older"
-        return WARNING, detail, "swarmlet network doctor, on a manager, tries all nodes"
+        fix = "run swarmlet network doctor on a manager; a node behind NAT needs upgraded managers"
+        return WARNING, detail, fix
     return OK, f"{member.address}, not tried: there is no other node to connect to it", ""
 
 

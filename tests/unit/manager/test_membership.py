@@ -14,6 +14,7 @@ from swarmlet.errors import (
 )
 from swarmlet.manager import membership
 from swarmlet.manager.membership import complete_addr
+from swarmlet.model import encryption
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability, Role
 from swarmlet.rpc.calls import (
@@ -420,6 +421,7 @@ async def test_only_a_worker_that_has_just_joined_can_withdraw(rig, monkeypatch)
 
 
 async def test_an_older_release_cannot_join_a_cluster_that_encrypts(rig):
+    await rig.proposer.adopt_format(encryption.FORMAT)
     cluster = rig.replica.view.cluster
     spec = replace(cluster.spec, labels={"swarmlet.network.encrypt": "true"})
     await rig.proposer.propose(

@@ -18,7 +18,13 @@ from swarmlet.model.specs import Availability, Role
 from swarmlet.node import join
 from swarmlet.node.join_checks import Joiner
 from swarmlet.node.state_dir import NodeFile
-from swarmlet.rpc.calls import CaRequest, CaResponse, NodeKnownResponse, serve_calls
+from swarmlet.rpc.calls import (
+    CaRequest,
+    CaResponse,
+    JoinCheckRequest,
+    NodeKnownResponse,
+    serve_calls,
+)
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode, serve
@@ -223,3 +229,35 @@ async def test_a_refused_join_leaves_no_node(hours_behind, advertised, message, 
             joiner=Joiner(NodeFile(listen_addr="0.0.0.0:1", advertise_addr="127.0.0.1:1")),
         )
     assert len(rig.replica.view.nodes()) == 1
+
+
+async def test_a_manager_that_hangs_up_on_the_check_is_asked_to_join_all_the_same(
+    tmp_path, nursery
+):
+    """Release 0.1 does that."""
+    files = IdentityFiles(tmp_path)
+    files.save(identity("m1", OLD, OLD))
+
+    async def answer(stream, who):
+        async def handle(request):
+            if isinstance(request, JoinCheckRequest):
+                scope.cancel()
+                await trio.sleep_forever()
+            if isinstance(request, CaRequest):
+                return CaResponse(cert=OLD.cert)
+            raise NotAllowed("the join has arrived")
+
+        with trio.CancelScope() as scope:
+            await serve_calls(stream, handle, peer=who.host)
+
+    [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    nursery.start_soon(serve, listener, lambda: server_context(files), {AlpnProtocol.JOIN: answer})
+    with pytest.raises(join.JoinRefused, match="has arrived"):
+        await join.join_cluster(
+            [f"127.0.0.1:{listener.socket.getsockname()[1]}"],
+            tokens.new_token(ca.digest(OLD.cert), Random(1)),
+            addr="",
+            availability=Availability.ACTIVE,
+            now=wall_clock,
+            joiner=Joiner(NodeFile(listen_addr="0.0.0.0:1", advertise_addr="127.0.0.1:1")),
+        )

@@ -351,7 +351,15 @@ def test_encryption_changes_by_stages_and_only_if_tunnels_work(
     label, ids = "swarmlet.network.encrypt", [swarm.node(n)["ID"] for n in ("mgr-1", "wrk-1")]
     peers = [peer(CheckTarget(ident, ident)) | {"Encrypted": tunnel} for ident in ids]
     api.on("GET /swarmlet/network/check", report(*peers))
+    api.on("GET /swarmlet/host", {"Reach": {}})
     api.on("GET /swarm", SWARM | {"Spec": {"Labels": {label: start}}})
     result = cli("update", flag)
     assert [r.body["Labels"][label] for r in api.sent("POST /swarm/update")] == stages
     assert ("4793" in result.err) == bool(result.status) == (stages == ["receive", "false"])
+
+
+@pytest.mark.parametrize("command", ["init", "update"])
+def test_an_older_daemon_is_not_asked_to_encrypt(cli, api, command):
+    api.on("GET /swarmlet/host", {})
+    assert "older release" in cli(command, "--encrypt").err
+    assert not api.sent(f"POST /swarm/{command}")
