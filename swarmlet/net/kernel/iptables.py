@@ -22,6 +22,7 @@ from swarmlet.net.plan.constants import (
     FORWARD_CHAIN,
     INPUT_CHAIN,
     ISOLATION_CHAIN,
+    OUT_OF_ORDER,
     PUBLISHED,
     RAW_CHAIN,
     TAILSCALE_CHAIN,
@@ -61,9 +62,6 @@ _RULES: Final = {
 _CALLED_BY: Final = {ISOLATION_CHAIN: FORWARD_CHAIN, TAILSCALE_CHAIN: INPUT_CHAIN}
 
 _ENGINE_JUMP: Final = f"-A {FORWARD_CHAIN} -j {ENGINE_CHAIN}"
-
-#: Follows the name of a place whose rule has been moved.
-_MISPLACED: Final = " (out of order)"
 
 #: A rule of the engine that drops what comes to one of our bridges from elsewhere.
 _CLOSED_BRIDGE: Final = re.compile(rf"! -i {BRIDGE_PREFIX}\S+ -j DROP$")
@@ -112,7 +110,7 @@ def has_legacy_tables() -> bool:
 def evaluate_chains(rules_by_chain: dict[str, list[str]]) -> IptablesChains:
     """What the rules of these chains mean for us."""
     installed = {
-        place if _is_in_order(place, rules) else place + _MISPLACED
+        place if _is_in_order(place, rules) else place + OUT_OF_ORDER
         for place, rule in _RULES.items()
         if rule.line in (rules := rules_by_chain.get(rule.chain, []))
     }
@@ -168,7 +166,7 @@ async def place_rule(commands: CommandRunner, place: str) -> list[str]:
 
 async def remove_rule(commands: CommandRunner, place: str) -> list[str]:
     """Delete our rule, unless it was misplaced and is in order now; returns what failed."""
-    proper_place = place.removesuffix(_MISPLACED)
+    proper_place = place.removesuffix(OUT_OF_ORDER)
     rule = _RULES[proper_place]
     rules = await _list_chain(commands, rule.chain)
     if rule.line not in rules or (place != proper_place and _is_in_order(proper_place, rules)):

@@ -70,6 +70,9 @@ ENGINE_CHAIN: Final = "DOCKER-USER"
 #: The place of the rule for connections within the cluster, which the operator's rules do not see.
 BEFORE_ENGINE_CHAIN: Final = f"{FORWARD_CHAIN}, before {ENGINE_CHAIN}"
 
+#: Follows the name of a place whose rule is there, but was moved.
+OUT_OF_ORDER: Final = " (out of order)"
+
 #: The chain in which engines before 28 drop packets from one bridge to another. For each new
 #: network they move it in front of our rule in FORWARD.
 ISOLATION_CHAIN: Final = "DOCKER-ISOLATION-STAGE-1"

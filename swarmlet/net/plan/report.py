@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import node_address
 from swarmlet.net.plan.checkpoints import paced
-from swarmlet.net.plan.constants import FIRST_RULE, FIRST_TABLE, vtep_mac
+from swarmlet.net.plan.constants import FIRST_RULE, FIRST_TABLE, OUT_OF_ORDER, vtep_mac
 from swarmlet.net.plan.links import LinkState, Tunnel
 from swarmlet.net.plan.planner import BasePlan, ForwardingPlan
 from swarmlet.net.plan.policy_rules import return_path_rule
@@ -159,7 +159,9 @@ def _link_differences(
         key: value for key, value in desired.sysctls.items() if key in actual.sysctls
     }
     yield from _map_differences("setting", actual.sysctls, desired_sysctls, names, extra=False)
-    yield from _set_differences("accepting rule in iptables chain", actual.accept, desired.accept)
+    # Engines before 28 change the order for each new network. It is restored, and is no harm.
+    accept = frozenset(place.removesuffix(OUT_OF_ORDER) for place in actual.accept)
+    yield from _set_differences("accepting rule in iptables chain", accept, desired.accept)
     yield from (f"port {port} has no hairpin" for port in sorted(desired.hairpin - actual.hairpin))
 
 
