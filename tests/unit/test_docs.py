@@ -81,7 +81,7 @@ def test_commands_and_their_options_exist(path):
 @pytest.mark.parametrize("path", PAGES, ids=page)
 def test_labels_and_modules_exist(path):
     text = path.read_text()
-    for label in re.findall(r"`(swarmlet\.[a-z.-]+[a-z])", text):
+    for label in re.findall(r"`(swarmlet\.[a-z0-9.-]+[a-z0-9])", text):
         assert f'"{label}"' in SOURCES, label
     for module in re.findall(r"`((?:[a-z_0-9]+/)+[a-z_0-9]+\.py)`", text):
         assert (HERE / "swarmlet" / module).exists() or (HERE / module).exists(), module

@@ -24,7 +24,7 @@ _KEEPALIVE_AFTER: Final = 600
 LOOPBACK: Final = "::1"
 
 
-class Listener:
+class RelayListener:
     """A socket for the clients of one port."""
 
     def __init__(self, sock: socket.socket, port: RelayPort) -> None:

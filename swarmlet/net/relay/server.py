@@ -13,7 +13,7 @@ import msgspec
 
 from swarmlet.net.plan.relay import RelayPort
 from swarmlet.net.relay import control, listeners
-from swarmlet.net.relay.listeners import Listener
+from swarmlet.net.relay.listeners import RelayListener
 from swarmlet.net.relay.tcp import TcpRelay
 from swarmlet.net.relay.udp import FlowKey, UdpRelay
 
@@ -46,7 +46,7 @@ class RelayServer:
         self._tcp = TcpRelay(selector)
         self._udp = UdpRelay(selector)
         self._wanted: dict[_Key, RelayPort] = {}
-        self._listeners: dict[_Key, Listener] = {}
+        self._listeners: dict[_Key, RelayListener] = {}
         self._failures: dict[_Key, str] = {}
         self._files = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - _SPARE_FILES
         self.is_retired = False
@@ -74,7 +74,7 @@ class RelayServer:
         self._udp.close_unless(self._is_wanted)
         self._open(key for key in self._wanted if key not in self._listeners)
 
-    def _is_wanted(self, listener: Listener, client: str) -> bool:
+    def _is_wanted(self, listener: RelayListener, client: str) -> bool:
         return _key(listener.port) in self._wanted and listener.admits(client)
 
     def tidy(self) -> None:
@@ -118,11 +118,11 @@ class RelayServer:
         return listeners.listen(port)
 
     def _add(self, sock: socket.socket, port: RelayPort) -> None:
-        listener = self._listeners[_key(port)] = Listener(sock, port)
+        listener = self._listeners[_key(port)] = RelayListener(sock, port)
         serve = self._tcp.accept if port.protocol == "tcp" else self._udp.receive
         self._selector.register(sock, EVENT_READ, lambda _sock, _events: serve(listener))
 
-    def _close(self, listener: Listener) -> None:
+    def _close(self, listener: RelayListener) -> None:
         if listener.sock.fileno() >= 0:
             self._selector.unregister(listener.sock)
             listener.sock.close()

@@ -12,7 +12,7 @@ from selectors import EVENT_READ, EVENT_WRITE, BaseSelector
 from typing import Final
 
 from swarmlet.net.relay import listeners
-from swarmlet.net.relay.listeners import Listener
+from swarmlet.net.relay.listeners import RelayListener
 
 #: Clients that are accepted before others get their turn.
 _ACCEPT_BATCH: Final = 64
@@ -51,7 +51,7 @@ class Connection:
     def __init__(
         self,
         owner: "TcpRelay",
-        listener: Listener,
+        listener: RelayListener,
         client: str,
         sockets: tuple[socket.socket, socket.socket],
     ) -> None:
@@ -136,7 +136,7 @@ class TcpRelay:
         self.limit = 0
         self.turned_away = 0
 
-    def accept(self, listener: Listener) -> None:
+    def accept(self, listener: RelayListener) -> None:
         """Take the clients that wait at a port."""
         for _ in range(_ACCEPT_BATCH):
             try:
@@ -148,7 +148,7 @@ class TcpRelay:
             if not (listener.admits(client) and self._pass_on(listener, client, sock)):
                 sock.close()
 
-    def _pass_on(self, listener: Listener, client: str, sock: socket.socket) -> bool:
+    def _pass_on(self, listener: RelayListener, client: str, sock: socket.socket) -> bool:
         if len(self.connections) >= self.limit:
             self.turned_away += 1
             return False
@@ -159,7 +159,7 @@ class TcpRelay:
             return True
         return False
 
-    def close_unless(self, is_wanted: Callable[[Listener, str], bool]) -> None:
+    def close_unless(self, is_wanted: Callable[[RelayListener, str], bool]) -> None:
         """Reset the connections whose port or client is not wanted any more."""
         for connection in list(self.connections):
             if not is_wanted(connection.listener, connection.client):

@@ -9,7 +9,7 @@ from selectors import EVENT_READ, BaseSelector
 from typing import Final, NamedTuple
 
 from swarmlet.net.relay import listeners
-from swarmlet.net.relay.listeners import Listener
+from swarmlet.net.relay.listeners import RelayListener
 
 #: Seconds without a datagram after which a flow is forgotten, as in the kernel's tracking.
 IDLE_AFTER: Final = 120.0
@@ -35,13 +35,13 @@ class FlowKey(NamedTuple):
     port: int
 
 
-class Flow:
+class UdpFlow:
     """The datagrams between one client and one port."""
 
     __slots__ = ("_owner", "key", "listener", "sock", "used_at")
 
     def __init__(
-        self, owner: "UdpRelay", listener: Listener, key: FlowKey, sock: socket.socket
+        self, owner: "UdpRelay", listener: RelayListener, key: FlowKey, sock: socket.socket
     ) -> None:
         self._owner = owner
         self.listener = listener
@@ -70,10 +70,10 @@ class UdpRelay:
 
     def __init__(self, selector: BaseSelector) -> None:
         self._selector = selector
-        self.flows: OrderedDict[FlowKey, Flow] = OrderedDict()
+        self.flows: OrderedDict[FlowKey, UdpFlow] = OrderedDict()
         self.limit = 0
 
-    def receive(self, listener: Listener) -> None:
+    def receive(self, listener: RelayListener) -> None:
         """Pass on the datagrams that wait at a port."""
         for _ in range(_BATCH):
             try:
@@ -88,25 +88,25 @@ class UdpRelay:
                     self.touch(flow)
                     flow.sock.send(data)
 
-    def _open(self, listener: Listener, key: FlowKey) -> Flow | None:
+    def _open(self, listener: RelayListener, key: FlowKey) -> UdpFlow | None:
         if key.asked[0] == _MULTICAST or not listener.admits(key.client[0]):
             return None
         self.close_idle(keep=self.limit - 1)
         return self.add(listener, key, listeners.connect(listener.port, key.client[0]))
 
-    def add(self, listener: Listener, key: FlowKey, sock: socket.socket) -> Flow:
+    def add(self, listener: RelayListener, key: FlowKey, sock: socket.socket) -> UdpFlow:
         """Relay a flow by a socket that is connected."""
-        flow = Flow(self, listener, key, sock)
+        flow = UdpFlow(self, listener, key, sock)
         self._selector.register(sock, EVENT_READ, flow)
         self.flows[key] = flow
         return flow
 
-    def touch(self, flow: Flow) -> None:
+    def touch(self, flow: UdpFlow) -> None:
         """Note that a flow is in use."""
         flow.used_at = time.monotonic()
         self.flows.move_to_end(flow.key)
 
-    def close(self, flow: Flow) -> None:
+    def close(self, flow: UdpFlow) -> None:
         """Forget a flow."""
         del self.flows[flow.key]
         self._selector.unregister(flow.sock)
@@ -120,7 +120,7 @@ class UdpRelay:
                 return
             self.close(flow)
 
-    def close_unless(self, is_wanted: Callable[[Listener, str], bool]) -> None:
+    def close_unless(self, is_wanted: Callable[[RelayListener, str], bool]) -> None:
         """Forget the flows whose port or client is not wanted any more."""
         for flow in list(self.flows.values()):
             if not is_wanted(flow.listener, flow.key.client[0]):

@@ -17,7 +17,7 @@ from swarmlet.model.publish_addresses import RELAY_TARGET
 from swarmlet.net.detached import files
 from swarmlet.net.plan.relay import RelayPort, source_address
 from swarmlet.net.relay import supervisor, udp
-from swarmlet.net.relay.listeners import Listener
+from swarmlet.net.relay.listeners import RelayListener
 from swarmlet.net.relay.server import RelayServer
 from swarmlet.net.relay.supervisor import RelaySupervisor
 
@@ -220,7 +220,7 @@ def test_loopback_counts_as_an_address_only_if_a_port_names_it(monkeypatch, own,
     ],
 )
 def test_only_allowed_clients_and_the_node_itself_are_admitted(allowed, admitted):
-    listener = Listener(None, RelayPort("tcp", 80, allowed=allowed))
+    listener = RelayListener(None, RelayPort("tcp", 80, allowed=allowed))
     assert list(filter(listener.admits, ["::1", "2001:db8::7", "fd00::7"])) == admitted
 
 
