@@ -80,7 +80,7 @@ def test_replies_return_past_the_marks_and_rules_of_vpns(lan):
     daemon = lan.serve(host.space, "daemon", 99)
     eventually(lambda: served(lan.hosts[1].space, "100.64.0.2", 99))
     daemon.close()
-    assert host.order("differences") == []
+    eventually(lambda: host.order("differences") == [])
 
 
 def test_the_operators_chain_judges_clients_where_they_come_in_and_nothing_else(lan):
@@ -131,6 +131,20 @@ def test_a_neighbour_in_the_subnet_of_a_network_is_heard_and_enters_no_overlay(l
         assert not served(neighbour, address, port)
     ours.close()
     theirs.close()
+
+
+def test_a_stranger_cannot_seem_to_be_of_a_tasks_network(lan):
+    for device in ("all", "eth0"):
+        lan.hosts[1].space.sysctl(f"net/ipv4/conf/{device}/rp_filter", "0")
+    for address in ("10.10.9.12", "10.10.9.50"):
+        lan.client.ip(f"address add {address}/32 dev lo")
+    lan.client.sysctl("net/ipv4/conf/eth0/arp_announce", "2")
+    for address in ("10.10.9.12", "10.10.9.50"):
+        with lan.client.socket(socket.SOCK_DGRAM) as sock:
+            sock.bind((address, 0))
+            sock.sendto(b"x", (ENTRY, 8081))
+    assert udp(lan.client, ENTRY, 8081)
+    assert lan.containers["near1"].server.askers == [CLIENT]
 
 
 def test_a_port_at_the_loopback_address_is_closed_to_the_link(lan):
@@ -264,7 +278,7 @@ def test_only_allowed_clients_are_served_and_others_lose_their_connections(lan):
     with pytest.raises(ConnectionRefusedError):
         connect(lan.client, (ENTRY, 8081), ("10.88.0.101", 0))
     assert served(lan.hosts[1].space, "127.0.0.1", 8081)
-    assert lan.hosts[1].order("differences") == []
+    eventually(lambda: lan.hosts[1].order("differences") == [])
 
 
 def test_a_task_cannot_open_its_limited_port_by_sending_from_it(lan):

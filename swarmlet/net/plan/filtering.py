@@ -418,6 +418,8 @@ def _forward_of_outside(*, encrypted: bool) -> NftChain:
     return NftChain(
         (
             f"{_elsewhere(encrypted=encrypted)} {_NOT_PUBLISHED} goto transit",
+            # It would seem to be of a network of this node, and could get no answer.
+            f"fib saddr oifname {_ANY_BRIDGE} drop",
             f"{_STRAY} drop",
             f"{_DEAD} goto refuse",
             f"ct mark and {PUBLISHED:#x} != 0 goto let",
