@@ -6,7 +6,7 @@ name has only their ranges; the other entries are for all other ports.
 
 import ipaddress
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swarmlet.model.labels import LabelGroup, ServiceLabel
@@ -91,14 +91,6 @@ def allowed_ranges(labels: Mapping[str, str], protocol: str, port: int) -> tuple
     ipv4 = ipaddress.collapse_addresses(r for r in ranges if isinstance(r, ipaddress.IPv4Network))
     ipv6 = ipaddress.collapse_addresses(r for r in ranges if isinstance(r, ipaddress.IPv6Network))
     return (*map(str, ipv4), *map(str, ipv6)) or None
-
-
-def is_allowed(client: str, ranges: Iterable[str] | None) -> bool:
-    """Whether an IPv4 or IPv6 address is in the ranges of :func:`allowed_ranges`."""
-    if ranges is None:
-        return True
-    address = ipaddress.ip_address(client)
-    return any(address in ipaddress.ip_network(text) for text in ranges)
 
 
 def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
