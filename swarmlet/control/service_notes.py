@@ -3,7 +3,15 @@
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from swarmlet.control import fallback, images, placement_notes, release, shutdown_delay
+from swarmlet.control import (
+    client_limits,
+    connectivity,
+    fallback,
+    images,
+    placement_notes,
+    release,
+    shutdown_delay,
+)
 from swarmlet.control.autoscaler import scaling_notes
 from swarmlet.control.schedules import schedule_notes
 from swarmlet.control.stacks import rollback
@@ -23,6 +31,7 @@ def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
 _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "image": images.service_notes,
     "label": _invalid_labels,
+    "network": connectivity.service_notes,
     "volume": volume_notes.service_lines,
     "job": rollback.notes,
     "schedule": schedule_notes,
@@ -32,6 +41,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "placing": placement_notes.policy_notes,
     "eviction": placement_notes.eviction_notes,
     "stopping": shutdown_delay.notes,
+    "clients": client_limits.notes,
 }
 
 

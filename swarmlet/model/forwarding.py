@@ -9,12 +9,14 @@ from typing import Final
 
 import msgspec
 
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
+from swarmlet.model.publish_addresses import ADDRESS_LABEL, ANY_IPV6, RELAY_TARGET
 from swarmlet.model.tunnels import TunnelKeys
 
 #: Service labels of swarmlet's own.
 STICKY_LABEL: Final = "swarmlet.lb.sticky"
-PUBLISH_ADDRESS_LABEL: Final = "swarmlet.publish.address"
+PUBLISH_ADDRESS_LABEL: Final = ADDRESS_LABEL
 
 #: Container label of a template: the share of new connections that each of its tasks gets.
 WEIGHT_LABEL: Final = "swarmlet.lb.weight"
@@ -46,7 +48,8 @@ class Reachability(enum.StrEnum):
 class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     """A node of the cluster: ``number`` (1 to 4095) is its own for life, ``addr`` an IP address.
 
-    ``tunnel`` are its keys for encrypted networks.
+    ``tunnel`` are its keys for encrypted networks. Of a node ``behind_nat``, ``addr`` is that of
+    its router. ``encryption`` is the cluster's setting.
     """
 
     number: int
@@ -54,6 +57,9 @@ class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     reach: Reachability = Reachability.READY
     hostname: str = ""
     tunnel: TunnelKeys | None = None
+    network_version: int = 0
+    behind_nat: bool = False
+    encryption: Encryption = Encryption.OFF
 
 
 class NetworkRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
@@ -83,12 +89,17 @@ class Attachment(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     aliases: tuple[str, ...] = ()
 
 
-class PublishedPort(msgspec.Struct, frozen=True, gc=False):
-    """``published`` on every node leads to ``target`` of the tasks. Protocol tcp, udp or sctp."""
+class PublishedPort(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """``published`` on every node leads to ``target`` of the tasks. Protocol tcp, udp or sctp.
+
+    ``allowed`` are the ranges of its clients, IPv4 and IPv6; None for everybody. The processes of a
+    node may always use that node's port.
+    """
 
     protocol: str
     published: int
     target: int
+    allowed: tuple[str, ...] | None = None
 
 
 class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
@@ -109,6 +120,21 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     #: Identifies the release in progress, if any; and its canaries' percentage of new connections.
     release: int = 0
     canary_share: int = 0
+    #: The IPv6 address that its label names; and whether it turns IPv6 clients away.
+    ipv6_address: str = ""
+    ipv4_only: bool = False
+
+    @property
+    def ipv6_listen_address(self) -> str:
+        """Where the relay listens for its IPv6 clients; "" if they are not served."""
+        return self.ipv6_address or ("" if self.publish_address or self.ipv4_only else ANY_IPV6)
+
+    @property
+    def ipv4_addresses(self) -> tuple[str, ...]:
+        """Where the kernel forwards its ports ("" for everywhere), also for the relay."""
+        if self.ipv6_address and self.publish_address not in {"", RELAY_TARGET}:
+            return self.publish_address, RELAY_TARGET
+        return (self.publish_address,)
 
 
 class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
@@ -151,3 +177,8 @@ class ForwardingTables(msgspec.Struct, frozen=True, kw_only=True):
     services: dict[str, ServiceRecord] = msgspec.field(default_factory=dict[str, ServiceRecord])
     tasks: dict[str, TaskRecord] = msgspec.field(default_factory=dict[str, TaskRecord])
     halted: frozenset[str] = frozenset()
+
+    @property
+    def own_peer(self) -> PeerRecord | None:
+        """The record of this node."""
+        return next((peer for peer in self.peers.values() if peer.number == self.me), None)

@@ -8,9 +8,11 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from swarmlet.model import (
+    allowed_clients,
     placement,
     prometheus,
     proxies,
+    publish_addresses,
     release,
     scaling,
     schedules,
@@ -32,6 +34,8 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     release.GROUP,
     placement.GROUP,
     proxies.GROUP,
+    publish_addresses.GROUP,
+    allowed_clients.GROUP,
 )
 
 LABELS: Final = {label.name: label for group in GROUPS for label in group.labels}

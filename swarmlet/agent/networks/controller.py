@@ -194,15 +194,40 @@ class DataPlane(
         ...
 
 
+class Ipv6Relay(Protocol):
+    """What serves IPv6 clients of published ports (:mod:`swarmlet.net.relay.supervisor`)."""
+
+    async def run(self) -> None:
+        """Follow the tables until cancelled; clients are still served then."""
+        ...
+
+    def set_tables(self, tables: ForwardingTables) -> None:
+        """Serve the ports of these from now on."""
+        ...
+
+    async def wait_applied(self) -> None:
+        """Return once it listens as the tables say, or after a while."""
+        ...
+
+    async def problems(self, *, fix: bool) -> tuple[str, ...]:
+        """Why some clients are not served; ``fix`` has a broken relay replaced first."""
+        ...
+
+    async def stop(self) -> None:
+        """Serve no more."""
+        ...
+
+
 class NetworkManager:
     """:class:`swarmlet.agent.tasks.executor.TaskNetworks`; also receives forwarding records."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913 - one parameter for each part
         self,
         engine: Engine,
         forwarder: DataPlane,
         names: DnsService,
         *,
+        relay: Ipv6Relay,
         control_port: int,
         directory: Path,
         rng: Rng,
@@ -210,6 +235,7 @@ class NetworkManager:
         self._control_port = control_port
         self._forwarder = forwarder
         self._names = names
+        self._relay = relay
         self._dns = DnsPublisher(names, self._reachable_tables)
         self._bridges = BridgeManager(engine, forwarder)
         self._identification = PortOwnerResolver(engine, forwarder, rng=rng)
@@ -218,6 +244,7 @@ class NetworkManager:
         self._records = ForwardingReceiver(self._file.load())
         self._halted: frozenset[str] = frozenset()
         self._silent: frozenset[int] = frozenset()
+        self._has_manager = False
         self._version = 1  # of what the disk must show
         self._updated = trio.Event()
         self._follow_scope = trio.CancelScope()
@@ -234,17 +261,17 @@ class NetworkManager:
             self._notify_changed()
 
     def _forward(self) -> None:
-        self._forwarder.set_tables(self._own_tables())
+        tables = self._reachable_tables()
+        self._forwarder.set_tables(tables)
+        self._relay.set_tables(tables)
 
     def _reachable_tables(self) -> ForwardingTables:
-        return peer_health.mark_suspects(self.tables, self._silent)
+        return peer_health.avoid_silent(
+            self._own_tables(), self._silent, has_manager=self._has_manager
+        )
 
     def _own_tables(self) -> ForwardingTables:
-        return replace(
-            self._reachable_tables(),
-            control_port=self._control_port,
-            halted=self._halted,
-        )
+        return replace(self.tables, control_port=self._control_port, halted=self._halted)
 
     def _notify_changed(self) -> None:
         self._dns.mark_dirty()
@@ -274,6 +301,7 @@ class NetworkManager:
                 await nursery.start(self._forwarder.run)
                 nursery.start_soon(self._identification.run)
                 nursery.start_soon(self._dns.run)
+                nursery.start_soon(self._relay.run)
                 nursery.start_soon(self._follow_disk)
                 task_status.started()
 
@@ -283,6 +311,7 @@ class NetworkManager:
         Nothing that managers say is followed any more, or it would all come back.
         """
         self._follow_scope.cancel()
+        await self._relay.stop()
         await self._names.stop()
         try:
             with trio.fail_after(SWEEP_TIMEOUT):
@@ -312,6 +341,7 @@ class NetworkManager:
         )
         return replace(
             report,
+            problems=(*report.problems, *await self._relay.problems(fix=fix)),
             engine=self._bridges.firewall_problem(),
             unmade=self._bridges.failed_networks(self.tables.networks),
         )
@@ -351,6 +381,7 @@ class NetworkManager:
         endpoints = [await self._endpoint(attachment) for attachment in attachments]
         self.set_nameservers({ident: nameservers})
         await _ready(self._dns.wait_published())
+        await self._relay.wait_applied()
         return endpoints
 
     def set_halted(self, task_ids: frozenset[str]) -> None:
@@ -371,22 +402,27 @@ class NetworkManager:
 
     # --- other nodes ----------------------------------------------------------------------------
 
-    async def probe_peers(self) -> dict[int, bool]:
-        """Whether each node that managers call ready answers, by its number."""
-        return await peer_health.probe_peers(self.tables, self._rng)
+    async def probe_peers(self, only: Collection[int] | None = None) -> peer_health.ProbeReplies:
+        """Whether nodes answer, by their numbers: ``only`` these, or all that are not lost."""
+        return await peer_health.probe_peers(self._own_tables(), self._rng, only)
 
-    def set_unreachable(self, numbers: frozenset[int]) -> None:
-        """These nodes do not answer: no new connection goes to them, whatever managers said."""
-        if numbers != self._silent:
-            if numbers:
-                log.warning(
-                    "nodes-silent",
-                    numbers=sorted(numbers),
-                    consequence="this node opens no new connections to them",
-                )
-            self._silent = numbers
-            self._forward()
-            self._notify_changed()
+    def unreached(self) -> tuple[str, ...]:
+        """The identifiers of the nodes that do not answer."""
+        return tuple(sorted(p.id for p in self.tables.peers.values() if p.number in self._silent))
+
+    def set_unreachable(self, numbers: frozenset[int], *, has_manager: bool = False) -> bool:
+        """Send no new connection to these nodes, whatever managers said; whether that is news."""
+        if numbers == self._silent and (has_manager == self._has_manager or not numbers):
+            return False
+        if silent := sorted(numbers - self._silent):
+            consequence = "this node avoids their tasks"
+            log.warning("nodes-silent", numbers=silent, consequence=consequence)
+        if answering := sorted(self._silent - numbers):
+            log.info("nodes-no-longer-silent", numbers=answering)
+        self._silent, self._has_manager = numbers, has_manager
+        self._forward()
+        self._notify_changed()
+        return True
 
     # --- the engine's networks ------------------------------------------------------------------
 

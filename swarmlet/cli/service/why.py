@@ -53,8 +53,8 @@ def explanation_lines(
     """The explanation, a line each. It says that all is well only if no other line objects."""
     name, status = status.name, replace(status, ends_in_step=False)
     warnings = [f"  {warning}" for warning in status.remarks]
-    has_invalid_labels = any(note["Topic"] == "label" for note in _notes(details))
-    has_objections = has_conflicts or has_invalid_labels or bool(status.troubles)
+    has_bad_notes = any(note["Topic"] in {"label", "network"} for note in _notes(details))
+    has_objections = has_conflicts or has_bad_notes or bool(status.troubles)
     if status.scheduled:
         lines = [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
         lines += _explain_problems(status)

@@ -16,15 +16,25 @@ from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Availability, Role
 from swarmlet.node import join
-from swarmlet.rpc.calls import CaRequest, CaResponse, NodeKnownResponse, serve_calls
+from swarmlet.node.join_checks import Joiner
+from swarmlet.node.state_dir import NodeFile
+from swarmlet.rpc.calls import (
+    CaRequest,
+    CaResponse,
+    JoinCheckRequest,
+    NodeKnownResponse,
+    serve_calls,
+)
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode, serve
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity, IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, server_context
+from swarmlet.state.commands import ChangeNodes, NodeChange
 
 from tests.unit.manager.rig import Rig
+from tests.unit.manager.rig import now as rig_now
 
 NOW = wall_clock()
 DAY = Nanos(24 * 3600 * SECOND)
@@ -190,3 +200,64 @@ async def test_the_token_goes_only_to_a_manager_of_its_ca(
         )
     assert carried == token_on
     assert ("clock" in caught.value.advice) == ("expired" in caught.value.message)
+
+
+@pytest.mark.parametrize(
+    ("hours_behind", "advertised", "message"),
+    [(2, "", "clock"), (0, "127.0.0.1:1", "cannot connect to 127.0.0.1:1")],
+)
+async def test_a_refused_join_leaves_no_node(hours_behind, advertised, message, tmp_path, nursery):
+    files, rig = IdentityFiles(tmp_path), Rig()
+    root = await rig.found()
+    files.save(identity("m1", root, root))
+    [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    target = f"127.0.0.1:{listener.socket.getsockname()[1]}"
+    change = NodeChange(id="m1", manager_addr=advertised or target)
+    await rig.proposer.propose(ChangeNodes(changes=(change,)))
+
+    async def answer(stream, who):
+        await serve_calls(stream, lambda r: rig.members.handle_join_call(r, who), peer=who.host)
+
+    nursery.start_soon(serve, listener, lambda: server_context(files), {AlpnProtocol.JOIN: answer})
+    with pytest.raises(join.JoinRefused, match=message):
+        await join.join_cluster(
+            [target],
+            rig.replica.view.cluster.tokens.worker,
+            addr="0.0.0.0:1",
+            availability=Availability.ACTIVE,
+            now=lambda: Instant(rig_now() - hours_behind * 3600 * SECOND),
+            joiner=Joiner(NodeFile(listen_addr="0.0.0.0:1", advertise_addr="127.0.0.1:1")),
+        )
+    assert len(rig.replica.view.nodes()) == 1
+
+
+async def test_a_manager_that_hangs_up_on_the_check_is_asked_to_join_all_the_same(
+    tmp_path, nursery
+):
+    """Release 0.1 does that."""
+    files = IdentityFiles(tmp_path)
+    files.save(identity("m1", OLD, OLD))
+
+    async def answer(stream, who):
+        async def handle(request):
+            if isinstance(request, JoinCheckRequest):
+                scope.cancel()
+                await trio.sleep_forever()
+            if isinstance(request, CaRequest):
+                return CaResponse(cert=OLD.cert)
+            raise NotAllowed("the join has arrived")
+
+        with trio.CancelScope() as scope:
+            await serve_calls(stream, handle, peer=who.host)
+
+    [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    nursery.start_soon(serve, listener, lambda: server_context(files), {AlpnProtocol.JOIN: answer})
+    with pytest.raises(join.JoinRefused, match="has arrived"):
+        await join.join_cluster(
+            [f"127.0.0.1:{listener.socket.getsockname()[1]}"],
+            tokens.new_token(ca.digest(OLD.cert), Random(1)),
+            addr="",
+            availability=Availability.ACTIVE,
+            now=wall_clock,
+            joiner=Joiner(NodeFile(listen_addr="0.0.0.0:1", advertise_addr="127.0.0.1:1")),
+        )
