@@ -233,12 +233,15 @@ class Migrator:
         return True
 
     def _adopt_successor(self, task: Task) -> str:
-        """The successor that an update has made, or "". One without a node may have to give way."""
+        """The successor that an update has made, or "". One that is stuck may have to give way."""
         for other in self._view.tasks_in_slot(task.slot_key):
             is_starting = other.is_active and not is_running(other)
             if other.id == task.id or not is_starting or self._service.is_canary(other):
                 continue
-            if other.node_id or other.spec_version == self._version_after(task):
+            is_failing = self._fallback is not None and bool(other.status.failed_check)
+            if (other.node_id and not is_failing) or other.spec_version == self._version_after(
+                task
+            ):
                 return other.id
             self._stop(other)
         return ""

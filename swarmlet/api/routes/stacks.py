@@ -72,11 +72,21 @@ async def list_deployments(call: ApiCall) -> ApiResponse:
 
 def _history(view: StoreView, call: ApiCall) -> tuple[Deployment, ...]:
     """Raises NotFound for a stack that has neither services nor a history."""
+    _require_supported(view)
     stack = call.params["name"]
     history = view.deployments.get(stack, ())
     if is_removed(view, stack) or not (history or any(stack_services(view, stack))):
         raise NotFound(f"there is no stack {stack}", advice="swarmlet stack ls lists the stacks")
     return history
+
+
+def _require_supported(view: StoreView) -> None:
+    if view.format < DEPLOYMENTS_FORMAT:
+        raise NotSupported(
+            "a manager with an older release of swarmlet cannot store the history of stacks",
+            advice="upgrade swarmlet on all managers; until then, use service history and "
+            "service rollback",
+        )
 
 
 def _entries(view: StoreView, history: Sequence[Deployment]) -> Iterator[Json | None]:
@@ -140,11 +150,7 @@ async def begin_deployment(call: ApiCall) -> ApiResponse:
 
     Each write of a service then names it in the parameter ``deployment``.
     """
-    if (await fresh_view(call)).format < DEPLOYMENTS_FORMAT:
-        raise NotSupported(
-            "a manager with an older release of swarmlet cannot store the history of stacks",
-            advice="upgrade swarmlet on all managers",
-        )
+    _require_supported(await fresh_view(call))
     body = await call.body(DeploymentBody)
     deployment = Deployment(
         id=call.backend.new_id(),

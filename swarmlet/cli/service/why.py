@@ -141,6 +141,10 @@ def _explain_completion(details: Json) -> str:
     return f"ended with exit code 0; {reason}"
 
 
+#: The scheduler's words for a node that another task has filled. Docker's, but for the last.
+_NO_ROOM: Final = ("insufficient resources", "host-mode port", "max replicas", "anti-affinity")
+
+
 def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
     """What of the spec keeps tasks from finding a place."""
     placement = details["Spec"]["TaskTemplate"].get("Placement") or {}
@@ -155,7 +159,7 @@ def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
     if (
         starts_first
         and order == "start-first"
-        and any(problem.unschedulable for problem in status.problems)
+        and any(words in problem.message for problem in status.problems for words in _NO_ROOM)
     ):
         yield "Its update order is start-first: a new task needs room beside the old one."
         command = f"swarmlet service update --update-order stop-first {status.name}"

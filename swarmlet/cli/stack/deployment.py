@@ -222,7 +222,7 @@ class RecordedDeployment:
         steps = plan["Steps"]
         result = f"{stack} is back at version {target}" if target else "its services were removed"
         rest = (
-            f"swarmlet stack ps {stack} shows the failed tasks"
+            f"swarmlet stack ps {stack} shows the tasks"
             if target
             else f"swarmlet stack rm {stack} removes what is left"
         )

@@ -117,7 +117,11 @@ def follow(app: App, stack: str, ident: str, *, timeout: float | None) -> Json:
         if record["State"] not in OPEN_STATES:
             return record
         line = "checking that the tasks keep running" * (record["State"] == "monitoring")
-        if (line := record["WaitsFor"] or line) and line not in shown:
+        if (
+            record["State"] != "applying"
+            and (line := record["WaitsFor"] or line)
+            and line not in shown
+        ):
             shown.add(line)
             app.note(line)
         if timeout is not None and app.monotonic() - start > timeout:

@@ -10,7 +10,7 @@ from swarmlet.control.updater import with_previous_spec
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
 from swarmlet.model.specs import Placement, UpdateConfig
-from swarmlet.state.commands import DeleteSecret, PutService
+from swarmlet.state.commands import DeleteSecret, PutService, ReportTasks, TaskReport
 
 from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume
 from tests.fakes.scaling import rescale, scale_labels
@@ -284,3 +284,13 @@ def test_a_release_after_a_paused_update_keeps_the_version_that_works(fate):
     world.change("app:3", labels={"swarmlet.update.steps": "10%:manual,100%"})
     crash(world, next(task for task in world.running() if task.spec.container.image == GOOD))
     assert world.after(30)[GOOD] == 2
+
+
+def test_a_drain_does_not_wait_for_a_new_task_whose_health_check_fails():
+    world = Updating(TaskState.STARTING, replicas=1, cpus=5).change()
+    old, new = sorted(world.wanted(), key=lambda task: task.created_at)
+    failing = replace(new.status, failed_check="health check failed")
+    world.ok(ReportTasks(node_id=new.node_id, reports=(TaskReport(new.id, failing),)))
+    drain(world, old)
+    assert world.after(30) == {GOOD: 1}
+    assert world.running()[0].node_id != old.node_id

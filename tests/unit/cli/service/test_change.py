@@ -569,6 +569,15 @@ def test_why_names_the_port_that_a_start_first_update_waits_for(api, cli):
     ]
 
 
+def test_why_does_not_advise_stop_first_if_no_node_would_take_the_task_then(api, cli):
+    web = _created(api)
+    web["Spec"]["UpdateConfig"] = {"Order": "start-first"}
+    words = "no suitable node (scheduling constraints not satisfied on 1 node)"
+    waits = swarm.reason("no-place", "web.1", words)
+    api.on("GET /services/web", swarm.health(web, "updating", waits))
+    assert cli("service", "why", "web").out.splitlines()[-1] == f"  web.1: {words}"
+
+
 def _short_of_one(api: FakeApi, *, replicas_before: int = 3) -> Json:
     """A service whose update is complete, and whose third replica has no place."""
     web = _created(api, replicas=3)

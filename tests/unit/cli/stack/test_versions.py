@@ -214,6 +214,7 @@ async def test_managers_of_an_older_release_refuse_only_an_atomic_deployment(clu
     assert cluster.world.images()["shop_worker"] == "app:1"
     failed = await cluster.deploy(web="bad", worker="app:2")
     assert "to undo that: swarmlet service rollback shop_worker\n" in error_of(failed)
+    assert "upgrade swarmlet on all managers" in error_of(await cluster.run("rollback", "shop"))
 
 
 @pytest.mark.parametrize("detach", [[], ["--detach"]])
