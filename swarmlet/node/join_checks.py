@@ -46,7 +46,7 @@ async def answering(listen_addr: str) -> AsyncIterator[bytes]:
     failure: Exception | None = None
     try:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(trio.serve_listeners, answer, listeners)
+            nursery.start_soon(trio.serve_listeners, answer, listeners)  # noqa: ASYNC113 - they listen already
             try:
                 yield nonce
             except Exception as exc:  # noqa: BLE001 - raised below, outside of an exception group

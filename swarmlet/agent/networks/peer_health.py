@@ -25,7 +25,7 @@ from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 #: Seconds without a manager before a node probes all the time: elections and restarts are shorter.
 ALONE_AFTER: Final = Seconds(5.0)
 
-#: Seconds between two rounds while alone, and for peers whose answer has changed.
+#: Seconds between two rounds while alone, and for peers that did not answer.
 ROUND: Final = Seconds(1.0)
 
 #: Seconds between two rounds with a manager.
@@ -79,13 +79,9 @@ class PeerProbeHistory:
                 self._peers.setdefault(number, _PeerState()).record(answered=bool(answered))
         return frozenset(number for number, state in self._peers.items() if state.is_silent)
 
-    def undecided(self) -> frozenset[int]:
-        """The peers whose last reply contradicts what is thought of them."""
-        return frozenset(
-            number
-            for number, state in self._peers.items()
-            if (state.answers if state.is_silent else state.misses)
-        )
+    def doubted(self) -> frozenset[int]:
+        """The peers that are silent, or have missed their last round."""
+        return frozenset(n for n, state in self._peers.items() if state.is_silent or state.misses)
 
 
 class PeerMonitor:
@@ -115,13 +111,13 @@ class PeerMonitor:
                 self._on_change(history.record_round(replies))
                 pause = IDLE_ROUND * max(1, len(replies) / PEERS_PER_IDLE_ROUND)
                 next_round = trio.current_time() + pause - ROUND / 2  # the tick before is due
-            elif undecided := history.undecided():
-                replies = await self._probe_peers(undecided)
+            elif doubted := history.doubted():
+                replies = await self._probe_peers(doubted)
                 self._on_change(history.record_round(replies, is_partial=True))
             # Nothing is due before the next round, or before the node can count as alone.
             now = trio.current_time()
             due = min(next_round, now + ALONE_AFTER - self._disconnected_for() - ROUND / 2)
-            is_urgent = is_alone or history.undecided()
+            is_urgent = is_alone or history.doubted()
             await trio.sleep_until(next_tick(now if is_urgent else max(now, due), ROUND))
 
 

@@ -46,7 +46,7 @@ def test_a_partial_round_keeps_what_is_known_of_other_peers():
     history = PeerProbeHistory()
     history.record_round({2: False, 3: True})
     history.record_round({2: False, 3: False})
-    assert history.undecided() == {3}
+    assert history.doubted() == {2, 3}
     assert history.record_round({3: True}, is_partial=True) == {2}
     assert history.record_round({3: True}) == frozenset()
 
@@ -115,7 +115,7 @@ async def test_a_silent_peer_is_avoided_until_it_answers(nursery, autojump_clock
         assert node.silent == silent
         asked = node.asked
         await trio.sleep(100)
-        assert is_alone or node.asked - asked <= 100 / IDLE_ROUND + 1
+        assert is_alone or silent or node.asked - asked <= 100 / IDLE_ROUND + 1
 
 
 async def test_idle_questions_do_not_grow_with_the_cluster(autojump_clock):
