@@ -45,14 +45,20 @@ class TlsStream(trio.abc.Stream):
                 server_hostname=server_name,
                 do_handshake_on_connect=False,
             )
-        #: The address of this end.
-        self.local_host = str(self._socket.getsockname()[0]) if server_name else ""
         self._is_sending = False
         self._is_detached = False
         self._handshake_steps = handshake_steps
         #: Known after the handshake: what ALPN chose, and the peer's certificate (DER), if any.
         self.protocol = ""
         self.peer_certificate = b""
+
+    @property
+    def local_host(self) -> str:
+        """The IP address of this end; "" once the stream is closed."""
+        try:
+            return str(self._socket.getsockname()[0])
+        except OSError:
+            return ""
 
     async def do_handshake(self) -> None:
         """Shake hands; the stream is closed if that fails. Raises trio.BrokenResourceError."""

@@ -21,8 +21,19 @@ from swarmlet.consensus import disk, transport
 from swarmlet.consensus.driver import SyncObjConsensus
 from swarmlet.host import listeners, probe
 from swarmlet.host.core.facts import HostFacts
+from swarmlet.manager import membership as manager_membership
 from swarmlet.model.diagnostics import NodeCheck
-from swarmlet.node import addresses, agent, lifecycle, manager_role, membership, network_probe, node
+from swarmlet.net.kernel.wireguard import WireGuard
+from swarmlet.node import (
+    addresses,
+    agent,
+    join_checks,
+    lifecycle,
+    manager_role,
+    membership,
+    network_probe,
+    node,
+)
 from swarmlet.rpc import listener
 from swarmlet.rpc.calls import JoinRaftRequest
 from swarmlet.rpc.channel import stream_errors
@@ -128,6 +139,11 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         # The host.
         (socket, "gethostname", lambda: here().name),
         (addresses, "has_address", lambda host: host == here().address),
+        (addresses, "source_address", lambda _: here().address),
+        (addresses, "list_interfaces", returning([])),
+        (WireGuard, "unsupported_reason", returning("")),
+        (join_checks, "answering", lambda _: nullcontext(b"")),
+        (manager_membership, "_answers_with", returning(True)),
         (addresses, "has_link", lambda _: True),
         (addresses, "_default_source", lambda: here().address),
         (addresses, "_is_interface", lambda _: False),

@@ -68,6 +68,10 @@ class Stream(TlsStream):
         self._reader: trio.lowlevel.Task | None = None
         network.streams[self._number] = self
 
+    @property
+    def local_host(self) -> str:
+        return self.process.machine.address
+
     def secure(self, context: ssl.SSLContext, *, server_name: str = "", **_: object) -> "Stream":
         self._context, self._server_name = context, server_name
         return self

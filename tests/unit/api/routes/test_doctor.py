@@ -69,6 +69,8 @@ async def test_a_check_is_shown_in_full(api, backend):
                 "Overlay": "small",
                 "Encrypted": "untried",
                 "Heard": "untried",
+                "Tunnelled": False,
+                "Obstacle": "",
             }
         ],
     }
