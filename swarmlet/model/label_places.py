@@ -17,6 +17,7 @@ from swarmlet.model import (
     service_labels,
     volume_requests,
 )
+from swarmlet.model.proxies import traefik_labels
 from swarmlet.model.service_labels import PREFIX
 
 if TYPE_CHECKING:
@@ -99,6 +100,11 @@ _HOW_TO_SET: Final = {
 _MAX_HINTS: Final = 20
 _MAX_COMPARED: Final = 60
 
+_TRAEFIK_PLACE: Final = (
+    "Traefik's Swarm provider does not read the labels of containers; set them on the service "
+    "(deploy.labels)"
+)
+
 #: What other tools call the same thing.
 _SYNONYMS: Final = {"cron": "schedule", "timezone": "zone", "tz": "zone", "autoscale": "scale"}
 
@@ -126,8 +132,9 @@ def service_warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     yield from warnings(spec.labels, Place.SERVICE)
     own = (name for name, value in container.labels.items() if spec.labels.get(name) != value)
     yield from warnings(own, Place.CONTAINER)
-    if defaults.RERUN_LABEL in spec.labels and not spec.is_job:
-        yield defaults.RERUN_LABEL, "has no effect: the service is no job"
+    traefik = traefik_labels(container.labels)
+    if traefik and not any(name.lower().startswith("traefik.") for name in spec.labels):
+        yield traefik.find(), _TRAEFIK_PLACE
     options = (mount.volume_options for mount in container.mounts if mount.volume_options)
     yield from warnings(dict.fromkeys(name for o in options for name in o.labels), Place.VOLUME)
 

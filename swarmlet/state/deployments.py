@@ -37,6 +37,8 @@ from swarmlet.state.store import Store, StoreView
 #: Versions that are kept of each stack, and bytes of their specs. The last two always stay.
 KEPT: Final = 20
 SPEC_BYTES: Final = 2 * 1024 * 1024
+#: Atomic deployments that failed, and their rollbacks, count only towards this number.
+MAX_ENTRIES: Final = 100
 
 #: Unannounced writes of one client process are one deployment if they follow within this time.
 SAME_DEPLOYMENT: Final = 30 * SECOND
@@ -144,11 +146,12 @@ def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed:
 
 def _newest(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
     """The deployments that stay beside a new one. A rollback needs all that it undoes."""
-    kept, size = 2, 0
+    kept, size, versions = 2, 0, 0
     for count, deployment in enumerate(reversed(history), 1):
         size += sum(len(c.before) + len(c.after) for c in deployment.changes.values())
         is_needed = returns_to is not None and deployment.number >= returns_to
-        if is_needed or (count <= KEPT and size <= SPEC_BYTES):
+        versions += not (deployment.needs_rollback or deployment.author == THE_CLUSTER)
+        if is_needed or (versions <= KEPT and count <= MAX_ENTRIES and size <= SPEC_BYTES):
             kept = max(kept, count)
     return history[-kept:]
 

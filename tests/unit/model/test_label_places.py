@@ -116,3 +116,18 @@ configs: {page: {content: a, labels: {swarmlet.f: 1}}}
 """)
     found = [(warning.mark.line + 1, warning.path[-1]) for warning in stack.warnings]
     assert found == list(zip(range(4, 10), "abcdef", strict=True))
+
+
+@pytest.mark.parametrize(
+    ("label", "on_service", "is_named"),
+    [
+        ("traefik.enable", {}, True),
+        ("traefik.enable", {"traefik.enable": "true"}, False),
+        ("swarmlet.scale.paused", {"swarmlet.scale.paused": "false"}, True),
+        ("swarmlet.scale.paused", {"swarmlet.scale.paused": "true"}, False),
+    ],
+)
+def test_a_label_of_containers_is_named_unless_the_service_has_it_too(label, on_service, is_named):
+    template = {"ContainerSpec": {"Labels": {label: "true"}}}
+    spec = msgspec.convert({"Labels": on_service, "TaskTemplate": template}, ServiceSpec)
+    assert (label in dict(label_places.service_warnings(spec))) == is_named

@@ -117,3 +117,10 @@ def test_a_snapshot_has_the_history(world):
     world.deploy(member("web"))
     world.send(member("web", "app:2"), atomic=True)
     assert restore_store(snapshot_store(world.store)()).deployments == world.store.deployments
+
+
+def test_failed_atomic_deployments_do_not_push_the_good_version_out(world):
+    world.deploy(member("web"))
+    for _ in range(12):
+        world.deploy(member("web", "bad"), atomic=True)
+    assert world.history[0].number == 1
