@@ -60,7 +60,8 @@ def stack_services(view: StoreView, stack: str) -> Iterator[Service]:
 
 def earlier_specs(view: StoreView, stack: str) -> Iterator[ServiceSpec]:
     """All specs that a rollback of the stack can bring back."""
-    for deployment in view.deployments.get(stack, ())[1:]:
+    history = () if is_removed(view, stack) else view.deployments.get(stack, ())
+    for deployment in history[1:]:
         yield from filter(None, (decode_spec(c.before) for c in deployment.changes.values()))
 
 

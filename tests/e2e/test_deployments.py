@@ -10,7 +10,7 @@ from tests.e2e.cluster import Cluster, Done, diagnosed, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
-#: ``web`` fails in the version ``bad``.
+#: The image has no user ``bad``, so ``web`` cannot start in that version.
 STACK = """\
 x-app: &app
   image: busybox:lab
@@ -23,7 +23,8 @@ services:
     command: "true"
   web:
     <<: *app
-    command: sh -c '[ $$V != bad ] && exec sleep 999'
+    command: sleep 999
+    user: "%(version)s"
     depends_on: {migrate: {condition: service_completed_successfully}}
     deploy: {update_config: {order: start-first, monitor: 1s}}
   worker:
