@@ -9,6 +9,7 @@ instead of trio's, because it wakes for every packet and should cost little for 
 import argparse
 import logging
 import os
+import select
 import selectors
 import signal
 import socket
@@ -67,7 +68,7 @@ class RelayProcess:
         except (OSError, msgspec.DecodeError) as exc:
             log.warning("handover-failed pid=%d reason=%s consequence=%s", pid, exc, "it is killed")
             with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+                _kill(pid)
 
     def run(self) -> None:
         """Serve until the table is gone, or a successor has taken over and no client is left."""
@@ -111,6 +112,16 @@ class RelayProcess:
                 self._read_table()
                 self._server.tidy()
                 sock.send(msgspec.json.encode(self._server.problems()))
+
+
+def _kill(pid: int) -> None:
+    """Wait for its end too, or its ports would count as those of another program."""
+    descriptor = os.pidfd_open(pid)
+    try:
+        signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+        select.select([descriptor], [], [], HANDOVER_WITHIN)
+    finally:
+        os.close(descriptor)
 
 
 def main() -> int:

@@ -21,6 +21,12 @@ _UNSENT_BYTES: Final = 128 * 1024
 #: Seconds of silence after which a peer is asked whether it is still there.
 _KEEPALIVE_AFTER: Final = 600
 
+#: The same for a peer that has finished sending; the kernel tracks such a connection for 60 s.
+_HALF_CLOSED_KEEPALIVE_AFTER: Final = 30
+
+#: The first byte of struct tcp_info after a reset or a timeout.
+_TCP_CLOSE: Final = 7
+
 LOOPBACK: Final = "::1"
 
 
@@ -79,6 +85,12 @@ def connect(port: RelayPort, client: str) -> socket.socket:
         sock.close()
         raise
     return sock
+
+
+def probe_half_closed(sock: socket.socket) -> bool:
+    """Have the kernel ask a peer more often whether it is there; returns False once it is not."""
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _HALF_CLOSED_KEEPALIVE_AFTER)
+    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] != _TCP_CLOSE
 
 
 def _new_socket(family: socket.AddressFamily, protocol: str) -> socket.socket:

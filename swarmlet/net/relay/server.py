@@ -5,6 +5,7 @@ import logging
 import os
 import resource
 import socket
+import time
 from collections.abc import Iterable
 from selectors import EVENT_READ, BaseSelector
 from typing import Final
@@ -19,6 +20,9 @@ from swarmlet.net.relay.udp import FlowKey, UdpRelay
 
 #: TCP connections, and as many UDP flows. The kernel has no more source ports for one task.
 MAX_CLIENTS: Final = 20_000
+
+#: Seconds for which a port that another program had must be free: that program may be restarting.
+FREE_FOR: Final = 120.0
 
 #: Descriptors for the log, the table and the control socket.
 _SPARE_FILES: Final = 32
@@ -48,6 +52,7 @@ class RelayServer:
         self._wanted: dict[_Key, RelayPort] = {}
         self._listeners: dict[_Key, RelayListener] = {}
         self._failures: dict[_Key, str] = {}
+        self._taken_at: dict[_Key, float] = {}
         self._files = resource.getrlimit(resource.RLIMIT_NOFILE)[0] - _SPARE_FILES
         self.is_retired = False
 
@@ -65,6 +70,7 @@ class RelayServer:
         """Listen on these ports, and end what they do not allow."""
         self._wanted = {_key(port): port for port in ports}
         self._failures = {k: v for k, v in self._failures.items() if k in self._wanted}
+        self._taken_at = {k: v for k, v in self._taken_at.items() if k in self._failures}
         for key, listener in list(self._listeners.items()):
             if key not in self._wanted:
                 self._close(self._listeners.pop(key))
@@ -78,8 +84,9 @@ class RelayServer:
         return _key(listener.port) in self._wanted and listener.admits(client)
 
     def tidy(self) -> None:
-        """Try the ports again that could not be opened, and forget idle flows."""
+        """Try the ports again that could not be opened, and forget clients that are gone."""
         self._open(list(self._failures))
+        self._tcp.close_abandoned()
         self._udp.close_idle(keep=self._udp.limit)
         if self._tcp.turned_away:
             log.warning("clients-refused count=%d limit=%d", self._tcp.turned_away, self._tcp.limit)
@@ -90,21 +97,27 @@ class RelayServer:
         failed = [f"at {self._wanted[key]}: {why}" for key, why in self._failures.items()]
         if len(failed) > _NAMED:
             failed[_NAMED:] = [f"at {len(failed) - _NAMED} more ports"]
-        if self._tcp.connections and len(self._tcp.connections) >= self._tcp.limit:
+        if self._tcp.connections and not all(map(self._tcp.has_room, self._listeners.values())):
             failed.append(f"beyond the {len(self._tcp.connections)} connections that are open")
         return [f"IPv6 clients are not served {text}" for text in failed]
 
     def _open(self, keys: Iterable[_Key]) -> None:
         for key in () if self.is_retired else keys:
             try:
-                self._add(self._listen(self._wanted[key]), self._wanted[key])
+                sock = self._listen(self._wanted[key])
             except OSError as exc:
-                is_taken = exc.errno == errno.EADDRINUSE
+                if is_taken := exc.errno == errno.EADDRINUSE:
+                    self._taken_at[key] = time.monotonic()
                 reason = "another program listens there" if is_taken else str(exc.strerror)
                 if key not in self._failures and len(self._failures) < _NAMED:
                     log.warning("port-not-opened port=%s reason=%s", self._wanted[key], reason)
                 self._failures[key] = reason
+                continue
+            if key in self._taken_at and time.monotonic() < self._taken_at[key] + FREE_FOR:
+                sock.close()
+                self._failures[key] = f"it is left to another program for {FREE_FOR:g} s"
             else:
+                self._add(sock, self._wanted[key])
                 self._failures.pop(key, None)
         # A connection needs two descriptors, a flow one.
         self._tcp.limit = self._udp.limit = min(

@@ -6,6 +6,7 @@ reader slows its writer down, as on a direct connection.
 
 import enum
 import socket
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from selectors import EVENT_READ, EVENT_WRITE, BaseSelector
@@ -16,6 +17,10 @@ from swarmlet.net.relay.listeners import RelayListener
 
 #: Clients that are accepted before others get their turn.
 _ACCEPT_BATCH: Final = 64
+
+#: The last tenth of the limit is kept for ports that have less than a hundredth of it.
+_RESERVE_DIVISOR: Final = 10
+_QUIET_DIVISOR: Final = 100
 
 _BUFFER: Final = memoryview(bytearray(256 * 1024))
 
@@ -116,9 +121,16 @@ class Connection:
                 selector.unregister(this.sock)
             this.events = events
 
+    def close_if_abandoned(self) -> None:
+        """End it if a peer that has finished sending is gone: no event announces that."""
+        for end in self._ends:
+            if end.state is _State.DONE and not listeners.probe_half_closed(end.sock):
+                self.close(reset=self._is_broken)
+                return
+
     def close(self, *, reset: bool) -> None:
         """End both connections; without ``reset``, the kernel delivers what it still holds."""
-        self._owner.connections.discard(self)
+        self._owner.forget(self)
         for end in self._ends:
             if end.events:
                 self._owner.selector.unregister(end.sock)
@@ -133,6 +145,7 @@ class TcpRelay:
     def __init__(self, selector: BaseSelector) -> None:
         self.selector = selector
         self.connections: set[Connection] = set()
+        self._counts = Counter[RelayListener]()
         self.limit = 0
         self.turned_away = 0
 
@@ -149,15 +162,34 @@ class TcpRelay:
                 sock.close()
 
     def _pass_on(self, listener: RelayListener, client: str, sock: socket.socket) -> bool:
-        if len(self.connections) >= self.limit:
+        if not self.has_room(listener):
             self.turned_away += 1
             return False
         with suppress(OSError):
             sock.setblocking(False)  # noqa: FBT003 - it takes no keyword
             upstream = listeners.connect(listener.port, client)
             self.connections.add(Connection(self, listener, client, (sock, upstream)))
+            self._counts[listener] += 1
             return True
         return False
+
+    def has_room(self, listener: RelayListener) -> bool:
+        """Whether a port may have one more connection. A busy one leaves room for the others."""
+        is_quiet = self._counts[listener] <= self.limit // _QUIET_DIVISOR
+        reserve = 0 if is_quiet else self.limit // _RESERVE_DIVISOR
+        return len(self.connections) < self.limit - reserve
+
+    def forget(self, connection: Connection) -> None:
+        """Give the place of a connection that ends to another."""
+        self.connections.discard(connection)
+        self._counts[connection.listener] -= 1
+        if not self._counts[connection.listener]:
+            del self._counts[connection.listener]
+
+    def close_abandoned(self) -> None:
+        """End the half-closed connections of which one peer is gone."""
+        for connection in list(self.connections):
+            connection.close_if_abandoned()
 
     def close_unless(self, is_wanted: Callable[[RelayListener, str], bool]) -> None:
         """Reset the connections whose port or client is not wanted any more."""

@@ -16,7 +16,7 @@ from swarmlet.model.forwarding import ForwardingTables, PublishedPort, ServiceRe
 from swarmlet.model.publish_addresses import RELAY_TARGET
 from swarmlet.net.detached import files
 from swarmlet.net.plan.relay import RelayPort, source_address
-from swarmlet.net.relay import supervisor, udp
+from swarmlet.net.relay import listeners, supervisor, udp
 from swarmlet.net.relay.listeners import RelayListener
 from swarmlet.net.relay.server import RelayServer
 from swarmlet.net.relay.supervisor import RelaySupervisor
@@ -175,16 +175,18 @@ async def test_a_killed_relay_resets_its_clients_and_is_replaced(directory, task
             pass
 
 
-async def test_a_port_of_another_program_is_named_and_opened_once_it_is_free(directory, task, port):
+async def test_a_port_of_another_program_is_named_and_left_to_it_for_a_restart(
+    directory, task, port
+):
     other = socket.create_server(("::1", port), family=socket.AF_INET6, reuse_port=True)
     async with daemon(directory, tables(port)) as relay:
         with other:
             assert await relay.problems() == (
                 f"IPv6 clients are not served at [::1]:{port}/tcp: another program listens there",
             )
-        assert await relay.problems() == ()
-        with connection(task):
-            pass
+        (problem,) = await relay.problems()
+        assert "left to another program" in problem
+        socket.create_server(("::1", port), family=socket.AF_INET6).close()
 
 
 async def test_the_relay_runs_only_with_a_port_and_an_address(directory, port):
@@ -272,3 +274,52 @@ def test_the_idlest_flow_gives_way_and_idle_flows_are_forgotten(small, task, por
     monkeypatch.setattr(udp, "IDLE_AFTER", 0)
     server.tidy()
     assert not server._udp.flows
+
+
+def test_a_port_that_another_program_has_given_up_is_opened(small, task, port, monkeypatch):
+    server, step = small
+    server.set_ports([])
+    with socket.create_server(("::1", port), family=socket.AF_INET6):
+        server.set_ports([RelayPort("tcp", port, "::1")])
+    monkeypatch.setattr("swarmlet.net.relay.server.FREE_FOR", 0)
+    server.tidy()
+    assert server.problems() == []
+    with socket.create_connection(("::1", port), PATIENCE):
+        step()
+        task[0].accept()[0].close()
+
+
+@pytest.mark.parametrize("gone", [0, 1])
+def test_a_half_closed_connection_ends_when_its_finished_peer_is_gone(small, task, port, gone):
+    server, step = small
+    client = socket.create_connection(("::1", port), PATIENCE)
+    step()
+    ends = client, task[0].accept()[0]
+    with ends[gone] as finished, ends[1 - gone] as idle:
+        step()
+        finished.sendall(b"bye")
+        step()
+        finished.shutdown(socket.SHUT_WR)
+        step()
+        server.tidy()
+        assert len(server._tcp.connections) == 1
+        finished.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, listeners.RESET)
+        finished.close()
+        server.tidy()
+        assert not server._tcp.connections
+        assert (idle.recv(9), idle.recv(9)) == (b"bye", b"")
+
+
+def test_a_busy_port_leaves_room_for_the_others(small, port):
+    server, step = small
+    with contextlib.ExitStack() as stack:
+        other = stack.enter_context(socket.create_server((RELAY_TARGET, 0)))
+        other.settimeout(PATIENCE)
+        quiet = other.getsockname()[1]
+        server.set_ports([RelayPort("tcp", number, "::1") for number in (port, quiet)])
+        server._tcp.limit = 10
+        for number in [port] * 10 + [quiet]:
+            stack.enter_context(socket.create_connection(("::1", number), PATIENCE))
+            step()
+        other.accept()[0].close()
+        assert len(server._tcp.connections) == 10
