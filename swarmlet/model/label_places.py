@@ -11,8 +11,8 @@ from swarmlet.model import (
     forwarding,
     host_access,
     images,
-    listeners,
     placement,
+    publish_addresses,
     scaling,
     service_labels,
     volume_requests,
@@ -54,7 +54,7 @@ SETTINGS: Final = {
             *_HOST_ACCESS,
             forwarding.STICKY_LABEL,
             forwarding.PUBLISH_ADDRESS_LABEL,
-            listeners.OVERRIDE_LABEL,
+            publish_addresses.OVERRIDE_LABEL,
             defaults.RERUN_LABEL,
         }
     ),

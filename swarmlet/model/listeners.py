@@ -12,9 +12,6 @@ import msgspec
 
 from swarmlet.model.publish_addresses import ANY_IPV4, ANY_IPV6, EVERYWHERE, PublishAddresses
 
-#: Service label: its published ports are meant to come before programs of hosts, ssh included.
-OVERRIDE_LABEL: Final = "swarmlet.publish.override"
-
 #: What a node answers to a GET of this path: a JSON list of :class:`Listener`.
 LISTENERS_PATH: Final = "/swarmlet/listeners"
 

@@ -17,6 +17,9 @@ RELAY_TARGET: Final = "127.0.6.4"
 
 ADDRESS_LABEL: Final = "swarmlet.publish.address"
 
+#: Service label: its published ports are meant to come before programs of hosts, ssh included.
+OVERRIDE_LABEL: Final = "swarmlet.publish.override"
+
 IPV6: Final = ServiceLabel(
     "swarmlet.publish.ipv6",
     one_of("true", "false"),
@@ -60,7 +63,9 @@ def publish_addresses(labels: Mapping[str, str]) -> PublishAddresses:
         found = parse_addresses(labels[ADDRESS_LABEL]) if ADDRESS_LABEL in labels else EVERYWHERE
     except ValueError:
         return PublishAddresses("", "")
-    return found._replace(ipv6="") if labels.get(IPV6.name, "true") != "true" else found
+    # The relay would keep a program of the host that starts later from listening on IPv6.
+    default = "false" if OVERRIDE_LABEL in labels and ADDRESS_LABEL not in labels else "true"
+    return found._replace(ipv6="") if labels.get(IPV6.name, default) != "true" else found
 
 
 def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:

@@ -9,9 +9,9 @@ from swarmlet.api.backend import Backend
 from swarmlet.api.core import json_stream
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.listeners import OVERRIDE_LABEL, HostListeners, PortConflict, find_conflicts
+from swarmlet.model.listeners import HostListeners, PortConflict, find_conflicts
 from swarmlet.model.objects import Service
-from swarmlet.model.publish_addresses import ANY_IPV4, publish_addresses
+from swarmlet.model.publish_addresses import ANY_IPV4, OVERRIDE_LABEL, publish_addresses
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.state.allocator import FIRST_PORT, LAST_PORT
 from swarmlet.state.store import PortKey, StoreView, ingress_ports

@@ -41,8 +41,8 @@ from swarmlet.host.core import checks, network_checks
 from swarmlet.host.core.checks import CHECKS, OK, PROBLEM, WARNING, CheckContext, HostCheckResult
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
-from swarmlet.model.listeners import OVERRIDE_LABEL
 from swarmlet.model.objects import STATE_DIFFERS
+from swarmlet.model.publish_addresses import OVERRIDE_LABEL
 from swarmlet.plain_text import one_line
 
 Json = Any

@@ -11,10 +11,9 @@ from swarmlet.model.forwarding import (
     STICKY_LABEL,
     WEIGHT_LABEL,
 )
-from swarmlet.model.listeners import OVERRIDE_LABEL
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.problems import FieldProblem, FieldProblems, problem_if
-from swarmlet.model.publish_addresses import parse_addresses
+from swarmlet.model.publish_addresses import OVERRIDE_LABEL, parse_addresses
 from swarmlet.model.specs import EndpointSpec, NetworkAttachment, PortConfig, ServiceSpec
 
 #: Where a label has an effect that was found on the container.

@@ -33,6 +33,8 @@ class RelayPort(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def relay_ports(tables: ForwardingTables) -> tuple[RelayPort, ...]:
     """The published ports that serve IPv6 clients: all but SCTP and the cluster's own ports."""
+    if (own := tables.own_peer) and not own.network_version:
+        return ()  # records of older managers do not say which ports are closed to IPv6 clients
     reserved = {("udp", port) for port in (tables.data_port, *lane_ports(tables.data_port))}
     reserved.add(("tcp", tables.control_port))
     return tuple(

@@ -5,7 +5,8 @@ from typing import Any
 import pytest
 from swarmlet.api.server import Api
 from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
-from swarmlet.model.listeners import OVERRIDE_LABEL, Listener
+from swarmlet.model.listeners import Listener
+from swarmlet.model.publish_addresses import OVERRIDE_LABEL
 
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import get

@@ -2,8 +2,8 @@
 
 import pytest
 from swarmlet.control.forwarding import published_at
-from swarmlet.model.forwarding import ForwardingTables, PublishedPort, ServiceRecord
-from swarmlet.model.publish_addresses import ADDRESS_LABEL, IPV6, RELAY_TARGET
+from swarmlet.model.forwarding import ForwardingTables, PeerRecord, PublishedPort, ServiceRecord
+from swarmlet.model.publish_addresses import ADDRESS_LABEL, IPV6, OVERRIDE_LABEL, RELAY_TARGET
 from swarmlet.net.plan.frontends import build_frontends
 from swarmlet.net.plan.relay import RelayPort, relay_ports, source_address
 from swarmlet.net.plan.topology import Topology
@@ -25,6 +25,9 @@ def relayed(service):
         ({ADDRESS_LABEL: "[::1]"}, [RELAY_TARGET], ["::1"]),
         ({ADDRESS_LABEL: "::"}, [RELAY_TARGET], ["::"]),
         ({ADDRESS_LABEL: "127.0.0.1,::1"}, ["127.0.0.1", RELAY_TARGET], ["::1"]),
+        ({OVERRIDE_LABEL: "true"}, [""], []),
+        ({OVERRIDE_LABEL: "true", IPV6.name: "true"}, [""], ["::"]),
+        ({OVERRIDE_LABEL: "true", ADDRESS_LABEL: "::1"}, [RELAY_TARGET], ["::1"]),
         ({ADDRESS_LABEL: "nonsense"}, [RELAY_TARGET], []),
     ],
 )
@@ -51,3 +54,10 @@ def test_clients_get_different_loopback_addresses():
     sources = {source_address(f"2001:db8::{number:x}") for number in range(100)}
     assert len(sources) == 100
     assert all(source.startswith("127.") for source in sources)
+
+
+@pytest.mark.parametrize(("version", "ports"), [(0, ()), (1, (RelayPort("tcp", 80),))])
+def test_nothing_is_relayed_by_the_records_of_older_managers(version, ports):
+    own = PeerRecord(id="n", number=1, addr="192.0.2.1", network_version=version)
+    service = ServiceRecord(id="a", name="a", ports=(WEB,))
+    assert relay_ports(ForwardingTables(me=1, peers={"n": own}, services={"a": service})) == ports
