@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarmlet.agent.description import describe_node
 from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.agent.networks.controller import NetworkManager
-from swarmlet.agent.networks.peer_health import ALONE_AFTER, PeerMonitor
+from swarmlet.agent.networks.peer_health import PeerMonitor
 from swarmlet.agent.networks.traffic import TrafficMonitor
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.agent.session import AgentSession
@@ -181,8 +181,7 @@ class Agent:
         port.obstacle = self._obstacle
 
     def _set_unreachable(self, numbers: frozenset[int]) -> None:
-        has_manager = self.session.disconnected_for() < ALONE_AFTER
-        if self.networking.set_unreachable(numbers, has_manager=has_manager):
+        if self.networking.set_unreachable(numbers):
             self.session.refresh_description()
 
     def _obstacle(self, node_id: str) -> str:

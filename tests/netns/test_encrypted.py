@@ -1,16 +1,21 @@
 """Encrypted networks: nothing readable on the wire, and nothing at all where it cannot be so."""
 
 import contextlib
+import random
 import shutil
 import socket
 import threading
 import time
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import pytest
+import trio
 from msgspec.structs import replace
-from swarmlet.model.forwarding import Attachment, PublishedPort
+from swarmlet.agent.networks.peer_health import probe_peers
+from swarmlet.model.encryption import Encryption
+from swarmlet.model.forwarding import Attachment, ForwardingTables, PublishedPort
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.tunnels import TunnelKeys, lane_ports
 from swarmlet.net.plan.constants import ENCRYPTED_VNI, VNI
@@ -365,3 +370,23 @@ def test_what_encrypts_goes_when_it_is_not_needed(lan):
         assert host.order("differences") == []
     eventually(lambda: server_of(lan, 1) == 0)
     assert tcp(lan.containers["plain1"].space, "10.10.9.12", 80) == "plain2 10.10.9.11"
+
+
+def at_stage(lan: Lan, stage: Encryption) -> ForwardingTables:
+    """The records of a cluster at this stage of encrypting all traffic."""
+    peers = {
+        key: replace(peer, network_version=1, encryption=stage)
+        for key, peer in lan.tables.peers.items()
+    }
+    return replace(lan.tables, peers=peers)
+
+
+@pytest.mark.parametrize("lan", MODES[:1], indirect=True)
+def test_nodes_one_stage_apart_answer_probes(lan):
+    stages = {1: at_stage(lan, Encryption.SEND), 2: at_stage(lan, Encryption.RECEIVE)}
+    for number, tables in stages.items():
+        lan.hosts[number].give(tables)
+    for number, other in ((1, 2), (2, 1)):
+        tables = replace(stages[number], me=number)
+        probe = partial(trio.run, probe_peers, tables, random.Random(1), [other])
+        assert lan.hosts[number].space.inside(probe) == {other: True}

@@ -3,7 +3,12 @@
 The rules are those that firewalld 1.3 and ufw 0.36 make, without what does not concern us.
 """
 
+import random
+
 import pytest
+import trio
+from msgspec.structs import replace
+from swarmlet.agent.networks.peer_health import probe_peers
 from swarmlet.model.forwarding import Attachment, PublishedPort
 
 from tests.netns.rig import Host, Lan, connect, eventually, exchange, lan_of, tcp, udp
@@ -199,3 +204,16 @@ def test_an_engine_that_makes_no_rules_leaves_us_its_chain(lan):
     assert all_passes(lan)
     host.order("clear")
     assert "mark" not in host.space.run("iptables", "-S", "FORWARD")
+
+
+def test_probes_that_the_own_firewall_refuses_judge_nobody(lan):
+    """As after ``ufw default deny outgoing``, with the ports of the cluster allowed."""
+    peers = {key: replace(peer, network_version=1) for key, peer in lan.tables.peers.items()}
+    tables, space = replace(lan.tables, me=1, peers=peers), lan.hosts[1].space
+
+    def probe():
+        return space.inside(lambda: trio.run(probe_peers, tables, random.Random(1), [2]))
+
+    assert probe() == {2: True}
+    space.run("iptables", "-A", "OUTPUT", "-d", "100.64.0.0/18", "-j", "DROP")
+    assert probe() == {}

@@ -244,7 +244,6 @@ class NetworkManager:
         self._records = ForwardingReceiver(self._file.load())
         self._halted: frozenset[str] = frozenset()
         self._silent: frozenset[int] = frozenset()
-        self._has_manager = False
         self._version = 1  # of what the disk must show
         self._updated = trio.Event()
         self._follow_scope = trio.CancelScope()
@@ -266,9 +265,7 @@ class NetworkManager:
         self._relay.set_tables(tables)
 
     def _reachable_tables(self) -> ForwardingTables:
-        return peer_health.avoid_silent(
-            self._own_tables(), self._silent, has_manager=self._has_manager
-        )
+        return peer_health.avoid_silent(self._own_tables(), self._silent)
 
     def _own_tables(self) -> ForwardingTables:
         return replace(self.tables, control_port=self._control_port, halted=self._halted)
@@ -410,16 +407,16 @@ class NetworkManager:
         """The identifiers of the nodes that do not answer."""
         return tuple(sorted(p.id for p in self.tables.peers.values() if p.number in self._silent))
 
-    def set_unreachable(self, numbers: frozenset[int], *, has_manager: bool = False) -> bool:
-        """Send no new connection to these nodes, whatever managers said; whether that is news."""
-        if numbers == self._silent and (has_manager == self._has_manager or not numbers):
+    def set_unreachable(self, numbers: frozenset[int]) -> bool:
+        """Avoid the tasks of these nodes, whatever managers said; whether that is news."""
+        if numbers == self._silent:
             return False
         if silent := sorted(numbers - self._silent):
             consequence = "this node avoids their tasks"
             log.warning("nodes-silent", numbers=silent, consequence=consequence)
         if answering := sorted(self._silent - numbers):
             log.info("nodes-no-longer-silent", numbers=answering)
-        self._silent, self._has_manager = numbers, has_manager
+        self._silent = numbers
         self._forward()
         self._notify_changed()
         return True

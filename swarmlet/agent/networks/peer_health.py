@@ -151,47 +151,38 @@ async def probe_peers(
     replies: dict[int, bool | None] = {}
     for device, numbers in devices_to(tables, peers.values()).items():
         addresses = {node_address(number): number for number in numbers}
-        pings = (await ping_peers(list(addresses), mtu=SMALL, rng=rng, device=device)).round_trip
+        pings, _, refused = await ping_peers(list(addresses), mtu=SMALL, rng=rng, device=device)
         missed = [address for address in pings if pings[address] is Connectivity.NONE]
         answering = await answering_tcp(missed, tables.control_port, device=device)
         for address, number in addresses.items():
             if pings[address] is Connectivity.WELL or address in answering:
                 replies[number] = True
-            elif pings[address] is not Connectivity.UNTRIED:
+            elif pings[address] is not Connectivity.UNTRIED and address not in refused:
                 replies[number] = (
                     False if peers[number].network_version >= NETWORK_VERSION else None
                 )
     return replies
 
 
-def avoid_silent(
-    tables: ForwardingTables, silent: AbstractSet[int], *, has_manager: bool
-) -> ForwardingTables:
-    """The tables without new connections to silent nodes.
+def avoid_silent(tables: ForwardingTables, silent: AbstractSet[int]) -> ForwardingTables:
+    """The tables without new connections to silent nodes, for services that have other backends.
 
-    If no peer answers although a manager does, the probes themselves may be at fault. Then a
-    service that has no backend on this node keeps the others.
+    The probes themselves may be at fault, so they never take a service's last backends.
     """
     if not silent:
         return tables
     ready = [peer for peer in tables.peers.values() if peer.reach is Reachability.READY]
-    probed = {n for numbers in devices_to(tables, ready).values() for n in numbers} - {tables.me}
-    if probed - silent or not has_manager:
-        suspects = {
-            peer.id: replace(peer, reach=Reachability.SUSPECT)
-            for peer in ready
-            if peer.number in silent
-        }
-        return replace(tables, peers=tables.peers | suspects)
-    served_here = {
+    usable = {n for numbers in devices_to(tables, ready).values() for n in numbers} - silent
+    usable.add(tables.me)
+    serving = [task for task in tables.tasks.values() if task.serving and task.service_id]
+    served = {
         task.service_id
-        for task in tables.tasks.values()
-        if task.node == tables.me and task.serving and task.service_id
-        if task.id not in tables.halted
+        for task in serving
+        if task.node in usable and task.weight > 0 and task.id not in tables.halted
     }
     avoided = {
         task.id: replace(task, serving=False)
-        for task in tables.tasks.values()
-        if task.node in silent and task.service_id in served_here
+        for task in serving
+        if task.node in silent and task.service_id in served
     }
     return replace(tables, tasks=tables.tasks | avoided)

@@ -23,6 +23,9 @@ ANSWER_WITHIN: Final = 0.35
 #: Bytes of a packet that passes wherever any does.
 SMALL: Final = 64
 
+#: From linux/in.h: the device to send by. Unlike a bound socket, it receives from all.
+_IP_UNICAST_IF: Final = 50
+
 #: From linux/in.h: set "don't fragment", and heed no limit that was learnt before.
 _IP_MTU_DISCOVER: Final = 10
 _IP_PMTUDISC_PROBE: Final = 3
@@ -35,12 +38,17 @@ class PingResults(NamedTuple):
 
     round_trip: dict[str, Connectivity]
     inbound: dict[str, Connectivity]
+    #: The addresses to which this host's own firewall let no ping out.
+    refused: frozenset[str] = frozenset()
 
 
 async def ping_peers(
     addresses: Sequence[str], *, mtu: int, rng: Rng, device: str = DEVICE, tries: int = TRIES
 ) -> PingResults:
-    """How packets of ``mtu`` bytes, unfragmented, and small ones pass to each address and back."""
+    """How packets of ``mtu`` bytes, unfragmented, and small ones pass to each address and back.
+
+    They leave by ``device``. Answers may take another, while the cluster changes its encryption.
+    """
     try:
         sock = trio.socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_ICMP)
     except OSError:  # not allowed, or no descriptor is left: that says nothing of other nodes
@@ -48,7 +56,8 @@ async def ping_peers(
         return PingResults(untried, untried)
     with sock:
         try:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, device.encode())
+            index = socket.if_nametoindex(device)
+            sock.setsockopt(socket.IPPROTO_IP, _IP_UNICAST_IF, index.to_bytes(4))
         except OSError:
             unreachable = dict.fromkeys(addresses, Connectivity.NONE)
             return PingResults(unreachable, unreachable)
@@ -91,6 +100,7 @@ class _Pinger:
         self._ident = ident
         self._replies: dict[str, Connectivity] = {}
         self._requests_seen: dict[str, Connectivity] = {}
+        self._refused: set[str] = set()
         self._full: dict[str, trio.Event] = {}
         self._limit = trio.Semaphore(AT_ONCE)
 
@@ -105,7 +115,7 @@ class _Pinger:
                     await self._limit.acquire()  # a thousand new tasks at once stall the loop
                     senders.start_soon(self._ping, address, number & 0xFFFF)
             listening.cancel_scope.cancel()
-        return PingResults(self._replies, self._requests_seen)
+        return PingResults(self._replies, self._requests_seen, frozenset(self._refused))
 
     async def _ping(self, address: str, number: int) -> None:
         try:
@@ -122,6 +132,8 @@ class _Pinger:
         packet = icmp.echo_request(self._ident, number, size=size)
         try:
             await self._socket.sendto(packet, (address, 0))
+        except PermissionError:
+            self._refused.add(address)
         except OSError:
             return  # no way there, or too big for our own link: no answer comes
 

@@ -28,7 +28,6 @@ from swarmlet.model.forwarding import (
     ForwardingTables,
     NetworkRecord,
     PeerRecord,
-    Reachability,
     ServiceRecord,
     TaskRecord,
 )
@@ -236,9 +235,9 @@ def attached(*places: tuple[NetworkRecord, str], dns: DnsConfig | None = None) -
     return replace(task(dns_config=dns), attachments=attachments)
 
 
-def knows(names: FakeNames, ident: str, reach: Reachability) -> bool:
-    peer = names.tables.peers.get(ident)
-    return peer is not None and peer.reach is reach
+def is_serving(names: FakeNames, ident: str, *, expected: bool) -> bool:
+    task = names.tables.tasks.get(ident)
+    return task is not None and task.serving is expected
 
 
 def as_record(assignment: Assignment) -> TaskRecord:
@@ -465,23 +464,18 @@ async def test_what_lost_its_process_is_told_to_the_kernel(node):
 
 
 async def test_a_node_that_does_not_answer_is_avoided_until_it_does(node):
-    """By packets and by names, whatever managers said last; who is lost stays lost."""
-    peers = tuple(
-        PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}", reach=reach)
-        for n, reach in ((1, Reachability.READY), (2, Reachability.READY), (3, Reachability.LOST))
+    """By packets and by names, whatever managers said last."""
+    peers = tuple(PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2))
+    tasks = tuple(
+        TaskRecord(id=f"t{n}", service_id="web", name="web", node=n, serving=True) for n in (1, 2)
     )
-    told = ForwardingUpdate(seq=1, full=True, me=1, networks=(FRONT,), peers=peers)
+    told = ForwardingUpdate(seq=1, full=True, me=1, networks=(FRONT,), peers=peers, tasks=tasks)
     node.networking.apply_forwarding(told)
-    for silent, seen in (({2, 3}, Reachability.SUSPECT), (set[int](), Reachability.READY)):
+    for silent in ({2}, set[int]()):
         node.networking.set_unreachable(frozenset(silent))
-        tables = node.forwarder.tables
-        assert [p.reach for p in tables.peers.values()] == [
-            Reachability.READY,
-            seen,
-            Reachability.LOST,
-        ]
-        await eventually(partial(knows, node.names, "n2", seen))
-    assert node.networking.tables.peers["n2"].reach is Reachability.READY
+        assert [task.serving for task in node.forwarder.tables.tasks.values()] == [True, not silent]
+        await eventually(partial(is_serving, node.names, "t2", expected=not silent))
+        assert node.networking.tables.tasks["t2"].serving
 
 
 async def test_names_are_answered_before_a_container_begins(node):

@@ -6,6 +6,7 @@ import random
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 from swarmlet.agent.networks.peer_health import (
     IDLE_ROUND,
     MAX_ANSWERS,
@@ -51,22 +52,26 @@ def test_a_partial_round_keeps_what_is_known_of_other_peers():
     assert history.record_round({3: True}) == frozenset()
 
 
-def test_a_node_that_hears_no_peer_keeps_the_last_backends_of_a_service():
+@pytest.mark.parametrize(
+    ("silent", "peer", "task", "expected"),
+    [
+        pytest.param({2}, {}, {}, {"api3"}, id="another-node-serves"),
+        pytest.param({2, 3}, {}, {}, {"api2", "api3"}, id="all-silent"),
+        pytest.param({2}, {"reach": Reachability.SUSPECT}, {}, {"api2", "api3"}, id="suspect"),
+        pytest.param({2}, {"behind_nat": True}, {}, {"api2", "api3"}, id="no-path"),
+        pytest.param({2}, {}, {"weight": 0}, {"api2", "api3"}, id="no-weight"),
+    ],
+)
+def test_probes_never_take_the_last_backends_of_a_service(silent, peer, task, expected):
     peers = {f"n{n}": PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2, 3)}
     tasks = {
         name: TaskRecord(id=name, service_id=name[:-1], name=name, node=int(name[-1]), serving=True)
-        for name in ("web1", "web2", "db2")
+        for name in ("web1", "web2", "db2", "api2", "api3")
     }
-    tables = ForwardingTables(me=1, peers=peers, tasks=tasks)
-
-    def backends(silent: set[int], *, has_manager: bool = True) -> set[str]:
-        left = avoid_silent(tables, silent, has_manager=has_manager)
-        ready = {peer.number for peer in left.peers.values() if peer.reach is Reachability.READY}
-        return {task.id for task in left.tasks.values() if task.serving and task.node in ready}
-
-    assert backends({2}) == {"web1"}
-    assert backends({2, 3}) == {"web1", "db2"}
-    assert backends({2, 3}, has_manager=False) == {"web1"}
+    peers["n3"], tasks["api3"] = replace(peers["n3"], **peer), replace(tasks["api3"], **task)
+    left = avoid_silent(ForwardingTables(me=1, peers=peers, tasks=tasks), silent)
+    assert left.peers == peers
+    assert {task.id for task in left.tasks.values() if task.serving} == {"web1", "db2", *expected}
 
 
 async def test_a_node_without_a_descriptor_to_ask_with_judges_nobody(monkeypatch):
