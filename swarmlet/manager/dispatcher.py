@@ -340,18 +340,18 @@ class Dispatcher:
     async def _is_behind_nat(self, session: DispatcherSession, host: str) -> bool:
         """Whether a worker's address is translated, and no connection gets through to it.
 
-        A finding stays until the node's addresses change: a lost probe must not reroute it.
+        A closed control port says little of the data path. So a node keeps its plain path while it
+        keeps its address, also through an upgrade, or if that path has an address of its own.
         """
         view, hello = self._replica.view, session.hello
         node = view.node(session.node_id)
         if node is None or hello.source in ("", session.host) or view.format < encryption.FORMAT:
             return False
-        if roles.effective_role(node) is Role.MANAGER:
+        has_own_path = hello.description.data_addr not in ("", hello.addr, hello.source)
+        if has_own_path or roles.effective_role(node) is Role.MANAGER:
             return False
-        if node.behind_nat and hello.addr in ("", hello.source):
-            return True
-        was_judged = node.description is not None and node.description.network_version
-        if was_judged and not node.behind_nat and node.status.addr == host:
+        is_known = node.description is not None and not node.behind_nat
+        if is_known and (node.status.addr == host or hello.description.tunnel is None):
             return False
         for _ in range(1 if node.behind_nat else NAT_PROBES):
             if await self._is_reachable(node.id, f"{host}:{hello.listen_port}"):

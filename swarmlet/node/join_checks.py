@@ -94,7 +94,7 @@ def require_reachable(joiner: Joiner, found: JoinCheckResponse, source: str) -> 
             advice=f"open {port}/tcp to the other nodes, or give the address at which they reach "
             "this machine with --advertise-addr",
         )
-    if is_translated and (lack := _lack_behind_nat(joiner, found)):
+    if is_translated and not joiner.file.data_addr and (lack := _lack_behind_nat(joiner, found)):
         raise FailedPrecondition(
             f"{failure}: it is behind NAT and needs a tunnel, but {lack[0]}",
             advice=f"{lack[1]}; or forward {port}/tcp and the UDP ports of networks to this "

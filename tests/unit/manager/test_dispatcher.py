@@ -50,6 +50,7 @@ from swarmlet.state.commands import (
 )
 
 from tests.unit.manager.rig import DESCRIPTION, NOW, Rig
+from tests.unit.net.clusters import keys
 
 
 @pytest.fixture
@@ -611,18 +612,38 @@ async def test_new_tasks_gather_in_a_large_cluster_but_stops_do_not(rig, autojum
         assert await received() == (0.6, ["t1"])
 
 
+TRANSLATED = Hello(
+    description=replace(DESCRIPTION, network_version=1, tunnel=keys(2)),
+    listen_port=2377,
+    source="192.168.1.7",
+    swarmlet_version="0",
+)
+OLD_HELLO = replace(TRANSLATED, description=DESCRIPTION, source="")
+
+
+def describing(**fields: object) -> Hello:
+    return replace(TRANSLATED, description=replace(TRANSLATED.description, **fields))
+
+
 @pytest.mark.parametrize(
-    ("source", "answers", "behind_nat"),
+    ("sessions", "answers", "behind_nat"),
     [
-        pytest.param("192.168.1.7", [False, False], True, id="masqueraded"),
-        pytest.param("192.168.1.7", [False, True], False, id="forwarded"),
-        pytest.param("10.0.0.9", [], False, id="not-translated"),
-        pytest.param("", [], False, id="older-release"),
+        pytest.param([(TRANSLATED, 9)] * 2, [False] * 3, True, id="masqueraded"),
+        pytest.param([(TRANSLATED, 9)] * 2, [False, True], False, id="forwarded"),
+        pytest.param([(TRANSLATED, 9)] * 2, [False, False, True], False, id="answers-later"),
+        pytest.param([(replace(TRANSLATED, source="10.0.0.9"), 9)], [], False, id="not-translated"),
+        pytest.param([(OLD_HELLO, 9), (TRANSLATED, 9)], [], False, id="upgraded"),
+        pytest.param([(OLD_HELLO, 8), (TRANSLATED, 9)], [False] * 2, True, id="moved"),
+        pytest.param([(OLD_HELLO, 8), (describing(tunnel=None), 9)], [], False, id="no-wireguard"),
+        pytest.param(
+            [(describing(data_addr="100.100.0.7", behind_nat=True), 9)], [], False, id="data-in-vpn"
+        ),
     ],
 )
-async def test_a_worker_is_probed_for_nat_in_its_first_session_only(
-    rig, monkeypatch, *, source, answers, behind_nat, autojump_clock
+async def test_only_a_new_or_moved_worker_is_found_behind_nat(
+    rig, monkeypatch, *, sessions, answers, behind_nat, autojump_clock
 ):
+    """Each session is a greeting and the last byte of the address that the leader sees."""
     await rig.proposer.adopt_format(FORMAT)
     remaining = list(answers)
 
@@ -631,14 +652,12 @@ async def test_a_worker_is_probed_for_nat_in_its_first_session_only(
         return remaining.pop(0)
 
     monkeypatch.setattr(rig.dispatcher, "_is_reachable", reaches)
-    description = replace(DESCRIPTION, network_version=1, behind_nat=not behind_nat)
-    hello = Hello(description=description, listen_port=2377, source=source, swarmlet_version="0")
     async with rig.running() as nursery:
-        for _ in range(2):
+        for hello, host in sessions:
             ours, theirs = trio.testing.memory_stream_pair()
             channel: Channel[ManagerMessage] = Channel(theirs, ManagerMessage, peer="manager")
-            nursery.start_soon(rig.dispatcher.serve, ours, "w1", "10.0.0.9")
+            nursery.start_soon(rig.dispatcher.serve, ours, "w1", f"10.0.0.{host}")
             await channel.send(hello)
             await channel.receive()
-            assert rig.the_node("w1").behind_nat == behind_nat
+    assert (rig.the_node("w1").behind_nat, remaining) == (behind_nat, [])
     assert rig.dispatcher.probe_addr("w1").startswith("100.64." if behind_nat else "10.0.0.9")

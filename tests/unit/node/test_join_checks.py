@@ -104,3 +104,8 @@ async def test_a_manager_tells_the_joiner_from_another_program_at_its_port():
         assert not await reached(bytes(16))
     assert not await reached(nonce)
     assert len(rig.replica.view.nodes()) == 1
+
+
+def test_a_worker_behind_nat_with_a_data_path_of_its_own_needs_no_tunnel():
+    joiner = Joiner(replace(FILE, data_addr=SECOND_OWN), no_tunnel="install wg")
+    require_reachable(joiner, replace(BEHIND_NAT, format=6), OWN)
