@@ -133,8 +133,13 @@ class Agent:
         )
         self.attachments = AttachmentManager(engine, self.networking, self._call_managers, rng=rng)
         self._keys = TunnelKeyManager(
-            state.forwarding, forwarder, self.session.refresh_description, clock=now
+            state.forwarding,
+            forwarder,
+            self.session.refresh_description,
+            clock=now,
+            tables=lambda: self.networking.tables,
         )
+        self.networking.key_problem = lambda: self._keys.problem
         self.volume_ledger = VolumeLedger(state.volumes)
         self.images = NodeImages(
             state.images,

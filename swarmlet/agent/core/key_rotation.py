@@ -8,6 +8,7 @@ shaken hands by the new key. So nothing is lost, and nobody has to keep count.
 
 import enum
 from collections.abc import Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from typing import Final
 
 import msgspec
@@ -22,9 +23,9 @@ class RotationSchedule(msgspec.Struct, frozen=True, kw_only=True):
     """How fast keys are replaced.
 
     A key serves for ``period``. A new one is announced for ``least`` before it is used, or longer
-    while a node has not shown that it has it, but not more than ``most``: a node that is cut off
-    from the managers, and so hears of no key, must not keep all others from theirs. The old one is
-    kept for ``keep``, or longer while it is used.
+    while a node has not shown that it has it. After ``most``, only ready nodes are waited for: one
+    that is cut off from the managers hears of no key, and must not keep all others from theirs. The
+    old one is kept for ``keep``, or longer while it is used.
     """
 
     period: Nanos = Nanos(12 * 3600 * SECOND)
@@ -56,6 +57,8 @@ class RotationStep(enum.Enum):
     """What to do next."""
 
     WAIT = "wait"
+    #: Wait, although the new key is overdue.
+    BLOCKED = "blocked"
     MAKE = "make"
     SWITCH = "switch"
     FORGET = "forget"
@@ -66,20 +69,27 @@ HandshakeTimes = Sequence[Mapping[int, int]]
 
 
 def next_rotation_step(
-    ring: TunnelKeyring, handshakes: HandshakeTimes, now: Instant, pace: RotationSchedule
+    ring: TunnelKeyring,
+    handshakes: HandshakeTimes,
+    now: Instant,
+    pace: RotationSchedule,
+    ready: AbstractSet[int] = frozenset(),
 ) -> RotationStep:
-    """The next step. A clock that was set back counts as time that has passed."""
+    """The next step. A clock that was set back counts as time that has passed.
+
+    ``ready`` are the nodes that hear of new keys. If one does not shake hands, its way to the new
+    lane is closed, and a switch would cut it off.
+    """
     if not ring.lanes[ring.idle_lane]:
         return (
             RotationStep.MAKE if _has_elapsed(ring.since, now, pace.period) else RotationStep.WAIT
         )
     if ring.coming:
-        ready = _has_elapsed(ring.made, now, pace.least) and _peers_have_key(ring, handshakes, now)
-        return (
-            RotationStep.SWITCH
-            if ready or _has_elapsed(ring.made, now, pace.most)
-            else RotationStep.WAIT
-        )
+        lacking = peers_without_key(ring, handshakes, now)
+        if _has_elapsed(ring.made, now, pace.most):
+            return RotationStep.BLOCKED if lacking & ready else RotationStep.SWITCH
+        is_due = _has_elapsed(ring.made, now, pace.least) and not lacking
+        return RotationStep.SWITCH if is_due else RotationStep.WAIT
     unused = _has_elapsed(ring.since, now, pace.keep) and not _active_peers(
         handshakes[ring.idle_lane], now
     )
@@ -116,10 +126,10 @@ def _has_elapsed(since: Instant, now: Instant, span: Nanos) -> bool:
     return not 0 <= now - since < span
 
 
-def _peers_have_key(ring: TunnelKeyring, handshakes: HandshakeTimes, now: Instant) -> bool:
-    """Whether every node that packets are exchanged with has shown that it has the new key."""
+def peers_without_key(ring: TunnelKeyring, handshakes: HandshakeTimes, now: Instant) -> set[int]:
+    """The nodes that packets are exchanged with, and that have not shaken hands by the new key."""
     busy = _active_peers(handshakes[ring.lane], now)
-    return busy <= {
+    return busy - {
         n
         for n, handshake_at in handshakes[ring.idle_lane].items()
         if (handshake_at + 1) * SECOND > ring.made

@@ -244,6 +244,8 @@ class NetworkManager:
         self._records = ForwardingReceiver(self._file.load())
         self._halted: frozenset[str] = frozenset()
         self._silent: frozenset[int] = frozenset()
+        #: Why the tunnels' key is not replaced, or "".
+        self.key_problem: Callable[[], str] = str
         self._version = 1  # of what the disk must show
         self._updated = trio.Event()
         self._follow_scope = trio.CancelScope()
@@ -338,7 +340,11 @@ class NetworkManager:
         )
         return replace(
             report,
-            problems=(*report.problems, *await self._relay.problems(fix=fix)),
+            problems=(
+                *report.problems,
+                *await self._relay.problems(fix=fix),
+                *filter(None, [self.key_problem()]),
+            ),
             engine=self._bridges.firewall_problem(),
             unmade=self._bridges.failed_networks(self.tables.networks),
         )

@@ -18,7 +18,9 @@ from swarmlet.agent.core import key_rotation
 from swarmlet.agent.core.key_rotation import RotationSchedule, RotationStep, TunnelKeyring
 from swarmlet.clock import Seconds, WallClock
 from swarmlet.errors import DiskFailed, SwarmletError
-from swarmlet.model.tunnels import TunnelKeys
+from swarmlet.model.forwarding import ForwardingTables, Reachability
+from swarmlet.model.paths import name_some
+from swarmlet.model.tunnels import TunnelKeys, lane_ports
 from swarmlet.net.plan.facts import LocalTunnel
 
 log = structlog.get_logger(__name__)
@@ -62,6 +64,7 @@ class TunnelKeyManager:
         changed: Callable[[], None],
         *,
         clock: WallClock,
+        tables: Callable[[], ForwardingTables] = ForwardingTables,
         pace: RotationSchedule | None = None,
     ) -> None:
         self._file = directory / FILE
@@ -72,6 +75,9 @@ class TunnelKeyManager:
         self._ring: TunnelKeyring | None = None
         self._last_error = ""
         self._stopped = False
+        self._tables = tables
+        #: Why the key is not replaced although that is overdue, or "".
+        self.problem = ""
 
     @property
     def public(self) -> TunnelKeys | None:
@@ -104,8 +110,22 @@ class TunnelKeyManager:
         ring, now = self._ring, self._clock()
         assert ring is not None
         handshakes = await self._tunnels.handshakes()
-        match key_rotation.next_rotation_step(ring, handshakes, now, self._pace):
+        tables = self._tables()
+        ready = {p.number: p for p in tables.peers.values() if p.reach is Reachability.READY}
+        previous, self.problem = self.problem, ""
+        match key_rotation.next_rotation_step(ring, handshakes, now, self._pace, ready.keys()):
             case RotationStep.WAIT:
+                return
+            case RotationStep.BLOCKED:
+                lacking = key_rotation.peers_without_key(ring, handshakes, now) & ready.keys()
+                self.problem = (
+                    "the tunnel key is not replaced: no handshake with "
+                    f"{name_some([ready[n].hostname for n in lacking])} through "
+                    f"{lane_ports(tables.data_port)[ring.idle_lane]}/udp of this node; "
+                    "open that port in both directions"
+                )
+                if self.problem != previous:
+                    log.warning("keys-not-replaced", reason=self.problem)
                 return
             case RotationStep.MAKE:
                 ring = key_rotation.with_new_key(ring, new_key(), now)

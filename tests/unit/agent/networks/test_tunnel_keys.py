@@ -21,6 +21,7 @@ from swarmlet.agent.core.key_rotation import (
 from swarmlet.agent.networks import tunnel_keys
 from swarmlet.agent.networks.tunnel_keys import FILE, IDLE_POLL, TunnelKeyManager
 from swarmlet.clock import SECOND, Instant, Nanos
+from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability
 from swarmlet.model.tunnels import TunnelKeys, is_key
 from swarmlet.net.plan.facts import LocalTunnel
 
@@ -46,7 +47,7 @@ def coming() -> TunnelKeyring:
 def taken(ring: TunnelKeyring, step: RotationStep, key: str, now: Instant) -> TunnelKeyring:
     """What comes of a step."""
     match step:
-        case RotationStep.WAIT:
+        case RotationStep.WAIT | RotationStep.BLOCKED:
             return ring
         case RotationStep.MAKE:
             return with_new_key(ring, key, now)
@@ -157,6 +158,7 @@ class Rig:
         self.now = START
         self.directory = directory
         self.tunnels = FakeTunnels()
+        self.tables = ForwardingTables()
         self.heard: list[TunnelKeys | None] = []
 
     async def hear(self, times: int) -> None:
@@ -170,6 +172,7 @@ class Rig:
             self.tunnels,
             lambda: self.heard.append(keeper.public),
             clock=lambda: self.now,
+            tables=lambda: self.tables,
         )
         return keeper
 
@@ -270,3 +273,25 @@ def test_a_ring_keeps_its_other_fields():
     assert ring.since == after(-5)
     assert with_new_key(ring, OLD, START).since == after(-5)
     assert without_old_key(ring).since == after(-5)
+
+
+@pytest.mark.parametrize("is_opened", [True, False])
+async def test_a_closed_port_of_the_new_lane_keeps_the_old_key_and_is_named(
+    rig, nursery, is_opened
+):
+    """Until the port is opened, or the peer is no longer ready."""
+    peer = PeerRecord(id="n2", number=2, addr="192.0.2.2", hostname="w1")
+    rig.tables = ForwardingTables(peers={"n2": peer})
+    keeper = rig.keeper()
+    await nursery.start(keeper.run)
+    for hours in (12, 13):
+        rig.now, rig.tunnels.seen = after(hours * 3600), ({2: at(hours * 3600)}, {})
+        await keeper.rotate_if_due()
+    assert keeper.public.lane == 0
+    assert "with w1 through 4794/udp" in keeper.problem
+    if is_opened:
+        rig.tunnels.seen[1][2] = at(13 * 3600)
+    else:
+        rig.tables.peers["n2"] = replace(peer, reach=Reachability.LOST)
+    await keeper.rotate_if_due()
+    assert (keeper.public.lane, keeper.problem) == (1, "")
