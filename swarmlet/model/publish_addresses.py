@@ -17,6 +17,9 @@ RELAY_TARGET: Final = "127.0.6.4"
 
 ADDRESS_LABEL: Final = "swarmlet.publish.address"
 
+#: The first format of commands whose managers understand an IPv6 address in that label.
+IPV6_FORMAT: Final = 7
+
 #: Service label: its published ports are meant to come before programs of hosts, ssh included.
 OVERRIDE_LABEL: Final = "swarmlet.publish.override"
 

@@ -1,6 +1,6 @@
 """Converts a stack to Docker's specs, and reports all of its problems at once."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
@@ -45,7 +45,8 @@ class Stack(NamedTuple):
 
     ``after`` says for a service's name which others it waits for. ``warnings`` are what has no
     effect here, or another one than its writer may expect. ``atomic`` says that one failed service
-    takes the whole deployment back.
+    takes the whole deployment back. ``labels_before_ipv6`` replace the labels of the services of
+    these names on a cluster that cannot publish ports at an IPv6 address.
     """
 
     services: list[Json]
@@ -54,6 +55,7 @@ class Stack(NamedTuple):
     after: dict[str, tuple[Dependency, ...]]
     warnings: Sequence[Diagnostic] = ()
     atomic: bool = False
+    labels_before_ipv6: Mapping[str, dict[str, str]] = {}
 
 
 def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stack:
@@ -64,7 +66,7 @@ def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stac
     section = top.child("services")
     after = dependencies(section, namespace)
     completed = to_complete(after)
-    specs = []
+    specs, labels_before_ipv6 = [], {}
     for name in section.fields:
         full_name = partial(values.name_in_stack, namespace, name)
         section.attempt(section.mark(name), section.path_of(name), full_name)
@@ -72,12 +74,15 @@ def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stac
         container = ContainerConverter(reader, namespace, files, mounts)
         service = ServiceConverter(reader, name, namespace, networks, container)
         specs.append(service.spec(completes=f"{namespace}_{name}" in completed))
+        if service.labels_before_ipv6:
+            labels_before_ipv6[specs[-1]["Name"]] = service.labels_before_ipv6
     return Stack(
         services=specs,
         networks=list(networks.used.values()),
         files=[file for kind in _KINDS for file in files[kind].used.values()],
         after=after,
         atomic=bool(top.child(EXTENSION_KEY).flag(ATOMIC)),
+        labels_before_ipv6=labels_before_ipv6,
     )
 
 

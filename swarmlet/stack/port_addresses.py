@@ -1,7 +1,7 @@
 """The addresses that the ports of a service name in a stack file, as labels. Pure."""
 
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 
 from swarmlet.model.publish_addresses import ADDRESS_LABEL, ANY_IPV4, IPV6, parse_addresses
 from swarmlet.stack.spec_parts import Json, PortBinding
@@ -47,6 +47,17 @@ def address_labels(bindings: Sequence[PortBinding]) -> tuple[dict[str, str], str
         f"all are published at every address, not only at {', '.join(named)}: "
         "all ports of a service share one IPv4 address and one IPv6 address, or name none"
     )
+
+
+def labels_before_ipv6(labels: Mapping[str, str], written: Mapping[str, str]) -> dict[str, str]:
+    """A service's labels without the IPv6 address of its ports, which releases before 0.3 refuse.
+
+    ``written`` are those of the file. An address there stays: the cluster says if it is refused.
+    """
+    others = {name: value for name, value in labels.items() if name != ADDRESS_LABEL}
+    ipv4 = parse_addresses(labels[ADDRESS_LABEL]).ipv4
+    address = written.get(ADDRESS_LABEL, "" if ipv4 == ANY_IPV4 else ipv4)
+    return others | ({ADDRESS_LABEL: address} if address else {IPV6.name: "false"})
 
 
 def _is_host_mode(binding: PortBinding) -> bool:

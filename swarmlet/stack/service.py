@@ -10,11 +10,12 @@ from typing import Any, Final
 
 from swarmlet.model import quantities
 from swarmlet.model.naming import IMAGE_LABEL
+from swarmlet.model.publish_addresses import ADDRESS_LABEL
 from swarmlet.stack import values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.extensions import convert_extensions
 from swarmlet.stack.labels import read_labels, warn_of_overridden_labels
-from swarmlet.stack.port_addresses import address_labels, unique_ports
+from swarmlet.stack.port_addresses import address_labels, labels_before_ipv6, unique_ports
 from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty
 from swarmlet.stack.resources import NetworkConverter
 from swarmlet.stack.spec_parts import convert_ports, convert_restart, unknown_port_mode
@@ -47,6 +48,8 @@ class ServiceConverter:
         self._namespace = namespace
         self._networks = networks
         self._container = container
+        #: The labels for managers that know no IPv6 address, if the ports of the spec name one.
+        self.labels_before_ipv6: dict[str, str] = {}
 
     def spec(self, *, completes: bool) -> Json:
         """The spec, without what is wrong.
@@ -55,7 +58,8 @@ class ServiceConverter:
         """
         extra_labels = convert_extensions(self._deploy)
         ports, address = self._ports()
-        labels = read_labels(self._deploy) | extra_labels.service | address
+        written = read_labels(self._deploy) | extra_labels.service
+        labels = written | address
         warn_of_overridden_labels(self._deploy, labels)
         warn_of_overridden_labels(self._reader, extra_labels.container)
         image = self._reader.text("image") or ""
@@ -69,6 +73,8 @@ class ServiceConverter:
             "TaskTemplate": template,
             "Mode": self._mode(policy, completes=completes),
         }
+        if ":" in address.get(ADDRESS_LABEL, ""):
+            self.labels_before_ipv6 = labels_before_ipv6(spec["Labels"], written)
         if self._reader.text("restart") == "no" and "restart_policy" not in self._deploy:
             self._warn_of_restarts(spec["Mode"])
         for key, name in (("update_config", "UpdateConfig"), ("rollback_config", "RollbackConfig")):

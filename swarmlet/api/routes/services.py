@@ -38,6 +38,7 @@ from swarmlet.model import constraints, host_access, label_places, service_label
 from swarmlet.model.ids import generate_name
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.objects import Author, Service
+from swarmlet.model.publish_addresses import ADDRESS_LABEL, IPV6_FORMAT
 from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate.specs import (
@@ -292,7 +293,10 @@ def _with_swap(requested: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
 def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
     """Raise FailedPrecondition for what managers of an older release would leave out."""
     schedules.require_supported(view, spec)
-    if names := formats.dropped_fields(spec, view.format):
+    names = formats.dropped_fields(spec, view.format)
+    if view.format < IPV6_FORMAT and ":" in spec.labels.get(ADDRESS_LABEL, ""):
+        names.append(f"an IPv6 address in {ADDRESS_LABEL}")
+    if names:
         raise FailedPrecondition(
             f"{', '.join(names)}: a manager with an older release of swarmlet cannot store this",
             advice="upgrade swarmlet on all managers, then try again",

@@ -21,9 +21,10 @@ from swarmlet.cli.stack import rollout as stack_rollout
 from swarmlet.cli.stack.build import build_images
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.config import LoadedStack, StackInputs, load_stack
-from swarmlet.cli.stack.deployment import RecordedDeployment
+from swarmlet.cli.stack.deployment import RecordedDeployment, has_older_manager
 from swarmlet.client import quote_segment
 from swarmlet.model import host_access
+from swarmlet.model.publish_addresses import ADDRESS_LABEL
 from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.references import FileObjectKind
 
@@ -164,9 +165,21 @@ def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> li
     networks, files = resolve_externals(app, stack.networks, desired)
     files |= secrets.ensure_files(app, desired, dry=dry)
     networks |= stack_networks.ensure_networks(app, name, stack.networks, dry=dry)
-    return stack_networks.with_network_ids(
-        secrets.with_file_references(stack.services, files), networks
+    specs = stack.services
+    if stack.labels_before_ipv6 and has_older_manager(app, name):
+        specs = [_without_ipv6_address(app, spec, stack.labels_before_ipv6) for spec in specs]
+    return stack_networks.with_network_ids(secrets.with_file_references(specs, files), networks)
+
+
+def _without_ipv6_address(app: App, spec: Json, older: Mapping[str, dict[str, str]]) -> Json:
+    if (labels := older.get(spec["Name"])) is None:
+        return spec
+    app.warn(
+        f"service {spec['Name']} is published at {labels.get(ADDRESS_LABEL, 'every IPv4 address')}"
+        ": a manager with an older release of swarmlet cannot publish ports at an IPv6 address; "
+        "upgrade all managers, then deploy again"
     )
+    return spec | {"Labels": labels}
 
 
 def _leave(

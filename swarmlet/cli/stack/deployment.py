@@ -4,6 +4,7 @@ from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
+from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
@@ -20,6 +21,17 @@ HEARTBEAT: Final = 10.0
 
 #: Names that an error lists; the others are counted.
 _MAX_NAMES: Final = 20
+
+
+def has_older_manager(app: App, stack: str) -> bool:
+    """Whether a manager has a release before 0.3; the history of stacks came with that."""
+    try:
+        app.client.get(stack_path(stack, "deployments"))
+    except RemoteError as error:
+        if error.status not in {404, 501}:
+            raise
+        return error.status == 501 or error.message == PAGE_NOT_FOUND
+    return False
 
 
 class RecordedDeployment:

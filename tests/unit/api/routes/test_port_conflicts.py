@@ -128,3 +128,11 @@ async def test_the_cluster_chooses_no_port_that_a_program_has(api, listening):
     assert await published(api) == [30_001, 30_002, 30_000]
     ports = (await get(api, "/services/git"))["Spec"]["EndpointSpec"]["Ports"]
     assert "PublishedPort" not in ports[2]
+
+
+async def test_an_ipv6_address_is_refused_while_a_manager_is_older(api, backend):
+    backend.store.format = 6
+    wanted = spec(port(8080), **{PUBLISH_ADDRESS_LABEL: "127.0.0.1,::1"})
+    reply = await ask(api, "POST", "/services/create", wanted)
+    assert "an IPv6 address in swarmlet.publish.address: a manager with an older" in reply.message
+    assert not list(backend.store.services())

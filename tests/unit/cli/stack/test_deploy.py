@@ -463,6 +463,26 @@ def test_powers_that_the_cluster_does_not_give_are_done_without(api, cli):
     assert "swarmlet.privileged" not in sent.body["TaskTemplate"]["ContainerSpec"]["Labels"]
 
 
+@pytest.mark.parametrize(
+    ("status", "message", "ports", "labels"),
+    [
+        (404, "there is no stack shop", "'[::1]:80:80'", {"address": "::1"}),
+        (404, "page not found", "'[::1]:80:80'", {"ipv6": "false"}),
+        (501, "older", "'[::1]:80:80', '0.0.0.0:80:80'", {"ipv6": "false"}),
+        (501, "older", "'[::1]:80:80', '127.0.0.1:80:80'", {"address": "127.0.0.1"}),
+    ],
+)
+def test_older_managers_get_no_ipv6_address(api, cli, status, message, ports, labels):
+    _running(api, _member("web", "x"))
+    api.refuse("GET /swarmlet/stacks/shop/deployments", status, message)
+    options = ("stack", "deploy", "-d", "--resolve-image", "never", "-c", "-", "shop")
+    result = cli(*options, stdin=f"services: {{web: {{image: x, ports: [{ports}]}}}}")
+    [sent] = _service_writes(api)
+    own = {k.split(".")[-1]: v for k, v in sent.body["Labels"].items() if "publish" in k}
+    assert own == labels
+    assert ("then deploy again" in result.err) is (labels != {"address": "::1"})
+
+
 def test_ls_services_and_ps(api, cli):
     _running(api, *_shop())
     assert cli("stack", "ls").out.splitlines() == ["NAME   SERVICES", "shop   2"]
