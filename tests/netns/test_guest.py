@@ -179,7 +179,7 @@ def test_vxlan_of_strangers_is_dropped_whatever_its_destination(lan):
     assert received() == before
 
 
-def test_a_host_that_forwards_only_because_of_us_is_no_router(lan):
+def test_a_host_that_forwards_only_because_of_us_is_no_router_unless_it_was_one(lan):
     host, private = lan.hosts[1], lan.namespace()
     host.space.ip(
         f"link add eth1 type veth peer name eth0 netns {private.name}",
@@ -201,6 +201,13 @@ def test_a_host_that_forwards_only_because_of_us_is_no_router(lan):
         assert not served(lan.client, "192.0.2.2", 99)
         assert served(lan.containers["near1"].space, "192.0.2.2", 99)
         assert served(lan.client, ENTRY, 8082)
+    (host.directory / "may-block-transit").unlink()  # as releases before 0.3 leave it
+    for forwarding in ("1", "0"):  # an upgrade, and the next boot
+        host.kill()
+        host.space.sysctl("net/ipv4/ip_forward", forwarding)
+        host.start()
+        host.give(lan.tables)
+        assert served(lan.client, "192.0.2.2", 99)
     server.close()
 
 

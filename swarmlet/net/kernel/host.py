@@ -40,6 +40,9 @@ REMEMBERED: Final = "host-settings.json"
 #: An empty file there: we have switched forwarding on, also if it was on when we first came.
 _SWITCHED_ON: Final = "switched-forwarding-on"
 
+#: Another one: the settings were first changed by a release that keeps a host from being a router.
+_MAY_BLOCK_TRANSIT: Final = "may-block-transit"
+
 #: What one ``ip -batch`` asks for. Without filters that can fail: each line must give one answer.
 _QUESTIONS: Final = (
     f"address show\nroute show table all proto {PROTOCOL}\nrule show\nneigh show nud permanent\n"
@@ -86,6 +89,7 @@ class Kernel:
         self.wireguard = WireGuard(commands)
         self._saved_sysctls_path = directory / REMEMBERED
         self._switched_on_path = directory / _SWITCHED_ON
+        self._may_block_path = directory / _MAY_BLOCK_TRANSIT
 
     async def read_state(
         self, tables: ForwardingTables, sysctls: "dict[str, str] | None" = None
@@ -116,6 +120,8 @@ class Kernel:
             raise ForwardingFailed("ip", f"unexpected output: {exc!r}") from exc
 
     def _forwards_for_us_alone(self) -> bool:
+        if self._saved_sysctls_path.exists() and not self._may_block_path.exists():
+            return False  # it was a router under a release before 0.3, and somebody may rely on it
         was_off = "0" in (_settings([_FORWARD]).get(_FORWARD), self._memory().get(_FORWARD))
         return ip_forward.is_ours_alone(switched_on=was_off or self._switched_on_path.exists())
 
@@ -227,6 +233,7 @@ class Kernel:
         _raise(failures)
         self._saved_sysctls_path.unlink(missing_ok=True)
         self._switched_on_path.unlink(missing_ok=True)
+        self._may_block_path.unlink(missing_ok=True)
 
     async def _batch(self, program: str, lines: list[str]) -> list[str]:
         if not lines:
@@ -246,6 +253,8 @@ class Kernel:
         if new.keys() <= memory.keys():
             return
         self._saved_sysctls_path.parent.mkdir(parents=True, exist_ok=True)
+        if not self._saved_sysctls_path.exists():
+            self._may_block_path.touch()
         fresh = self._saved_sysctls_path.with_suffix(".new")
         fresh.write_text(json.dumps(new | memory))
         fresh.replace(self._saved_sysctls_path)

@@ -5,21 +5,32 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-_ETC: Final = Path("/etc")
+_ROOT: Final = Path("/")
 
 #: The file in ``sysctl.d`` by which ``doctor --fix`` switches forwarding on at each boot.
 OWN_SYSCTL_FILE: Final = "99-swarmlet.conf"
 
+#: Where sysctl, ufw and systemd-networkd are told to switch it on.
+_SETTINGS: Final = (
+    "etc/sysctl.conf",
+    *(f"{top}/sysctl.d/*.conf" for top in ("etc", "run", "usr/local/lib", "usr/lib")),
+    "etc/ufw/sysctl.conf",
+    "etc/systemd/networkd.conf",
+    "etc/systemd/network/*.network",
+)
+
 _SWITCHES_ON: Final = re.compile(
-    rb"^\s*-?net[./]ipv4[./](?:ip_forward|conf[./]all[./]forwarding)\s*=\s*1\s*$", re.MULTILINE
+    rb"^\s*(?:-?net[./]ipv4[./](?:ip_forward|conf[./]all[./]forwarding)\s*=\s*1"
+    rb"|(?:IPForward|IPv4Forwarding|IPMasquerade)\s*=\s*(?:1|yes|true|on|ipv4|both))\s*$",
+    re.MULTILINE,
 )
 
 
-def is_ours_alone(*, switched_on: bool, etc: Path = _ETC) -> bool:
+def is_ours_alone(*, switched_on: bool, root: Path = _ROOT) -> bool:
     """Whether the daemon (``switched_on``) or doctor asked for forwarding, and nobody else."""
-    if not switched_on and not (etc / "sysctl.d" / OWN_SYSCTL_FILE).exists():
+    if not switched_on and not (root / "etc/sysctl.d" / OWN_SYSCTL_FILE).exists():
         return False
-    files = (etc / "sysctl.conf", *etc.glob("sysctl.d/*.conf"))
+    files = (path for pattern in _SETTINGS for path in root.glob(pattern))
     return not any(_switches_on(path) for path in files if path.name != OWN_SYSCTL_FILE)
 
 

@@ -10,14 +10,18 @@ ON = "net.ipv4.ip_forward = 1\n"
     ("switched_on", "files", "is_ours"),
     [
         (False, {}, False),
-        (True, {"sysctl.conf": f"#{ON}"}, True),
-        (False, {"sysctl.d/99-swarmlet.conf": ON}, True),
-        (True, {"sysctl.d/99-tailscale.conf": ON}, False),
-        (True, {"sysctl.conf": f"vm.swappiness=1\n{ON}"}, False),
+        (True, {"etc/sysctl.conf": f"#{ON}"}, True),
+        (False, {"etc/sysctl.d/99-swarmlet.conf": ON}, True),
+        (True, {"etc/sysctl.d/99-tailscale.conf": ON}, False),
+        (True, {"etc/sysctl.conf": f"vm.swappiness=1\n{ON}"}, False),
+        (True, {"usr/lib/sysctl.d/50-vpn.conf": ON}, False),
+        (True, {"etc/ufw/sysctl.conf": "net/ipv4/ip_forward=1\n"}, False),
+        (True, {"etc/systemd/network/wg0.network": "[Network]\nIPv4Forwarding=yes\n"}, False),
+        (True, {"etc/systemd/network/wg0.network": "[Network]\nIPForward=ipv6\n"}, True),
     ],
 )
 def test_an_operator_who_asks_for_forwarding_gets_a_router(tmp_path, switched_on, files, is_ours):
-    (tmp_path / "sysctl.d").mkdir()
     for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(text)
-    assert is_ours_alone(switched_on=switched_on, etc=tmp_path) is is_ours
+    assert is_ours_alone(switched_on=switched_on, root=tmp_path) is is_ours
