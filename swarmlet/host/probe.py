@@ -30,10 +30,13 @@ from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.firewall import find_firewall_blocks, required_packets
+from swarmlet.net.kernel.iptables import operator_refuses
 from swarmlet.net.kernel.nft import LIBRARY, open_nft
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.planner import build_plan
+from swarmlet.net.plan.relay import unlimited_ports
 from swarmlet.net.plan.ruleset import replace_script
+from swarmlet.net.relay.supervisor import has_clients_address
 
 #: Where root finds programs; a user's PATH may lack the latter two.
 _PATH: Final = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
@@ -91,6 +94,14 @@ async def gather_facts(
     blocked, suspects = await _firewalls(control_port, data_port)
     rest = await trio.to_thread.run_sync(_rest, facts, control_port)
     return replace(rest, refusals=blocked, suspects=suspects)
+
+
+async def services_past_firewall(tables: ForwardingTables) -> tuple[str, ...]:
+    """The services that are open to all IPv6 clients here, if DOCKER-USER refuses anything."""
+    ports = unlimited_ports(tables)
+    if ports and has_clients_address(ports) and await operator_refuses(CommandRunner()):
+        return tuple(sorted(set(ports.values())))
+    return ()
 
 
 async def _engine_facts(engine: Engine) -> EngineFacts:

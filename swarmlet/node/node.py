@@ -387,6 +387,13 @@ async def gather_node_facts(
     facts = await probe.gather_facts(
         engine, Path(config.state_dir), control_port=control_port, data_port=data_port
     )
+    if membership:
+        plan, _ = await membership.agent.networking.desired_plan()
+        facts = replace(
+            facts,
+            past_firewall=await probe.services_past_firewall(plan.tables),
+            blocks_transit=bool(plan.frame.basis and plan.frame.basis.host.blocks_transit),
+        )
     manager = membership.role_manager.manager if membership else None
     cluster = manager.replica.view.cluster if manager else None
     set_aside = StateDir(Path(config.state_dir)).logs_set_aside()

@@ -10,6 +10,7 @@ from swarmlet import packages, systemd
 from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import LET_THROUGH
 from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
+from swarmlet.model.allowed_clients import ALLOW
 from swarmlet.model.diagnostics import TrafficKind
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.networks import (
@@ -19,6 +20,7 @@ from swarmlet.model.networks import (
     NODE_POOL,
 )
 from swarmlet.model.paths import BOTH_BEHIND_NAT, GIVE_IPV4, NEEDS_IPV4, name_some
+from swarmlet.model.publish_addresses import IPV6
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
@@ -231,6 +233,12 @@ def _ip_forward(case: CheckContext) -> CheckOutcome:
     enabled = case.facts.ip_forward
     if enabled is None:
         return None
+    if enabled and case.facts.blocks_transit:
+        detail = (
+            "net.ipv4.ip_forward is 1, for containers only; a router or a VPN hub needs that "
+            "setting in a file of your own in /etc/sysctl.d"
+        )
+        return OK, detail, ""
     if enabled:
         return OK, "net.ipv4.ip_forward is 1", ""
     fix = _FIX_COMMAND.format("ip-forward")
@@ -385,6 +393,20 @@ def _firewall(case: CheckContext) -> CheckOutcome:
         fix = "check iptables-legacy, the other nodes, and the provider's firewall"
         return WARNING, detail, fix
     return OK, "no rule in nftables refuses packets from other nodes", ""
+
+
+def _ipv6_clients(case: CheckContext) -> CheckOutcome:
+    if not (names := case.facts.past_firewall):
+        return None
+    detail = (
+        "DOCKER-USER refuses some packets, but its rules do not apply to IPv6 clients of the "
+        f"published ports of {name_some(names)}"
+    )
+    fix = (
+        f"limit the clients with the service label {ALLOW.name} (0.0.0.0/0,::/0 if all are "
+        f"welcome), or serve only IPv4 with {IPV6.name}=false"
+    )
+    return WARNING, detail, fix
 
 
 def _firewall_fix(names: str, ports: Sequence[str]) -> str:
@@ -693,6 +715,7 @@ CHECKS: Final[Mapping[str, Callable[[CheckContext], CheckOutcome]]] = {
     "control-port": _control_port,
     "data-port": _data_port,
     "firewall": _firewall,
+    "ipv6-clients": _ipv6_clients,
     "addresses": _addresses,
     "ip-forward": _ip_forward,
     "clock": _clock,

@@ -128,6 +128,8 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     itself, ``pools`` where overlay networks get theirs. ``daemon`` is the version of the daemon, ""
     where none answers, None where that was not tried; ``remains``: a node's state is on the disk.
     ``unit``: systemd has the unit swarmletd. ``packager`` installs packages of the system.
+    ``past_firewall`` are services whose IPv6 clients nothing limits, though DOCKER-USER refuses
+    some IPv4 packets. ``blocks_transit``: the node forwards only the packets of containers.
     """
 
     hostname: str = ""
@@ -142,7 +144,9 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     data_port: PortFacts = PortFacts(number=DEFAULT_DATA_PORT)
     refusals: tuple[FirewallBlock, ...] = ()
     suspects: tuple[str, ...] = ()
+    past_firewall: tuple[str, ...] = ()
     ip_forward: bool | None = None
+    blocks_transit: bool = False
     clock_synchronized: bool | None = None
     disks: tuple[DiskFacts, ...] = ()
     memory: int = 0

@@ -66,6 +66,9 @@ _ENGINE_JUMP: Final = f"-A {FORWARD_CHAIN} -j {ENGINE_CHAIN}"
 #: A rule of the engine that drops what comes to one of our bridges from elsewhere.
 _CLOSED_BRIDGE: Final = re.compile(rf"! -i {BRIDGE_PREFIX}\S+ -j DROP$")
 
+#: The chain of a rule, and its target.
+_JUMP: Final = re.compile(r"^-A (\S+) (?:.* )?-[jg] (\S+)", re.MULTILINE)
+
 
 class IptablesChains(msgspec.Struct, frozen=True):
     """The places that hold a rule of ours, and what there is to know of the chains.
@@ -97,6 +100,24 @@ async def _list_chain(commands: CommandRunner, chain: str) -> list[str]:
     """Its declaration and its rules; nothing if there is no such chain."""
     output = await commands.run("iptables", "-w", "-t", _table(chain), "-S", _name(chain))
     return [] if output.status else output.stdout.decode(errors="replace").splitlines()
+
+
+async def operator_refuses(commands: CommandRunner) -> bool:
+    """Whether DOCKER-USER, or a chain that it calls, drops or rejects anything."""
+    try:
+        output = await commands.run("iptables", "-w", "-S")
+    except ForwardingFailed:
+        return False
+    return can_refuse(ENGINE_CHAIN, output.stdout.decode(errors="replace"))
+
+
+def can_refuse(chain: str, listing: str) -> bool:
+    """Whether a chain leads to DROP or REJECT, by the output of ``iptables -S``."""
+    jumps: list[tuple[str, str]] = _JUMP.findall(listing)
+    reached = {chain}
+    while new := {target for source, target in jumps if source in reached} - reached:
+        reached |= new
+    return not reached.isdisjoint({"DROP", "REJECT"})
 
 
 def has_legacy_tables() -> bool:

@@ -46,6 +46,16 @@ def relay_ports(tables: ForwardingTables) -> tuple[RelayPort, ...]:
     )
 
 
+def unlimited_ports(tables: ForwardingTables) -> dict[RelayPort, str]:
+    """The relayed ports that any other machine may use, with the names of their services."""
+    names = {(p.protocol, p.published): s.name for s in tables.services.values() for p in s.ports}
+    return {
+        port: names[port.protocol, port.port]
+        for port in relay_ports(tables)
+        if port.allowed is None and port.address != "::1"
+    }
+
+
 def _ipv6_ranges(allowed: tuple[str, ...] | None) -> tuple[str, ...] | None:
     return None if allowed is None else tuple(text for text in allowed if ":" in text)
 

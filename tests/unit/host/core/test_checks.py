@@ -69,7 +69,7 @@ def troubles(facts: HostFacts) -> dict[str, str]:
 
 def test_of_a_machine_that_is_well_each_check_says_what_it_found():
     found = judged(replace(WELL, member=MANAGER))
-    assert set(found) == CHECKS.keys() - {"root", "roles", "peers", "encryption"}
+    assert set(found) == CHECKS.keys() - {"root", "roles", "peers", "encryption", "ipv6-clients"}
     assert {one.result for one in found.values()} == {OK}
     assert not [one for one in found.values() if one.fix or not one.detail]
     assert found["certificate"].detail.startswith("it is valid for another 80 days")
@@ -253,3 +253,14 @@ def test_a_member_is_called_reachable_only_by_probes(reach, suspects, expected):
 
 def test_an_address_that_nobody_could_try_is_not_called_reached():
     assert "not tried" in judged(replace(WELL, member=MANAGER))["advertised"].detail
+
+
+def test_ipv6_clients_that_pass_the_operators_rules_are_warned_of():
+    found = judged(replace(WELL, past_firewall=("db",)))["ipv6-clients"]
+    assert (found.result, found.detail[-5:]) == (WARNING, "of db")
+    assert "swarmlet.publish.allow" in found.fix
+    assert "swarmlet.publish.ipv6=false" in found.fix
+
+
+def test_a_node_that_is_no_router_says_so():
+    assert "containers only" in judged(replace(WELL, blocks_transit=True))["ip-forward"].detail

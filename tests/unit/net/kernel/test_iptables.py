@@ -1,7 +1,7 @@
 """Which chains of iptables need a rule of ours."""
 
 import pytest
-from swarmlet.net.kernel.iptables import evaluate_chains
+from swarmlet.net.kernel.iptables import can_refuse, evaluate_chains
 
 OURS = "-m connmark --mark 0x10000000/0x10000000 -j ACCEPT"
 
@@ -55,3 +55,16 @@ ENGINE = "-A FORWARD -j DOCKER-FORWARD"
 def test_our_rules_in_forward_count_only_around_the_operators_chain(rules, in_order):
     found = evaluate_chains({"FORWARD": ["-P FORWARD DROP", *rules]}).accept
     assert {place for place in found if "out of order" not in place} == in_order
+
+
+@pytest.mark.parametrize(
+    ("listing", "refuses"),
+    [
+        ("-P FORWARD DROP\n-A DOCKER -j DROP\n-A DOCKER-USER -j RETURN", False),
+        ('-A DOCKER-USER -m comment --comment "no -j DROP" -j ACCEPT', False),
+        ("-A DOCKER-USER -i eth0 -j REJECT --reject-with icmp-port-unreachable", True),
+        ("-A DOCKER-USER -i eth0 -g mine\n-A mine -j LOG\n-A mine -j DROP", True),
+    ],
+)
+def test_a_chain_refuses_by_its_own_rules_or_those_that_it_calls(listing, refuses):
+    assert can_refuse("DOCKER-USER", listing) is refuses

@@ -5,7 +5,7 @@ from swarmlet.control.forwarding import published_at
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord, PublishedPort, ServiceRecord
 from swarmlet.model.publish_addresses import ADDRESS_LABEL, IPV6, OVERRIDE_LABEL, RELAY_TARGET
 from swarmlet.net.plan.frontends import build_frontends
-from swarmlet.net.plan.relay import RelayPort, relay_ports, source_address
+from swarmlet.net.plan.relay import RelayPort, relay_ports, source_address, unlimited_ports
 from swarmlet.net.plan.topology import Topology
 
 WEB = PublishedPort("tcp", 80, 8000)
@@ -61,3 +61,16 @@ def test_nothing_is_relayed_by_the_records_of_older_managers(version, ports):
     own = PeerRecord(id="n", number=1, addr="192.0.2.1", network_version=version)
     service = ServiceRecord(id="a", name="a", ports=(WEB,))
     assert relay_ports(ForwardingTables(me=1, peers={"n": own}, services={"a": service})) == ports
+
+
+def test_only_ports_that_strangers_may_use_are_unlimited():
+    services = [
+        ServiceRecord(id="a", name="open", ports=(WEB,)),
+        ServiceRecord(id="b", name="limited", ports=(PublishedPort("tcp", 81, 80, ("::/0",)),)),
+        ServiceRecord(
+            id="c", name="local", ports=(PublishedPort("tcp", 82, 80),), ipv6_address="::1"
+        ),
+        ServiceRecord(id="d", name="ipv4", ports=(PublishedPort("tcp", 83, 80),), ipv4_only=True),
+    ]
+    tables = ForwardingTables(me=1, services={service.id: service for service in services})
+    assert unlimited_ports(tables) == {RelayPort("tcp", 80): "open"}
