@@ -390,3 +390,39 @@ def test_nodes_one_stage_apart_answer_probes(lan):
         tables = replace(stages[number], me=number)
         probe = partial(trio.run, probe_peers, tables, random.Random(1), [other])
         assert lan.hosts[number].space.inside(probe) == {other: True}
+
+
+def enter_stages(lan: Lan, *stages: Encryption) -> None:
+    for stage in stages:
+        for host in lan.hosts.values():
+            host.give(at_stage(lan, stage))
+
+
+def connection_to_plain2(asker, entry: str) -> socket.socket:
+    while not exchange(sock := connect(asker, (entry, 8091))).startswith("plain2"):
+        sock.close()
+    return sock
+
+
+@pytest.mark.parametrize("lan", MODES[:1], indirect=True)
+def test_a_connection_from_an_encrypted_task_to_a_plain_port_outlasts_the_stages(lan):
+    enter_stages(lan, Encryption.RECEIVE, Encryption.SEND, Encryption.ON)
+    with connection_to_plain2(lan.containers["secret1"].space, "10.88.0.1") as sock:
+        enter_stages(lan, Encryption.SEND, Encryption.RECEIVE, Encryption.OFF)
+        assert exchange(sock) == "plain2 100.64.0.1"
+
+
+@pytest.mark.parametrize("lan", MODES[:1], indirect=True)
+def test_with_all_traffic_encrypted_nothing_leaves_plainly_when_the_device_goes(lan, wire):
+    """Not of a plain network either, while nobody repairs the node."""
+    enter_stages(lan, Encryption.RECEIVE, Encryption.SEND, Encryption.ON)
+    host = lan.hosts[1]
+    with connection_to_plain2(host.space, "10.88.0.1") as sock:
+        host.kill()
+        host.space.ip("route add default via 10.88.0.3 dev eth0")
+        host.space.ip("link set swl1 down")
+        sock.sendall(b"private-request")
+        with host.space.socket(socket.SOCK_DGRAM) as marker:
+            marker.sendto(b"public-marker", ("10.88.0.3", 9))
+        eventually(lambda: wire.saw(b"public-marker"))
+        assert not wire.saw(b"private-request")

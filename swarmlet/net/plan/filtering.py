@@ -124,6 +124,7 @@ def ip_chains(
     *,
     vtep: str,
     encrypted_vtep: str = "",
+    encrypts_all: bool = False,
 ) -> dict[str, NftChain]:
     """The chains of table ``ip swarmlet`` that are the same whatever runs.
 
@@ -169,7 +170,7 @@ def ip_chains(
         chains[FROM_TUNNEL] = _tunnel_input_chain(data_port)
         chains["clamp"] = _CLAMP
         chains["leak"] = _leak(encrypted_vtep)
-        chains["sealed"] = _plaintext_guard_chain(data_port)
+        chains["sealed"] = _plaintext_guard_chain(data_port, encrypts_all=encrypts_all)
     if host.bridge_nf:
         chains["redirected"] = _REDIRECTED
     return chains
@@ -548,21 +549,25 @@ def _nat_out_encrypted(vtep: str, encrypted_vtep: str) -> tuple[str, ...]:
         f"ip daddr @encrypted ip saddr @peers snat to {encrypted_vtep}",
         # To a published port of a network that is not encrypted: as this node, like any way out.
         f"ip saddr @encrypted oifname {_PLAIN} snat to {vtep}",
+        # Through a tunnel too: the way may change while the connection is open.
+        f'ip saddr @encrypted ip daddr != @encrypted oifname "{ENCRYPTED_DEVICE}" snat to {vtep}',
     )
 
 
-def _plaintext_guard_chain(data_port: int) -> NftChain:
+def _plaintext_guard_chain(data_port: int, *, encrypts_all: bool) -> NftChain:
     """Behind all that changes addresses: what of encrypted networks would leave plainly is dropped.
 
     Whatever happens to devices and routes: a tunnel's address may be routed to the underlay when
-    the tunnel goes.
+    the tunnel goes. With ``encrypts_all``, that holds for the tasks of every network.
     """
+    of_tasks = ("ip saddr @live oifname != @inside drop", "ip daddr @live oifname != @inside drop")
     outer = f"udp dport {data_port} {_ENCRYPTED_VNI_MATCH}"
     return NftChain(
         (
             f"{outer} fib saddr type local oifname != {_LANES} drop",
             "ip saddr @encrypted oifname != @inside goto leak",
             "ip daddr @encrypted oifname != @inside goto leak",
+            *(of_tasks if encrypts_all else ()),
         ),
         "type filter hook postrouting priority 300",
     )

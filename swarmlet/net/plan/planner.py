@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.plan import bridge_filtering, downgrade, filtering, sets, traffic, tunnels
@@ -177,6 +178,7 @@ def _frame(basis: BasePlanInputs) -> BasePlan:
                     if topology.has_tunnels
                     else ""
                 ),
+                encrypts_all=topology.encryption is Encryption.ON,
             )
             | filtering.nat_tunnel_chains(topology.data_port, tunnels.lanes_across_nat(topology))
             | {"published": filtering.published_ports_chain(host.ports.values())}
