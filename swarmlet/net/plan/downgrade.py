@@ -24,8 +24,11 @@ _MARK: Final = NftChain(
 
 
 def entry_marks(topology: Topology) -> NftTable:
-    """The set and the chain that make these marks; none once all nodes are upgraded."""
-    if all(peer.network_version for peer in topology.peers.values()):
+    """The set and the chain that make these marks; none once all nodes are upgraded.
+
+    A node that is still joining has no hostname, and has not told its release yet.
+    """
+    if all(peer.network_version or not peer.hostname for peer in topology.peers.values()):
         return NftTable(family="ip", name=TABLE)
     marks = {str(n): f"{n << _ENTRY_SHIFT:#x}" for n in topology.peers if n != topology.me}
     return NftTable(

@@ -15,6 +15,7 @@ from swarmlet.model.forwarding import (
 from swarmlet.net.plan.constants import FIRST_TABLE
 from swarmlet.net.plan.facts import HostNetworkFacts, LocalTunnel
 from swarmlet.net.plan.planner import build_plan
+from swarmlet.net.plan.ruleset import update_script
 
 from tests.unit.net.clusters import keys, network
 
@@ -112,3 +113,10 @@ def test_a_plan_that_follows_another_has_the_new_paths():
     for old, new in itertools.permutations(versions, 2):
         changed = build_plan(replace(old, peers=new.peers), HOST, build_plan(old, HOST))
         assert devices(changed) == devices(build_plan(new, HOST))
+
+
+@pytest.mark.parametrize(("hostname", "is_old"), [("", False), ("w3", True)])
+def test_a_joining_node_does_not_count_as_an_older_release(hostname, is_old):
+    """The marks for older releases would come and go, each time with a reload of all rules."""
+    plan = build_plan(cluster(n3={"network_version": 0, "hostname": hostname}), HOST)
+    assert (update_script(plan.rules, build_plan(cluster(), HOST).rules) is None) == is_old
