@@ -130,7 +130,11 @@ def progress(view: StoreView, group: VolumeGroup) -> list[str]:
         shown.sort(key=lambda op: not op.request_id)
         return [operation_line(view, group, op) for op in shown]
     last = group.result(OperationKind.MOVE)
-    return [last.message if last and last.failures else "waiting for a node that suits its tasks"]
+    if last and last.failures:
+        return [last.message]
+    primary = view.node(group.primary)
+    limit = " and is not behind NAT too" if primary and primary.behind_nat else ""
+    return [f"waiting for a node that suits its tasks{limit}"]
 
 
 def drain_lines(view: StoreView, node_id: str) -> Iterator[str]:

@@ -38,6 +38,7 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.model.networks import INGRESS, NODE_POOL
+from swarmlet.model.paths import PeerPath, path_between
 
 #: Record types (RFC 1035; RFC 3596).
 A: Final = 1
@@ -252,7 +253,13 @@ class _Zone:
 
 
 def _fill(zones: Mapping[str, _Zone], tables: ForwardingTables) -> None:
+    own_peer = tables.own_peer
     reach = {peer.number: peer.reach for peer in tables.peers.values()}
+    reach |= {
+        peer.number: Reachability.SUSPECT
+        for peer in tables.peers.values()
+        if peer.reach is Reachability.READY and path_between(own_peer, peer) is PeerPath.NONE
+    }
     reach[tables.me] = (
         Reachability.READY
     )  # whatever others think of this node, its own tasks are near

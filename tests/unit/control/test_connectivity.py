@@ -3,9 +3,10 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control import connectivity, roles
-from swarmlet.control.volumes import settings, user_requests
+from swarmlet.control.volumes import notes, settings, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import NodeState
+from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import OperationKind
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
@@ -68,3 +69,14 @@ def test_a_volume_does_not_go_from_one_node_behind_nat_to_another():
     assert settings.choose_target(world.store, group, OperationKind.COPY, lambda _: True) == "n3"
     with pytest.raises(FailedPrecondition, match="both are behind NAT"):
         user_requests.move(world.store, group, world.store.node("n2"), "r")
+
+
+def test_a_drain_that_nat_blocks_says_so():
+    world = cluster(n1=NAT, n2=NAT, n3=NAT)
+    world.disks["n1"].volumes["data"] = ("first",)
+    world.service(with_volumes("web", "data", volumes_policy="move"))
+    world.rest()
+    world.availability("n1", Availability.DRAIN)
+    world.rest()
+    [line] = notes.progress(world.store, world.group("data"))
+    assert "behind NAT" in line

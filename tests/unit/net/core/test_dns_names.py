@@ -101,6 +101,11 @@ def test_tasks_of_a_node_that_is_not_ready_are_not_given_out(reach):
     assert addresses(*SMALL, peer(2, reach=reach), name="tasks.web") == {"10.0.1.11"}
 
 
+def test_tasks_of_a_node_without_a_path_are_not_given_out():
+    peers = (peer(1, behind_nat=True), peer(2, behind_nat=True))
+    assert addresses(*SMALL, *peers, name="tasks.web") == {"10.0.1.11"}
+
+
 def test_tasks_of_this_node_are_given_out_whatever_others_think_of_it():
     assert "10.0.1.11" in addresses(*SMALL, peer(1, reach=Reachability.LOST), name="tasks.web")
 
