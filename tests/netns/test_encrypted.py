@@ -1,16 +1,21 @@
 """Encrypted networks: nothing readable on the wire, and nothing at all where it cannot be so."""
 
 import contextlib
+import random
 import shutil
 import socket
 import threading
 import time
+from functools import partial
 from pathlib import Path
 
 import msgspec
 import pytest
+import trio
 from msgspec.structs import replace
-from swarmlet.model.forwarding import Attachment, PublishedPort
+from swarmlet.agent.networks.peer_health import probe_peers
+from swarmlet.model.encryption import Encryption
+from swarmlet.model.forwarding import Attachment, ForwardingTables, PublishedPort
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.tunnels import TunnelKeys, lane_ports
 from swarmlet.net.plan.constants import ENCRYPTED_VNI, VNI
@@ -365,3 +370,59 @@ def test_what_encrypts_goes_when_it_is_not_needed(lan):
         assert host.order("differences") == []
     eventually(lambda: server_of(lan, 1) == 0)
     assert tcp(lan.containers["plain1"].space, "10.10.9.12", 80) == "plain2 10.10.9.11"
+
+
+def at_stage(lan: Lan, stage: Encryption) -> ForwardingTables:
+    """The records of a cluster at this stage of encrypting all traffic."""
+    peers = {
+        key: replace(peer, network_version=1, encryption=stage)
+        for key, peer in lan.tables.peers.items()
+    }
+    return replace(lan.tables, peers=peers)
+
+
+@pytest.mark.parametrize("lan", MODES[:1], indirect=True)
+def test_nodes_one_stage_apart_answer_probes(lan):
+    stages = {1: at_stage(lan, Encryption.SEND), 2: at_stage(lan, Encryption.RECEIVE)}
+    for number, tables in stages.items():
+        lan.hosts[number].give(tables)
+    for number, other in ((1, 2), (2, 1)):
+        tables = replace(stages[number], me=number)
+        probe = partial(trio.run, probe_peers, tables, random.Random(1), [other])
+        assert lan.hosts[number].space.inside(probe) == {other: True}
+
+
+def enter_stages(lan: Lan, *stages: Encryption) -> None:
+    for stage in stages:
+        for host in lan.hosts.values():
+            host.give(at_stage(lan, stage))
+
+
+def connection_to_plain2(asker, entry: str) -> socket.socket:
+    while not exchange(sock := connect(asker, (entry, 8091))).startswith("plain2"):
+        sock.close()
+    return sock
+
+
+@pytest.mark.parametrize("lan", MODES[:1], indirect=True)
+def test_a_connection_from_an_encrypted_task_to_a_plain_port_outlasts_the_stages(lan):
+    enter_stages(lan, Encryption.RECEIVE, Encryption.SEND, Encryption.ON)
+    with connection_to_plain2(lan.containers["secret1"].space, "10.88.0.1") as sock:
+        enter_stages(lan, Encryption.SEND, Encryption.RECEIVE, Encryption.OFF)
+        assert exchange(sock) == "plain2 100.64.0.1"
+
+
+@pytest.mark.parametrize("lan", MODES[:1], indirect=True)
+def test_with_all_traffic_encrypted_nothing_leaves_plainly_when_the_device_goes(lan, wire):
+    """Not of a plain network either, while nobody repairs the node."""
+    enter_stages(lan, Encryption.RECEIVE, Encryption.SEND, Encryption.ON)
+    host = lan.hosts[1]
+    with connection_to_plain2(host.space, "10.88.0.1") as sock:
+        host.kill()
+        host.space.ip("route add default via 10.88.0.3 dev eth0")
+        host.space.ip("link set swl1 down")
+        sock.sendall(b"private-request")
+        with host.space.socket(socket.SOCK_DGRAM) as marker:
+            marker.sendto(b"public-marker", ("10.88.0.3", 9))
+        eventually(lambda: wire.saw(b"public-marker"))
+        assert not wire.saw(b"private-request")

@@ -33,6 +33,8 @@ class RelayPort(msgspec.Struct, frozen=True, omit_defaults=True):
 
 def relay_ports(tables: ForwardingTables) -> tuple[RelayPort, ...]:
     """The published ports that serve IPv6 clients: all but SCTP and the cluster's own ports."""
+    if (own := tables.own_peer) and not own.network_version:
+        return ()  # records of older managers do not say which ports are closed to IPv6 clients
     reserved = {("udp", port) for port in (tables.data_port, *lane_ports(tables.data_port))}
     reserved.add(("tcp", tables.control_port))
     return tuple(
@@ -42,6 +44,16 @@ def relay_ports(tables: ForwardingTables) -> tuple[RelayPort, ...]:
         for port in service.ports
         if port.protocol in {"tcp", "udp"} and (port.protocol, port.published) not in reserved
     )
+
+
+def unlimited_ports(tables: ForwardingTables) -> dict[RelayPort, str]:
+    """The relayed ports that any other machine may use, with the names of their services."""
+    names = {(p.protocol, p.published): s.name for s in tables.services.values() for p in s.ports}
+    return {
+        port: names[port.protocol, port.port]
+        for port in relay_ports(tables)
+        if port.allowed is None and port.address != "::1"
+    }
 
 
 def _ipv6_ranges(allowed: tuple[str, ...] | None) -> tuple[str, ...] | None:
