@@ -413,16 +413,20 @@ def test_a_connection_from_an_encrypted_task_to_a_plain_port_outlasts_the_stages
 
 
 @pytest.mark.parametrize("lan", MODES[:1], indirect=True)
-def test_with_all_traffic_encrypted_nothing_leaves_plainly_when_the_device_goes(lan, wire):
+def test_with_all_traffic_encrypted_nothing_leaves_plainly_when_the_device_goes(lan):
     """Not of a plain network either, while nobody repairs the node."""
     enter_stages(lan, Encryption.RECEIVE, Encryption.SEND, Encryption.ON)
-    host = lan.hosts[1]
-    with connection_to_plain2(host.space, "10.88.0.1") as sock:
+    host = lan.hosts[3]  # it has no bridge that would take the packet
+    ends = {"10.88.0.3", "10.88.0.1", "100.64.0.3", "10.10.9.12"}
+    with (
+        contextlib.closing(Sniffer(lan.switch, ends)) as wire,
+        connection_to_plain2(host.space, "10.88.0.3") as sock,
+    ):
         host.kill()
-        host.space.ip("route add default via 10.88.0.3 dev eth0")
+        host.space.ip("route add default via 10.88.0.1 dev eth0")
         host.space.ip("link set swl1 down")
         sock.sendall(b"private-request")
         with host.space.socket(socket.SOCK_DGRAM) as marker:
-            marker.sendto(b"public-marker", ("10.88.0.3", 9))
+            marker.sendto(b"public-marker", ("10.88.0.1", 9))
         eventually(lambda: wire.saw(b"public-marker"))
         assert not wire.saw(b"private-request")

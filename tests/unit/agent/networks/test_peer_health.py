@@ -136,3 +136,17 @@ async def test_idle_questions_do_not_grow_with_the_cluster(autojump_clock):
         return sum(rounds[1:])
 
     assert 0 < await questions(600) <= 1.1 * await questions(60)
+
+
+async def test_a_silent_peer_of_a_large_cluster_is_asked_before_the_next_round(autojump_clock):
+    changes, asked = [], []
+
+    async def ask(only) -> dict[int, bool]:
+        asked.append(only)
+        return {n: n != 2 or len(asked) > 5 for n in only or range(500)}
+
+    with trio.move_on_after(60):
+        await PeerMonitor(lambda: Seconds(0), ask, changes.append).run()
+    assert asked.count(None) == 1
+    assert {2} in changes
+    assert not changes[-1]
