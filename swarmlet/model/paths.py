@@ -21,6 +21,12 @@ GIVE_IPV4: Final = (
     "and name it with --advertise-addr"
 )
 
+#: The likely way out where a node with a private address and one with a public one have no path.
+GIVE_PUBLIC: Final = (
+    "if the private address is translated (1:1 NAT), give that node its public one with "
+    "--advertise-addr, or with advertise_addr in swarmletd.toml and a restart"
+)
+
 #: Nodes that a message names.
 _NAMED: Final = 5
 

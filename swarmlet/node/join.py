@@ -274,7 +274,8 @@ async def _require_manager_reached(target: str, managers: Sequence[Peer], author
         f"{', '.join(advertised)}, which the managers advertise",
         advice=f"give the manager an address that all nodes reach: swarmlet init --advertise-addr "
         f'{host}, or in a cluster that you keep, advertise_addr = "{host}" in its '
-        "/etc/swarmlet/swarmletd.toml and a restart of swarmletd",
+        "/etc/swarmlet/swarmletd.toml and a restart of swarmletd; if that address is public, the "
+        "other nodes then need their public addresses too, set in the same way",
     )
 
 

@@ -10,7 +10,7 @@ import trio
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import encryption
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord
-from swarmlet.model.paths import obstacle
+from swarmlet.model.paths import is_public, obstacle
 from swarmlet.model.specs import Role
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.node import addresses, transport
@@ -138,6 +138,14 @@ def data_path_failure(
             f"this machine is behind NAT, and its tunnel to {manager.hostname} at "
             f"{manager.addr} gets no answer",
             advice=f"open {ports} on the other nodes; {forward}",
+        )
+    if file.data_addr and is_public(manager.addr) and not is_public(own.addr):
+        return FailedPrecondition(
+            f"packets of networks do not pass between {own.addr}, a private address of this "
+            f"machine, and {manager.addr}, the public one of {manager.hostname}",
+            advice="leave out --data-path-addr, and give this machine's public address with "
+            f"--advertise-addr; if both addresses are right, "
+            f"open {tables.data_port}/udp between them",
         )
     source = addresses.source_address(manager.addr)
     if source == own.addr or not (file.data_addr or addresses.has_address(own.addr)):

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.network.doctor import ChecksFailed, check_all_networks
+from swarmlet.cli.network.doctor import ChecksFailed, check_all_networks, list_check_targets
 from swarmlet.errors import FailedPrecondition
 from swarmlet.host.core.network_checks import (
     CONTROL,
@@ -15,6 +15,7 @@ from swarmlet.host.core.network_checks import (
     CheckResult,
 )
 from swarmlet.model.encryption import LABEL, Encryption, encryption_of
+from swarmlet.model.paths import name_some
 
 #: Checks of new tunnels, which may need a second handshake.
 TRIES: Final = 3
@@ -52,9 +53,15 @@ def set_encryption(app: App, *, enabled: bool) -> None:
         app.sleep(_SPREAD)
     if not enabled:
         app.note("Traffic between nodes is encrypted only in encrypted networks, and behind NAT.")
-    elif failures := _failing_tunnels(app):
+        return
+    if down := [node.name for node in list_check_targets(app) if not node.up]:
+        app.warn(
+            f"encryption is on, but not tried on nodes that are down: {name_some(down)}; until "
+            "swarmletd runs there, they may send unencrypted packets, which the others refuse"
+        )
+    if failures := _failing_tunnels(app):
         app.warn(f"encryption is on, but {failures[0].where}: {failures[0].detail}")
-    else:
+    elif not down:
         app.note("All traffic between nodes is encrypted.")
 
 

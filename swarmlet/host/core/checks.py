@@ -19,7 +19,14 @@ from swarmlet.model.networks import (
     NODE_ADDRESSES,
     NODE_POOL,
 )
-from swarmlet.model.paths import BOTH_BEHIND_NAT, GIVE_IPV4, NEEDS_IPV4, name_some
+from swarmlet.model.paths import (
+    BOTH_BEHIND_NAT,
+    GIVE_IPV4,
+    GIVE_PUBLIC,
+    NEEDS_IPV4,
+    is_public,
+    name_some,
+)
 from swarmlet.model.publish_addresses import IPV6
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.tunnels import lane_ports
@@ -570,6 +577,8 @@ def _peers(case: CheckContext) -> CheckOutcome:
         names = name_some((*reach.silent, *reach.silent_tunnels))
         port = f"{case.facts.data_port.number}/udp"
         fix = f"open {port} in both directions" if reach.silent else _open_tunnels(case)
+        if not is_public(reach.data_address) and set(reach.silent) & set(reach.public):
+            fix = f"{GIVE_PUBLIC}; otherwise {fix}"
         detail = f"packets of networks do not pass between this node and {names}"
         return PROBLEM, detail, f"{fix}; swarmlet network doctor, on a manager, says more"
     if faults := {name: why for name, why in reach.obstacles.items() if why != BOTH_BEHIND_NAT}:

@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from swarmlet.errors import LET_THROUGH
-from swarmlet.model.paths import BOTH_BEHIND_NAT, GIVE_IPV4, NEEDS_IPV4
+from swarmlet.model.paths import BOTH_BEHIND_NAT, GIVE_IPV4, GIVE_PUBLIC, NEEDS_IPV4, is_public
 
 Json = Any
 
@@ -308,7 +308,7 @@ def _control(subject: str, probed: Sequence[tuple[CheckTarget, CheckTarget, Json
     detail = "; ".join(f"{a.name} cannot reach {b.name} at {p['Addr']}" for a, b, p in lost)
     ports = sorted({str(p["Addr"]).rpartition(":")[2] for _, _, p in lost})
     fix = f"allow tcp {', '.join(ports)} {_describe_pair(lost[0][0], lost[0][1])}"
-    return CheckResult(subject, CONTROL, PROBLEM, detail, fix)
+    return CheckResult(subject, CONTROL, PROBLEM, detail, _address_hint(*lost[0][:2]) + fix)
 
 
 def _encryption_finding(
@@ -371,7 +371,13 @@ def _packet_loss_finding(
         path = f"in both directions {_describe_pair(first, other)}"
     fix = f"allow udp {port} {path}: in both hosts' firewalls, and on the network between them"
     fix += "".join(_suspects(node, node_report, f"{port}/udp") for node, _, node_report, _ in views)
-    return CheckResult(subject, VXLAN, PROBLEM, detail, fix)
+    return CheckResult(subject, VXLAN, PROBLEM, detail, _address_hint(first, other) + fix)
+
+
+def _address_hint(first: CheckTarget, other: CheckTarget) -> str:
+    """What to try before firewalls, if just one of two nodes has a public address."""
+    is_mixed = first.addr and other.addr and is_public(first.addr) != is_public(other.addr)
+    return f"{GIVE_PUBLIC}; otherwise " if is_mixed else ""
 
 
 def _mtu_finding(

@@ -109,3 +109,13 @@ async def test_a_manager_tells_the_joiner_from_another_program_at_its_port():
 def test_a_worker_behind_nat_with_a_data_path_of_its_own_needs_no_tunnel():
     joiner = Joiner(replace(FILE, data_addr=SECOND_OWN), no_tunnel="install wg")
     require_reachable(joiner, replace(BEHIND_NAT, format=6), OWN)
+
+
+def test_a_private_data_path_that_a_public_manager_does_not_answer_is_refused(monkeypatch):
+    own = PeerRecord(id="w", number=2, addr="192.168.1.20")
+    monkeypatch.setattr(addresses, "source_address", lambda _: own.addr)
+    manager = PeerRecord(id="m", number=1, addr=ROUTER, hostname="m1")
+    tables = ForwardingTables(me=2, peers={"w": own, "m": manager})
+    failure = data_path_failure(tables, manager, replace(FILE, data_addr=own.addr))
+    assert failure is not None
+    assert "leave out --data-path-addr" in failure.advice

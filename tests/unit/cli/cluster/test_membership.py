@@ -369,6 +369,18 @@ def test_encryption_changes_by_stages_and_only_if_tunnels_work(
     assert ("4793" in result.err) == bool(result.status) == (stages == ["receive", "false"])
 
 
+def test_encryption_is_not_called_complete_while_a_node_is_down(cli, api):
+    down = swarm.node("wrk-1")
+    down["Status"]["State"] = "down"
+    api.on("GET /nodes", [swarm.node("mgr-1", leader=True), down])
+    api.on("GET /swarmlet/network/check", report())
+    api.on("GET /swarmlet/host", {"Reach": {}})
+    result = cli("update", "--encrypt")
+    assert result.status == 0
+    assert "nodes that are down: wrk-1" in result.err
+    assert "All traffic" not in result.err
+
+
 @pytest.mark.parametrize("command", ["init", "update"])
 def test_an_older_daemon_is_not_asked_to_encrypt(cli, api, command):
     api.on("GET /swarmlet/host", {})

@@ -251,6 +251,11 @@ def test_a_member_is_called_reachable_only_by_probes(reach, suspects, expected):
     assert troubles(replace(WELL, member=MANAGER, reach=reach, suspects=suspects)) == expected
 
 
+def test_a_private_node_that_a_public_one_does_not_answer_is_told_of_its_address():
+    reach = replace(REACHED, data_address="172.31.0.11", silent=("m1",), public=("m1",))
+    assert "--advertise-addr" in judged(replace(WELL, member=MANAGER, reach=reach))["peers"].fix
+
+
 def test_an_address_that_nobody_could_try_is_not_called_reached():
     assert "not tried" in judged(replace(WELL, member=MANAGER))["advertised"].detail
 
