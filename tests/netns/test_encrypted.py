@@ -23,6 +23,7 @@ from swarmlet.net.plan.constants import ENCRYPTED_VNI, VNI
 from tests.netns.conftest import MODES, bridge_nf
 from tests.netns.rig import Lan, connect, eventually, exchange, lan_of, tcp, udp
 from tests.netns.sniffer import Sniffer
+from tests.netns.test_firewalls import UFW
 from tests.netns.test_isolation import vxlan
 
 pytestmark = [
@@ -430,3 +431,17 @@ def test_with_all_traffic_encrypted_nothing_leaves_plainly_when_the_device_goes(
             marker.sendto(b"public-marker", ("10.88.0.1", 9))
         eventually(lambda: wire.saw(b"public-marker"))
         assert not wire.saw(b"private-request")
+
+
+@pytest.mark.parametrize("lan", MODES[:1], indirect=True)
+def test_ufw_needs_only_the_ports_of_the_tunnels(lan):
+    """The VXLAN inside them comes from addresses that no operator would allow."""
+    space = lan.hosts[2].space
+    before = space.run("iptables", "-S", "INPUT")
+    allow = "-A ufw-user-input -s 10.88.0.0/24 -p udp --dport 4793:4794 -j ACCEPT\nCOMMIT"
+    space.run("iptables-restore", "-n", stdin=UFW.replace("COMMIT", allow))
+    eventually(lambda: "swlw+" in space.run("iptables", "-S", "INPUT"))
+    assert tcp(lan.containers["secret1"].space, "10.10.12.12", 80) == "secret2 10.10.12.11"
+    space.run("iptables", "-P", "INPUT", "ACCEPT")
+    space.run("iptables", "-D", "INPUT", "-j", "ufw-before-input")
+    eventually(lambda: space.run("iptables", "-S", "INPUT") == before)

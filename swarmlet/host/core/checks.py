@@ -393,8 +393,12 @@ def _firewall(case: CheckContext) -> CheckOutcome:
         return PROBLEM, detail, _firewall_fix(chains, list(blocked))
     if facts.suspects:
         names = ", ".join(facts.suspects)
-        detail = f"{names} may refuse packets from other nodes to {' and '.join(ports.values())}"
-        return WARNING, detail, _firewall_fix(names, list(ports.values()))
+        needed = list(ports.values())
+        if reach.encryption is Encryption.ON:
+            lanes = (f"{port}/udp" for port in lane_ports(facts.data_port.number))
+            needed = [ports[TrafficKind.CONTROL], *lanes]
+        detail = f"{names} may refuse packets from other nodes to {' and '.join(needed)}"
+        return WARNING, detail, _firewall_fix(names, needed)
     if reach.silent or reach.silent_tunnels or (reach.tried_at and not reach.reached):
         detail = "probes of other nodes fail, though no rule in nftables here refuses them"
         fix = "check iptables-legacy, the other nodes, and the provider's firewall"

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.model.networks import NODE_ADDRESSES
+from swarmlet.model.networks import LANE_POOL, NODE_ADDRESSES
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.plan.constants import (
     ACCEPTED,
@@ -26,6 +26,7 @@ from swarmlet.net.plan.constants import (
     PUBLISHED,
     RAW_CHAIN,
     TAILSCALE_CHAIN,
+    TUNNEL_INPUT,
 )
 
 
@@ -53,6 +54,8 @@ _RULES: Final = {
     # Never planned: releases up to 0.2 left it there.
     ENGINE_CHAIN: _Rule(ENGINE_CHAIN, _ACCEPT),
     INPUT_CHAIN: _Rule(INPUT_CHAIN, _ACCEPT),
+    # VXLAN inside tunnels has no connection to mark. Our own table drops all else from there.
+    TUNNEL_INPUT: _Rule(INPUT_CHAIN, f"-d {LANE_POOL} -i swlw+ -p udp -j ACCEPT"),
     TAILSCALE_CHAIN: _Rule(TAILSCALE_CHAIN, f"-s {NODE_ADDRESSES} -i swl+ -j RETURN"),
     # In table raw packets have no connection yet. These are all devices that bring them from nodes.
     RAW_CHAIN: _Rule(RAW_CHAIN, "-i swl+ -j ACCEPT"),
@@ -170,7 +173,7 @@ def _refuses(chain: str, rules_by_chain: dict[str, list[str]]) -> bool:
     rules = rules_by_chain.get(chain, [])
     if chain == RAW_CHAIN:
         return any(_CLOSED_BRIDGE.search(rule) for rule in rules)
-    return bool(set(rules) - {_RULES[chain].line, f"-P {chain} ACCEPT"})
+    return bool(set(rules) - {rule.line for rule in _RULES.values()} - {f"-P {chain} ACCEPT"})
 
 
 async def place_rule(commands: CommandRunner, place: str) -> list[str]:

@@ -82,6 +82,7 @@ TAILSCALE_CHAIN: Final = "ts-input"
 
 #: The iptables chain of packets to this host.
 INPUT_CHAIN: Final = "INPUT"
+TUNNEL_INPUT: Final = "tunnels in INPUT"
 
 #: The chain, in a table of its own, by which Docker Engine 28 and newer drop what comes to a
 #: container from other hosts. That is so for networks that an older engine made.

@@ -12,6 +12,8 @@ from swarmlet.net.plan.constants import (
     ENGINE_CHAIN,
     FIRST_TABLE,
     FORWARD_CHAIN,
+    INPUT_CHAIN,
+    TUNNEL_INPUT,
     VNI,
     VXLAN_OVERHEAD,
     vtep_mac,
@@ -50,16 +52,19 @@ def plan_links(
         rules=_rules(topology, host.first_rule, encrypts=bool(encrypted.devices)),
         routes=peers.routes | encrypted.routes,
         sysctls=sysctls,
-        accept=_accept(host),
+        accept=_accept(host, has_tunnels=bool(encrypted.tunnels)),
         hairpin=frozenset(host.ports) if host.bridge_nf else frozenset(),
     )
 
 
-def _accept(host: HostNetworkFacts) -> frozenset[str]:
+def _accept(host: HostNetworkFacts, *, has_tunnels: bool) -> frozenset[str]:
     """The places in iptables where a rule of ours must keep others from refusing our packets."""
+    places = host.guarded
+    if has_tunnels and INPUT_CHAIN in places:
+        places |= {TUNNEL_INPUT}
     if host.accept_chain == ENGINE_CHAIN:
-        return host.guarded | {BEFORE_ENGINE_CHAIN, FORWARD_CHAIN}
-    return host.guarded | frozenset(filter(None, [host.accept_chain]))
+        return places | {BEFORE_ENGINE_CHAIN, FORWARD_CHAIN}
+    return places | frozenset(filter(None, [host.accept_chain]))
 
 
 @functools.lru_cache(maxsize=8)

@@ -256,6 +256,14 @@ def test_a_private_node_that_a_public_one_does_not_answer_is_told_of_its_address
     assert "--advertise-addr" in judged(replace(WELL, member=MANAGER, reach=reach))["peers"].fix
 
 
+def test_with_encryption_a_firewall_is_to_open_the_ports_of_tunnels():
+    reach = ReachFacts(encryption=Encryption.ON)
+    fix = judged(replace(WELL, member=MANAGER, reach=reach, suspects=("ufw",)))["firewall"].fix
+    assert "4793/udp" in fix
+    assert "4794/udp" in fix
+    assert "4789" not in fix
+
+
 def test_an_address_that_nobody_could_try_is_not_called_reached():
     assert "not tried" in judged(replace(WELL, member=MANAGER))["advertised"].detail
 
