@@ -373,6 +373,12 @@ def _port(case: CheckContext, port: PortFacts, protocol: str, option: str) -> Ch
     return OK, f"{port.number}/{protocol} is free", ""
 
 
+#: How the name of a chain shows that it is one of iptables.
+_IPTABLES: Final = "table ip filter,"
+
+_TRUST_DEVICES: Final = "--zone=trusted --add-interface=swl+ --add-interface=sl-+"
+
+
 def _firewall(case: CheckContext) -> CheckOutcome:
     facts = case.facts
     if facts.refused is None:
@@ -382,15 +388,16 @@ def _firewall(case: CheckContext) -> CheckOutcome:
         TrafficKind.VXLAN: f"{facts.data_port.number}/udp",
     }
     reach = facts.reach
-    if reach.reached and reach.answering and not (reach.silent or reach.silent_tunnels):
-        return OK, "packets from other nodes arrive", ""
+    passes = reach.reached and reach.answering and not (reach.silent or reach.silent_tunnels)
     blocked = {ports[r.traffic]: r.chain for r in facts.refusals if r.traffic in ports}
-    if blocked:
+    if blocked and not passes:
         chains = ", ".join(sorted(set(blocked.values())))
         detail = (
             f"packets from other nodes to {' and '.join(sorted(blocked))} are refused by {chains}"
         )
         return PROBLEM, detail, _firewall_fix(chains, list(blocked))
+    if (refused := _tasks_refused(facts)) or passes:
+        return refused or (OK, "packets from other nodes arrive", "")
     if facts.suspects:
         names = ", ".join(facts.suspects)
         needed = list(ports.values())
@@ -404,6 +411,21 @@ def _firewall(case: CheckContext) -> CheckOutcome:
         fix = "check iptables-legacy, the other nodes, and the provider's firewall"
         return WARNING, detail, fix
     return OK, "no rule in nftables refuses packets from other nodes", ""
+
+
+def _tasks_refused(facts: HostFacts) -> CheckOutcome:
+    """Probes end at the host, so only the rules show this. A node opens iptables itself."""
+    kinds = {TrafficKind.TASKS, TrafficKind.NAMES}
+    closed = {r.chain for r in facts.refusals if r.traffic in kinds and _IPTABLES not in r.chain}
+    if not closed:
+        return None
+    chains = ", ".join(sorted(closed))
+    fix = (
+        f"sudo firewall-cmd --permanent {_TRUST_DEVICES} && sudo firewall-cmd --reload"
+        if "firewalld" in chains
+        else "accept packets that arrive on swl* and sl-* there"
+    )
+    return PROBLEM, f"packets or DNS queries of tasks are refused by {chains}", fix
 
 
 def _ipv6_clients(case: CheckContext) -> CheckOutcome:
@@ -425,7 +447,8 @@ def _firewall_fix(names: str, ports: Sequence[str]) -> str:
         return " && ".join(f"sudo ufw allow {port}" for port in ports)
     if "firewalld" in names:
         added = " ".join(f"--add-port={port}" for port in ports)
-        return f"sudo firewall-cmd --permanent {added} && sudo firewall-cmd --reload"
+        commands = (f"--permanent {added}", f"--permanent {_TRUST_DEVICES}", "--reload")
+        return " && ".join(f"sudo firewall-cmd {words}" for words in commands)
     return f"change it so that it accepts {' and '.join(ports)} from other nodes"
 
 

@@ -221,6 +221,7 @@ def test_a_firewall_is_opened_in_its_own_words():
     )
     fix = judged(replace(WELL, refusals=refusals))["firewall"].fix
     assert fix.startswith("sudo firewall-cmd --permanent --add-port=2377/tcp && ")
+    assert "--zone=trusted" in fix
 
 
 def test_what_a_fix_promises_can_be_mended():
@@ -262,6 +263,15 @@ def test_with_encryption_a_firewall_is_to_open_the_ports_of_tunnels():
     assert "4793/udp" in fix
     assert "4794/udp" in fix
     assert "4789" not in fix
+
+
+@pytest.mark.parametrize(("table", "result"), [("inet firewalld", PROBLEM), ("ip filter", OK)])
+def test_probes_that_pass_do_not_excuse_a_firewall_that_refuses_tasks(table, result):
+    """But for iptables, which the node opens itself."""
+    refusal = FirewallBlock(chain=f"nft table {table}, chain x", traffic=TrafficKind.TASKS)
+    found = judged(replace(WELL, member=MANAGER, reach=REACHED, refusals=(refusal,)))["firewall"]
+    assert found.result == result
+    assert ("--zone=trusted" in found.fix) == (result == PROBLEM)
 
 
 def test_an_address_that_nobody_could_try_is_not_called_reached():
