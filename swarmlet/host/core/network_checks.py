@@ -325,7 +325,7 @@ def _encryption_finding(
     else:
         detail = f"{a.name} receives no answer"
         ports = " and ".join(map(str, report["EncryptedPorts"]))
-        fix = f"allow udp {ports} in both directions {_describe_pair(a, b)}"
+        fix = f"{_address_hint(a, b)}allow udp {ports} in both directions {_describe_pair(a, b)}"
         if any(view[2]["Suspects"] for view in views):
             fix += f", and udp {report['DataPathPort']} on their devices swlw0 and swlw1"
     return CheckResult(subject, check, PROBLEM, detail, fix)

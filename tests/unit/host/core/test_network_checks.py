@@ -322,9 +322,11 @@ def test_what_was_not_tried_is_no_check():
     ]
 
 
-def test_a_silent_pair_of_a_private_and_a_public_address_is_told_of_nat_first():
+@pytest.mark.parametrize("tunnelled", [False, True])
+def test_a_silent_pair_of_a_private_and_a_public_address_is_told_of_nat_first(tunnelled):
     far = B._replace(addr="203.0.113.10")
-    reports = {A.id: report(peer(far, "none", "none")), B.id: report(peer(A, "none", "none"))}
-    control, vxlan = bad(evaluate_network_checks([A, far], reports, {}))
-    for finding in (control, vxlan):
+    there, back = (peer(node, "none", "none") | {"Tunnelled": tunnelled} for node in (far, A))
+    reports = {A.id: report(there), B.id: report(back)}
+    control, data = bad(evaluate_network_checks([A, far], reports, {}))
+    for finding in (control, data):
         assert "--advertise-addr" in finding.fix.partition("allow")[0]
