@@ -23,6 +23,7 @@ from swarmlet.net.plan.constants import ENCRYPTED_VNI, VNI
 from tests.netns.conftest import MODES, bridge_nf
 from tests.netns.rig import Lan, connect, eventually, exchange, lan_of, tcp, udp
 from tests.netns.sniffer import Sniffer
+from tests.netns.test_firewalls import UFW
 from tests.netns.test_isolation import vxlan
 
 pytestmark = [
@@ -413,16 +414,34 @@ def test_a_connection_from_an_encrypted_task_to_a_plain_port_outlasts_the_stages
 
 
 @pytest.mark.parametrize("lan", MODES[:1], indirect=True)
-def test_with_all_traffic_encrypted_nothing_leaves_plainly_when_the_device_goes(lan, wire):
+def test_with_all_traffic_encrypted_nothing_leaves_plainly_when_the_device_goes(lan):
     """Not of a plain network either, while nobody repairs the node."""
     enter_stages(lan, Encryption.RECEIVE, Encryption.SEND, Encryption.ON)
-    host = lan.hosts[1]
-    with connection_to_plain2(host.space, "10.88.0.1") as sock:
+    host = lan.hosts[3]  # it has no bridge that would take the packet
+    ends = {"10.88.0.3", "10.88.0.1", "100.64.0.3", "10.10.9.12"}
+    with (
+        contextlib.closing(Sniffer(lan.switch, ends)) as wire,
+        connection_to_plain2(host.space, "10.88.0.3") as sock,
+    ):
         host.kill()
-        host.space.ip("route add default via 10.88.0.3 dev eth0")
+        host.space.ip("route add default via 10.88.0.1 dev eth0")
         host.space.ip("link set swl1 down")
         sock.sendall(b"private-request")
         with host.space.socket(socket.SOCK_DGRAM) as marker:
-            marker.sendto(b"public-marker", ("10.88.0.3", 9))
+            marker.sendto(b"public-marker", ("10.88.0.1", 9))
         eventually(lambda: wire.saw(b"public-marker"))
         assert not wire.saw(b"private-request")
+
+
+@pytest.mark.parametrize("lan", MODES[:1], indirect=True)
+def test_ufw_needs_only_the_ports_of_the_tunnels(lan):
+    """The VXLAN inside them comes from addresses that no operator would allow."""
+    space = lan.hosts[2].space
+    before = space.run("iptables", "-S", "INPUT")
+    allow = "-A ufw-user-input -s 10.88.0.0/24 -p udp --dport 4793:4794 -j ACCEPT\nCOMMIT"
+    space.run("iptables-restore", "-n", stdin=UFW.replace("COMMIT", allow))
+    eventually(lambda: "swlw+" in space.run("iptables", "-S", "INPUT"))
+    assert tcp(lan.containers["secret1"].space, "10.10.12.12", 80) == "secret2 10.10.12.11"
+    space.run("iptables", "-P", "INPUT", "ACCEPT")
+    space.run("iptables", "-D", "INPUT", "-j", "ufw-before-input")
+    eventually(lambda: space.run("iptables", "-S", "INPUT") == before)

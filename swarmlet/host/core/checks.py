@@ -19,7 +19,14 @@ from swarmlet.model.networks import (
     NODE_ADDRESSES,
     NODE_POOL,
 )
-from swarmlet.model.paths import BOTH_BEHIND_NAT, GIVE_IPV4, NEEDS_IPV4, name_some
+from swarmlet.model.paths import (
+    BOTH_BEHIND_NAT,
+    GIVE_IPV4,
+    GIVE_PUBLIC,
+    NEEDS_IPV4,
+    is_public,
+    name_some,
+)
 from swarmlet.model.publish_addresses import IPV6
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.tunnels import lane_ports
@@ -366,6 +373,12 @@ def _port(case: CheckContext, port: PortFacts, protocol: str, option: str) -> Ch
     return OK, f"{port.number}/{protocol} is free", ""
 
 
+#: How the name of a chain shows that it is one of iptables.
+_IPTABLES: Final = "table ip filter,"
+
+_TRUST_DEVICES: Final = "--zone=trusted --add-interface=swl+ --add-interface=sl-+"
+
+
 def _firewall(case: CheckContext) -> CheckOutcome:
     facts = case.facts
     if facts.refused is None:
@@ -375,24 +388,44 @@ def _firewall(case: CheckContext) -> CheckOutcome:
         TrafficKind.VXLAN: f"{facts.data_port.number}/udp",
     }
     reach = facts.reach
-    if reach.reached and reach.answering and not (reach.silent or reach.silent_tunnels):
-        return OK, "packets from other nodes arrive", ""
+    passes = reach.reached and reach.answering and not (reach.silent or reach.silent_tunnels)
     blocked = {ports[r.traffic]: r.chain for r in facts.refusals if r.traffic in ports}
-    if blocked:
+    if blocked and not passes:
         chains = ", ".join(sorted(set(blocked.values())))
         detail = (
             f"packets from other nodes to {' and '.join(sorted(blocked))} are refused by {chains}"
         )
         return PROBLEM, detail, _firewall_fix(chains, list(blocked))
+    if (refused := _tasks_refused(facts)) or passes:
+        return refused or (OK, "packets from other nodes arrive", "")
     if facts.suspects:
         names = ", ".join(facts.suspects)
-        detail = f"{names} may refuse packets from other nodes to {' and '.join(ports.values())}"
-        return WARNING, detail, _firewall_fix(names, list(ports.values()))
+        needed = list(ports.values())
+        if reach.encryption is Encryption.ON:
+            lanes = (f"{port}/udp" for port in lane_ports(facts.data_port.number))
+            needed = [ports[TrafficKind.CONTROL], *lanes]
+        detail = f"{names} may refuse packets from other nodes to {' and '.join(needed)}"
+        return WARNING, detail, _firewall_fix(names, needed)
     if reach.silent or reach.silent_tunnels or (reach.tried_at and not reach.reached):
         detail = "probes of other nodes fail, though no rule in nftables here refuses them"
         fix = "check iptables-legacy, the other nodes, and the provider's firewall"
         return WARNING, detail, fix
     return OK, "no rule in nftables refuses packets from other nodes", ""
+
+
+def _tasks_refused(facts: HostFacts) -> CheckOutcome:
+    """Probes end at the host, so only the rules show this. A node opens iptables itself."""
+    kinds = {TrafficKind.TASKS, TrafficKind.NAMES}
+    closed = {r.chain for r in facts.refusals if r.traffic in kinds and _IPTABLES not in r.chain}
+    if not closed:
+        return None
+    chains = ", ".join(sorted(closed))
+    fix = (
+        f"sudo firewall-cmd --permanent {_TRUST_DEVICES} && sudo firewall-cmd --reload"
+        if "firewalld" in chains
+        else "accept packets that arrive on swl* and sl-* there"
+    )
+    return PROBLEM, f"packets or DNS queries of tasks are refused by {chains}", fix
 
 
 def _ipv6_clients(case: CheckContext) -> CheckOutcome:
@@ -414,7 +447,8 @@ def _firewall_fix(names: str, ports: Sequence[str]) -> str:
         return " && ".join(f"sudo ufw allow {port}" for port in ports)
     if "firewalld" in names:
         added = " ".join(f"--add-port={port}" for port in ports)
-        return f"sudo firewall-cmd --permanent {added} && sudo firewall-cmd --reload"
+        commands = (f"--permanent {added}", f"--permanent {_TRUST_DEVICES}", "--reload")
+        return " && ".join(f"sudo firewall-cmd {words}" for words in commands)
     return f"change it so that it accepts {' and '.join(ports)} from other nodes"
 
 
@@ -570,6 +604,8 @@ def _peers(case: CheckContext) -> CheckOutcome:
         names = name_some((*reach.silent, *reach.silent_tunnels))
         port = f"{case.facts.data_port.number}/udp"
         fix = f"open {port} in both directions" if reach.silent else _open_tunnels(case)
+        if not is_public(reach.data_address) and set(reach.silent) & set(reach.public):
+            fix = f"{GIVE_PUBLIC}; otherwise {fix}"
         detail = f"packets of networks do not pass between this node and {names}"
         return PROBLEM, detail, f"{fix}; swarmlet network doctor, on a manager, says more"
     if faults := {name: why for name, why in reach.obstacles.items() if why != BOTH_BEHIND_NAT}:

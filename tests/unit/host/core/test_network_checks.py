@@ -320,3 +320,13 @@ def test_what_was_not_tried_is_no_check():
         ("a", "names"),
         ("a <-> b", "vxlan"),
     ]
+
+
+@pytest.mark.parametrize("tunnelled", [False, True])
+def test_a_silent_pair_of_a_private_and_a_public_address_is_told_of_nat_first(tunnelled):
+    far = B._replace(addr="203.0.113.10")
+    there, back = (peer(node, "none", "none") | {"Tunnelled": tunnelled} for node in (far, A))
+    reports = {A.id: report(there), B.id: report(back)}
+    control, data = bad(evaluate_network_checks([A, far], reports, {}))
+    for finding in (control, data):
+        assert "--advertise-addr" in finding.fix.partition("allow")[0]
