@@ -45,6 +45,13 @@ def find_gaps(view: StoreView) -> Gaps:
     return gaps
 
 
+def isolated_nodes(view: StoreView) -> set[str]:
+    """The nodes that exchange packets of networks with no other ready node."""
+    gaps = find_gaps(view)
+    ready = sum(node.status.state is NodeState.READY for node in view.nodes()) if gaps else 0
+    return {node_id for node_id, others in gaps.items() if len(others) >= ready - 1}
+
+
 def _without_path(
     peers: list[PeerRecord], encryption: Encryption
 ) -> Iterator[tuple[PeerRecord, PeerRecord]]:

@@ -9,14 +9,15 @@ A service with placement labels is ranked by :mod:`.ranking`, and may preempt (:
 
 import heapq
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
+from functools import cached_property
 from itertools import islice
 from typing import Final, Protocol
 
 from msgspec.structs import replace
 
 from swarmlet.clock import SECOND, Instant
-from swarmlet.control import evictions, sleepers
+from swarmlet.control import connectivity, evictions, sleepers
 from swarmlet.control.decision import Decision, change_commands, shut_down
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
 from swarmlet.control.forwarding import cluster_encryption
@@ -368,7 +369,13 @@ class _SchedulingPass:
         leaf = _LeafFactory(
             task, needs, self._nodes.policies.policy(task.service_id), reasons, since
         )
+        if task.attachments:
+            leaf.last_choices = self._isolated_nodes
         return _grow(list(self._nodes.loads.values()), spread_levels(task), leaf)
+
+    @cached_property
+    def _isolated_nodes(self) -> set[str]:
+        return connectivity.isolated_nodes(self._view)
 
     def _assign(self, task: Task, load: NodeInfo) -> None:
         self._reservations.append((load, task))
@@ -418,6 +425,8 @@ class _LeafFactory:
         self.service = task.service_id
         self.needs = needs
         self.reasons = reasons
+        #: Nodes that rank like those on which the service keeps failing.
+        self.last_choices: Container[str] = ()
         self._spec_version = task.spec_version
         self._since = since
         self._task = task
@@ -450,7 +459,13 @@ class _LeafFactory:
         failures = load.recent_failures(self.service, self._spec_version, self._since)
         tie = ((zlib.crc32(node_id.encode()) ^ self._seed) * _MIX) & _MASK
         fewest = load.services.get(self.service, 0)
-        return (failures >= MAX_FAILURES, fewest, load.tasks, tie, node_id)
+        return (
+            failures >= MAX_FAILURES or node_id in self.last_choices,
+            fewest,
+            load.tasks,
+            tie,
+            node_id,
+        )
 
 
 class _Leaf:

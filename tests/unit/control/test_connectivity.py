@@ -80,3 +80,14 @@ def test_a_drain_that_nat_blocks_says_so():
     world.rest()
     [line] = notes.progress(world.store, world.group("data"))
     assert "behind NAT" in line
+
+
+@pytest.mark.parametrize(
+    ("networks", "nodes"), [(("net",), {"n1", "n2"}), ((), {"n1", "n2", "n3"})]
+)
+def test_a_node_that_reaches_no_other_is_the_last_choice_for_tasks_in_networks(networks, nodes):
+    world = cluster(n3={"unreached": ("n1", "n2")})
+    world.networks(a_network())
+    world.service(a_service(replicas=6, networks=networks))
+    world.run()
+    assert {task.node_id for task in world.running()} == nodes
