@@ -13,36 +13,38 @@ from tests.sim.cluster.world import CYCLE, RARE_STATES
 #: Seeds that take about half a minute each: the first, the step and how many. The last two keep
 #: to a theme: volumes, of which few fail over, and automation.
 BATCHES = ((0, 1, 20), (20, 1, 20), (40, 1, 20), (60, 1, 20), (86, CYCLE, 14), (87, CYCLE, 8))
+#: Single seeds, for rare states of volumes that none of those reaches.
+BATCHES += ((466, 1, 1), (1246, 1, 1))
 
 #: For each guard: where the search begins, and the promises that may break without it.
 MISSED_AT = {
     "obey-any-leader": (263, (2,)),
-    "compare-indexes-only": (663, (2,)),
+    "compare-indexes-only": (1203, (2,)),
     "forget-last-leader": (743, (2,)),
     "rolled-back-manager-continues": (123, (2, 8)),
     "delete-log": (1, (3,)),
-    "empty-member-votes": (1400, (2,)),
-    "demote-without-counting": (461, (6,)),
+    "empty-member-votes": (1840, (2,)),
+    "demote-without-counting": (561, (6,)),
     "report-role-at-once": (1, (6,)),
-    "repair-not-written-down": (62, (8,)),
-    "sign-by-own-clock": (64, (3,)),
-    "age-by-clock": (224, (4,)),
+    "repair-not-written-down": (242, (8,)),
+    "sign-by-own-clock": (84, (3,)),
+    "age-by-clock": (264, (4,)),
     "renewal-needs-disk": (105, (8,)),
-    "start-beside-ending-task": (346, (4,)),
-    "start-first-on-one-volume": (446, (4,)),
-    "volume-known-by-name": (246, (3,)),
-    "any-copy-is-a-last-copy": (606, (4,)),
-    "copy-of-any-age": (1566, (4,)),
-    "groups-never-split": (1266, (8,)),
-    "repository-for-all": (106, (5,)),
-    "repository-made-anew": (646, (5,)),
-    "any-snapshot-is-a-backup": (646, (5,)),
-    "no-version-to-fall-back-on": (27, (10,)),
-    "return-to-interrupted-deployment": (388, (14,)),
+    "start-beside-ending-task": (406, (4,)),
+    "start-first-on-one-volume": (486, (4,)),
+    "volume-known-by-name": (326, (3,)),
+    "any-copy-is-a-last-copy": (686, (4,)),
+    "copy-of-any-age": (2486, (4,)),
+    "groups-never-split": (1746, (8,)),
+    "repository-for-all": (126, (5,)),
+    "repository-made-anew": (706, (5,)),
+    "any-snapshot-is-a-backup": (1046, (5,)),
+    "no-version-to-fall-back-on": (47, (10,)),
+    "return-to-interrupted-deployment": (828, (14,)),
     "sleep-while-busy": (27, (11,)),
     "move-what-runs-once": (7, (11,)),
-    "step-without-evidence": (27, (12,)),
-    "run-without-time-limit": (7, (13,)),
+    "step-without-evidence": (87, (12,)),
+    "run-without-time-limit": (27, (13,)),
     "waiting-run-keeps-its-spec": (7, (13,)),
 }
 

@@ -15,6 +15,7 @@ from swarmlet.control import (
     rebalancer,
     reconciler,
     roles,
+    task_load,
 )
 from swarmlet.control.job_runs import RunReconciler
 from swarmlet.control.release_analysis import ReleaseAnalysis
@@ -108,7 +109,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (backups, "_open_as_before", lambda repository, _: repository.open(create=True))
     ],
     "no-version-to-fall-back-on": [(fallback, "available", lambda *_: None)],
-    "sleep-while-busy": [(autoscaler, "_is_at_work", lambda *_: False)],
+    "sleep-while-busy": [(autoscaler, "_is_at_work", lambda *_: False), (task_load, "MAX_BUSY", 0)],
     "move-what-runs-once": [(m, "runs_once", lambda _: False) for m in (preemption, rebalancer)],
     "step-without-evidence": [(ReleaseAnalysis, "_missing_evidence", lambda *_: "")],
     "run-without-time-limit": [(RunReconciler, "_apply_time_limit", lambda _, run: run)],
