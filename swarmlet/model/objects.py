@@ -442,7 +442,8 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     ``subnets`` are those of its own addresses and routes: overlay networks keep clear of them.
     ``data_addr`` is where packets of overlay networks reach it, "" where its daemon is reached.
     ``tunnel`` are its keys for encrypted networks; a node without cannot encrypt.
-    ``unreached`` are the nodes that do not answer its probes through the overlay. ``behind_nat`` is
+    ``unreached`` are the nodes that do not answer its probes through the overlay;
+    ``unreached_tunnels`` those that do not in the overlay of encrypted networks. ``behind_nat`` is
     the leader's finding: nobody can connect to the node, except through its tunnels.
     """
 
@@ -454,6 +455,7 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     tunnel: TunnelKeys | None = None
     network_version: int = 0
     unreached: tuple[str, ...] = ()
+    unreached_tunnels: tuple[str, ...] = ()
     behind_nat: bool = False
     credentials: Credentials | None = None
     engine_version: str = ""

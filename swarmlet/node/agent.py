@@ -346,6 +346,7 @@ class Agent:
             tunnel=self._keys.public,
             network_version=paths.NETWORK_VERSION,
             unreached=self.networking.unreached()[:MAX_UNREACHED],
+            unreached_tunnels=self.networking.unreached_tunnels()[:MAX_UNREACHED],
             credentials=self._identities.credentials(),
         )
 

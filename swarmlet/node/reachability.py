@@ -8,6 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.networks.controller import NetworkManager
+from swarmlet.agent.networks.peer_health import separate_tunnels, tunnel_of
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.host.core.facts import ReachFacts
 from swarmlet.model import paths
@@ -74,12 +75,18 @@ class ReachabilityProbe:
         own, peers = self._networking.tables.own_peer, self._ready_peers()
         if own is None:
             return ReachFacts()
+        tables, numbers = self._networking.tables, [peer.number for peer in peers]
+        tunnels = [tunnel_of(n) for n in separate_tunnels(tables).intersection(numbers)]
         replies: dict[int, bool | None] = {}
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._probe_until_answered, [p.number for p in peers], replies)
+            nursery.start_soon(self._probe_until_answered, [*numbers, *tunnels], replies)
             facts = await self._probe_back() if peers else ReachFacts()
         plain = [peer for peer in peers if not paths.needs_tunnel(own, peer)]
         silent = [peer for peer in peers if not replies.get(peer.number, True)]
+        tunnelled = [peer for peer in silent if peer not in plain]
+        tunnelled += [
+            p for p in plain if p not in silent and not replies.get(tunnel_of(p.number), True)
+        ]
         return replace(
             facts,
             data_address=own.addr,
@@ -87,9 +94,9 @@ class ReachabilityProbe:
             behind_nat=own.behind_nat,
             encryption=own.encryption,
             peers=len(peers),
-            answering=sum(map(bool, replies.values())),
+            answering=sum(bool(replies.get(number)) for number in numbers),
             silent=_names(peer for peer in silent if peer in plain),
-            silent_tunnels=_names(peer for peer in silent if peer not in plain),
+            silent_tunnels=_names(tunnelled),
             obstacles={p.hostname or p.id: why for p in peers if (why := paths.obstacle(own, p))},
             public=_names(p for p in plain if paths.is_public(own.addr) or paths.is_public(p.addr)),
         )

@@ -44,7 +44,12 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "untested_steps": 7,
     },
     ScalingStatus: {"busy": 7, "data_nodes": 7},
-    NodeDescription: {"network_version": 7, "unreached": 7, "behind_nat": 7},
+    NodeDescription: {
+        "network_version": 7,
+        "unreached": 7,
+        "unreached_tunnels": 7,
+        "behind_nat": 7,
+    },
     JobRun: {"timed_out": 7},
     ResourceRequirements: {"swap_bytes": 6, "memory_swappiness": 6},
     Task: {"eviction": 6, "nominated_node": 6, "usage": 6},

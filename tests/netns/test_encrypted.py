@@ -13,7 +13,7 @@ import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.agent.networks.peer_health import probe_peers
+from swarmlet.agent.networks.peer_health import probe_peers, tunnel_of
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import Attachment, ForwardingTables, PublishedPort
 from swarmlet.model.networks import DEFAULT_DATA_PORT
@@ -391,6 +391,18 @@ def test_nodes_one_stage_apart_answer_probes(lan):
         tables = replace(stages[number], me=number)
         probe = partial(trio.run, probe_peers, tables, random.Random(1), [other])
         assert lan.hosts[number].space.inside(probe) == {other: True}
+
+
+@pytest.mark.parametrize("lan", MODES[:1], indirect=True)
+def test_probes_tell_a_dead_tunnel_from_the_plain_path_beside_it(lan):
+    tables = replace(at_stage(lan, Encryption.OFF), me=1)
+    probe = partial(
+        lan.hosts[1].space.inside, partial(trio.run, probe_peers, tables, random.Random(1))
+    )
+    eventually(lambda: probe() == {2: True, 3: True, tunnel_of(2): True})
+    lan.hosts[2].kill()
+    lan.hosts[2].space.ip("link del swlw0")
+    assert probe() == {2: True, 3: True, tunnel_of(2): False}
 
 
 def enter_stages(lan: Lan, *stages: Encryption) -> None:

@@ -413,14 +413,27 @@ class NetworkManager:
         """The identifiers of the nodes that do not answer."""
         return tuple(sorted(p.id for p in self.tables.peers.values() if p.number in self._silent))
 
+    def unreached_tunnels(self) -> tuple[str, ...]:
+        """The same for the tunnels that carry only encrypted networks."""
+        peers = self.tables.peers.values()
+        return tuple(sorted(p.id for p in peers if peer_health.tunnel_of(p.number) in self._silent))
+
     def set_unreachable(self, numbers: frozenset[int]) -> bool:
         """Avoid the tasks of these nodes, whatever managers said; whether that is news."""
         if numbers == self._silent:
             return False
-        if silent := sorted(numbers - self._silent):
+        before = self._silent
+        for number in sorted(peer.number for peer in self.tables.peers.values()):
+            tunnel = peer_health.tunnel_of(number)
+            if tunnel in numbers and tunnel not in before:
+                consequence = "this node avoids its tasks in encrypted networks"
+                log.warning("tunnel-silent", number=number, consequence=consequence)
+            elif tunnel in before and tunnel not in numbers:
+                log.info("tunnel-no-longer-silent", number=number)
+        if silent := sorted(n for n in numbers - before if n > 0):
             consequence = "this node avoids their tasks"
             log.warning("nodes-silent", numbers=silent, consequence=consequence)
-        if answering := sorted(self._silent - numbers):
+        if answering := sorted(n for n in before - numbers if n > 0):
             log.info("nodes-no-longer-silent", numbers=answering)
         self._silent = numbers
         self._forward()

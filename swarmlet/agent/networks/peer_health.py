@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from swarmlet.clock import Rng, Seconds, next_tick
 from swarmlet.model.diagnostics import Connectivity
-from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability
-from swarmlet.model.networks import node_address
+from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability, TaskRecord
+from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.model.paths import NETWORK_VERSION, PeerPath, path_between
 from swarmlet.net.kernel.ping import SMALL, answering_tcp, ping_peers
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
@@ -43,7 +43,13 @@ ANSWERS: Final = 2
 MAX_ANSWERS: Final = 64
 
 #: Whether each node answered, by its number. None: it did not, but its release may ignore probes.
+#: A tunnel beside a node's plain path is judged like a peer of its own: see :func:`tunnel_of`.
 ProbeReplies = Mapping[int, bool | None]
+
+
+def tunnel_of(number: int) -> int:
+    """What stands for the tunnel that carries only encrypted networks to this node."""
+    return -number
 
 
 @dataclass
@@ -135,6 +141,40 @@ def devices_to(tables: ForwardingTables, peers: Collection[PeerRecord]) -> dict[
     return by_device
 
 
+def _encrypted_networks(tables: ForwardingTables) -> set[str]:
+    return {network.id for network in tables.networks.values() if network.encrypted}
+
+
+def _is_attached(task: TaskRecord, networks: Collection[str]) -> bool:
+    return any(attachment.network_id in networks for attachment in task.attachments)
+
+
+def separate_tunnels(tables: ForwardingTables) -> set[int]:
+    """The nodes with a plain path whose tasks this one reaches through a tunnel.
+
+    Their tasks share an encrypted network with this node, or are published. Other nodes may have
+    built no tunnel.
+    """
+    encrypted = _encrypted_networks(tables)
+    own = tables.own_peer if encrypted else None
+    if own is None or own.tunnel is None:
+        return set()
+    tasks = [task for task in tables.tasks.values() if _is_attached(task, encrypted)]
+    shared = encrypted & {a.network_id for t in tasks if t.node == tables.me for a in t.attachments}
+    published = {service.id for service in tables.services.values() if service.ports}
+    hosts = {
+        task.node
+        for task in tasks
+        if task.serving and (task.service_id in published or _is_attached(task, shared))
+    }
+    return {
+        peer.number
+        for peer in tables.peers.values()
+        if peer.number in hosts and peer.number != tables.me and peer.tunnel is not None
+        if path_between(own, peer) is PeerPath.PLAIN
+    }
+
+
 async def probe_peers(
     tables: ForwardingTables, rng: Rng, only: Collection[int] | None = None
 ) -> dict[int, bool | None]:
@@ -146,11 +186,19 @@ async def probe_peers(
         peer.number: peer
         for peer in tables.peers.values()
         if peer.number != tables.me and peer.reach is not Reachability.LOST
-        if only is None or peer.number in only
     }
+    targets = {
+        device: {node_address(number): number for number in numbers}
+        for device, numbers in devices_to(tables, peers.values()).items()
+    }
+    for number in sorted(separate_tunnels(tables) & peers.keys()):
+        address = node_address(number, NodeAddressKind.ENCRYPTED)
+        targets.setdefault(ENCRYPTED_DEVICE, {})[address] = tunnel_of(number)
     replies: dict[int, bool | None] = {}
-    for device, numbers in devices_to(tables, peers.values()).items():
-        addresses = {node_address(number): number for number in numbers}
+    for device, known in targets.items():
+        addresses = {address: n for address, n in known.items() if only is None or n in only}
+        if not addresses:
+            continue
         pings, _, refused = await ping_peers(list(addresses), mtu=SMALL, rng=rng, device=device)
         missed = [address for address in pings if pings[address] is Connectivity.NONE]
         answering = await answering_tcp(missed, tables.control_port, device=device)
@@ -158,16 +206,16 @@ async def probe_peers(
             if pings[address] is Connectivity.WELL or address in answering:
                 replies[number] = True
             elif pings[address] is not Connectivity.UNTRIED and address not in refused:
-                replies[number] = (
-                    False if peers[number].network_version >= NETWORK_VERSION else None
-                )
+                is_current = peers[abs(number)].network_version >= NETWORK_VERSION
+                replies[number] = False if is_current else None
     return replies
 
 
 def avoid_silent(tables: ForwardingTables, silent: AbstractSet[int]) -> ForwardingTables:
     """The tables without new connections to silent nodes, for services that have other backends.
 
-    The probes themselves may be at fault, so they never take a service's last backends.
+    The probes themselves may be at fault, so they never take a service's last backends. A silent
+    tunnel concerns only tasks in encrypted networks.
     """
     if not silent:
         return tables
@@ -175,14 +223,21 @@ def avoid_silent(tables: ForwardingTables, silent: AbstractSet[int]) -> Forwardi
     usable = {n for numbers in devices_to(tables, ready).values() for n in numbers} - silent
     usable.add(tables.me)
     serving = [task for task in tables.tasks.values() if task.serving and task.service_id]
+    encrypted = _encrypted_networks(tables)
+    cut_off = {
+        task.id
+        for task in serving
+        if task.node in silent or (tunnel_of(task.node) in silent and _is_attached(task, encrypted))
+    }
     served = {
         task.service_id
         for task in serving
         if task.node in usable and task.weight > 0 and task.id not in tables.halted
+        if task.id not in cut_off
     }
     avoided = {
         task.id: replace(task, serving=False)
         for task in serving
-        if task.node in silent and task.service_id in served
+        if task.id in cut_off and task.service_id in served
     }
     return replace(tables, tasks=tables.tasks | avoided)

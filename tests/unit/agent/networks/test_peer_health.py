@@ -14,9 +14,22 @@ from swarmlet.agent.networks.peer_health import (
     PeerProbeHistory,
     avoid_silent,
     probe_peers,
+    separate_tunnels,
+    tunnel_of,
 )
 from swarmlet.clock import Seconds
-from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability, TaskRecord
+from swarmlet.model.forwarding import (
+    Attachment,
+    ForwardingTables,
+    NetworkRecord,
+    PeerRecord,
+    PublishedPort,
+    Reachability,
+    ServiceRecord,
+    TaskRecord,
+)
+
+from tests.unit.net.clusters import keys
 
 
 def silent_after(history: PeerProbeHistory, replies: str) -> str:
@@ -72,6 +85,53 @@ def test_probes_never_take_the_last_backends_of_a_service(silent, peer, task, ex
     left = avoid_silent(ForwardingTables(me=1, peers=peers, tasks=tasks), silent)
     assert left.peers == peers
     assert {task.id for task in left.tasks.values() if task.serving} == {"web1", "db2", *expected}
+
+
+def with_tasks(**networks: str) -> ForwardingTables:
+    """Node 1 of three. The task ``web2`` is of ``web``, on node 2; ``shop`` is published."""
+    return ForwardingTables(
+        me=1,
+        peers={
+            f"n{n}": PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}", tunnel=keys(n))
+            for n in (1, 2, 3)
+        },
+        networks={
+            name: NetworkRecord(id=name, name=name, subnet="", gateway="", encrypted=name != "open")
+            for name in ("open", "hidden", "other")
+        },
+        services={
+            "shop": ServiceRecord(id="shop", name="shop", ports=(PublishedPort("tcp", 80, 80),))
+        },
+        tasks={
+            name: TaskRecord(
+                id=name,
+                service_id=name[:-1],
+                name=name,
+                node=int(name[-1]),
+                serving=True,
+                attachments=tuple(map(Attachment, attached.split())),
+            )
+            for name, attached in networks.items()
+        },
+    )
+
+
+@pytest.mark.parametrize(
+    ("tasks", "probed"),
+    [
+        pytest.param({"web1": "hidden", "db2": "hidden", "api3": "other"}, {2}, id="shared"),
+        pytest.param({"shop3": "hidden"}, {3}, id="published"),
+        pytest.param({"web1": "open", "db2": "open hidden", "shop3": "open"}, set(), id="plain"),
+    ],
+)
+def test_only_tunnels_that_both_ends_have_built_are_probed(tasks, probed):
+    assert separate_tunnels(with_tasks(**tasks)) == probed
+
+
+def test_a_silent_tunnel_costs_neither_plain_networks_nor_last_backends():
+    tables = with_tasks(web2="open", web3="open", api2="hidden", api3="hidden", db2="hidden")
+    left = avoid_silent(tables, {tunnel_of(2)})
+    assert [task.id for task in left.tasks.values() if not task.serving] == ["api2"]
 
 
 async def test_a_node_without_a_descriptor_to_ask_with_judges_nobody(monkeypatch):
