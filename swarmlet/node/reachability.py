@@ -99,6 +99,12 @@ class ReachabilityProbe:
             silent_tunnels=_names(tunnelled),
             obstacles={p.hostname or p.id: why for p in peers if (why := paths.obstacle(own, p))},
             public=_names(p for p in plain if paths.is_public(own.addr) or paths.is_public(p.addr)),
+            not_ready=_names(
+                peer
+                for peer in tables.peers.values()
+                if peer.reach is not Reachability.READY and peer.hostname and peer.id != own.id
+            ),
+            outdated=_names(p for p in peers if p.network_version < paths.NETWORK_VERSION),
         )
 
     async def _wait_records(self) -> None:

@@ -626,6 +626,16 @@ def _peers(case: CheckContext) -> CheckOutcome:
 def _encryption(case: CheckContext) -> CheckOutcome:
     reach = case.facts.reach
     if reach.encryption is Encryption.ON:
+        if reach.outdated:
+            names = name_some(reach.outdated)
+            detail = f"an older release of swarmlet on {names} sends packets unencrypted"
+            return PROBLEM, detail, "upgrade swarmlet there"
+        if reach.not_ready:
+            detail = (
+                f"encryption is on, but {name_some(reach.not_ready)} cannot confirm it: a node "
+                "that has been away since it was switched on may send packets unencrypted"
+            )
+            return WARNING, detail, "start swarmletd there, or remove the node"
         return OK, "all traffic between nodes is encrypted", ""
     if reach.encryption:
         fix = "run swarmlet update with --encrypt or --no-encrypt"

@@ -102,6 +102,7 @@ class ReachFacts(_Facts, frozen=True, kw_only=True):
     through the overlay, are ``silent`` (or their tunnels are), or have ``obstacles``, by name.
     Those in ``public`` get unencrypted packets from or at a public address. ``other_addresses``,
     with their interfaces, are those that swarmlet did not choose for ``data_address``.
+    ``not_ready`` and ``outdated`` peers may not follow the cluster's ``encryption``.
     """
 
     tried_at: str = ""
@@ -116,6 +117,8 @@ class ReachFacts(_Facts, frozen=True, kw_only=True):
     silent_tunnels: tuple[str, ...] = ()
     obstacles: dict[str, str] = {}
     public: tuple[str, ...] = ()
+    not_ready: tuple[str, ...] = ()
+    outdated: tuple[str, ...] = ()
 
 
 class HostFacts(_Facts, frozen=True, kw_only=True):

@@ -257,6 +257,14 @@ def test_a_private_node_that_a_public_one_does_not_answer_is_told_of_its_address
     assert "--advertise-addr" in judged(replace(WELL, member=MANAGER, reach=reach))["peers"].fix
 
 
+@pytest.mark.parametrize(("field", "result"), [("not_ready", "warning"), ("outdated", "problem")])
+def test_encryption_is_not_ok_beside_a_node_that_may_not_follow_it(field, result):
+    reach = ReachFacts(encryption=Encryption.ON, **{field: ("w2",)})
+    verdict = judged(replace(WELL, member=MANAGER, reach=reach))["encryption"]
+    assert verdict.result == result
+    assert "w2" in verdict.detail
+
+
 def test_with_encryption_a_firewall_is_to_open_the_ports_of_tunnels():
     reach = ReachFacts(encryption=Encryption.ON)
     fix = judged(replace(WELL, member=MANAGER, reach=reach, suspects=("ufw",)))["firewall"].fix
