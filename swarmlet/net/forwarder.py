@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition, ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net import encryption
 from swarmlet.net.encryption import OverlayEncryption
@@ -240,7 +241,9 @@ class Forwarder:
 
     def bridge(self, network: NetworkRecord) -> Bridge:
         """The bridge of a network on this node. Its MTU is right once something is applied."""
-        return bridge_of(network, self._facts.underlay_mtu)
+        own = self._tables.own_peer
+        encryption = own.encryption if own else Encryption.OFF
+        return bridge_of(network, self._facts.underlay_mtu, encryption)
 
     async def configure_bridge(self, network: NetworkRecord) -> None:
         """Set up a bridge that was just made, before containers are plugged into it."""

@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import networks
@@ -69,6 +70,12 @@ class BridgeDriver(Protocol):
         ...
 
 
+def _as_copied(record: NetworkRecord, network: Json) -> NetworkRecord:
+    """With the MTU of its copy: a bridge that is made anew must not send its ports more."""
+    mtu = networks.network_mtu(network)
+    return replace(record, mtu=int(mtu)) if mtu.isdecimal() and not record.mtu else record
+
+
 class BridgeManager:
     """Makes copies when they are needed, and removes them when their networks are gone."""
 
@@ -102,7 +109,7 @@ class BridgeManager:
                 if await self._is_outdated(network, record, bridge):
                     await self._remove(network)
                     continue
-                await self._configure(record)
+                await self._configure(_as_copied(record, network))
                 return str(network["Id"])
             other = get_networks().get(network["Labels"][NETWORK_LABEL])
             if other is None or other is record:
@@ -182,7 +189,7 @@ class BridgeManager:
         in_use = False
         for network in await self._engine.list_local_networks():
             if record := get_networks().get(network["Labels"][NETWORK_LABEL]):
-                await self._restore(record)
+                await self._restore(_as_copied(record, network))
                 continue
             try:
                 await self._remove(network)

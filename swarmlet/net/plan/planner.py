@@ -157,7 +157,8 @@ def _links(frame: BasePlan, routes: dict[str, str], before: ForwardingPlan) -> L
 def _frame(basis: BasePlanInputs) -> BasePlan:
     topology, control_port, host, local, sealed = basis
     bridges = {
-        n: bridge_of(topology.networks[n], host.underlay_mtu) for n in _local_networks(local)
+        n: bridge_of(topology.networks[n], host.underlay_mtu, topology.encryption)
+        for n in _local_networks(local)
     }
     encrypted = tunnels.plan_tunnel_links(topology, host.underlay_mtu, required=sealed)
     old_marks = downgrade.entry_marks(topology)

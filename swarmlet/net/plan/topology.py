@@ -64,9 +64,9 @@ def reply_mtu(topology: "Topology", *, encrypted: bool, tunnelled: bool = False)
     return f" mtu {min(limits)}" if limits else ""
 
 
-def bridge_of(network: NetworkRecord, underlay_mtu: int) -> Bridge:
-    """A network's bridge, on every node alike but for what fits through its underlay."""
-    fits = path_mtu(replace(network, mtu=0), underlay_mtu)
+def bridge_of(network: NetworkRecord, underlay_mtu: int, encryption: Encryption) -> Bridge:
+    """A network's bridge as it is made now: for what fits through the underlay, or its tunnels."""
+    fits = path_mtu(replace(network, mtu=0), underlay_mtu, tunnelled=encryption is Encryption.ON)
     return Bridge(
         network_id=network.id,
         name=bridge_name(network.id),

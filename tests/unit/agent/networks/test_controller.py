@@ -124,6 +124,7 @@ class FakeForwarder:
     async def ensure_bridge(self, network: NetworkRecord) -> bool:
         missing = network.id not in self.built
         self.built.add(network.id)
+        self.built_mtu = network.mtu
         return missing
 
     async def remove_bridge(self, network_id: str) -> None:
@@ -423,6 +424,7 @@ async def test_a_bridge_that_a_boot_took_is_made_anew(directory):
         node.forwarder.built.clear()
         node.tell(FRONT, BACK)
         await eventually(lambda: node.forwarder.adopted == ["front", "front", "front"])
+        assert node.forwarder.built_mtu == 1450, "that of the copy, whatever fits by now"
 
 
 async def test_a_network_that_nobody_told_of_is_waited_for(node):

@@ -120,3 +120,8 @@ def test_a_joining_node_does_not_count_as_an_older_release(hostname, is_old):
     """The marks for older releases would come and go, each time with a reload of all rules."""
     plan = build_plan(cluster(n3={"network_version": 0, "hostname": hostname}), HOST)
     assert (update_script(plan.rules, build_plan(cluster(), HOST).rules) is None) == is_old
+
+
+@pytest.mark.parametrize(("stage", "mtu"), [(Encryption.RECEIVE, 1450), (Encryption.ON, 1370)])
+def test_a_bridge_that_is_made_while_all_is_encrypted_fits_the_tunnels(stage, mtu):
+    assert [bridge.mtu for bridge in build_plan(cluster(stage), HOST).bridges.values()] == [mtu]
