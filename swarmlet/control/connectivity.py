@@ -28,17 +28,30 @@ def daemon_host(node: Node) -> str:
     return node_address(node.number) if node.behind_nat else node.status.addr
 
 
-def find_gaps(view: StoreView) -> Gaps:
-    """The pairs of ready nodes that exchange no packets of networks, from both ends."""
+def find_gaps(view: StoreView, *, encrypted: bool = True) -> Gaps:
+    """The pairs of ready nodes that exchange no packets of networks, from both ends.
+
+    ``encrypted``: also those that lack only the packets of encrypted networks.
+    """
     encryption = forwarding.cluster_encryption(view)
     ready = [node for node in view.nodes() if node.status.state is NodeState.READY]
     reports = {n.id: n.description.unreached for n in ready if n.description}
-    if not (encryption or any(reports.values()) or any(node.behind_nat for node in ready)):
+    tunnels = [
+        (node.id, other)
+        for node in ready
+        if encrypted and node.description
+        for other in node.description.unreached_tunnels
+    ]
+    if not (encryption or tunnels or any(reports.values()) or any(n.behind_nat for n in ready)):
         return {}
     peers = {n.id: peer for n in ready if (peer := forwarding.peer_record(n, encryption))}
     pairs = [(peers[n], peers[o]) for n in peers for o in reports.get(n, ()) if o in peers]
     port = view.cluster.data_port if view.cluster else DEFAULT_DATA_PORT
     gaps: Gaps = {}
+    for one, other in tunnels:
+        if one in peers and other in peers:
+            reason = f"in encrypted networks, {_unanswered(lane_ports(port))}"
+            gaps.setdefault(one, {})[other] = gaps.setdefault(other, {})[one] = reason
     for first, second in (*pairs, *_without_path(list(peers.values()), encryption)):
         reason = paths.obstacle(first, second) or _silence(first, second, port)
         gaps.setdefault(first.id, {})[second.id] = gaps.setdefault(second.id, {})[first.id] = reason
@@ -47,7 +60,7 @@ def find_gaps(view: StoreView) -> Gaps:
 
 def isolated_nodes(view: StoreView) -> set[str]:
     """The nodes that exchange packets of networks with no other ready node."""
-    gaps = find_gaps(view)
+    gaps = find_gaps(view, encrypted=False)
     ready = sum(node.status.state is NodeState.READY for node in view.nodes()) if gaps else 0
     return {node_id for node_id, others in gaps.items() if len(others) >= ready - 1}
 
@@ -65,7 +78,10 @@ def _without_path(
 
 
 def _silence(first: PeerRecord, second: PeerRecord, data_port: int) -> str:
-    ports = lane_ports(data_port) if paths.needs_tunnel(first, second) else (data_port,)
+    return _unanswered(lane_ports(data_port) if paths.needs_tunnel(first, second) else (data_port,))
+
+
+def _unanswered(ports: tuple[int, ...]) -> str:
     return f"probes through {' and '.join(f'{port}/udp' for port in ports)} get no answer"
 
 
@@ -89,7 +105,9 @@ def require_encryptable(view: StoreView, wanted: Encryption) -> None:
 
 def service_notes(view: StoreView, service: Service) -> Iterator[str]:
     """The gaps between a service's tasks and nodes that may have clients of it."""
-    if service.attachments and (gaps := find_gaps(view)):
+    networks = (view.network(attachment.network_id) for attachment in service.attachments)
+    encrypted = any(network and network.spec.encrypted for network in networks)
+    if service.attachments and (gaps := find_gaps(view, encrypted=encrypted)):
         lines = list(dict.fromkeys(_service_gaps(view, service, gaps)))
         yield from lines[:_MAX_LINES]
         if len(lines) > _MAX_LINES:

@@ -32,6 +32,8 @@ def cluster(**descriptions: dict) -> VolumeWorld:
     [
         ({"n1": {"unreached": ("n2", "removed")}}, "4789/udp"),
         ({"n1": NAT | {"unreached": ("n2",)}}, "4793/udp"),
+        ({"n1": {"unreached_tunnels": ("n2", "removed")}}, "4793/udp and 4794/udp"),
+        ({"n1": {"unreached_tunnels": ("n2",)}, "n2": {"unreached": ("n1",)}}, "4789/udp"),
         ({"n1": NAT, "n2": NAT}, "both are behind NAT"),
         ({"n1": NAT, "n2": {"tunnel": None}}, "host-n2 has no WireGuard"),
         ({"n1": NAT, "n2": {"network_version": 0}}, "host-n2 runs an older release"),
@@ -53,6 +55,17 @@ def test_a_service_is_told_of_gaps_between_the_nodes_of_its_network(replicas, li
     world.service(a_service("web", replicas=replicas, networks=("back",)))
     world.rest()
     assert len(list(connectivity.service_notes(world.store, world.found()))) == lines
+
+
+@pytest.mark.parametrize(("options", "lines"), [({}, 0), ({"encrypted": ""}, 3)])
+def test_a_dead_tunnel_concerns_only_services_in_encrypted_networks(options, lines):
+    world = cluster(n1={"unreached_tunnels": ("n2", "n3")})
+    network = a_network("back")
+    world.networks(replace(network, spec=replace(network.spec, options=options)))
+    world.service(a_service("web", replicas=3, networks=("back",)))
+    world.rest()
+    assert len(list(connectivity.service_notes(world.store, world.found()))) == lines
+    assert not connectivity.isolated_nodes(world.store)
 
 
 def test_a_node_behind_nat_cannot_be_promoted():
