@@ -5,13 +5,12 @@ from typing import Final
 
 from swarmlet.model.allowed_clients import ALLOW
 from swarmlet.model.objects import Service
+from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.store import StoreView
 
 #: The format of the release that the label came with.
 _SINCE: Final = 7
-
-_NAMED_NODES: Final = 5
 
 
 def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
@@ -24,16 +23,15 @@ def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
             "clients on every node; upgrade swarmlet on all nodes"
         )
         return
-    older = sorted(
+    older = [
         node.hostname or node.id
         for node in view.nodes()
         if node.description and not node.description.network_version
-    )
+    ]
     if older:
-        rest = f" and {len(older) - _NAMED_NODES} more" if len(older) > _NAMED_NODES else ""
         yield (
             f"{ALLOW.name}: the ports are open to all clients on nodes with an older release "
-            f"({', '.join(older[:_NAMED_NODES])}{rest}); upgrade swarmlet there"
+            f"({name_some(older)}); upgrade swarmlet there"
         )
 
 
