@@ -359,7 +359,7 @@ class Dispatcher:
         return True
 
     def renew_sessions(self) -> None:
-        """Have nodes introduce themselves again: the log has begun to record all that they say."""
+        """End the sessions of upgraded nodes, so that the new format stores their descriptions."""
         for session in self.sessions.values():
             if session.hello.description.network_version:
                 session.scope.cancel()

@@ -90,7 +90,7 @@ def find_conflicts(
     *,
     addresses: PublishAddresses = EVERYWHERE,
 ) -> list[PortConflict]:
-    """Who loses these ports (each a protocol and a number), or keeps their IPv6 clients.
+    """The listeners on nodes that conflict with publishing these (protocol, number) ports.
 
     At one address a program that listens at all of them loses only that one: nobody is locked out.
     Any node may have an address by which none is known: 127.0.0.1, or that of a second interface.

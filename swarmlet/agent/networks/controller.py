@@ -414,7 +414,7 @@ class NetworkManager:
         return tuple(sorted(p.id for p in self.tables.peers.values() if p.number in self._silent))
 
     def unreached_tunnels(self) -> tuple[str, ...]:
-        """The same for the tunnels that carry only encrypted networks."""
+        """The IDs of nodes whose tunnel for encrypted networks does not answer probes."""
         peers = self.tables.peers.values()
         return tuple(sorted(p.id for p in peers if peer_health.tunnel_of(p.number) in self._silent))
 

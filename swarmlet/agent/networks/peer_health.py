@@ -48,7 +48,7 @@ ProbeReplies = Mapping[int, bool | None]
 
 
 def tunnel_of(number: int) -> int:
-    """What stands for the tunnel that carries only encrypted networks to this node."""
+    """The key in probe results for a node's tunnel for encrypted networks: its number, negated."""
     return -number
 
 

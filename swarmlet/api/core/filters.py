@@ -74,7 +74,7 @@ def _matches_labels(criteria: Filters, key: str, labels: Mapping[str, str]) -> b
 
 
 def _matches_engine_labels(criteria: Filters, labels: Mapping[str, str]) -> bool:
-    """The same for what the engine filters itself. There, ``k=`` asks for an empty value."""
+    """Whether labels pass a label filter by the engine's rule: ``k=`` asks for an empty value."""
     return all(_has_label(labels, term) for term in criteria.get("label", ()))
 
 

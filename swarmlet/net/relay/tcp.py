@@ -150,7 +150,7 @@ class TcpRelay:
         self.turned_away = 0
 
     def accept(self, listener: RelayListener) -> None:
-        """Take the clients that wait at a port."""
+        """Accept one batch of pending connections from a listening socket."""
         for _ in range(_ACCEPT_BATCH):
             try:
                 sock, (client, *_rest) = listener.sock.accept()

@@ -492,7 +492,7 @@ async def test_the_cache_takes_public_images_once_for_the_platforms_of_the_nodes
     assert (await rig.http("w1", "GET", f"public/manifests/{digest_of(amd[-1])}")).body == amd[-1]
 
 
-async def test_a_holder_that_fails_its_check_twice_is_no_copy_and_stops_nothing(rig, monkeypatch):
+async def test_two_failed_hand_overs_of_a_missing_blob_do_not_crash_the_store(rig, monkeypatch):
     monkeypatch.setattr(leader, "RETRY_AFTER", 0.5)
     rig.set(copies="2")
     await rig.push(LAYER)
