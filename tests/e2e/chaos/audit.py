@@ -2,13 +2,15 @@
 
 import datetime as dt
 import json
+import re
 import time
 from collections import Counter
 from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Final
 
-from swarmlet.client import Client, Json
+from swarmlet import __version__
+from swarmlet.client.api import Client, Json
 from swarmlet.engine.core.networks import NETWORK_LABEL
 
 from tests.e2e.chaos.faults import STEADY
@@ -154,7 +156,7 @@ def audit(cluster: Cluster, monkey: Monkey, history: Mapping[str, SeenTask]) -> 
     claims |= {f"managers agree on {p}": partial(agree, cluster, p) for p in paths}
     for what, claim in claims.items():
         eventually(claim, what, within=CONVERGENCE, seen=lambda: monkey.story)
-    differ = [host for host in cluster.hosts if "manager-differs" in cluster.log(host)]
+    differ = [host for host in cluster.hosts if "manager-state-differs" in cluster.log(host)]
     assert not differ, f"managers with another state, say {differ}\n{monkey.story}"
     assert not (wrong := wronged(cluster, monkey)), f"{wrong}\n{monkey.story}"
     tasks = cluster.tasks(STEADY, "m2")
@@ -223,25 +225,34 @@ def _monotonic(stamp: str) -> float:
     return time.monotonic() - (dt.datetime.now(dt.UTC) - at).total_seconds()
 
 
+#: Matches before each line that begins with a time stamp.
+_ENTRY_START: Final = re.compile(r"^(?=\d{4}-\d\d-\d\dT)", re.MULTILINE)
+
+
 def fatal(logs: Mapping[str, str], monkey: Monkey) -> list[str]:
     """Lines of the hosts' logs that tell of an end that nobody asked for, or of a bug.
 
-    What a kernel refused is none: it is tried again, and a doctor says if that was in vain.
+    Each comes with its traceback. A change that the kernel refused does not count: it is retried.
+    Nor does a request that failed in an earlier release, whose bugs stay: 0.2.0 can fail a request
+    that is still open when the daemon stops.
     """
-    return [
-        f"{host}: {line}"
-        for host, log in logs.items()
-        for line in log.splitlines()
-        if (line.startswith("Traceback") or "[error" in line or "[critical" in line)
-        and "forwarding-failed" not in line
-        and not _is_expected(host, line, monkey)
-    ]
+    errors = []
+    for host, log in logs.items():
+        is_release = False
+        for entry in _ENTRY_START.split(log):
+            line = entry.partition("\n")[0]
+            if started := re.search(r"\] starting .*version=(\S+)", line):
+                is_release = started[1] != __version__
+            if "forwarding-failed" in line or (is_release and "] handler-failed" in line):
+                continue
+            is_error = "[error" in line or "[critical" in line
+            if "\nTraceback" in f"\n{entry}" or (is_error and not _is_expected(host, line, monkey)):
+                errors.append(f"{host}: {entry.rstrip()}")
+    return errors
 
 
 def _is_expected(host: str, line: str, monkey: Monkey) -> bool:
     """Whether an error is the intended answer to a fault of that moment."""
-    if line.startswith("Traceback"):
-        return False
     culprits = monkey.culprits(_monotonic(line.split(maxsplit=1)[0]))
     if "code=disk-failed" in line:
         return f"fill-disk {host}" in culprits

@@ -5,13 +5,14 @@ import time
 from types import SimpleNamespace
 
 import pytest
+from swarmlet import __version__
 
 from tests.e2e.chaos import audit, ledger, vault
 from tests.e2e.chaos.history import note_tasks
 from tests.e2e.chaos.monkey import Broken, Event, Monkey
 
 FULL = "[error    ] fatal    code=disk-failed reason='No space left on device'"
-ANEW = "[error    ] manager-begins-anew"
+ANEW = "[error    ] manager-resyncing"
 BEHIND = "[error    ] manager-stopped    reason='its log is an older copy'"
 
 
@@ -39,6 +40,22 @@ def monkey_after(kind, host, *, ago=0.0, spared=()):
 def test_only_its_own_fault_excuses_an_error_in_a_log(line, kind, host, ago, count):
     log = f"{dt.datetime.now(dt.UTC):%Y-%m-%dT%H:%M:%S.%f}Z {line}"
     assert len(audit.fatal({"m1": log}, monkey_after(kind, host, ago=ago))) == count
+
+
+@pytest.mark.parametrize(
+    ("version", "event", "count"),
+    [(__version__, "handler-failed", 1), ("0.2.0", "handler-failed", 0), ("0.2.0", "fatal", 1)],
+)
+def test_only_an_earlier_release_may_fail_a_request(version, event, count):
+    now = f"{dt.datetime.now(dt.UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
+    log = (
+        f"{now} [info     ] starting   version=0.1.0\n"
+        f"{now} [info     ] starting   version={version}\n"
+        f"{now} [error    ] {event}\nTraceback (most recent call last):\nRuntimeError: closed\n"
+        f"{now} [info     ] stopping\n"
+    )
+    errors = audit.fatal({"m1": log}, monkey_after("cut", "m1"))
+    assert [error.splitlines()[-1] for error in errors] == ["RuntimeError: closed"] * count
 
 
 def task(ident, state, version):
