@@ -14,7 +14,6 @@ import msgspec
 from msgspec.structs import replace
 from swarmlet.api.core.board import BoardDelta, BoardTables
 from swarmlet.api.core.json_stream import join_fragments, json_array, json_object
-from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import Board, ResourceUsage, UsageSample
 from swarmlet.model.objects import Node, Service, TaskState, TaskStatus
 from swarmlet.model.specs import (
@@ -27,6 +26,7 @@ from swarmlet.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import fsm
 from swarmlet.state.commands import (
     AnyCommand,

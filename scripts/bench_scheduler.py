@@ -11,7 +11,6 @@ import statistics
 import sys
 import time
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import scheduler
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.model.objects import Node, NodeDescription, NodeState, NodeStatus, Service
@@ -31,6 +30,7 @@ from swarmlet.model.specs import (
     SpreadOver,
     TaskSpec,
 )
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import fsm
 from swarmlet.state.commands import AnyCommand, Batch, CreateTasks, NewTask, PutNode, PutService
 from swarmlet.state.store import Store

@@ -21,9 +21,8 @@ import click
 import structlog
 import trio
 
-from swarmlet import __version__, clock, garbage
+from swarmlet import __version__
 from swarmlet.agent import api_socket
-from swarmlet.agent.backoff import Backoff
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
 from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
@@ -34,6 +33,8 @@ from swarmlet.errors import SwarmletError, Unavailable, first_error, first_of
 from swarmlet.node import addresses, transport
 from swarmlet.node.node import LocalNode
 from swarmlet.obs import log as logs
+from swarmlet.runtime import clock, garbage
+from swarmlet.runtime.backoff import Backoff
 
 log = structlog.get_logger()
 
@@ -193,7 +194,7 @@ async def run(config: DaemonConfig) -> None:
             await nursery.start(node.run)
             api = Api(node, engine.http, limits=limits)
             await nursery.start(api.http.serve, listener)
-            retry = Backoff(clock.system_rng())
+            retry = Backoff(rng=clock.system_rng())
             nursery.start_soon(api_socket.remount_api_socket, engine, path, retry)
             if config.api_addr:
                 remote = RemoteApi(

@@ -12,7 +12,6 @@ import trio
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import TaskStorage
 from swarmlet.agent.tasks.worker import Worker
-from swarmlet.clock import Seconds, wall_clock
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.dialect import EngineRequest
 from swarmlet.engine.core.networks import Endpoint
@@ -20,6 +19,7 @@ from swarmlet.model.ids import new_id
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, PortConfig, ResourceRequirements, TaskSpec
 from swarmlet.rpc.core.messages import Assignment, Assignments
+from swarmlet.runtime.clock import Seconds, wall_clock
 
 from tests.waiting import eventually
 

@@ -9,7 +9,7 @@ from scripts.benchmarks import swarm
 from scripts.benchmarks.calls import Calls
 from scripts.benchmarks.figures import Figure, at_least, at_most
 from scripts.benchmarks.lab import MANAGERS, Json, Lab, at_once, say, spec, until
-from swarmlet.client import Client, encode_filters
+from swarmlet.client.api import Client, encode_filters
 
 SERVICES: Final = 50
 READS: Final = 300

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
-from swarmlet.client import Client, DaemonUnreachable, RemoteError, encode_filters
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError, encode_filters
 from swarmlet.errors import SwarmletError
 from swarmlet.playground import api_calls
 from swarmlet.playground.playground import Playground, PlaygroundOptions

@@ -12,7 +12,7 @@ from typing import Any
 from scripts.benchmarks import swarm
 from scripts.benchmarks.figures import Figure, at_least, at_most
 from scripts.benchmarks.lab import WORKERS, Lab, say, spec, until
-from swarmlet.client import Client
+from swarmlet.client.api import Client
 from swarmlet.model.scaling import CPU, MAX, MEMORY
 
 TASKS = 100

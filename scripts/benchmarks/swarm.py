@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from scripts.benchmarks.lab import say, until
-from swarmlet.client import Client
+from swarmlet.client.api import Client
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.playground.progress import ConsoleStepReporter
 

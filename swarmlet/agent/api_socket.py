@@ -11,10 +11,10 @@ from typing import Any, Final
 import structlog
 import trio
 
-from swarmlet.agent.backoff import Backoff
 from swarmlet.engine import remount
 from swarmlet.engine.client import Engine
 from swarmlet.errors import EngineUnavailable, SwarmletError
+from swarmlet.runtime.backoff import Backoff
 
 log = structlog.get_logger(__name__)
 
@@ -53,5 +53,5 @@ async def _renew_in(engine: Engine, container: str, socket: Path, targets: list[
         if done.returncode == 0:
             return
         error = done.stderr.decode(errors="replace").strip()
-    log.warning("container-keeps-dead-socket", container=container, error=error,
+    log.warning("api-socket-not-remounted", container=container, error=error,
                 advice="restart the container: Docker's API does not answer in it")  # fmt: skip

@@ -7,9 +7,9 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet import durable
 from swarmlet.errors import DiskFailed, OlderLeader
 from swarmlet.model.lineage import LeaderPosition
+from swarmlet.runtime import durable
 
 log = structlog.get_logger()
 

@@ -13,12 +13,10 @@ import trio
 
 from swarmlet import __version__
 from swarmlet.agent.last_leader import LastLeader
-from swarmlet.clock import Nanos, Rng, Seconds
 from swarmlet.errors import EngineUnavailable, IdentityInUse, OlderLeader, SwarmletError
 from swarmlet.model.defaults import HEARTBEAT
 from swarmlet.model.objects import NodeDescription, TaskState, TaskStatus
 from swarmlet.model.specs import Role
-from swarmlet.polling import coarse_deadline
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import (
@@ -49,6 +47,8 @@ from swarmlet.rpc.core.messages import (
     Welcome,
 )
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime.clock import Nanos, Rng, Seconds
+from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.state.commands import FORMAT
 
 log = structlog.get_logger()

@@ -20,7 +20,6 @@ import trio
 
 from swarmlet.agent.core import counters
 from swarmlet.agent.core.counters import CgroupFiles, UsageCounters
-from swarmlet.clock import SECOND, Instant, Nanos, Seconds, WallClock
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.board import (
@@ -34,6 +33,7 @@ from swarmlet.model.board import (
     UsageSample,
 )
 from swarmlet.rpc.core.messages import Assignment, UsageRequest, UsageResponse
+from swarmlet.runtime.clock import SECOND, Instant, Nanos, Seconds, WallClock
 
 log = structlog.get_logger(__name__)
 

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import msgspec
 
-from swarmlet.clock import Instant
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
@@ -22,6 +21,7 @@ from swarmlet.model.objects import AttachedContainer
 from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role, ServiceSpec
 from swarmlet.obs.metrics import MetricSample
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView
 

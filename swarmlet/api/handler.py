@@ -23,7 +23,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.objects import Cluster, Node
-from swarmlet.pacing import Pacer, RoundGate
+from swarmlet.runtime.pacing import Pacer, RoundGate
 from swarmlet.state.store import StoreView
 
 T = TypeVar("T")

@@ -42,7 +42,7 @@ from swarmlet.engine.core import versions
 from swarmlet.engine.core.versions import ApiVersion, clamp, format_version
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError, Unavailable, first_of
-from swarmlet.pacing import Pacer
+from swarmlet.runtime.pacing import Pacer
 
 #: Seconds for an engine to take down a command: it waits for its locks of one container.
 COMMAND_SECONDS: Final = 30.0

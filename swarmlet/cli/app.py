@@ -12,11 +12,11 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from swarmlet import console
 from swarmlet.cli import contexts
 from swarmlet.cli.errors import NotConfirmed
-from swarmlet.client import TIMEOUT, Client, DaemonAddress
-from swarmlet.plain_text import one_line
+from swarmlet.client.api import TIMEOUT, Client, DaemonAddress
+from swarmlet.runtime import console
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 
@@ -152,7 +152,7 @@ class App:
     def colorize(self, text: str, colour: str, *, err: bool = False) -> str:
         """Colour text if the stream shows colours; the word says it in any case.
 
-        To put the result into a longer text, use :func:`swarmlet.console.join`.
+        To put the result into a longer text, use :func:`swarmlet.runtime.console.join`.
         """
         return console.style(text, colour) if colour and self.uses_color(err=err) else text
 

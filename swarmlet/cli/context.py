@@ -12,7 +12,7 @@ from swarmlet.cli.common.options import CONTEXT, FOLDER, INSPECT_FORMAT, list_op
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue
-from swarmlet.dial import DEFAULT_SOCKET, TlsAddress
+from swarmlet.client.dial import DEFAULT_SOCKET, TlsAddress
 
 Json = Any
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from swarmlet.cli.errors import BadValue, CliError, NoSuchObject
-from swarmlet.dial import DEFAULT_SOCKET, DaemonAddress, SshAddress, TlsAddress
+from swarmlet.client.dial import DEFAULT_SOCKET, DaemonAddress, SshAddress, TlsAddress
 
 Json = Any
 
@@ -200,7 +200,7 @@ class ContextStore:
 
 
 def _write(path: Path, data: bytes) -> None:
-    from swarmlet import durable
+    from swarmlet.runtime import durable
 
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     durable.replace_file(path, data)
@@ -226,7 +226,7 @@ def resolve_addresses(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[D
 # --- addresses of daemons -----------------------------------------------------------------------
 # Where daemons are, as users write it: ``unix://PATH``, ``tcp://HOST``, ``ssh://USER@HOST``. Pure.
 #
-# Each text stands for a :data:`swarmlet.dial.DaemonAddress`, and back.
+# Each text stands for a :data:`swarmlet.client.dial.DaemonAddress`, and back.
 
 #: Where Docker's clients look for an API behind TLS.
 TCP_PORT: Final = 2376

@@ -5,11 +5,11 @@ from typing import ClassVar, Final
 
 import click
 
-from swarmlet import console
 from swarmlet.cli.tree import NO_OPTIONS
-from swarmlet.client import RemoteError
+from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
-from swarmlet.plain_text import one_line
+from swarmlet.runtime import console
+from swarmlet.runtime.plain_text import one_line
 
 
 class CliError(SwarmletError):

@@ -27,8 +27,8 @@ from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, PartialFailure
 from swarmlet.cli.stack.commands import require_stack_services
-from swarmlet.client import quote_segment
-from swarmlet.plain_text import one_line
+from swarmlet.client.api import quote_segment
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

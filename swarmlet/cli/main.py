@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from swarmlet import console
 from swarmlet.cli.app import App, example, wants_color
 from swarmlet.cli.common.options import CONTEXT, FOLDER, OpenChoiceType
 from swarmlet.cli.contexts import ConnectionFlags
@@ -38,6 +37,7 @@ from swarmlet.cli.tree import (
     GroupEntry,
 )
 from swarmlet.errors import SwarmletError
+from swarmlet.runtime import console
 
 if TYPE_CHECKING:  # only completion needs it
     from click.shell_completion import CompletionItem

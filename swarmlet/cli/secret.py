@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import click
 
-from swarmlet import console
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.labels import warn_of_ignored_labels
@@ -25,7 +24,8 @@ from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.pretty import describe_file_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, NoSuchObject
-from swarmlet.client import quote_segment
+from swarmlet.client.api import quote_segment
+from swarmlet.runtime import console
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any

@@ -17,8 +17,8 @@ from click.shell_completion import (
     split_arg_string,
 )
 
-from swarmlet import console
 from swarmlet.cli.tree import COMPLETING
+from swarmlet.runtime import console
 
 
 class BashCompletion(ShellComplete):

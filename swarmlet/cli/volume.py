@@ -23,9 +23,9 @@ from swarmlet.cli.common.polling import RetryingPoller
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import CliError, DidNotConverge
-from swarmlet.client import quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.model.sizes import format_bytes
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

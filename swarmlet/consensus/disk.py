@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, Protocol
 
-from swarmlet import durable
 from swarmlet.errors import DiskFailed
+from swarmlet.runtime import durable
 
 #: A log is extended by zeros well ahead of the writing, so that fdatasync has no new file size to
 #: commit (half the latency on ext4). Small at first: a member that keeps

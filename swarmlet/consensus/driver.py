@@ -19,7 +19,6 @@ import structlog
 import trio
 from trio.abc import Stream
 
-from swarmlet.clock import Rng
 from swarmlet.consensus.core.entries import MAX_COMMAND_BYTES, Proposal
 from swarmlet.consensus.core.messages import (
     FrameReader,
@@ -61,7 +60,8 @@ from swarmlet.errors import (
     SwarmletError,
     first_error,
 )
-from swarmlet.pacing import StepAlarm
+from swarmlet.runtime.clock import Rng
+from swarmlet.runtime.pacing import StepAlarm
 
 T = TypeVar("T")
 

@@ -23,7 +23,7 @@ from swarmlet.consensus.interface import (
     RaftSettings,
 )
 from swarmlet.errors import FailedPrecondition, SwarmletError, Unavailable
-from swarmlet.polling import Wakeup
+from swarmlet.runtime.wakeup import Wakeup
 
 # --- proposals ----------------------------------------------------------------------------------
 

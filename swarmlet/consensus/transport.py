@@ -19,7 +19,6 @@ from typing import Final
 import trio
 from trio.abc import Stream
 
-from swarmlet.clock import Rng, next_tick
 from swarmlet.consensus.core.messages import (
     FrameReader,
     Ping,
@@ -29,9 +28,10 @@ from swarmlet.consensus.core.messages import (
     RaftMessage,
     encode_frame,
 )
-from swarmlet.polling import poll_until
 from swarmlet.rpc.channel import SkippedMessages
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime.clock import Rng, next_tick
+from swarmlet.runtime.polling import poll_until
 
 PeerDialer = Callable[[str], Awaitable[Stream]]
 

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant, format_time
 from swarmlet.control import updater
 from swarmlet.control.policies import PolicyIndex
 from swarmlet.control.restart import runs_once
@@ -30,6 +29,7 @@ from swarmlet.model.scaling import (
 )
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.volumes import OperationKind
+from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state.commands import ScaleService
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import related_groups

@@ -5,12 +5,12 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes
 from swarmlet.control.decision import change_commands, earlier, shut_down
 from swarmlet.control.slot_index import SlotIndex
 from swarmlet.control.slot_status import SlotCondition, SlotStatus
 from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskChange
 from swarmlet.state.store import SlotKey, StoreView
 

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.model.objects import TaskState
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, ChangeTasks, TaskChange
 from swarmlet.state.store import SlotKey
 

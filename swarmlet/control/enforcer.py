@@ -11,7 +11,6 @@ A drain queues the replicas of services with update settings or a proxy for the 
 from collections.abc import Iterable
 from typing import Final
 
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.control import evictions, lost_nodes
 from swarmlet.control.decision import (
     ALWAYS_STEADY,
@@ -36,6 +35,7 @@ from swarmlet.model.placement import FORMAT
 from swarmlet.model.proxies import is_behind_proxy
 from swarmlet.model.specs import Availability, TaskSpec
 from swarmlet.model.volume_labels import is_managed
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.state import placement, volumes
 from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.store import StoreView

@@ -11,7 +11,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import restart
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
@@ -20,6 +19,7 @@ from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, is_s
 from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskState
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volume_labels import has_local_data
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import StoreView
 
 #: A task whose predecessors failed counts as working once it has run for so long.

@@ -13,7 +13,6 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes, restart, updater
 from swarmlet.control.filters import FilterReason, TaskRequirements, is_eligible
 from swarmlet.control.nodeset import NodeInfo, load_of
@@ -27,6 +26,7 @@ from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.specs import Resources
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import SlotKey, StoreView, task_batches
 
 _T = TypeVar("_T")

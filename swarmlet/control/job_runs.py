@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.control import restart
 from swarmlet.control.decision import change_commands, earlier, is_far_ahead, shut_down
 from swarmlet.control.filters import is_eligible
@@ -19,6 +18,7 @@ from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import SchedulePolicy
 from swarmlet.model.specs import Availability
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask
 from swarmlet.state.placement import may_run
 from swarmlet.state.store import SlotKey, StoreView

@@ -26,11 +26,11 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import SECOND, Instant, Seconds, next_tick
 from swarmlet.model.defaults import HEARTBEAT, cluster_size, failure_timeouts, heartbeat_period
 from swarmlet.model.naming import NODE_SHUT_DOWN
 from swarmlet.model.objects import HEARD_BY_OTHERS, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
+from swarmlet.runtime.clock import SECOND, Instant, Seconds, next_tick
 
 #: How long a daemon that said that it restarts may take, containers going on meanwhile.
 RESTART_GRACE: Final = Seconds(15.0)

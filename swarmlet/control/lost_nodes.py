@@ -18,9 +18,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import JUMP, SECOND, Instant, Nanos
 from swarmlet.model.objects import Credentials, Node, NodeState, Task, TaskState
 from swarmlet.model.specs import Availability
+from swarmlet.runtime.clock import JUMP, SECOND, Instant, Nanos
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.store import StoreView
 

@@ -13,7 +13,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import evictions, fallback, lost_nodes, restart, scheduler, updater
 from swarmlet.control.decision import change_commands, earlier, shut_down
 from swarmlet.control.evictions import eviction_of, slot_name
@@ -23,6 +22,7 @@ from swarmlet.control.rebalancer import pin_reason
 from swarmlet.control.slot_status import is_running
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import EvictionReason, EvictionState, Service, Task, TaskState
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskAnnotation, TaskChange
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView

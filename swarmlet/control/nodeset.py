@@ -9,11 +9,11 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.control.policies import PolicyIndex
 from swarmlet.model.generic_resources import count_by_kind, named_resources
 from swarmlet.model.objects import Node, Task, TaskState
 from swarmlet.model.specs import NamedResource, PortConfig, Resources
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import ChangeSet, StoreView
 
 _K = TypeVar("_K")

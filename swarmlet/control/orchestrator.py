@@ -22,7 +22,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.control import dirty, schedules
 from swarmlet.control.base_reconciler import BaseReconciler
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision, earlier
@@ -35,6 +34,7 @@ from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.placement import placement_policy
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volume_labels import is_managed
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks
 from swarmlet.state.placement import JobSlots
 from swarmlet.state.store import ChangeSet, SlotKey, StoreView

@@ -8,7 +8,6 @@ from collections.abc import Set as AbstractSet
 from itertools import count, islice
 from typing import Final
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import evictions
 from swarmlet.control.decision import Decision
 from swarmlet.control.migrator import Migrator
@@ -16,6 +15,7 @@ from swarmlet.control.rebalancer import RebalancePlan, is_unsettled
 from swarmlet.control.task_queue import TaskQueue
 from swarmlet.model import placement
 from swarmlet.model.specs import Labels
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: What can be dirty, besides the services that have moves.

@@ -7,7 +7,6 @@ receives its full set of assignments and stops all other tasks.
 from collections.abc import Iterable
 from typing import Final
 
-from swarmlet.clock import Instant
 from swarmlet.control import restart, updater
 from swarmlet.control.decision import Decision, DirtyKey, build_decision, earlier
 from swarmlet.control.lost_nodes import may_resume
@@ -19,6 +18,7 @@ from swarmlet.model.defaults import (
     restart_policy,
 )
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, ChangeTasks, DeleteTasks, TaskChange
 from swarmlet.state.placement import is_done
 from swarmlet.state.schedules import run_needs

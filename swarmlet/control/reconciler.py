@@ -9,7 +9,6 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Final
 
-from swarmlet.clock import Instant
 from swarmlet.control import canaries, updater
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
 from swarmlet.control.sleepers import may_sleep
@@ -22,6 +21,7 @@ from swarmlet.control.slot_status import (
 )
 from swarmlet.control.updater import fits_instead
 from swarmlet.model.objects import Service, Task
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, PutService
 from swarmlet.state.store import SlotKey, StoreView
 from swarmlet.state.volumes import must_stop_first

@@ -8,7 +8,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control.scaling_edits import keep_range
 from swarmlet.control.task_template import has_same_endpoint, is_same_version
 from swarmlet.errors import FailedPrecondition
@@ -17,6 +16,7 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.release import MAX_STEPS, PROMOTE, STEPS, ReleaseStep
 from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import SetUpdateStatus
 from swarmlet.state.store import StoreView
 

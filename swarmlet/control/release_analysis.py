@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND
 from swarmlet.control import release, updater
 from swarmlet.control.forwarding import is_serving
 from swarmlet.model.objects import Release, Service, Task
@@ -26,6 +25,7 @@ from swarmlet.model.release import (
     has_health_check,
 )
 from swarmlet.model.traffic import TaskTraffic
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import StoreView
 

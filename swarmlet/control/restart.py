@@ -8,7 +8,6 @@ swarmkit. Sources: swarmkit's orchestrator/restart, and the Engine API's ``Resta
 from collections.abc import Iterable
 from typing import Final
 
-from swarmlet.clock import Instant
 from swarmlet.model.defaults import (
     GUARD_PERIOD,
     GUARD_STARTS,
@@ -17,6 +16,7 @@ from swarmlet.model.defaults import (
 )
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.runtime.clock import Instant
 
 #: How an attempt ends by itself. SHUTDOWN (we asked) and ORPHANED (its node is gone) are no
 #: failures of the task: nothing is counted for them and nothing waits.

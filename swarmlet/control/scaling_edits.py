@@ -9,7 +9,6 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.control.task_template import is_same_version
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import ScalingStatus, Service
@@ -23,6 +22,7 @@ from swarmlet.model.scaling import (
     scaling_policy,
 )
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 
 

@@ -5,12 +5,12 @@ It assumes that the total load does not depend on the number of tasks, and that 
 
 from collections.abc import Iterator, Mapping
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control.autoscaler import ServiceLoad, ServiceScaler, format_figure
 from swarmlet.control.task_load import MetricReading
 from swarmlet.model.board import PAST_STEP
 from swarmlet.model.scaling import ScalingPolicy
 from swarmlet.model.scaling_report import MetricSummary, ReplayStep
+from swarmlet.runtime.clock import SECOND, Instant
 
 #: For each metric, the total of a service at multiples of PAST_STEP. "tasks" is how many ran, and
 #: "idle" the seconds without traffic.

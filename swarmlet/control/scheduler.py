@@ -16,7 +16,6 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import connectivity, evictions, sleepers
 from swarmlet.control.decision import Decision, change_commands, shut_down
 from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
@@ -41,6 +40,7 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.placement import DEFAULT_POLICY, PlacementPolicy
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import ingress, volumes
 from swarmlet.state.allocator import network_full_message
 from swarmlet.state.commands import TaskAnnotation, TaskChange

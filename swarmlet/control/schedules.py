@@ -9,7 +9,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import updater
 from swarmlet.control.decision import Decision, change_commands, earlier, shut_down
 from swarmlet.control.job_runs import RunReconciler, max_runs, waiting_reason
@@ -21,6 +20,7 @@ from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, Update
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import SchedulePolicy, schedule_policy
 from swarmlet.model.specs import Replicated, ServiceMode, ServiceSpec
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
 from swarmlet.state.store import StoreView
 

@@ -12,11 +12,11 @@ from itertools import islice, takewhile
 from operator import itemgetter
 from typing import Any, Final
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import updater
 from swarmlet.control.decision import ALWAYS_STEADY
 from swarmlet.control.slot_status import SlotCondition, SlotEvaluator, SlotRank, SlotStatus
 from swarmlet.model.objects import Service
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import SlotKey, StoreView
 
 #: Where a slot stands in all lists: rank, number, node.

@@ -10,7 +10,6 @@ from functools import cache, cached_property
 
 import msgspec
 
-from swarmlet.clock import Instant
 from swarmlet.control import fallback, lost_nodes, restart, sleepers, updater
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
 from swarmlet.control.enforcer import keeps_tasks
@@ -28,6 +27,7 @@ from swarmlet.model.defaults import (
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.model.volume_labels import has_local_data
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.placement import is_done, is_open, may_run
 from swarmlet.state.store import SlotKey, StoreView

@@ -4,11 +4,11 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import restart, updater
 from swarmlet.control.forwarding import is_serving
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.scaling import ScalingPolicy
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import StoreView
 
 #: What clients cause. A task may also use CPU and memory without any.

@@ -10,12 +10,12 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import dirty, scheduler
 from swarmlet.control.decision import Decision, earlier
 from swarmlet.control.filters import is_explanation
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.model.objects import Task, TaskState
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: Ranking so many nodes for a group costs as much as placing one task.

@@ -14,7 +14,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.control import fallback, release, restart
 from swarmlet.control.decision import is_far_ahead
 from swarmlet.control.enforcer import keeps_tasks
@@ -34,6 +33,7 @@ from swarmlet.model.defaults import (
 from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
 from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import allocator
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus
 from swarmlet.state.store import StoreView

@@ -13,7 +13,6 @@ from urllib.parse import quote
 
 import trio
 
-from swarmlet.clock import Seconds
 from swarmlet.engine import incarnation
 from swarmlet.engine.connection import FOREVER, unix_connector
 from swarmlet.engine.core.dialect import READ_TIMEOUT, EngineDialect, EngineRequest, Json
@@ -23,6 +22,7 @@ from swarmlet.engine.incarnation import Incarnation
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.forwarding import NetworkRecord
+from swarmlet.runtime.clock import Seconds
 
 #: Creating and starting wait for disks and, with many at once, for each other.
 CHANGE_TIMEOUT: Final = Seconds(120.0)

@@ -15,9 +15,9 @@ from typing import Final
 import h11
 import trio
 
-from swarmlet.clock import Seconds
 from swarmlet.engine.core.dialect import systemd_unit
 from swarmlet.errors import EngineUnavailable
+from swarmlet.runtime.clock import Seconds
 
 # --- connection ---------------------------------------------------------------------------------
 

@@ -14,7 +14,6 @@ import h11
 import msgspec
 import trio
 
-from swarmlet.clock import Seconds
 from swarmlet.engine.connection import FOREVER, Connector, EngineConnection, RawHeaders
 from swarmlet.engine.core import dialect
 from swarmlet.engine.core.dialect import EngineDialect, EngineRequest, Json
@@ -35,6 +34,7 @@ from swarmlet.errors import (
     EngineUnavailable,
     NotFound,
 )
+from swarmlet.runtime.clock import Seconds
 
 #: Seconds for an engine to answer a ping: it needs a millisecond, unless it hangs.
 _PING_SECONDS: Final = Seconds(2.0)

@@ -13,8 +13,8 @@ from typing import Final
 
 import msgspec
 
-from swarmlet import clock
-from swarmlet.clock import Instant
+from swarmlet.runtime import clock
+from swarmlet.runtime.clock import Instant
 
 #: struct ucred: pid, uid, gid.
 UCRED: Final = struct.Struct("3i")

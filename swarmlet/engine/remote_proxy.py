@@ -16,7 +16,6 @@ import h11
 import msgspec
 import trio
 
-from swarmlet.clock import Seconds
 from swarmlet.engine.connection import CHUNK, Connector, splice
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.versions import clamp, format_version, parse_version
@@ -24,6 +23,7 @@ from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotAllowed, NotFound, SwarmletError
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.runtime.clock import Seconds
 
 Json = Any  # what the engine answers
 

@@ -17,7 +17,6 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from swarmlet import packages, systemd
 from swarmlet.agent.host_subnets import addresses_in_vtep_range, own_subnets
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
@@ -37,6 +36,7 @@ from swarmlet.net.plan.planner import build_plan
 from swarmlet.net.plan.relay import unlimited_ports
 from swarmlet.net.plan.ruleset import replace_script
 from swarmlet.net.relay.supervisor import has_clients_address
+from swarmlet.runtime import packages, systemd
 
 #: Where root finds programs; a user's PATH may lack the latter two.
 _PATH: Final = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"

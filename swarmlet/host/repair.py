@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
-from swarmlet import systemd
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.engine.core import dialect
 from swarmlet.errors import SwarmletError
+from swarmlet.runtime import systemd
 
 #: Late in the alphabet: what is read last counts.
 SYSCTL_FILE: Final = Path("/etc/sysctl.d/99-swarmlet.conf")

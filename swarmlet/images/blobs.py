@@ -17,10 +17,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from swarmlet import durable
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.images import MAX_BLOB_BYTES
 from swarmlet.model.sizes import format_bytes
+from swarmlet.runtime import durable
 
 #: Bytes that are moved at once: few calls, and still within the processor's cache.
 CHUNK: Final = 512 * 1024

@@ -17,9 +17,9 @@ from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.images import IMAGES_SINCE, ImageReference
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Role
-from swarmlet.pacing import Pacer
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.pacing import Pacer
 from swarmlet.state.commands import ChangeImages, DeleteImages, ImageChange
 from swarmlet.state.store import StoreView
 

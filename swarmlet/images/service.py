@@ -14,8 +14,6 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet import durable
-from swarmlet.clock import Rng
 from swarmlet.engine.client import Engine
 from swarmlet.errors import (
     REFUSALS,
@@ -45,6 +43,8 @@ from swarmlet.rpc.channel import Channel
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime import durable
+from swarmlet.runtime.clock import Rng
 
 log = structlog.get_logger()
 T = TypeVar("T")

@@ -15,13 +15,13 @@ from typing import BinaryIO, Final
 import msgspec
 import structlog
 
-from swarmlet.clock import Rng
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.images.blobs import CHUNK, BlobStore, BlobWriter, DigestMismatch
 from swarmlet.images.messages import BlobReply, GetBlob, ImageLocation, VerifyBlob
 from swarmlet.model.images import DIGEST
 from swarmlet.rpc.core.frames import encode_frame
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.clock import Rng
 
 log = structlog.get_logger()
 

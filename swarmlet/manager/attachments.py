@@ -75,12 +75,14 @@ class AttachmentHandler:
         try:
             await self._proposer.propose(command)
         except SwarmletError as exc:
-            log.info("not-attached", node=node_id, container=container.name, reason=exc.message)
+            log.info(
+                "container-not-attached", node=node_id, container=container.name, reason=exc.message
+            )
             raise
         stored = self._replica.view.container(container.id)
         if stored is None:
             raise Unavailable(
                 "this manager is behind the others", advice="repeat the command on another manager"
             )
-        log.info("attached", node=node_id, container=container.name)
+        log.info("container-attached", node=node_id, container=container.name)
         return ContainersResponse(containers=(stored,))

@@ -11,7 +11,6 @@ from typing import Final
 
 import trio
 
-from swarmlet.clock import SECOND, Instant, WallClock, next_tick
 from swarmlet.control import scaling_replay, sleepers
 from swarmlet.control.autoscaler import (
     ServiceLoad,
@@ -34,7 +33,8 @@ from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
-from swarmlet.pacing import Pacer, RateLimiter
+from swarmlet.runtime.clock import SECOND, Instant, WallClock, next_tick
+from swarmlet.runtime.pacing import Pacer, RateLimiter
 from swarmlet.state.commands import ScaleService
 
 #: Queries that begin in a second, and at once.

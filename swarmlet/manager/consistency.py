@@ -17,8 +17,8 @@ from swarmlet.manager.membership import MembershipServer
 from swarmlet.manager.proposer import ManagerConnectionPool, Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.model.objects import STATE_DIFFERS, NodeState
-from swarmlet.polling import coarse_deadline
 from swarmlet.rpc.calls import DigestRequest, DigestResponse, ResetStateRequest
+from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
 log = structlog.get_logger()
@@ -82,7 +82,7 @@ class ConsistencyChecker:
             try:
                 await self._compare()
             except SwarmletError as exc:
-                log.info("managers-not-compared", reason=exc.message)
+                log.info("consistency-check-failed", reason=exc.message)
             rest = REST * (trio.current_time() - started_at)
 
     async def _compare(self) -> None:
@@ -136,6 +136,6 @@ class ConsistencyChecker:
         if differs is (node.status.message == STATE_DIFFERS):
             return
         if differs:
-            log.error("manager-differs", node=member, hostname=node.hostname)
+            log.error("manager-state-differs", node=member, hostname=node.hostname)
         status = replace(node.status, message=STATE_DIFFERS if differs else "")
         await self._proposer.propose(ChangeNodes(changes=(NodeChange(id=member, status=status),)))

@@ -15,7 +15,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Seconds, WallClock
 from swarmlet.control import lost_nodes, roles
 from swarmlet.control.connectivity import daemon_host
 from swarmlet.control.traffic import NO_PACKET_LOG, OLD_RELEASE, TrafficTable
@@ -30,7 +29,6 @@ from swarmlet.manager.usage import UsagePoller
 from swarmlet.model import encryption
 from swarmlet.model.objects import Credentials, NodeDescription, NodeState, NodeStatus
 from swarmlet.model.specs import Role
-from swarmlet.pacing import RoundGate
 from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import (
@@ -51,6 +49,8 @@ from swarmlet.rpc.core.messages import (
     TrafficReport,
     UsageResponse,
 )
+from swarmlet.runtime.clock import SECOND, Seconds, WallClock
+from swarmlet.runtime.pacing import RoundGate
 from swarmlet.state import formats
 from swarmlet.state.commands import ChangeNodes, ChangeTasks, NodeChange
 from swarmlet.state.store import ChangeSet
@@ -291,7 +291,7 @@ class Dispatcher:
         timestamp = dt.datetime.fromtimestamp(self._now() // SECOND, dt.UTC)
         warning = f"{timestamp:%Y-%m-%d %H:%M} UTC: refused a copy of this node at {copy.host}"
         warnings[copy.host] = warning
-        log.error("copy-of-a-node-refused", node=copy.node_id, host=copy.host)
+        log.error("cloned-node-refused", node=copy.node_id, host=copy.host)
         node = self._replica.view.node(copy.node_id)
         if node is not None and node.status.state is NodeState.READY:
             change = NodeChange(id=node.id, status=replace(node.status, message=warning))
@@ -405,7 +405,7 @@ class Dispatcher:
         validated = agent_input.with_own_keys(self._replica.view, node_id, description)
         if validated != description:
             log.warning(
-                "key-of-another-node",
+                "duplicate-tunnel-key",
                 node=node_id,
                 consequence="the node cannot take part in encrypted networks",
                 fix="run swarmlet leave on that node and join again: the node then makes new keys",
@@ -539,7 +539,7 @@ class Dispatcher:
                 ProbeRequest(seq=seq, node_id=node_id, addr=self.probe_addr(node_id))
             )
         except ConnectionLost:
-            log.info("probe-not-asked", via=via)
+            log.info("probe-request-not-sent", via=via)
 
     def supported_formats(self) -> dict[str, int]:
         """The newest format that each connected node reads."""

@@ -14,7 +14,6 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
-from swarmlet.clock import SECOND
 from swarmlet.control import forwarding, shutdown_delay
 from swarmlet.manager.core.drain import DrainTracker
 from swarmlet.manager.core.forwarding_sync import FIRST_SEQ, ForwardingSync, RecordTable
@@ -22,8 +21,9 @@ from swarmlet.manager.replica import Replica, Watch
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.model import defaults
 from swarmlet.model.objects import NodeState, Task, TaskState
-from swarmlet.pacing import Pacer
 from swarmlet.rpc.core.messages import SessionMessage
+from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.pacing import Pacer
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView, full_change_set, task_batches
 
@@ -380,7 +380,7 @@ class Fanout:
             for task_ids, node_ids in self._withdrawals.expired(trio.current_time()):
                 if node_ids:
                     log.warning(
-                        "stopped-while-in-use",
+                        "withdrawal-not-confirmed",
                         count=len(task_ids),
                         tasks=task_ids[:_LOGGED],
                         by_nodes=sorted(node_ids)[:_LOGGED],

@@ -13,7 +13,6 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.clock import Instant, Rng, SteadyClock, WallClock
 from swarmlet.control import dirty, enforcer, orchestrator, reaper
 from swarmlet.control.decision import Decision
 from swarmlet.control.liveness import (
@@ -46,9 +45,10 @@ from swarmlet.manager.volumes import VolumeController
 from swarmlet.model import defaults, encryption, ids
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
-from swarmlet.pacing import Pacer, RateLimiter
-from swarmlet.polling import Wakeup
 from swarmlet.rpc.core.messages import GoodbyeReason
+from swarmlet.runtime.clock import Instant, Rng, SteadyClock, WallClock
+from swarmlet.runtime.pacing import Pacer, RateLimiter
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security import ca_rotation
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT, ChangeNodes, NodeChange, PutCluster

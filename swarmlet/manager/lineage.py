@@ -13,7 +13,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import Rng, WallClock
 from swarmlet.consensus.core.replication import generation_of
 from swarmlet.consensus.interface import Consensus
 from swarmlet.errors import OlderLeader, RolledBack, SwarmletError
@@ -21,6 +20,7 @@ from swarmlet.manager.replica import Replica
 from swarmlet.model import ids
 from swarmlet.model.lineage import EPOCH_FORMAT, Descent, Epoch, LeaderPosition, judge_descent
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.state.commands import BeginEpoch, encode
 
 log = structlog.get_logger()
@@ -131,7 +131,7 @@ class LineageGuard:
             self._found.set()
         elif node is not None and node_id not in self._warned:
             self._warned.add(node_id)
-            log.error("node-obeyed-another-cluster", node=name, advice="run swarmlet doctor there")
+            log.error("node-knows-diverged-state", node=name, advice="run swarmlet doctor there")
         raise OlderLeader
 
     async def compare_with(self, nodes: Iterable[Peer], read: PositionReader) -> None:

@@ -15,14 +15,14 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant, WallClock
 from swarmlet.control.decision import Decision, DirtyKey, WakeupTimers
 from swarmlet.control.dirty import take_batch
 from swarmlet.errors import NoQuorum, SwarmletError
 from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.model.objects import Task
-from swarmlet.pacing import Pacer
+from swarmlet.runtime.clock import Instant, WallClock
+from swarmlet.runtime.pacing import Pacer
 from swarmlet.state.commands import AnnotateTasks, AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 

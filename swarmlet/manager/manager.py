@@ -7,7 +7,6 @@ from typing import Final, Protocol
 import structlog
 import trio
 
-from swarmlet.clock import Instant, Rng, WallClock
 from swarmlet.consensus.interface import Consensus, NotLeader, OutcomeUnknown
 from swarmlet.control import roles
 from swarmlet.control.connectivity import daemon_host
@@ -52,6 +51,7 @@ from swarmlet.rpc.channel import Channel, ConnectionLost, stream_errors
 from swarmlet.rpc.core.frames import MAX_FRAME
 from swarmlet.rpc.core.messages import AgentMessage, Peer, Redirect
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
+from swarmlet.runtime.clock import Instant, Rng, WallClock
 from swarmlet.state import events
 
 log = structlog.get_logger()

@@ -14,7 +14,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant, Rng, WallClock
 from swarmlet.consensus.interface import Consensus, ProposalId, ReadRequester
 from swarmlet.control import roles
 from swarmlet.control.connectivity import daemon_host
@@ -67,6 +66,7 @@ from swarmlet.rpc.calls import (
     WithdrawRequest,
 )
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.runtime.clock import SECOND, Instant, Rng, WallClock
 from swarmlet.security import ca, dates, tokens
 from swarmlet.state.allocator import LAST_NUMBER
 from swarmlet.state.commands import (

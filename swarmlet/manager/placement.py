@@ -17,7 +17,7 @@ from swarmlet.manager.usage import UsagePoller
 from swarmlet.model import placement
 from swarmlet.model.board import TaskUsage
 from swarmlet.model.specs import Resources
-from swarmlet.pacing import Pacer
+from swarmlet.runtime.pacing import Pacer
 from swarmlet.state.commands import TaskAnnotation
 from swarmlet.state.store import ChangeSet, StoreView
 

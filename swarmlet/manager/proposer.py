@@ -14,7 +14,6 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet.clock import Rng, WallClock
 from swarmlet.consensus.interface import (
     ApplyResult,
     Consensus,
@@ -47,6 +46,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
+from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.state.commands import AnyCommand, Outcome, Refusal, decode_outcomes, encode
 
 log = structlog.get_logger()

@@ -14,7 +14,7 @@ import trio
 from swarmlet.consensus.interface import Consensus
 from swarmlet.errors import LET_THROUGH, SwarmletError
 from swarmlet.manager.replica import Replica
-from swarmlet.polling import poll_until
+from swarmlet.runtime.polling import poll_until
 
 log = structlog.get_logger()
 
@@ -116,13 +116,13 @@ class ReachabilityMonitor:
         try:
             await self._member.transfer_leadership()
         except SwarmletError as exc:
-            log.warning("leader-stays-though-unreached", reason=exc.message)
+            log.warning("unreachable-leader-cannot-step-down", reason=exc.message)
 
     async def watch(self) -> None:
         """Log when it begins and when it ends, until cancelled."""
         while True:
             await poll_until(self.unreachable_address, period=LOOK_EVERY)
             addr = self.unreachable_address()
-            log.warning("manager-unreached", addr=addr, advice=LET_THROUGH)
+            log.warning("manager-unreachable", addr=addr, advice=LET_THROUGH)
             await poll_until(lambda: not self.unreachable_address(), period=LOOK_EVERY)
-            log.info("manager-reached-again", addr=addr)
+            log.info("manager-reachable-again", addr=addr)

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from swarmlet.pacing import ThreadPacer
+from swarmlet.runtime.pacing import ThreadPacer
 from swarmlet.state import commands, events, fsm, snapshot
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import ChangeSet, Store, StoreView

@@ -12,7 +12,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import WallClock
 from swarmlet.consensus.interface import Consensus, NotLeader
 from swarmlet.control import roles
 from swarmlet.errors import (
@@ -29,6 +28,7 @@ from swarmlet.model.lineage import EPOCH_FORMAT
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import CallRefused, CheckRoleRequest
+from swarmlet.runtime.clock import WallClock
 from swarmlet.state.commands import AnyCommand, ChangeNodes, NodeChange, PutNode, encode
 
 log = structlog.get_logger()
@@ -225,7 +225,7 @@ class RoleChanger:
                 # Several demotions came at once, and each had counted on the other manager.
                 kept = replace(node, spec=replace(node.spec, role=Role.MANAGER))
                 await self._commit(PutNode(node=kept, expect=node.version))
-                log.warning("demotion-taken-back", node=node_id, reason=roles.LAST_MANAGER)
+                log.warning("demotion-reverted", node=node_id, reason=roles.LAST_MANAGER)
                 return
             await self._require_removable(node_id)
             if roles.is_to_manage(self._replica.view, node_id):

@@ -14,8 +14,8 @@ import structlog
 
 from swarmlet.errors import NotAllowed
 from swarmlet.manager.replica import Replica
-from swarmlet.polling import poll_until
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
+from swarmlet.runtime.polling import poll_until
 
 log = structlog.get_logger()
 
@@ -101,7 +101,7 @@ class SplitClusterDetector:
         warned = False
         while True:
             if self._member.split_peers() and not warned:
-                log.error("two-clusters", reason=self.describe())
+                log.error("split-cluster-detected", reason=self.describe())
                 warned = True
             if warned:
                 self._agents.retain(self._is_same_cluster)

@@ -8,13 +8,13 @@ from typing import Final
 
 import trio
 
-from swarmlet.clock import Instant
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.model.board import TaskUsage
-from swarmlet.pacing import Pacer, RateLimiter
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import UsageRequest, UsageResponse
+from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.pacing import Pacer, RateLimiter
 from swarmlet.state import formats
 
 #: Seconds for an agent to answer. It answers from memory.

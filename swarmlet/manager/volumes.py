@@ -10,7 +10,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant, WallClock
 from swarmlet.control.volumes import grouping, node_requests, operations, planner, protection
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
@@ -29,8 +28,9 @@ from swarmlet.model.volumes import (
 )
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
-from swarmlet.pacing import Pacer
 from swarmlet.rpc.volumes import PrefetchImages, VerifyBackup, VolumeOutdated
+from swarmlet.runtime.clock import SECOND, Instant, WallClock
+from swarmlet.runtime.pacing import Pacer
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import ChangeSet, StoreView

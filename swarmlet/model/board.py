@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import astuple
 
-from swarmlet.clock import SECOND, Instant, Nanos
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
 # --- board --------------------------------------------------------------------------------------
 

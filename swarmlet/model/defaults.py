@@ -7,7 +7,6 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import SECOND, Nanos
 from swarmlet.model.forwarding import DEFAULT_DRAIN, DRAIN_LABEL, MAX_DRAIN
 from swarmlet.model.proxies import is_behind_proxy
 from swarmlet.model.specs import (
@@ -23,6 +22,7 @@ from swarmlet.model.specs import (
     TaskSpec,
     UpdateConfig,
 )
+from swarmlet.runtime.clock import SECOND, Nanos
 
 STOP_GRACE: Final = Nanos(10 * SECOND)
 HISTORY_LIMIT: Final = 5

@@ -5,10 +5,10 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Author
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.runtime.clock import SECOND, Instant
 
 #: The format of the replicated state that has deployments.
 DEPLOYMENTS_FORMAT: Final = 7

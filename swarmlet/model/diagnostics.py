@@ -4,8 +4,8 @@ import enum
 
 import msgspec
 
-from swarmlet.clock import Instant, Nanos
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
+from swarmlet.runtime.clock import Instant, Nanos
 
 
 class Connectivity(enum.StrEnum):

@@ -3,7 +3,7 @@
 import re
 from typing import Final
 
-from swarmlet.clock import Rng
+from swarmlet.runtime.clock import Rng
 
 # --- identifiers --------------------------------------------------------------------------------
 

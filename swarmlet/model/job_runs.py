@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Instant
+from swarmlet.runtime.clock import Instant
 
 #: Ended runs that are kept of a job, and the end of the log that is kept of each.
 RUNS_KEPT: Final = 20

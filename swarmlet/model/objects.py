@@ -8,7 +8,6 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Instant
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_SUBNET_SIZE, NetworkSpec
 from swarmlet.model.specs import (
@@ -27,6 +26,7 @@ from swarmlet.model.specs import (
     TaskSpec,
 )
 from swarmlet.model.tunnels import TunnelKeys
+from swarmlet.runtime.clock import Instant
 
 # --- objects ------------------------------------------------------------------------------------
 

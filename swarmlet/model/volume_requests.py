@@ -4,9 +4,9 @@ from typing import Annotated, Final
 
 import msgspec
 
-from swarmlet.clock import Instant
 from swarmlet.model.volume_labels import VOLUME_NAME
 from swarmlet.model.volumes import BackupRecord, BackupSpec
+from swarmlet.runtime.clock import Instant
 
 #: On a volume that was set aside: the name that it had.
 ASIDE_LABEL: Final = "swarmlet.set-aside-from"

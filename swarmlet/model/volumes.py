@@ -7,11 +7,11 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Instant
 from swarmlet.model.objects import Task
 from swarmlet.model.retention import Retention
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volume_labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
+from swarmlet.runtime.clock import Instant
 
 #: From this format on, groups have stamps and a background operation; nodes that read it too.
 STAMP_FORMAT: Final = 7

@@ -56,7 +56,7 @@ from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
 from swarmlet.net.plan.traffic import LOG_PROBE, PacketCounts
 from swarmlet.net.worker import compute
-from swarmlet.polling import poll_until
+from swarmlet.runtime.polling import poll_until
 
 log = structlog.get_logger()
 
@@ -427,7 +427,7 @@ class Forwarder:
             try:
                 await watch()
             except (OSError, LookupError, ValueError) as exc:
-                log.warning("forwarding-hears-nothing", reason=repr(exc))
+                log.warning("netlink-watch-failed", reason=repr(exc))
             await trio.sleep(LAST_RETRY)
 
     async def _watch_sysctls(self) -> None:

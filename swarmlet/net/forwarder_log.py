@@ -36,7 +36,7 @@ class ForwardingLogger:
         """Say what the plan leaves out."""
         current = frozenset(problems)
         for problem in sorted(current - self._problems)[:NAMED]:
-            log.warning("forwarding-left-out", problem=problem)
+            log.warning("forwarding-record-skipped", problem=problem)
         self._problems = current
 
     def log_failure(self, exc: ForwardingFailed) -> None:
@@ -56,7 +56,7 @@ class ForwardingLogger:
         elif before == ENGINE_CHAIN:
             self.engine_rules_gone = True
             log.error(
-                "engine-rules-gone",
+                "engine-firewall-rules-missing",
                 consequence="the engine cannot create networks or publish ports",
                 advice=ENGINE_RULES_BACK,
             )

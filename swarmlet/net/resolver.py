@@ -24,13 +24,13 @@ from typing import Final
 import trio
 
 from swarmlet import __version__
-from swarmlet.clock import system_rng
 from swarmlet.net.detached import process
 from swarmlet.net.detached.files import WatchedFile
 from swarmlet.net.dns import files
 from swarmlet.net.dns.files import BadNameTable, NameTable
 from swarmlet.net.dns.server import DnsServer
 from swarmlet.net.dns.upstreams import RESOLV_CONF, Upstreams
+from swarmlet.runtime.clock import system_rng
 
 #: Seconds between looks at the files, if the kernel announces no changes.
 LOOK_EVERY: Final = 0.2
@@ -90,7 +90,7 @@ async def _run(options: ResolverOptions) -> int:
         with trio.move_on_after(TABLE_WITHIN) as waiting:
             server.set_table(await follower.wait_table())
         if waiting.cancelled_caught:
-            log.error("no-table file=%s", options.table)
+            log.error("name-table-missing file=%s formerly=no-table", options.table)
             return 1
         async with trio.open_nursery() as nursery:
             await nursery.start(server.run)
@@ -157,7 +157,7 @@ async def _follow(
                 await trio.sleep(MIN_LOOK_INTERVAL)
                 with trio.move_on_after(IDLE_LOOK_EVERY):
                     await anext(changes)
-    log.info("succeeded-by-another")
+    log.info("resolver-replaced formerly=succeeded-by-another")
 
 
 @contextmanager

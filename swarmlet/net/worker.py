@@ -6,7 +6,7 @@ from typing import TypeVar
 import trio
 
 from swarmlet.net.plan import checkpoints
-from swarmlet.pacing import ThreadPacer
+from swarmlet.runtime.pacing import ThreadPacer
 
 T = TypeVar("T")
 

@@ -128,7 +128,7 @@ def normalize_advertise_setting(addr: str, port: int) -> str:
 def warn_if_not_local(host: str) -> None:
     """Say in the log that others are told an address that this machine does not have."""
     log.warning(
-        "advertised-address-is-not-of-this-machine",
+        "advertised-address-not-local",
         address=host,
         consequence="other nodes reach this one only if that address leads here, for example by "
         "address translation",

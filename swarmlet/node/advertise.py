@@ -11,14 +11,14 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet import systemd
 from swarmlet.errors import DiskFailed, ForwardingFailed, InvalidInput
 from swarmlet.host.core.checks import advertise_advice
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.node import addresses
 from swarmlet.node.state_dir import NodeFileStore
-from swarmlet.polling import poll_until
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime import systemd
+from swarmlet.runtime.polling import poll_until
 
 log = structlog.get_logger()
 
@@ -199,7 +199,7 @@ class AddressAdvertiser:
         """Say it once in the log, and to whoever asks, for as long as it lasts."""
         if problem != self.problem:
             log.warning(
-                "advertised-address-in-doubt",
+                "advertised-address-problem",
                 reason=problem,
                 advice=advertise_advice(installed=systemd.is_installed()),
             )

@@ -23,7 +23,6 @@ from swarmlet.agent.tasks.worker import Worker
 from swarmlet.agent.usage import UsageCollector
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.server import VolumeServer
-from swarmlet.clock import Rng, WallClock
 from swarmlet.engine.client import Engine
 from swarmlet.errors import (
     REFUSALS,
@@ -59,6 +58,7 @@ from swarmlet.rpc.core.messages import (
     UsageRequest,
     UsageResponse,
 )
+from swarmlet.runtime.clock import Rng, WallClock
 
 log = structlog.get_logger()
 
@@ -260,7 +260,9 @@ class Agent:
         try:
             await self._call_managers(WithdrawRequest())
         except SwarmletError as exc:
-            log.warning("node-left-in-list", reason=exc.message, advice="run swarmlet node rm")
+            log.warning(
+                "failed-join-not-removed", reason=exc.message, advice="run swarmlet node rm"
+            )
 
     async def _call_managers(
         self, request: AttachmentRpcRequest | CheckLeaveRequest | WithdrawRequest

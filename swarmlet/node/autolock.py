@@ -52,7 +52,7 @@ class AutolockManager:
                 try:
                     await self._follow()
                 except SwarmletError as exc:
-                    log.warning("lock-not-changed-yet", reason=exc.message)
+                    log.warning("autolock-change-delayed", reason=exc.message)
                     await trio.sleep(RETRY)
                     watch.wake()
 
@@ -84,4 +84,4 @@ class AutolockManager:
         if self._keyring.unlock_key:
             await self._renew()
         self._keyring.finish_rotation()
-        log.info("lock-changed", locked=bool(self._keyring.unlock_key))
+        log.info("autolock-changed", locked=bool(self._keyring.unlock_key))

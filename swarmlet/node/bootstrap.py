@@ -4,13 +4,13 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.backend import FormerNode, InitRequest
-from swarmlet.clock import Rng, WallClock
 from swarmlet.errors import Damaged, FailedPrecondition, InvalidInput
 from swarmlet.model import defaults, ids
 from swarmlet.model.networks import DEFAULT_POOLS, INGRESS, NODE_POOL, NetworkSpec
 from swarmlet.model.objects import Cluster, Network, Node, NodeStatus
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
 from swarmlet.node import addresses, join
+from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.security import ca, ca_rotation, keyring, tokens
 from swarmlet.security.identity import Identity
 from swarmlet.state import fsm, snapshot

@@ -14,9 +14,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet import durable
 from swarmlet.agent.session import NodeRemoved
-from swarmlet.clock import Instant, Rng, WallClock, format_time
 from swarmlet.errors import DiskFailed, IdentityInUse, SwarmletError, Unavailable
 from swarmlet.manager.manager import Manager
 from swarmlet.model import defaults
@@ -24,7 +22,6 @@ from swarmlet.model.objects import Cluster, Credentials
 from swarmlet.model.specs import Role
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
-from swarmlet.polling import coarse_deadline
 from swarmlet.rpc.calls import (
     AddressesRequest,
     AddressesResponse,
@@ -36,6 +33,9 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime import durable
+from swarmlet.runtime.clock import Instant, Rng, WallClock, format_time
+from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.security import ca, ca_rotation, dates
 from swarmlet.security.dates import CertificateDates
 from swarmlet.security.identity import Identity, IdentityFiles

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 import structlog
 import trio
 
-from swarmlet.clock import Rng
 from swarmlet.engine.client import Engine
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError, Unavailable
 from swarmlet.manager.manager import Manager
@@ -17,6 +16,7 @@ from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime.clock import Rng
 
 if TYPE_CHECKING:
     from swarmlet.images.service import ImageService

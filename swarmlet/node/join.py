@@ -7,7 +7,6 @@ import msgspec
 import trio
 
 from swarmlet.agent.last_leader import LastLeader
-from swarmlet.clock import Instant, WallClock
 from swarmlet.errors import NotAllowed, NotSupported, SwarmletError, Unavailable
 from swarmlet.model.specs import Availability
 from swarmlet.node import addresses
@@ -30,6 +29,7 @@ from swarmlet.rpc.core.frames import RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import dial
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime.clock import Instant, WallClock
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity
 from swarmlet.security.tls import joining_context

@@ -17,7 +17,6 @@ from swarmlet.api.backend import (
     RestoreResult,
 )
 from swarmlet.api.core import messages
-from swarmlet.clock import Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.consensus.core.storage import bootstrap_from_state
 from swarmlet.engine.client import Engine
@@ -47,8 +46,9 @@ from swarmlet.node.manager_role import NO_STATE, RoleManager, manager_health
 from swarmlet.node.membership import Membership
 from swarmlet.node.membership_state import MembershipState
 from swarmlet.node.state_dir import NodeFile, StateDir
-from swarmlet.polling import poll_until
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer
+from swarmlet.runtime.clock import Rng, WallClock
+from swarmlet.runtime.polling import poll_until
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import WrongUnlockKey
 
@@ -396,7 +396,7 @@ async def leave_cluster(membership: Membership, *, notify_managers: bool = True)
         try:
             await membership.role_manager.leave_raft()
         except SwarmletError as exc:
-            log.warning("left-as-raft-member", reason=exc.message)
+            log.warning("raft-member-not-removed", reason=exc.message)
     await membership.send_goodbye(GoodbyeReason.LEAVE)
     await membership.agent.tear_down(notify_managers=notify_managers)
 
@@ -442,7 +442,7 @@ async def force_new_cluster(membership: Membership, request: InitRequest) -> Non
     confirmed = bool(request.advertise_addr) and addr == file.advertise_addr
     if not confirmed and not await membership.agent.probe(node_id, addr):
         raise unreachable_reason(addr, file.listen_addr)
-    log.warning("going-on-alone", node=node_id, addr=addr)
+    log.warning("forcing-new-cluster", node=node_id, addr=addr)
     await membership.role_manager.force_new_cluster(addr)
 
 

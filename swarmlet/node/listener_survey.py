@@ -8,12 +8,12 @@ from typing import Final
 import msgspec
 import trio
 
-from swarmlet.clock import Seconds
 from swarmlet.errors import SwarmletError
 from swarmlet.model.defaults import cluster_size
 from swarmlet.model.listeners import Listener
-from swarmlet.pacing import RateLimiter
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.clock import Seconds
+from swarmlet.runtime.pacing import RateLimiter
 
 #: Seconds for nodes to say who listens there. A service waits for it, and it takes milliseconds.
 LISTENERS_WITHIN: Final = Seconds(1.5)

@@ -9,17 +9,17 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import next_tick
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.manager.manager import Manager
 from swarmlet.model.diagnostics import Connectivity
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
-from swarmlet.pacing import RateLimiter
-from swarmlet.polling import poll_until
 from swarmlet.rpc.calls import AnnounceAddressRequest, CheckRequest
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.clock import next_tick
+from swarmlet.runtime.pacing import RateLimiter
+from swarmlet.runtime.polling import poll_until
 from swarmlet.state.commands import PutNode
 
 log = structlog.get_logger()

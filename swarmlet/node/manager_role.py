@@ -9,10 +9,8 @@ import structlog
 import trio
 
 from swarmlet.api.backend import ManagerHealth
-from swarmlet.clock import Rng, WallClock
 from swarmlet.consensus.driver import SyncObjConsensus
 from swarmlet.control.roles import role_change_pending
-from swarmlet.durable import TRY_AGAIN
 from swarmlet.errors import (
     AFTER_ROLLBACK,
     DiskFailed,
@@ -34,9 +32,11 @@ from swarmlet.node.certificate import CHECK, CertificateRenewer
 from swarmlet.node.manager_addresses import ManagerAddresses
 from swarmlet.node.state_dir import NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
-from swarmlet.polling import coarse_deadline, poll_until
 from swarmlet.rpc.calls import JoinRaftRequest, LeaveRaftRequest, RemoveMemberRequest, RpcRequest
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.clock import Rng, WallClock
+from swarmlet.runtime.durable import TRY_AGAIN
+from swarmlet.runtime.polling import coarse_deadline, poll_until
 from swarmlet.state.commands import FORMAT, AnyCommand
 
 log = structlog.get_logger()
@@ -354,7 +354,7 @@ class RoleManager:
         """
         if not self._notes.file.resetting:
             reason = await self._wait_reset_needed(manager)
-            log.error("manager-begins-anew", reason=reason)
+            log.error("manager-resyncing", reason=reason)
             self._notes.update(resetting=True)
         await manager.step_down()
         await self._give_up_vote()
@@ -452,7 +452,7 @@ class RoleManager:
                     self._notes.node_id, self._notes.file.advertise_addr
                 )
             except SwarmletError as exc:
-                log.info("other-managers-not-retired", reason=exc.message)
+                log.info("former-managers-not-retired", reason=exc.message)
                 await trio.sleep(MEMBER_RETRY)
             else:
                 self._notes.update(alone=False)

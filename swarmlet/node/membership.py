@@ -13,7 +13,6 @@ from swarmlet.agent.host_subnets import own_addresses
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.api.routes.logs import read_log_tail
-from swarmlet.clock import Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.errors import AFTER_ROLLBACK, DiskFailed, IdentityInUse
@@ -28,9 +27,10 @@ from swarmlet.node.peer_calls import NodeCalls
 from swarmlet.node.reachability import ReachabilityProbe
 from swarmlet.node.state_dir import NodeFile, NodeFileStore, StateDir
 from swarmlet.node.transport import NodeTransport
-from swarmlet.polling import coarse_deadline
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer, SessionSettings
+from swarmlet.runtime.clock import Rng, WallClock
+from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.security.identity import Identity
 from swarmlet.state.commands import AnyCommand
 
@@ -244,7 +244,7 @@ class Membership:
     def _report_cannot_rejoin(self, exc: PeerUntrusted) -> None:
         """Say once that this node cannot return. Its tasks go on: anybody may show another CA."""
         if not self.problem:
-            log.warning("certificate-worthless", reason=exc.message, advice=_CANNOT_REJOIN)
+            log.warning("certificate-no-longer-trusted", reason=exc.message, advice=_CANNOT_REJOIN)
         self.problem = _CANNOT_REJOIN
 
     async def send_goodbye(self, reason: GoodbyeReason) -> None:

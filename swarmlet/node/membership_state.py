@@ -9,13 +9,13 @@ import trio
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.api.core import messages
-from swarmlet.clock import Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.errors import AFTER_ROLLBACK, NotASwarmManager, SwarmLocked, Unavailable, first_error
 from swarmlet.manager.manager import Manager
 from swarmlet.node.membership import Membership
 from swarmlet.node.state_dir import StateDir
+from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.security.identity import Identity
 from swarmlet.state.commands import AnyCommand
 

@@ -8,7 +8,6 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.networks.peer_health import devices_to
-from swarmlet.clock import Rng, WallClock
 from swarmlet.errors import NotAllowed
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck, clock_offset
 from swarmlet.model.encryption import Encryption
@@ -27,6 +26,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.runtime.clock import Rng, WallClock
 
 #: Control ports that are tried at the same time.
 AT_ONCE: Final = 32

@@ -23,7 +23,6 @@ from swarmlet.api.backend import (
     RestoreResult,
 )
 from swarmlet.api.core import messages
-from swarmlet.clock import SECOND, Instant, Rng, WallClock
 from swarmlet.config import DaemonConfig
 from swarmlet.consensus.interface import OutcomeUnknown
 from swarmlet.control import health
@@ -63,8 +62,9 @@ from swarmlet.node.membership_state import MembershipState
 from swarmlet.node.state_dir import StateDir
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
-from swarmlet.pacing import Pacer
 from swarmlet.rpc.core.messages import GoodbyeReason
+from swarmlet.runtime.clock import SECOND, Instant, Rng, WallClock
+from swarmlet.runtime.pacing import Pacer
 from swarmlet.security import ca
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView, task_batches

@@ -28,7 +28,6 @@ from swarmlet.node.network_probe import NetworkChecker, known_peers
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
 from swarmlet.node.usage import UsageMonitor
-from swarmlet.pacing import Pacer, RateLimiter
 from swarmlet.rpc.calls import (
     AnnounceAddressRequest,
     AnnounceAddressResponse,
@@ -37,6 +36,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
+from swarmlet.runtime.pacing import Pacer, RateLimiter
 
 #: Connections that are opened to other nodes for API clients: a second, and at once. Each costs a
 #: TLS handshake on the loop that also carries Raft's heartbeats.

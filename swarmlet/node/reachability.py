@@ -19,9 +19,9 @@ from swarmlet.node import addresses
 from swarmlet.node.join_checks import data_path_failure
 from swarmlet.node.state_dir import NodeFileStore
 from swarmlet.node.transport import NodeTransport
-from swarmlet.polling import poll_until
 from swarmlet.rpc.calls import CheckRequest, ProbeBackRequest, ProbeBackResponse
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.polling import poll_until
 
 #: Seconds for the records of a node that has just joined to arrive and to reach the kernel.
 RECORDS_WITHIN: Final = 3.0

@@ -21,11 +21,11 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet import durable
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.errors import JOIN_ANEW, Damaged
 from swarmlet.model.specs import Role
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime import durable
 from swarmlet.security.identity import Identity, IdentityFiles, identity_errors
 from swarmlet.security.keyring import RESTORE_KEY, Keyring
 

@@ -13,11 +13,11 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet.clock import Instant
 from swarmlet.errors import SwarmletError
 from swarmlet.model.board import PAST_SAMPLES, NodeUsage, UsageSample
-from swarmlet.pacing import RateLimiter
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.pacing import RateLimiter
 
 log = structlog.get_logger(__name__)
 
@@ -153,7 +153,7 @@ class UsageSubscription:
             try:
                 await self._follow(peer, on_usage)
             except (SwarmletError, msgspec.MsgspecError) as exc:
-                log.info("usage-not-known", node=peer.id, reason=str(exc))
+                log.info("usage-unavailable", node=peer.id, reason=str(exc))
         self._sums.mark_unreachable(peer.id)
         self._followed_ids.discard(peer.id)
         self._mark_reported(peer.id)

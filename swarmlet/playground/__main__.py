@@ -2,9 +2,9 @@
 
 import sys
 
-from swarmlet import console
 from swarmlet.errors import SwarmletError
 from swarmlet.playground.cli import playground
+from swarmlet.runtime import console
 
 
 def main() -> None:

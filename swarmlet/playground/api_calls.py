@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlencode
 
-from swarmlet.client import Client, DaemonUnreachable, Json, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
 from swarmlet.errors import EngineError, EngineUnavailable, FailedPrecondition, InvalidInput
 from swarmlet.playground.layout import PlaygroundLayout
 from swarmlet.playground.state import HostRecord

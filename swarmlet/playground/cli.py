@@ -9,12 +9,12 @@ from typing import Final
 import click
 import msgspec
 
-from swarmlet import console
 from swarmlet.playground import machine, provision
 from swarmlet.playground.layout import DEFAULT_NAME, PlaygroundLayout, check_name
 from swarmlet.playground.playground import Playground, PlaygroundOptions, default_roots
 from swarmlet.playground.progress import ConsoleStepReporter
 from swarmlet.playground.state import HostStatus
+from swarmlet.runtime import console
 
 NAME: Final = click.option(
     "--name",

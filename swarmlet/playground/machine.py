@@ -11,9 +11,9 @@ from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Final
 
-from swarmlet import packages
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.playground.layout import PlaygroundLayout, PlaygroundRoots
+from swarmlet.runtime import packages
 
 # --- machine ------------------------------------------------------------------------------------
 

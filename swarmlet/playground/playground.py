@@ -18,8 +18,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from swarmlet import systemd
-from swarmlet.client import Client
+from swarmlet.client.api import Client
 from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.playground import (
     api_calls,
@@ -44,6 +43,7 @@ from swarmlet.playground.layout import (
 )
 from swarmlet.playground.progress import NullStepReporter, StepReporter, pluralize
 from swarmlet.playground.state import HostRecord, HostStatus, PlaygroundRecord, read_host_status
+from swarmlet.runtime import systemd
 
 #: Where data goes when not to /var/lib: a larger or faster disk.
 DATA_VARIABLE: Final = "SWARMLET_PLAYGROUND_DIR"

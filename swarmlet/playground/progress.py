@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Protocol
 
-from swarmlet import console
+from swarmlet.runtime import console
 
 
 class StepReporter(Protocol):

@@ -5,11 +5,11 @@ from typing import Final, Literal
 
 import msgspec
 
-from swarmlet import durable
 from swarmlet.errors import Damaged, NotFound
 from swarmlet.playground import cgroups, machine, topology
 from swarmlet.playground.layout import DEFAULT_NAME, HostLayout, HostRole, PlaygroundLayout
 from swarmlet.playground.topology import Subnet
+from swarmlet.runtime import durable
 
 # --- state file ---------------------------------------------------------------------------------
 

@@ -7,7 +7,6 @@ from typing import Final
 import msgspec
 import trio
 
-from swarmlet.clock import Instant
 from swarmlet.errors import NotSupported, SwarmletError
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import NetworkRecord
@@ -18,6 +17,7 @@ from swarmlet.model.specs import Availability, Role, ServiceSpec
 from swarmlet.rpc.channel import MAX_REASON, UNREADABLE, Channel, ConnectionLost
 from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import ContainerReport
 from swarmlet.state.formats import FIRST
 

@@ -11,13 +11,13 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet import clock
-from swarmlet.clock import Instant
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.specs import Role
 from swarmlet.rpc.admission import HandshakeLimiter, has_hung_up, wait_client_hello
 from swarmlet.rpc.channel import ConnectionLost, PeerExpired, PeerUntrusted, stream_errors
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime import clock
+from swarmlet.runtime.clock import Instant
 from swarmlet.security import dates
 from swarmlet.security.ca import not_after, subject_of
 from swarmlet.security.tls import AlpnProtocol, NodeContext

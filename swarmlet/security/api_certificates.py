@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.model.objects import ApiClient, Cluster
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import ca
 
 CLIENT_UNIT: Final = "swarm-client"

@@ -20,10 +20,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509 import verification
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from swarmlet.clock import Instant, Nanos
 from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.objects import Credentials, RootCa
 from swarmlet.model.specs import Role
+from swarmlet.runtime.clock import Instant, Nanos
 from swarmlet.security.tokens import digest_of
 
 #: The root outlives any cluster (swarmkit's figure).

@@ -15,11 +15,11 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant, Nanos, Rng
 from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.defaults import cert_expiry
 from swarmlet.model.objects import Cluster, Credentials, Node, RootCa
 from swarmlet.model.specs import CaConfig, ClusterSpec, Role
+from swarmlet.runtime.clock import Instant, Nanos, Rng
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, client_context, server_context

@@ -8,8 +8,8 @@ and only clocks that agree move that limit (docs/design/security.md).
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.model.objects import RootCa
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import ca
 
 #: Clocks agree if they differ by no more than certificates are dated back.

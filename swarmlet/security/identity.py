@@ -12,9 +12,9 @@ from typing import Final
 import msgspec
 from cryptography.hazmat.primitives import serialization
 
-from swarmlet import durable
 from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.specs import Role
+from swarmlet.runtime import durable
 from swarmlet.security import ca
 
 

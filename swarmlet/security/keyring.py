@@ -14,9 +14,9 @@ from typing import Final
 
 import msgspec
 
-from swarmlet import durable
 from swarmlet.errors import JOIN_ANEW, Damaged, InvalidInput, NotAllowed
 from swarmlet.model.specs import ClusterSpec
+from swarmlet.runtime import durable
 from swarmlet.security.sealed import KEY_BYTES, open_blob, seal_blob
 
 #: What unlock keys begin with (swarmkit).

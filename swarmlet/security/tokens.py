@@ -10,11 +10,11 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Rng
 from swarmlet.errors import InvalidInput, NotAllowed
 from swarmlet.model.ids import base36, new_id
 from swarmlet.model.objects import JoinTokens
 from swarmlet.model.specs import Role
+from swarmlet.runtime.clock import Rng
 
 _FORM: Final = re.compile(r"SWMTKN-1-([0-9a-z]{50})-([0-9a-z]{25})")
 

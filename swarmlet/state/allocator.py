@@ -11,7 +11,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import (
@@ -26,6 +25,7 @@ from swarmlet.model.networks import (
 from swarmlet.model.objects import Network, Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.tunnels import lane_ports
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import ingress
 from swarmlet.state.commands import Refusal
 from swarmlet.state.ipam import first_free_subnet

@@ -11,7 +11,6 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Instant
 from swarmlet.errors import Damaged
 from swarmlet.model.deployments import Deployment, DeploymentState
 from swarmlet.model.job_runs import JobRun, ScheduleCursor
@@ -36,6 +35,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.specs import Resources, Role
 from swarmlet.model.volumes import VolumeGroup
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 
 #: The newest format of commands and snapshots that this version reads: their form and meaning.

@@ -10,7 +10,6 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import FailedPrecondition, OutOfSequence
 from swarmlet.model.deployments import (
     DEFAULT_TIMEOUT,
@@ -23,6 +22,7 @@ from swarmlet.model.deployments import (
 )
 from swarmlet.model.objects import THE_CLUSTER, Author, Service, UpdateState
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
     BeginDeployment,
     DeleteDeployments,

@@ -9,8 +9,8 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from swarmlet.clock import Instant
 from swarmlet.model.objects import Config, Network, Node, NodeState, Secret, Service
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import EventSubject, ObjectChange, ServiceNotice, StoreView
 
 _KINDS: Final[Mapping[type[EventSubject], str]] = {

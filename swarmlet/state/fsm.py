@@ -11,7 +11,6 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, OutOfSequence
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.lineage import EPOCH_FORMAT, EPOCHS_KEPT
@@ -29,6 +28,7 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.specs import Resources, TaskSpec
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import (
     allocator,
     deployments,

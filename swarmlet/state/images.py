@@ -4,10 +4,10 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.images import MAX_IMAGES, MAX_TAGS, ImageReference
 from swarmlet.model.objects import Service, StoredImage
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import ChangeImages, DeleteImages, Outcome, Refusal
 
 

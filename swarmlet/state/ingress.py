@@ -13,10 +13,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.model.ids import ID_LENGTH, base36
 from swarmlet.model.networks import DEFAULT_POOLS, NODE_POOL
 from swarmlet.model.objects import Network, Service
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.ipam import first_free_subnet, with_safety_margin
 from swarmlet.state.store import Store, StoreView
 

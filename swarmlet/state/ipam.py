@@ -17,8 +17,8 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.model.networks import CROWDED_SUBNETS, DEFAULT_POOLS, NODE_POOL
+from swarmlet.runtime.clock import SECOND, Instant
 
 #: Nobody may still believe in an address's last owner when it gets a new one: resolvers keep an
 #: answer for 5 s at most, and a node that missed the news for this long is lost.

@@ -4,10 +4,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.errors import OutOfSequence
 from swarmlet.model.job_runs import RUNS_KEPT, RunState, ScheduleStatus
 from swarmlet.model.objects import Task, TaskState
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import Outcome, Refusal, UpdateSchedule
 from swarmlet.state.store import Store, StoreView
 

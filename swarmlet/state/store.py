@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
 
-from swarmlet.clock import Instant
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.ids import SHORT_ID
@@ -32,6 +31,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.schedules import CRONJOB_ENABLE, is_cronjob_tool
 from swarmlet.model.specs import Labels, PortConfig
 from swarmlet.model.volumes import VolumeGroup
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, tables
 from swarmlet.state.images import ImageTable
 from swarmlet.state.ipam import AddressPool, PoolSnapshot

@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.errors import OutOfSequence
 from swarmlet.model import volume_labels
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import STAMP_FORMAT, VolumeGroup, slot_volumes, task_volumes
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import Outcome, Refusal, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import Store, StoreView

@@ -26,10 +26,10 @@ from swarmlet.cli import contexts
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import from_click, rewrite_docker_message
 from swarmlet.cli.main import cli
-from swarmlet.client import Client, DaemonAddress, TlsAddress
+from swarmlet.client.api import Client, DaemonAddress, TlsAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.model.board import Board
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui import feed
 from swarmlet.tui.core.cluster import ClusterModel, apply_board
 from swarmlet.tui.core.keys import InputDecoder, MouseEvent

@@ -13,10 +13,10 @@ import trio.abc
 from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli.common import log_lines
 from swarmlet.cli.errors import rewrite_docker_message
-from swarmlet.client import Client, DaemonAddress, DaemonUnreachable, TlsAddress, quote_segment
+from swarmlet.client.api import Client, DaemonAddress, DaemonUnreachable, TlsAddress, quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.board import Board
-from swarmlet.plain_text import remove_escape_sequences
+from swarmlet.runtime.plain_text import remove_escape_sequences
 from swarmlet.tui.core.state import (
     BoardReceived,
     DashboardMessage,

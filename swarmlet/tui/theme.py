@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from rich.color import ColorSystem
 from rich.style import Style
 
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core.text import LEVELS, Line, display_width
 
 COLOURS: Final = {

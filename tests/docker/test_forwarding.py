@@ -174,7 +174,7 @@ def test_an_engine_whose_rules_were_flushed_says_so(node):
     node.forwarder.order("tables", records())
     node.network(red)
     node.run("nft", "flush", "ruleset")
-    eventually(lambda: "engine-rules-gone" in node.forwarder.log())
+    eventually(lambda: "engine-firewall-rules-missing" in node.forwarder.log())
     eventually(lambda: "table ip swarmlet" in node.run("nft", "list", "tables"))
     bridge = bridge_name(blue.id)
     option = f"com.docker.network.bridge.name={bridge}"

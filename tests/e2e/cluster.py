@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.client import Client, DaemonUnreachable
+from swarmlet.client.api import Client, DaemonUnreachable
 from swarmlet.errors import SwarmletError
 from swarmlet.playground import cgroups
 from swarmlet.playground.playground import Playground

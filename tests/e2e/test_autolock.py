@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from cryptography import x509
 from swarmlet.api.core import messages
-from swarmlet.client import Json
+from swarmlet.client.api import Json
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 
@@ -50,7 +50,7 @@ def follows(cluster: Cluster, host: str, *, on: bool) -> bool:
 
 def followed(cluster: Cluster, host: str) -> int:
     """How often a manager has finished to follow a change."""
-    return cluster.log(host).count("lock-changed")
+    return cluster.log(host).count("autolock-changed")
 
 
 def certificate(cluster: Cluster, host: str) -> x509.Certificate:

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import Nanos, wall_clock
-from swarmlet.durable import TEMPORARY
 from swarmlet.node.bootstrap import read_backup
+from swarmlet.runtime.clock import Nanos, wall_clock
+from swarmlet.runtime.durable import TEMPORARY
 from swarmlet.security import ca
 from swarmlet.security.backups import open_state
 from swarmlet.security.identity import IdentityFiles

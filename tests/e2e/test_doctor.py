@@ -6,7 +6,7 @@ import tarfile
 from collections.abc import Callable
 
 import pytest
-from swarmlet.client import Json
+from swarmlet.client.api import Json
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
 

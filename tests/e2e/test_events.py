@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
-from swarmlet.clock import SECOND, wall_clock
+from swarmlet.runtime.clock import SECOND, wall_clock
 
 from tests.e2e.cluster import IMAGE, Cluster, eventually
 

@@ -11,7 +11,7 @@ from typing import Self
 
 import pytest
 from swarmlet.agent.tasks.store import TaskStorage
-from swarmlet.client import Client, DaemonUnreachable, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 
 from tests.e2e.cluster import FOREVER, HOST_NETWORK, IMAGE, Cluster, eventually
 from tests.fakes.terminal import seat

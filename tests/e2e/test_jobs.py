@@ -1,7 +1,7 @@
 """Jobs, by the stock client and ours: so many completions, whatever is lost, and none twice."""
 
 import pytest
-from swarmlet.client import Json
+from swarmlet.client.api import Json
 
 from tests.e2e.cluster import HOST_NETWORK, IMAGE, Cluster, eventually
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-from swarmlet.client import Client
+from swarmlet.client.api import Client
 from swarmlet.playground import cgroups
 from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.security.keyring import Keyring
@@ -285,7 +285,9 @@ def test_a_cluster_that_lost_all_comes_back_from_its_backup(hosts, defer, tmp_pa
         assert hosts.engine("m1", "exec", container, "cat", "/run/secrets/key").stdout == "sesame"
     eventually(lambda: len(hosts.containers_on("m1", "web")) == 2, "what it ran before is gone")
     # The worker finds its manager's address, and takes no orders from who is there now.
-    eventually(lambda: "certificate-worthless" in hosts.log("w1"), "w1 finds another cluster")
+    eventually(
+        lambda: "certificate-no-longer-trusted" in hosts.log("w1"), "w1 finds another cluster"
+    )
     assert old["Id"] in {one["Id"] for one in hosts.containers_on("w1", "web")}
     assert set(hosts.states()) == {"m1"}
     hosts.swarmlet("w1", "leave", "--force")

@@ -7,7 +7,7 @@ import subprocess
 from functools import partial
 
 import pytest
-from swarmlet.client import Json
+from swarmlet.client.api import Json
 from swarmlet.errors import AFTER_ROLLBACK, SwarmletError
 from swarmlet.playground.images import BUSYBOX
 from swarmlet.playground.playground import PlaygroundOptions
@@ -540,7 +540,7 @@ def test_two_clusters_of_one_are_told_everywhere_until_one_is_given_up(cluster):
         for host in ("m1", "m2", "m3"):
             eventually(partial(is_told_of_two, cluster, host), f"{host} tells of two clusters")
     assert "two clusters" in cluster.swarmlet("m1", "node", "ls").stderr
-    eventually(lambda: "two-clusters" in cluster.log("m3"), "it is in the log")
+    eventually(lambda: "split-cluster-detected" in cluster.log("m3"), "it is in the log")
     for host in ("m1", "m2"):
         cluster.wait_leader(host)
         assert "made-by-m1" in cluster.docker(host, "service", "ls").stdout

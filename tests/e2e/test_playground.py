@@ -16,7 +16,7 @@ from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
-from swarmlet.client import Client
+from swarmlet.client.api import Client
 from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.playground import cgroups, images, machine, provision
 from swarmlet.playground import playground as playground_module

@@ -205,9 +205,9 @@ def test_a_manager_whose_state_differs_begins_anew(mixed, tmp_path):
     mixed.install("m3", tmp_path, TODAY)
     cluster.docker("m1", "service", "update", "-d", "--label-add=a=b", "steady")
     eventually(lambda: not (tmp_path / "defect").exists(), "m3 has lost the label")
-    eventually(lambda: "manager-begins-anew" in cluster.log("m3"), "m3 is told that it differs")
+    eventually(lambda: "manager-resyncing" in cluster.log("m3"), "m3 is told that it differs")
     eventually(lambda: audit.agree(cluster, "/services"), "m3 has the state of the others")
-    assert any("manager-differs" in cluster.log(host) for host in cluster.managers)
+    assert any("manager-state-differs" in cluster.log(host) for host in cluster.managers)
     cluster.wait_voters("m1", "m2", "m3")
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from swarmlet.client import Client
+from swarmlet.client.api import Client
 
 from tests.e2e.cluster import IMAGE, Cluster, Done, diagnosed, eventually
 

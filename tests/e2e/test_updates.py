@@ -5,7 +5,7 @@ from functools import partial
 from itertools import accumulate
 
 import pytest
-from swarmlet.client import Json
+from swarmlet.client.api import Json
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 

@@ -29,7 +29,6 @@ from swarmlet.api.backend import (
     RestoreResult,
 )
 from swarmlet.api.core import messages
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import forwarding, orchestrator, roles, updater
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.core.attachments import ATTACHED_LABEL
@@ -74,6 +73,7 @@ from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import Availability, NodeSpec, Platform, Resources, Role, ServiceSpec
 from swarmlet.node.lifecycle import refuse_manager
 from swarmlet.obs.metrics import MetricSample
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import ca
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for
 from swarmlet.state import events, fsm, snapshot

@@ -10,7 +10,6 @@ from functools import cache
 from typing import Final
 
 import msgspec
-from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import (
     Board,
     BoardEvent,
@@ -23,6 +22,7 @@ from swarmlet.model.board import (
     TaskRow,
     UsageSample,
 )
+from swarmlet.runtime.clock import SECOND, Instant
 
 #: 2026-03-14 14:02:10 UTC.
 NOW: Final = Instant(1_773_496_930 * SECOND)

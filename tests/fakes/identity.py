@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from swarmlet.clock import SECOND, Nanos, wall_clock
 from swarmlet.model.objects import RootCa
 from swarmlet.model.specs import Role
+from swarmlet.runtime.clock import SECOND, Nanos, wall_clock
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
 

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from swarmlet.agent.usage import KernelCounters
-from swarmlet.clock import SECOND
+from swarmlet.runtime.clock import SECOND
 
 #: Ticks a second, in which processors count.
 TICKS = 100

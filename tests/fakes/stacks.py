@@ -3,13 +3,13 @@
 from typing import Any
 
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.supervisor import DeploymentSupervisor, begin_rollback
 from swarmlet.control.updater import with_new_spec
 from swarmlet.model.deployments import Deployment, DeploymentState
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Author, Service, TaskState
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import (
     BeginDeployment,
     DeleteService,

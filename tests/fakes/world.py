@@ -5,7 +5,6 @@ from itertools import count
 from typing import Literal, TypeVar
 
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import enforcer, orchestrator, reaper, scheduler
 from swarmlet.control.decision import Decision
 from swarmlet.control.fallback import with_fallback
@@ -64,6 +63,7 @@ from swarmlet.model.specs import (
     TaskSpec,
     UpdateConfig,
 )
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import fsm
 from swarmlet.state.commands import (
     FORMAT,

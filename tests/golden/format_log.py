@@ -11,9 +11,9 @@ import msgspec
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 from msgspec import inspect
-from swarmlet.clock import Instant
 from swarmlet.model.objects import NodeState, Task
 from swarmlet.model.specs import PortConfig, UpdateConfig
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import (
     FORMAT,

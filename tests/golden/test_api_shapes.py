@@ -10,7 +10,6 @@ import msgspec
 import pytest
 from swarmlet.api.backend import LocalState, ManagerHealth
 from swarmlet.api.core import bodies, network_shapes, shapes
-from swarmlet.clock import Instant
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import (
@@ -45,6 +44,7 @@ from swarmlet.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import Store
 
 Json = Any

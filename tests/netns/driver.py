@@ -19,13 +19,13 @@ import trio
 from swarmlet.agent.core.key_rotation import RotationSchedule
 from swarmlet.agent.networks import tunnel_keys
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
-from swarmlet.clock import SECOND, Nanos, Seconds, wall_clock
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.kernel import nft
 from swarmlet.net.kernel.port_owners import Sandbox
 from swarmlet.net.plan.facts import PortOwner
 from swarmlet.obs import log
+from swarmlet.runtime.clock import SECOND, Nanos, Seconds, wall_clock
 
 #: Seconds for a kernel to take what it is given, repeated if need be.
 PATIENCE = 15.0

@@ -3,7 +3,7 @@
 import pytest
 from scripts.benchmarks.hollow import scenarios
 from scripts.benchmarks.hollow.cluster import HollowCluster
-from swarmlet.client import encode_filters
+from swarmlet.client.api import encode_filters
 from swarmlet.model.defaults import DOWN_LABEL
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]

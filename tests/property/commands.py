@@ -4,7 +4,6 @@ from typing import TypeVar
 
 import msgspec
 from hypothesis import strategies as st
-from swarmlet.clock import SECOND, Instant
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.job_runs import JobRun, RunState, ScheduleCursor
@@ -41,6 +40,7 @@ from swarmlet.model.specs import (
     UpdateConfig,
 )
 from swarmlet.model.volumes import VolumeGroup
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
     AnnotateTasks,
     AnyCommand,

@@ -5,7 +5,7 @@ from collections import Counter
 
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.clock import SECOND, Instant
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import AttachContainer, DeleteNode, decode, encode
 from swarmlet.state.ipam import REST, AddressPool

@@ -14,7 +14,6 @@ from cryptography.exceptions import InvalidSignature
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.model.objects import Cluster, Credentials, Node, NodeDescription
 from swarmlet.model.specs import (
     Availability,
@@ -25,6 +24,7 @@ from swarmlet.model.specs import (
     Resources,
     Role,
 )
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import ca, ca_rotation, tokens
 
 NOW = Instant(1_800_000_000 * SECOND)

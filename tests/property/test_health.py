@@ -10,12 +10,12 @@ from swarmlet.api.core.legacy_health import health_of
 from swarmlet.cli.common import services
 from swarmlet.cli.service.convergence import parse_progress
 from swarmlet.cli.service.why import explanation_lines
-from swarmlet.clock import SECOND
 from swarmlet.control import health
 from swarmlet.control.health import ServiceState
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.objects import NodeState, Service, TaskState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
+from swarmlet.runtime.clock import SECOND
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.resources import services as dashboard
 

@@ -8,9 +8,9 @@ from itertools import count, cycle
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.clock import SECOND
 from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.model.specs import RestartPolicy
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.placement import may_run
 

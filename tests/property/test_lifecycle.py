@@ -10,11 +10,11 @@ from swarmlet.agent.core.lifecycle import (
     TaskAction,
     next_step,
 )
-from swarmlet.clock import Instant
 from swarmlet.engine.core.convert import Container
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, TaskSpec
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime.clock import Instant
 
 from tests.property.commands import DESIRED
 

@@ -5,12 +5,12 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.control import lost_nodes
 from swarmlet.control.decision import Decision
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.model.objects import NodeState, Service, TaskState
 from swarmlet.model.specs import Availability, RestartPolicy, UpdateConfig
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state import snapshot
 from swarmlet.state.commands import ChangeTasks
 from swarmlet.state.store import SlotKey

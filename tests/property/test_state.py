@@ -3,9 +3,9 @@
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.clock import Instant
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.model.objects import StoreObject, Task, TaskState
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import AnyCommand, Batch, decode, encode
 from swarmlet.state.store import Store

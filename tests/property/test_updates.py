@@ -12,12 +12,12 @@ from itertools import count
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.clock import SECOND
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState, UpdateState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state import snapshot
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import SlotKey

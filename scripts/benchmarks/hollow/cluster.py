@@ -20,7 +20,7 @@ import msgspec
 from scripts.benchmarks.hollow.remote import ChildProcess
 from scripts.benchmarks.lab import MANAGERS, say, until
 from scripts.benchmarks.steady import cpu_seconds
-from swarmlet.client import Client, encode_filters
+from swarmlet.client.api import Client, encode_filters
 from swarmlet.playground import machine
 
 #: Seconds for one step of a scenario.

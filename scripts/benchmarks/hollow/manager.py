@@ -11,7 +11,8 @@ from typing import Any, Final
 
 import trio
 from scripts.benchmarks.hollow import remote
-from swarmlet import daemon, garbage
+from swarmlet import daemon
+from swarmlet.runtime import garbage
 
 #: Seconds of processor time between two samples of a profile.
 SAMPLE_INTERVAL: Final = 0.004

@@ -23,7 +23,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 from scripts.benchmarks.hollow import remote
-from swarmlet import clock, daemon
+from swarmlet import daemon
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.session import AgentSession, StatusReporter
 from swarmlet.model.objects import ContainerStatus, NodeDescription, TaskState, TaskStatus
@@ -41,6 +41,7 @@ from swarmlet.rpc.core.messages import (
     UsageRequest,
     UsageResponse,
 )
+from swarmlet.runtime import clock
 from swarmlet.security.identity import IdentityFiles
 
 #: Nodes that join at the same time.

@@ -13,9 +13,9 @@ import msgspec
 from scripts.benchmarks.figures import Figure, Target, at_least, at_most
 from scripts.benchmarks.hollow.cluster import TIMEOUT, HollowCluster, LeaderUsage
 from scripts.benchmarks.lab import MANAGERS, Json, spec
-from swarmlet.clock import SECOND
 from swarmlet.model import defaults
 from swarmlet.model.specs import ClusterSpec
+from swarmlet.runtime.clock import SECOND
 
 IDLE_SECONDS: Final = 15.0
 CLIENTS: Final = 200

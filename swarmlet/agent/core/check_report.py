@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant, Nanos, Seconds
 from swarmlet.engine.core.convert import Container, HealthCheckResult
-from swarmlet.plain_text import one_line, remove_escape_sequences
+from swarmlet.runtime.clock import SECOND, Instant, Nanos, Seconds
+from swarmlet.runtime.plain_text import one_line, remove_escape_sequences
 
 # --- the text -----------------------------------------------------------------------------------
 

@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from swarmlet.clock import Seconds
 from swarmlet.model.board import ResourceUsage
+from swarmlet.runtime.clock import Seconds
 
 Json = dict[str, Any]
 

@@ -10,9 +10,9 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Instant, Nanos
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.engine.incarnation import Incarnation
+from swarmlet.runtime.clock import Instant, Nanos
 
 #: The first API version of which the engines go on to check.
 FIXED_SINCE: Final = (1, 42)

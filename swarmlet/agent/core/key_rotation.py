@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import SECOND, Instant, Nanos
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
 #: How long WireGuard uses what a handshake agreed on, at most.
 SESSION: Final = Nanos(180 * SECOND)

@@ -14,11 +14,11 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.core.convert import Container
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime.clock import SECOND, Instant
 
 # --- the next step ------------------------------------------------------------------------------
 

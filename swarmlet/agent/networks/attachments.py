@@ -14,14 +14,12 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.backoff import Backoff
 from swarmlet.agent.core.attachment_diff import (
     AttachmentDiff,
     UnknownAttachment,
     diff_attachments,
     resolve_container_id,
 )
-from swarmlet.clock import Rng, Seconds
 from swarmlet.control.forwarding import container_record_on
 from swarmlet.engine.client import ContainerEvent, Engine
 from swarmlet.engine.core import attachments
@@ -49,6 +47,8 @@ from swarmlet.rpc.calls import (
     ReportContainersRequest,
     RpcResponse,
 )
+from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.clock import Rng, Seconds
 
 log = structlog.get_logger(__name__)
 
@@ -151,7 +151,7 @@ class AttachmentManager:
 
     async def _follow_engine(self) -> NoReturn:
         """Have a look whenever the engine tells of a container that may be attached."""
-        retry = Backoff(self._rng)
+        retry = Backoff(rng=self._rng)
         while True:
             try:
                 async with self._engine.events(actions=ACTIONS) as events:
@@ -162,7 +162,7 @@ class AttachmentManager:
                             self._stale.add(event.container_id)
                             self._schedule_reconcile()
             except (EngineUnavailable, EngineError, NotFound) as exc:
-                log.debug("engine-events-broken", reason=exc.message)
+                log.debug("engine-events-not-read", reason=exc.message)
             await retry.wait()
 
     def _is_relevant(self, event: ContainerEvent) -> bool:
@@ -173,7 +173,7 @@ class AttachmentManager:
         return ATTACHED_LABEL in event.attributes or ident in self._last_records
 
     async def _follow_changes(self) -> NoReturn:
-        retry = Backoff(self._rng)
+        retry = Backoff(rng=self._rng)
         while True:
             await self._wake.wait()
             await trio.sleep(GATHER)
@@ -183,7 +183,7 @@ class AttachmentManager:
                 if self._has_records and not self._leaving:
                     await self._compare()
             except SwarmletError as exc:
-                log.info("containers-not-compared", reason=exc.message)
+                log.info("attachments-not-reconciled", reason=exc.message)
                 self._schedule_reconcile()
             else:
                 retry.reset()
@@ -306,14 +306,14 @@ class AttachmentManager:
                 if attachment.network_id not in retained:
                     await self._detach(container.id, attachment.network_id)
         except SwarmletError as exc:
-            log.info("place-not-given-back", container=container.name, reason=exc.message)
+            log.info("address-not-released", container=container.name, reason=exc.message)
 
     async def on_disconnect(self, ident: str, network_id: str) -> None:
         """A container has left a network. Who cannot say so now finds it again by comparing."""
         try:
             await self._detach(ident, network_id)
         except SwarmletError as exc:
-            log.info("not-detached-yet", reason=exc.message)
+            log.info("container-detach-delayed", reason=exc.message)
             self._schedule_reconcile()
 
     async def _detach(self, ident: str, network_id: str) -> None:

@@ -134,7 +134,7 @@ class BridgeManager:
             raise EngineError(self._creation_errors[record.id], status=exc.status) from exc
         self._creation_errors.pop(record.id, None)
         self._last_refused = False
-        log.info("network-made", network=record.name, bridge=bridge.name)
+        log.info("network-created", network=record.name, bridge=bridge.name)
         self._unconfigured.add(record.id)
         await self._configure(record)
         return created

@@ -15,13 +15,10 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.backoff import Backoff
 from swarmlet.agent.networks import bridges, diagnostics, drain, peer_health, port_owners
 from swarmlet.agent.networks.bridges import BridgeManager
 from swarmlet.agent.networks.port_owners import PortOwnerResolver
 from swarmlet.agent.networks.records import ForwardingFile, ForwardingReceiver
-from swarmlet.clock import Rng, Seconds
-from swarmlet.durable import TRY_AGAIN
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.errors import (
@@ -36,6 +33,9 @@ from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecor
 from swarmlet.net.kernel.conntrack import ConnectionCounts
 from swarmlet.net.plan.planner import ForwardingPlan
 from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
+from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.clock import Rng, Seconds
+from swarmlet.runtime.durable import TRY_AGAIN
 
 log = structlog.get_logger(__name__)
 
@@ -126,7 +126,7 @@ class DnsPublisher:
                 await self._publish()
                 failed = False
             except DiskFailed as exc:
-                log.warning("names-not-published", reason=exc.message)
+                log.warning("dns-table-not-written", reason=exc.message)
                 failed = True
             self._published = version  # failed or not: a container that starts matters more
             self._wake()
@@ -316,11 +316,11 @@ class NetworkManager:
             with trio.fail_after(SWEEP_TIMEOUT):
                 await self._bridges.prune(dict)
         except (SwarmletError, trio.TooSlowError) as exc:
-            log.warning("engine-networks-left-behind", reason=str(exc) or "the engine hangs")
+            log.warning("engine-networks-not-removed", reason=str(exc) or "the engine hangs")
         try:
             await self._forwarder.clear()
         except ForwardingFailed as exc:
-            log.warning("forwarding-left-behind", reason=exc.message)
+            log.warning("forwarding-rules-not-removed", reason=exc.message)
         await self._file.remove()
 
     # --- what operators ask ---------------------------------------------------------------------
@@ -427,14 +427,14 @@ class NetworkManager:
             tunnel = peer_health.tunnel_of(number)
             if tunnel in numbers and tunnel not in before:
                 consequence = "this node avoids its tasks in encrypted networks"
-                log.warning("tunnel-silent", number=number, consequence=consequence)
+                log.warning("tunnel-unreachable", number=number, consequence=consequence)
             elif tunnel in before and tunnel not in numbers:
-                log.info("tunnel-no-longer-silent", number=number)
+                log.info("tunnel-reachable-again", number=number)
         if silent := sorted(n for n in numbers - before if n > 0):
             consequence = "this node avoids their tasks"
-            log.warning("nodes-silent", numbers=silent, consequence=consequence)
+            log.warning("peers-unreachable", numbers=silent, consequence=consequence)
         if answering := sorted(n for n in before - numbers if n > 0):
-            log.info("nodes-no-longer-silent", numbers=answering)
+            log.info("peers-reachable-again", numbers=answering)
         self._silent = numbers
         self._forward()
         self._notify_changed()
@@ -464,7 +464,7 @@ class NetworkManager:
     # --- what follows a change ------------------------------------------------------------------
 
     async def _follow_disk(self) -> None:
-        retry, saved_version, pending, last_error = Backoff(self._rng), 0, False, ""
+        retry, saved_version, pending, last_error = Backoff(rng=self._rng), 0, False, ""
         pruned_for, prune_at = set[str](), -math.inf
         while True:
             with trio.move_on_after(SWEEP_EVERY if pending else math.inf):
@@ -482,7 +482,7 @@ class NetworkManager:
                     prune_at = -math.inf if pending else trio.current_time() + SWEEP_EVERY
             except SwarmletError as exc:
                 if exc.message != last_error:  # an engine may be away for a night
-                    log.warning("networks-not-kept", reason=exc.message)
+                    log.warning("networks-not-reconciled", reason=exc.message)
                 last_error = exc.message
                 await retry.wait()
             else:

@@ -4,13 +4,13 @@ from typing import Final, Protocol
 
 import trio
 
-from swarmlet.clock import Seconds
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock, NodeCheck, TrafficKind
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.net.plan.planner import ForwardingPlan
+from swarmlet.runtime.clock import Seconds
 
 #: Seconds for what was said last to reach the kernel: until then it differs for a good reason.
 SETTLED_WITHIN: Final = Seconds(2.0)

@@ -6,13 +6,13 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.clock import SECOND, Seconds
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model import defaults
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.objects import TaskState
 from swarmlet.net.kernel.conntrack import ConnectionCounts
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime.clock import SECOND, Seconds
 
 log = structlog.get_logger(__name__)
 
@@ -35,7 +35,7 @@ async def drain_connections(
             try:
                 counts = await count(addresses)
             except ForwardingFailed as exc:
-                log.warning("connections-not-known", task=task.name, reason=exc.message)
+                log.warning("connections-not-counted", task=task.name, reason=exc.message)
                 return
             if not any(c.open if sleeps else c.busy for c in counts.values()):
                 return

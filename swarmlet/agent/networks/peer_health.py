@@ -12,13 +12,13 @@ from typing import Final, NoReturn
 import trio
 from msgspec.structs import replace
 
-from swarmlet.clock import Rng, Seconds, next_tick
 from swarmlet.model.diagnostics import Connectivity
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability, TaskRecord
 from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.model.paths import NETWORK_VERSION, PeerPath, path_between
 from swarmlet.net.kernel.ping import SMALL, answering_tcp, ping_peers
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
+from swarmlet.runtime.clock import Rng, Seconds, next_tick
 
 # --- which nodes are silent ---------------------------------------------------------------------
 

@@ -14,8 +14,6 @@ from typing import Any, Final, NoReturn, Protocol
 import structlog
 import trio
 
-from swarmlet.agent.backoff import Backoff
-from swarmlet.clock import Rng
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import networks
 from swarmlet.engine.core.networks import NETWORK_LABEL
@@ -24,6 +22,8 @@ from swarmlet.model.networks import is_address
 from swarmlet.net.kernel.port_owners import Sandbox, unowned_ports
 from swarmlet.net.plan.constants import bridge_name
 from swarmlet.net.plan.facts import BridgePort, PortMapping, PortOwner
+from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.clock import Rng
 
 log = structlog.get_logger(__name__)
 
@@ -80,7 +80,7 @@ class PortOwnerResolver:
 
     async def _watch_starts(self) -> NoReturn:
         """The engine tells sooner than the kernel's ports are looked at."""
-        retry = Backoff(self._rng)
+        retry = Backoff(rng=self._rng)
         while True:
             try:
                 async with self._engine.events(actions=("start",)) as events:
@@ -98,7 +98,7 @@ class PortOwnerResolver:
 
     async def _identify_all(self) -> NoReturn:
         """One that is not found is asked for again: a port may be there before its process is."""
-        retry, attempted, search_at = Backoff(self._rng), frozenset[int](), -math.inf
+        retry, attempted, search_at = Backoff(rng=self._rng), frozenset[int](), -math.inf
         while True:
             self._wake = trio.Event()
             unknown = self._unknown()
@@ -114,7 +114,7 @@ class PortOwnerResolver:
                 if search:
                     search_at = trio.current_time() + SEARCH_INTERVAL + retry.delay()
             except SwarmletError as exc:
-                log.info("ports-not-identified", reason=exc.message)
+                log.info("bridge-ports-not-identified", reason=exc.message)
                 search_at = trio.current_time() + retry.delay()
             with trio.move_on_at(search_at if self._unknown() else math.inf):
                 await self._wake.wait()

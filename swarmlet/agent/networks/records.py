@@ -10,12 +10,12 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet import durable
 from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables
 from swarmlet.net.dns.files import with_encoded_tasks
 from swarmlet.net.plan.planner import is_large
 from swarmlet.net.worker import compute
 from swarmlet.rpc.core.messages import ForwardingUpdate
+from swarmlet.runtime import durable
 
 log = structlog.get_logger(__name__)
 
@@ -98,7 +98,7 @@ class ForwardingFile:
         except FileNotFoundError:
             return ForwardingTables()
         except (OSError, msgspec.MsgspecError, ValueError) as exc:
-            log.warning("forwarding-damaged", reason=str(exc))
+            log.warning("forwarding-records-damaged", reason=str(exc))
         return ForwardingTables()
 
     async def save(self, tables: ForwardingTables) -> None:

@@ -152,7 +152,9 @@ class TrafficMonitor:
             except ForwardingFailed as exc:
                 if not self._cannot_wake:
                     log.warning(
-                        "clients-not-noticed", reason=exc.message, consequence="no service sleeps"
+                        "client-detection-failed",
+                        reason=exc.message,
+                        consequence="no service sleeps",
                     )
                     self._cannot_wake = True
                     self._report(changed=True)

@@ -13,15 +13,15 @@ import structlog
 import trio
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from swarmlet import durable
 from swarmlet.agent.core import key_rotation
 from swarmlet.agent.core.key_rotation import RotationSchedule, RotationStep, TunnelKeyring
-from swarmlet.clock import Seconds, WallClock
 from swarmlet.errors import DiskFailed, SwarmletError
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.paths import name_some
 from swarmlet.model.tunnels import TunnelKeys, lane_ports
 from swarmlet.net.plan.facts import LocalTunnel
+from swarmlet.runtime import durable
+from swarmlet.runtime.clock import Seconds, WallClock
 
 log = structlog.get_logger(__name__)
 
@@ -103,7 +103,7 @@ class TunnelKeyManager:
             try:
                 await self.rotate_if_due()
             except SwarmletError as exc:
-                log.warning("keys-not-replaced", reason=exc.message)
+                log.warning("tunnel-keys-not-rotated", reason=exc.message)
 
     async def rotate_if_due(self) -> None:
         """Take the next step if it is time. Raises DiskFailed, or TunnelFailed."""
@@ -125,17 +125,17 @@ class TunnelKeyManager:
                     "open that port in both directions"
                 )
                 if self.problem != previous:
-                    log.warning("keys-not-replaced", reason=self.problem)
+                    log.warning("tunnel-keys-not-rotated", reason=self.problem)
                 return
             case RotationStep.MAKE:
                 ring = key_rotation.with_new_key(ring, new_key(), now)
-                log.info("tunnel-key-made", lane=ring.idle_lane)
+                log.info("tunnel-key-created", lane=ring.idle_lane)
             case RotationStep.SWITCH:
                 ring = key_rotation.with_lane_switched(ring, now)
-                log.info("tunnel-key-used", lane=ring.lane)
+                log.info("tunnel-key-activated", lane=ring.lane)
             case RotationStep.FORGET:
                 ring = key_rotation.without_old_key(ring)
-                log.info("tunnel-key-forgotten", lane=ring.idle_lane)
+                log.info("tunnel-key-deleted", lane=ring.idle_lane)
         await self._use(ring)
 
     def discard_keys(self) -> None:
@@ -151,7 +151,7 @@ class TunnelKeyManager:
             except DiskFailed as exc:
                 error = exc.message
         if error and error != self._last_error:
-            log.info("no-encrypted-networks", reason=error)
+            log.info("encryption-unavailable", reason=error)
             self._tunnels.set_tunnel(None, {}, error)
         self._last_error = error
 

@@ -367,13 +367,13 @@ class ImagePuller:
             if source.cached:
                 return False
             raise PreparationFailed("; ".join(filter(None, (exc.message, exc.advice)))) from exc
-        log.info("pulled", image=image, source="store")
+        log.info("image-pulled", image=image, source="store")
         return True
 
     async def _pull(self, image: str, task: Assignment) -> None:
         try:
             digest = await self._engine.pull(image, auth=task.registry_auth)
-            log.info("pulled", image=image, digest=digest)
+            log.info("image-pulled", image=image, digest=digest)
         except (EngineError, NotFound) as exc:
             log.info("pull-failed", image=image, task=task.task_id, reason=exc.message)
             if not await self._is_present(image):

@@ -16,20 +16,20 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.backoff import Backoff
 from swarmlet.agent.core import check_report, healthcheck
 from swarmlet.agent.core.lifecycle import ContainerExit, ended_by_host
 from swarmlet.agent.tasks.prober import HealthChecker, check_when_due
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
-from swarmlet.clock import Rng, Seconds, WallClock
 from swarmlet.engine.client import ContainerEvent, Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheckResult
 from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
-from swarmlet.polling import coarse_deadline
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.clock import Rng, Seconds, WallClock
+from swarmlet.runtime.polling import coarse_deadline
 
 log = structlog.get_logger(__name__)
 
@@ -212,7 +212,7 @@ class EngineWatcher:
             await self._follow_events()
 
     async def _follow_events(self) -> NoReturn:
-        retry = Backoff(self._rng)
+        retry = Backoff(rng=self._rng)
         while True:
             started_at = trio.current_time()
             self._stream = trio.CancelScope(deadline=started_at + OPEN_TIMEOUT)
@@ -222,7 +222,7 @@ class EngineWatcher:
                     await self._read_event_stream(retry)
             except (EngineUnavailable, EngineError, NotFound) as exc:
                 reason = exc.message
-            log.info("engine-stream-broken", reason=reason)
+            log.info("engine-event-stream-failed", reason=reason)
             if self._ready.is_set():  # never replace one that supervisors wait for
                 self._ready = trio.Event()
                 self._health_monitor.mark_suspect()

@@ -9,9 +9,9 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core.healthcheck import ContainerHealth, WasPaused, health_after_check
-from swarmlet.clock import SECOND, Nanos, Seconds, WallClock
 from swarmlet.engine.core.convert import NO_EXIT, Container, HealthCheck, HealthCheckResult
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.runtime.clock import SECOND, Nanos, Seconds, WallClock
 
 #: Seconds between two looks whether a check has ended: the first, and the longest.
 FIRST_LOOK: Final = Seconds(0.02)

@@ -10,16 +10,16 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet import durable
 from swarmlet.agent.core.check_report import CheckReport
 from swarmlet.agent.core.lifecycle import ObservedTask
-from swarmlet.clock import Seconds
-from swarmlet.durable import TRY_AGAIN
 from swarmlet.errors import DiskFailed
 from swarmlet.model.generic_resources import named_resources
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import TaskSpec
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime import durable
+from swarmlet.runtime.clock import Seconds
+from swarmlet.runtime.durable import TRY_AGAIN
 
 log = structlog.get_logger(__name__)
 
@@ -305,7 +305,7 @@ class TaskPersister:
                 await self._write_attempted.wait()
                 if self._holds(unit, expected):
                     return
-        log.warning("task-starts-unkept", task=unit.task.task_id)
+        log.warning("task-not-persisted", task=unit.task.task_id)
 
     def _holds(self, unit: TaskHandle, expected: _PersistedState) -> bool:
         return self._on_disk.get(unit.task.task_id) == expected
@@ -326,7 +326,7 @@ class TaskPersister:
             await trio.to_thread.run_sync(self._storage.save, records)
         except DiskFailed as exc:
             # Running tasks matter more than the memory of them.
-            log.warning("assignments-not-kept", reason=exc.message)
+            log.warning("assignments-not-saved", reason=exc.message)
             self._dirty.set()
         else:
             self._on_disk = {

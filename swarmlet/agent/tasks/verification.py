@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from swarmlet.agent.tasks.executor import ImagePuller, TemplateContextProvider
 from swarmlet.agent.tasks.secrets import PayloadStore
-from swarmlet.clock import SECOND
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
@@ -17,6 +16,7 @@ from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
 from swarmlet.model.volume_labels import VERIFY_COMMAND
 from swarmlet.model.volume_requests import VERIFY_LABEL
 from swarmlet.rpc.volumes import VerifyBackup
+from swarmlet.runtime.clock import SECOND
 
 #: Seconds that a service has at least to come up, between two tries, and for the command.
 START_TIME: Final = 60.0

@@ -13,7 +13,6 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet.agent.backoff import Backoff
 from swarmlet.agent.core import lifecycle
 from swarmlet.agent.core.lifecycle import ObservedTask, TaskAction
 from swarmlet.agent.tasks.executor import OpenImages, TaskExecutor, TaskNetworks
@@ -27,12 +26,13 @@ from swarmlet.agent.tasks.store import (
     TaskStorage,
 )
 from swarmlet.agent.volumes.pause import ContainerPauser
-from swarmlet.clock import Rng, Seconds, WallClock
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineError, EngineRulesGone, EngineUnavailable
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.rpc.core.messages import Assignment, Assignments, Payloads
+from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.clock import Rng, Seconds, WallClock
 
 log = structlog.get_logger(__name__)
 
@@ -275,7 +275,9 @@ class Worker:
             while self._awaits_leader() and not self._assignments_received.is_set():  # noqa: ASYNC110 - rare, short
                 await trio.sleep(JUDGED_CHECK)
         if not self._assignments_received.is_set():
-            log.warning("no-manager", consequence="this node runs the tasks that it has on disk")
+            log.warning(
+                "no-manager-answers", consequence="this node runs the tasks that it has on disk"
+            )
             self._supervisor.release()
 
     # --- supervisors ----------------------------------------------------------------------------
@@ -357,7 +359,7 @@ class TaskSupervisor:
 
         Returns when a task that is gone has left nothing behind.
         """
-        retry, last_error = Backoff(self._rng), ""
+        retry, last_error = Backoff(rng=self._rng), ""
         while not (unit.gone and lifecycle.is_cleaned_up(unit.task, unit.known)):
             unit.wakeup = trio.Event()
             try:
@@ -386,7 +388,7 @@ class TaskSupervisor:
         incarnation = self._watch.incarnation
         if isinstance(exc, EngineRulesGone) and self._warned_incarnation != incarnation:
             self._warned_incarnation = incarnation
-            log.error("engine-rules-gone", reason=exc.message, advice=exc.advice)
+            log.error("engine-firewall-rules-missing", reason=exc.message, advice=exc.advice)
 
     async def _advance(self, unit: TaskHandle) -> bool:
         """Make one step. Returns whether anything was done (else: wait for news)."""

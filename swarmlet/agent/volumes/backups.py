@@ -11,13 +11,11 @@ from typing import Final, NamedTuple
 import trio
 from msgspec.structs import replace
 
-from swarmlet import durable
 from swarmlet.agent.volumes import files
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.agent.volumes.restic import INCOMPLETE, Backup, Repository, RepositoryMissing
 from swarmlet.agent.volumes.still import StillVolumes
 from swarmlet.agent.volumes.storage import VolumeStorage
-from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition, NotFound
@@ -25,6 +23,8 @@ from swarmlet.model.retention import Retention
 from swarmlet.model.volume_labels import is_archive
 from swarmlet.model.volume_requests import BackUpVolumes, VolumeReply
 from swarmlet.model.volumes import BackupRecord
+from swarmlet.runtime import durable
+from swarmlet.runtime.clock import SECOND, Instant
 
 #: Seconds for the command before a backup.
 COMMAND_TIMEOUT: Final = 3600.0

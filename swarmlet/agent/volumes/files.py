@@ -14,9 +14,9 @@ from typing import Any, Final, TypeVar
 
 import trio
 
-from swarmlet import packages
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.sizes import format_bytes
+from swarmlet.runtime import packages
 
 #: A file that changed less than so many nanoseconds ago may change again with the same ctime.
 SETTLE_TIME: Final = 1_100_000_000

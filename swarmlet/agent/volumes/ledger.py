@@ -6,8 +6,8 @@ import msgspec
 import structlog
 import trio
 
-from swarmlet import durable
-from swarmlet.clock import Instant
+from swarmlet.runtime import durable
+from swarmlet.runtime.clock import Instant
 
 log = structlog.get_logger(__name__)
 

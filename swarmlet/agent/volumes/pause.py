@@ -9,14 +9,14 @@ from typing import Final
 
 import trio
 
-from swarmlet import clock
 from swarmlet.agent.core.counters import parse_freezer
 from swarmlet.agent.volumes import pause_guard
 from swarmlet.agent.volumes.ledger import PauseRecord, VolumeLedger
-from swarmlet.clock import Instant
 from swarmlet.engine.client import Engine
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.volume_labels import MAX_PAUSE
+from swarmlet.runtime import clock
+from swarmlet.runtime.clock import Instant
 
 PROC: Final = Path("/proc")
 CGROUPS: Final = Path("/sys/fs/cgroup")

@@ -18,12 +18,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import trio
 
-from swarmlet import clock
 from swarmlet.agent.volumes import files
-from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.volume_labels import parse_backup_secret
+from swarmlet.runtime import clock
+from swarmlet.runtime.clock import SECOND, Instant
 
 #: The status if some files could not be read.
 INCOMPLETE: Final = 3

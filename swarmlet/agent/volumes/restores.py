@@ -10,12 +10,12 @@ from swarmlet.agent.volumes import files
 from swarmlet.agent.volumes.backups import TAR
 from swarmlet.agent.volumes.restic import Repository
 from swarmlet.agent.volumes.storage import VolumeStorage
-from swarmlet.clock import Instant, format_time
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model.volume_labels import is_archive
 from swarmlet.model.volume_requests import FetchVolumes, ListBackups, ListedBackup, VolumeReply
 from swarmlet.model.volumes import BackupRecord
 from swarmlet.rpc.volumes import VerifyBackup
+from swarmlet.runtime.clock import Instant, format_time
 
 #: Starts the service with other volumes in place of its own; returns what it has passed.
 TryService = Callable[[VerifyBackup, Mapping[str, str]], Awaitable[str]]

@@ -10,7 +10,6 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet import clock
 from swarmlet.agent.volumes.backups import VolumeBackups
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.pause import ContainerPauser
@@ -18,7 +17,6 @@ from swarmlet.agent.volumes.restores import TryService, VolumeRestores
 from swarmlet.agent.volumes.still import StillVolumes
 from swarmlet.agent.volumes.storage import VolumeStorage
 from swarmlet.agent.volumes.transfer import TransferStep, VolumeReceiver, VolumeSender
-from swarmlet.clock import Instant
 from swarmlet.engine.client import Engine
 from swarmlet.errors import FailedPrecondition, NotAllowed, SwarmletError
 from swarmlet.model import volume_requests as rpc
@@ -36,6 +34,8 @@ from swarmlet.rpc.volumes import (
     VerifyBackup,
     VolumeOutdated,
 )
+from swarmlet.runtime import clock
+from swarmlet.runtime.clock import Instant
 
 log = structlog.get_logger(__name__)
 

@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-from swarmlet import durable
+from swarmlet.runtime import durable
 
 FILE: Final = "swarmlet-stamp"
 

@@ -16,17 +16,17 @@ from typing import Any, Final
 import trio
 from msgspec.structs import replace
 
-from swarmlet import clock, durable
 from swarmlet.agent.volumes import files
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.stamps import read_stamp, write_stamp, wrong_volume
-from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.volumes import parse_volume
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model.volume_requests import ASIDE_LABEL, SNAPSHOTS, VERIFY_LABEL, NodeVolume
 from swarmlet.rpc.volumes import VolumeOutdated
+from swarmlet.runtime import clock, durable
+from swarmlet.runtime.clock import SECOND, Instant
 
 Json = Any
 

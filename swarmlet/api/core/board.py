@@ -13,7 +13,6 @@ import msgspec
 
 from swarmlet.api.backend import ManagerHealth
 from swarmlet.api.core.filters import template_of
-from swarmlet.clock import Instant
 from swarmlet.control import lost_nodes
 from swarmlet.control.health import ServiceHealth, evaluate_health, total_completions
 from swarmlet.control.service_notes import service_notes
@@ -36,6 +35,7 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Network, Node, Service, Task, TaskState, UpdateState
 from swarmlet.model.scaling import is_asleep
 from swarmlet.model.specs import PortConfig, Resources, Role, ServiceSpec
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import ChangeSet, StoreView, task_batches
 

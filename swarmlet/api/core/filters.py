@@ -9,13 +9,13 @@ from typing import Any, Final
 import msgspec
 
 from swarmlet.api.core.json_stream import sort_incrementally
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import lost_nodes
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Config, Node, Secret, Service, Task, TaskState
 from swarmlet.model.quantities import parse_duration
 from swarmlet.model.specs import Role
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import StoreView
 

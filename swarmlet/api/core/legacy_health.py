@@ -12,7 +12,6 @@ import msgspec
 
 from swarmlet.api.core import service_status
 from swarmlet.api.core.json_stream import join_fragments
-from swarmlet.clock import SECOND, Instant
 from swarmlet.model.objects import (
     JobStatus,
     Node,
@@ -27,6 +26,7 @@ from swarmlet.model.objects import (
     UpdateStatus,
 )
 from swarmlet.model.specs import NodeSpec, Platform, Resources, ServiceSpec, TaskSpec
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import Store
 
 Json = Any

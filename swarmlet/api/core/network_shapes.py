@@ -5,10 +5,10 @@ from typing import Any, Final
 
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object, sort_incrementally
 from swarmlet.api.core.shapes import ipam_config_to_json, rfc3339
-from swarmlet.clock import Instant
 from swarmlet.control.forwarding import networks_on
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.model.objects import AttachedContainer, Network, NodeState, Service, Task
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]

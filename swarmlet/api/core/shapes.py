@@ -9,7 +9,6 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.backend import LocalState, ManagerHealth
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import lost_nodes
 from swarmlet.control.scaling_edits import shown_spec
 from swarmlet.model import defaults
@@ -43,6 +42,7 @@ from swarmlet.model.specs import (
 )
 from swarmlet.model.validate.container import is_name_server
 from swarmlet.model.validate.secrets import MODE_MAX
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security.ca import digest, issuer_info
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import StoreView

@@ -23,7 +23,7 @@ from swarmlet.api.http.exchange import (
     ResponseTruncated,
     response_head,
 )
-from swarmlet.pacing import RoundGate
+from swarmlet.runtime.pacing import RoundGate
 
 _log: Final = structlog.get_logger("swarmlet.api")
 
@@ -276,7 +276,7 @@ class HttpServer:
         except ClientGone:
             raise
         except ResponseTruncated as exc:
-            _log.warning("answer-cut", request=number, reason=str(exc))
+            _log.warning("response-truncated", request=number, reason=str(exc))
             return False
         except h11.RemoteProtocolError as exc:
             self._count.bad_requests += 1

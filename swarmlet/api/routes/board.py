@@ -27,10 +27,10 @@ from swarmlet.api.handler import (
     require_cluster,
     stale_reason,
 )
-from swarmlet.clock import SECOND
 from swarmlet.manager.replica import EventPage
 from swarmlet.model.board import LIVE_STEP, Board, BoardEvent, RaftStatus, UsageSample
 from swarmlet.model.objects import Task
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 
 #: Seconds between two lines at most: new samples have come by then.

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
-from swarmlet.clock import Instant
 from swarmlet.control.volumes import notes, protection, settings, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, SwarmletError
 from swarmlet.manager.proposer import retry_on_conflict
@@ -17,6 +16,7 @@ from swarmlet.model import volume_labels as labels
 from swarmlet.model.sizes import quote_input
 from swarmlet.model.volume_requests import ASIDE_LABEL, VERIFY_LABEL, NodeVolume, RemoveVolumes
 from swarmlet.model.volumes import OperationKind, VolumeGroup
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView

@@ -9,8 +9,8 @@ import trio
 
 from swarmlet.api.backend import Backend
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.clock import Seconds
 from swarmlet.errors import SwarmletError
+from swarmlet.runtime.clock import Seconds
 from swarmlet.state.lookup import find_service
 
 log = structlog.get_logger(__name__)
@@ -58,5 +58,5 @@ async def _fetch_counts(
         with trio.fail_after(ANSWERED_WITHIN):
             counts |= await backend.connections(node_id, tasks)
     except (SwarmletError, trio.TooSlowError) as exc:
-        log.info("connections-not-known", node=node_id, reason=str(exc))
+        log.info("connections-not-counted", node=node_id, reason=str(exc))
         silent.append(node_id)

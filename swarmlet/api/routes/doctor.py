@@ -5,9 +5,9 @@ from typing import Any
 import msgspec
 
 from swarmlet.api.handler import ApiCall, ApiResponse
-from swarmlet.clock import SECOND
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.tunnels import lane_ports
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.lookup import find_node
 
 Json = dict[str, Any]

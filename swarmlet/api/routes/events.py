@@ -21,10 +21,10 @@ import trio
 from swarmlet.api.core import filters, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.api.http.exchange import ResponseTruncated
-from swarmlet.clock import SECOND, Instant, Seconds
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound
 from swarmlet.manager.replica import EventLog
+from swarmlet.runtime.clock import SECOND, Instant, Seconds
 from swarmlet.state.events import ClusterEvent
 
 log = structlog.get_logger(__name__)
@@ -246,7 +246,7 @@ class _EventStream:
             if self._event_log is None:
                 raise ResponseTruncated(f"the Docker Engine sends no more events: {reason}")
             if reason != last_reason:
-                log.info("engine-events-broken", reason=reason)
+                log.info("engine-events-not-read", reason=reason)
             last_reason = reason
             await trio.sleep(RETRY)
 

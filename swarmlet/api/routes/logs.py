@@ -19,11 +19,11 @@ from swarmlet.api.core import log_lines
 from swarmlet.api.core.log_lines import LogLine
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.tasks import named_task
-from swarmlet.clock import Seconds
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError
 from swarmlet.model.job_runs import LOG_BYTES, LOG_LINES
 from swarmlet.model.objects import Task
+from swarmlet.runtime.clock import Seconds
 from swarmlet.state.lookup import find_service
 from swarmlet.state.store import StoreView
 

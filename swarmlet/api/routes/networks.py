@@ -21,7 +21,6 @@ from swarmlet.api.core.versions import require_supported
 from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import pruning
 from swarmlet.api.routes.network_lookup import EngineNetworks
-from swarmlet.clock import SECOND
 from swarmlet.control import subnets
 from swarmlet.engine.core.versions import ApiFeature
 from swarmlet.errors import (
@@ -38,6 +37,7 @@ from swarmlet.model.objects import Network, Task
 from swarmlet.model.problems import NOT_YET, FieldProblem
 from swarmlet.model.validate.network import PREDEFINED, network_problems, network_warnings
 from swarmlet.model.validate.specs import raise_problems
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state import deployments, ingress
 from swarmlet.state.commands import DeleteNetwork, PutNetwork
 from swarmlet.state.lookup import network_by_name, network_by_prefix

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from swarmlet.api.core import bodies, filters, network_shapes
 from swarmlet.api.handler import ApiCall, ApiResponse
-from swarmlet.clock import SECOND
 from swarmlet.engine.core import convert
 from swarmlet.errors import EngineError
+from swarmlet.runtime.clock import SECOND
 
 Json = dict[str, Any]
 

@@ -27,7 +27,7 @@ from swarmlet.model.label_places import Place
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import CONTENT_TYPE, MetricSample, MetricsRegistry
-from swarmlet.pacing import Pacer
+from swarmlet.runtime.pacing import Pacer
 from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]

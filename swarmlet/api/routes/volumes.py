@@ -14,12 +14,12 @@ import trio
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.cluster_volumes import remove_managed
 from swarmlet.api.routes.pruning import Pruner
-from swarmlet.clock import Seconds
 from swarmlet.errors import FailedPrecondition, NotSupported, SwarmletError
 from swarmlet.model.ids import is_service_name
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.volume_requests import ASIDE_LABEL
+from swarmlet.runtime.clock import Seconds
 
 # --- volumes ------------------------------------------------------------------------------------
 

@@ -4,9 +4,9 @@ import sys
 
 import click
 
-from swarmlet import console
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import CliError
+from swarmlet.runtime import console
 
 
 def print_unlock_key(app: App) -> str:

@@ -11,7 +11,7 @@ from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.common.times import parse_duration_option, parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

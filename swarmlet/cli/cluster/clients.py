@@ -12,7 +12,7 @@ from swarmlet.cli.common.options import CLIENT, FOLDER, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue
-from swarmlet.client import quote_segment
+from swarmlet.client.api import quote_segment
 
 Json = Any
 
@@ -94,7 +94,7 @@ def _remove(files: list[Path], directory: Path | None) -> None:
 
 
 def _write(file: Path, data: bytes) -> None:
-    from swarmlet import durable
+    from swarmlet.runtime import durable
 
     durable.replace_file(file, data)
 

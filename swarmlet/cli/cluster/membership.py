@@ -16,10 +16,10 @@ from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, initi
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.node.change import volume_losses
-from swarmlet.client import RemoteError, quote_segment
-from swarmlet.clock import Instant
+from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import SwarmletError
 from swarmlet.model import encryption
+from swarmlet.runtime.clock import Instant
 
 Json = Any
 

@@ -11,7 +11,7 @@ from swarmlet.cli.common.polling import format_task_count
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 _PATH: Final = "/swarmlet/rebalance"
 COLUMNS: Final = (

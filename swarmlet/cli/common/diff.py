@@ -7,7 +7,7 @@ from typing import Any, Final
 from swarmlet.cli.app import App
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

@@ -8,7 +8,7 @@ from urllib.parse import parse_qsl
 from swarmlet.api.core import log_lines
 from swarmlet.api.core.log_lines import MultiplexedLogDecoder, TtyLogDecoder
 from swarmlet.cli.app import App
-from swarmlet.client import quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.errors import SwarmletError
 
 Json = Any

@@ -8,7 +8,7 @@ import click
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import BadValue
-from swarmlet.client import encode_filters
+from swarmlet.client.api import encode_filters
 
 if TYPE_CHECKING:  # only completion needs it
     from click.shell_completion import CompletionItem

@@ -54,7 +54,7 @@ def check_writable(file: str) -> Path:
 
 def write_private_file(path: Path, data: bytes) -> None:
     """Write it, for its owner only. Raises BadValue."""
-    from swarmlet import durable
+    from swarmlet.runtime import durable
 
     try:
         durable.replace_file(path, data)

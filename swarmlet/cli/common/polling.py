@@ -5,7 +5,7 @@ from typing import Final, TypeVar
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.client import DaemonUnreachable, RemoteError
+from swarmlet.client.api import DaemonUnreachable, RemoteError
 
 T = TypeVar("T")
 

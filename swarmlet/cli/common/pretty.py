@@ -5,7 +5,7 @@ from typing import Any
 
 from swarmlet.cli.common import ago, services
 from swarmlet.model import quantities
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
 Json = Any

@@ -6,7 +6,7 @@ from typing import Any, Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.model import scaling
 from swarmlet.model.publish_addresses import ADDRESS_LABEL
 

@@ -4,10 +4,10 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet import console
 from swarmlet.cli.app import App
 from swarmlet.cli.common import template
-from swarmlet.plain_text import one_line
+from swarmlet.runtime import console
+from swarmlet.runtime.plain_text import one_line
 
 GAP: Final = 3
 #: A shrunk cell keeps this much, or its title.

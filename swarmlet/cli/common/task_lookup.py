@@ -6,7 +6,7 @@ from typing import Any, Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common import tasks
 from swarmlet.cli.errors import NoSuchObject
-from swarmlet.client import RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 
 Json = Any
 

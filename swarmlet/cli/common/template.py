@@ -10,9 +10,9 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from swarmlet import console
 from swarmlet.cli.errors import BadValue
-from swarmlet.plain_text import one_line
+from swarmlet.runtime import console
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 _ACTION: Final = re.compile(r"\{\{-?\s*(.*?)\s*-?\}\}", re.DOTALL)

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from select import select
 from typing import Final
 
-from swarmlet.client import Client
-from swarmlet.duplex import CHUNK, DuplexStream
+from swarmlet.client.api import Client
+from swarmlet.client.duplex import CHUNK, DuplexStream
 
 #: Signals that end us. The terminal is ours no more, so we must get to give it back.
 _EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)

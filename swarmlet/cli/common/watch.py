@@ -8,11 +8,11 @@ from typing import Any, Final
 
 import click
 
-from swarmlet import console
 from swarmlet.cli.app import App, CapturedOutput
 from swarmlet.cli.common import template
 from swarmlet.cli.common.polling import RetryingPoller
-from swarmlet.plain_text import one_line
+from swarmlet.runtime import console
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

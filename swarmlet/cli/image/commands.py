@@ -9,7 +9,7 @@ from swarmlet.cli.common import ago
 from swarmlet.cli.common.options import FILE, HUSH, FilterValues, ObjectNameType, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import UsageError
-from swarmlet.client import quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.model.sizes import format_bytes
 
 Json = Any

@@ -19,8 +19,8 @@ from swarmlet.cli.app import App
 from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.image.archive import GZIP_MAGIC, ImageArchive
 from swarmlet.cli.image.local_engine import EngineCli
-from swarmlet.client import DaemonUnreachable, RemoteError
-from swarmlet.duplex import DuplexStream
+from swarmlet.client.api import DaemonUnreachable, RemoteError
+from swarmlet.client.duplex import DuplexStream
 from swarmlet.model import manifests
 from swarmlet.model.images import MAX_NAME, ImageReference
 from swarmlet.model.sizes import format_bytes, quote_input

@@ -18,7 +18,7 @@ from swarmlet.cli.common.options import (
 )
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.table import Column, print_table
-from swarmlet.client import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, quote_segment
 
 Json = Any
 

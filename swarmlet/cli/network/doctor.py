@@ -15,7 +15,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.model.objects import HEARD_BY_OTHERS, STATE_DIFFERS
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 T = TypeVar("T")

@@ -12,10 +12,10 @@ from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.node.show import resolve_node
-from swarmlet.client import RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.errors import OutOfSequence
 from swarmlet.model.naming import NODE_SHUT_DOWN
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

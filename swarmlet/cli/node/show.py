@@ -16,7 +16,7 @@ from swarmlet.cli.common.options import (
 )
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client import encode_filters, quote_segment
+from swarmlet.client.api import encode_filters, quote_segment
 
 Json = Any
 

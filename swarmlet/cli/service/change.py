@@ -13,7 +13,7 @@ from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, UsageError
 from swarmlet.cli.node.change import is_out_of_sequence
 from swarmlet.cli.service import edit, flags
-from swarmlet.client import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.release import PROMOTE
 

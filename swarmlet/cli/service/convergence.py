@@ -7,7 +7,7 @@ from typing import Any
 
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.tasks import ORDER
-from swarmlet.client import Client, encode_filters, quote_segment
+from swarmlet.client.api import Client, encode_filters, quote_segment
 from swarmlet.model import scaling
 
 Json = Any

@@ -8,7 +8,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.options import FORMAT, SERVICE
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client import encode_filters
+from swarmlet.client.api import encode_filters
 
 Json = Any
 

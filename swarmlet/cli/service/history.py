@@ -13,8 +13,8 @@ from swarmlet.cli.common.options import FORMAT, SERVICE
 from swarmlet.cli.common.services import SHORT_ID
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import NoSuchObject, UsageError
-from swarmlet.client import quote_segment
-from swarmlet.plain_text import one_line
+from swarmlet.client.api import quote_segment
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

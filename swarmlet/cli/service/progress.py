@@ -10,7 +10,7 @@ from rich.live import Live as RichLive
 from rich.text import Text
 
 from swarmlet.cli.service.convergence import ServiceProgress
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 BAR: Final = 20
 #: Above this many services only the unfinished ones are drawn, as far as they fit.

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import BadValue
-from swarmlet.client import Client, DaemonTimeout, RemoteError, quote_segment
+from swarmlet.client.api import Client, DaemonTimeout, RemoteError, quote_segment
 from swarmlet.model.images import FROM_STORE
 from swarmlet.model.naming import familiar_image_name
 

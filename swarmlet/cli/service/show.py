@@ -15,7 +15,7 @@ from swarmlet.cli.common.options import (
     list_options,
 )
 from swarmlet.cli.common.output import print_objects
-from swarmlet.client import encode_filters
+from swarmlet.client.api import encode_filters
 
 Json = Any
 

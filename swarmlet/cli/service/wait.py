@@ -13,7 +13,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem, fetch_progress
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

@@ -13,7 +13,7 @@ from swarmlet.cli.common.options import SERVICE, TASK
 from swarmlet.cli.common.tasks import ENDED, NameCache, error_of
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.service.wait import failure_log_tail
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

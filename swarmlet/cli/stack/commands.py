@@ -21,7 +21,7 @@ from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, PartialFailure
 from swarmlet.cli.stack import idempotent, networks, secrets
-from swarmlet.client import encode_filters, quote_segment
+from swarmlet.client.api import encode_filters, quote_segment
 from swarmlet.model.naming import STACK_LABEL
 
 Json = Any

@@ -14,7 +14,6 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from swarmlet import console
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import ENV_FILE, FILE, PROFILE
 from swarmlet.cli.errors import BadValue, InvalidSpec
@@ -23,6 +22,7 @@ from swarmlet.cli.stack.secrets import DesiredFile
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
+from swarmlet.runtime import console
 from swarmlet.stack.builds import ImageBuild, extract_builds
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import YamlNode

@@ -22,7 +22,7 @@ from swarmlet.cli.stack.build import build_images
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stack.deployment import RecordedDeployment, has_older_manager
-from swarmlet.client import quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.model import host_access
 from swarmlet.model.publish_addresses import ADDRESS_LABEL
 from swarmlet.stack.dependencies import Dependency, deployment_stages

@@ -11,7 +11,7 @@ from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
 from swarmlet.cli.stack import rollback
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.history import stack_path
-from swarmlet.client import RemoteError
+from swarmlet.client.api import RemoteError
 from swarmlet.errors import FailedPrecondition, SwarmletError
 
 Json = Any

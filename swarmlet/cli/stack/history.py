@@ -15,7 +15,7 @@ from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import NoSuchObject, UnsupportedCommand, UsageError
 from swarmlet.cli.service.history import describe_origin, format_author
-from swarmlet.client import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, quote_segment
 
 Json = Any
 

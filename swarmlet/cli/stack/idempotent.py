@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from swarmlet.client import Client, RemoteError
+from swarmlet.client.api import Client, RemoteError
 from swarmlet.errors import AlreadyExists
 
 Json = Any

@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 
 from swarmlet.cli.app import App
 from swarmlet.cli.stack import idempotent
-from swarmlet.client import RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.model.naming import STACK_LABEL
 
 Json = Any

@@ -15,7 +15,7 @@ from swarmlet.cli.stack import idempotent
 from swarmlet.cli.stack.changes import DesiredService
 from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.deployment import RecordedDeployment
-from swarmlet.client import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 
 Json = Any

@@ -10,7 +10,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stack import idempotent
 from swarmlet.cli.stack.networks import LABEL
-from swarmlet.client import RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 

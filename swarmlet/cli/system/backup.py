@@ -12,14 +12,14 @@ from typing import Final
 
 import click
 
-from swarmlet import console
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.membership import ADVERTISE, DATA_PATH, FORMING, LISTEN, print_new_cluster
 from swarmlet.cli.common.options import FILE, FORMAT, YES
 from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import BadValue, NotConfirmed
-from swarmlet.plain_text import one_line
+from swarmlet.runtime import console
+from swarmlet.runtime.plain_text import one_line
 
 _PASSPHRASE: Final = click.option(
     "--passphrase-file",

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import click
 
-from swarmlet import console
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import terminal
 from swarmlet.cli.errors import BadValue
-from swarmlet.duplex import DuplexStream
+from swarmlet.client.duplex import DuplexStream
+from swarmlet.runtime import console
 
 
 @click.command(epilog=example("ssh mgr-1 swarmlet dial-stdio"))

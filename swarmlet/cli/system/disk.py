@@ -15,7 +15,7 @@ from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.errors import PartialFailure
 from swarmlet.cli.network.doctor import list_check_targets, query_nodes
-from swarmlet.client import Client, RemoteError, quote_segment
+from swarmlet.client.api import Client, RemoteError, quote_segment
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
 from swarmlet.model.images import STORE_ADDRESSES
 from swarmlet.model.naming import familiar_image_name

@@ -10,7 +10,7 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet import __version__, systemd
+from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.options import FORMAT
@@ -26,7 +26,7 @@ from swarmlet.cli.network.doctor import (
     list_check_targets,
     query_nodes,
 )
-from swarmlet.client import (
+from swarmlet.client.api import (
     DaemonUnreachable,
     RemoteError,
     SocketDenied,
@@ -34,7 +34,6 @@ from swarmlet.client import (
     encode_filters,
     quote_segment,
 )
-from swarmlet.clock import wall_clock
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks, network_checks
@@ -43,7 +42,9 @@ from swarmlet.host.core.facts import HostFacts
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.model.objects import STATE_DIFFERS
 from swarmlet.model.publish_addresses import OVERRIDE_LABEL
-from swarmlet.plain_text import one_line
+from swarmlet.runtime import systemd
+from swarmlet.runtime.clock import wall_clock
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

@@ -11,7 +11,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import template
 from swarmlet.cli.common.options import FORMAT, FilterValues, filter_option, filters_query
 from swarmlet.cli.common.times import to_unix_time
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 Json = Any
 

@@ -15,14 +15,15 @@ from typing import Final, NamedTuple
 
 import click
 
-from swarmlet import __version__, systemd
+from swarmlet import __version__
 from swarmlet.cli import contexts, shells
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.membership import FORMING
 from swarmlet.cli.common.options import YES
 from swarmlet.cli.errors import CliError, NotConfirmed
 from swarmlet.cli.system import man
-from swarmlet.client import Client, DaemonUnreachable, SocketDenied
+from swarmlet.client.api import Client, DaemonUnreachable, SocketDenied
+from swarmlet.runtime import systemd
 
 # --- install ------------------------------------------------------------------------------------
 

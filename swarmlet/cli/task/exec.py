@@ -9,14 +9,14 @@ from typing import Any, Final
 
 import click
 
-from swarmlet import console
 from swarmlet.api.core.log_lines import MultiplexedLogDecoder
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup, values
 from swarmlet.cli.common.options import ObjectNameType
 from swarmlet.cli.errors import BadValue, UsageError
-from swarmlet.client import quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.runtime import console
 
 Json = Any
 

@@ -14,7 +14,7 @@ from swarmlet.cli.common.options import (
 )
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.errors import UsageError
-from swarmlet.client import quote_segment
+from swarmlet.client.api import quote_segment
 
 
 @click.command(epilog=example("swarmlet task ls", "swarmlet task ls -f desired-state=running"))

@@ -7,12 +7,12 @@ from typing import Any, Final
 
 import click
 
-from swarmlet import console
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT, NO_TRUNC, ObjectNameType
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.model.sizes import format_bytes
+from swarmlet.runtime import console
 
 Json = Any
 

@@ -26,7 +26,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from swarmlet.clock import Rng, next_tick
 from swarmlet.consensus.core.entries import (
     MEMBERSHIP,
     REGULAR,
@@ -91,6 +90,7 @@ from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration, Wal
 from swarmlet.consensus.disk import Disk
 from swarmlet.consensus.interface import RaftSettings, ReadRequester, StateMachine
 from swarmlet.errors import JOIN_ANEW, Damaged, RolledBack
+from swarmlet.runtime.clock import Rng, next_tick
 
 NEVER: Final = float("-inf")
 ALWAYS: Final = float("inf")

@@ -14,9 +14,9 @@ from pysyncobj import SyncObj, SyncObjConf
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from swarmlet.clock import Rng
 from swarmlet.consensus.core.wal import Wal
 from swarmlet.consensus.interface import RaftSettings
+from swarmlet.runtime.clock import Rng
 
 T = TypeVar("T")
 

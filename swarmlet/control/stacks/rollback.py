@@ -9,7 +9,6 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import fallback, updater
 from swarmlet.control.images import check_copies
 from swarmlet.control.logins import login_for
@@ -31,6 +30,7 @@ from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.schedules import has_schedule
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.validate.specs import service_change_problems
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService
 from swarmlet.state.placement import has_completed

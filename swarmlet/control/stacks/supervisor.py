@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
@@ -15,6 +14,7 @@ from swarmlet.control.stacks.verdict import Standing, judge, written_failure
 from swarmlet.model.deployments import DEFAULT_TIMEOUT, Deployment, DeploymentState, stack_of
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
     AnyCommand,
     BeginDeployment,

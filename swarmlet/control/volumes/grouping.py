@@ -5,7 +5,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control.volumes import operations, settings
 from swarmlet.control.volumes.settings import is_lost, is_placed
 from swarmlet.model import volume_labels as labels
@@ -21,6 +20,7 @@ from swarmlet.model.volumes import (
     task_volumes,
 )
 from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import volumes
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.placement import may_run

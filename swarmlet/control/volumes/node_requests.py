@@ -4,7 +4,6 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND
 from swarmlet.control.volumes.settings import services_of
 from swarmlet.model import volume_labels as labels
 from swarmlet.model import volume_requests as rpc
@@ -12,6 +11,7 @@ from swarmlet.model.objects import TaskState
 from swarmlet.model.volumes import STAMP_FORMAT, BackupSpec, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels, tasks_of
 

@@ -4,7 +4,6 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from swarmlet.clock import Instant, format_time
 from swarmlet.control.volumes import protection
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model import volume_labels as labels
@@ -13,6 +12,7 @@ from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import OperationKind, OperationPhase, VolumeGroup, VolumeOperation
+from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state import volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.placement import may_run

@@ -8,7 +8,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant, format_time
 from swarmlet.control.volumes.settings import is_lost, is_pending_since_failover
 from swarmlet.model.quantities import format_age
 from swarmlet.model.volume_labels import is_archive
@@ -23,6 +22,7 @@ from swarmlet.model.volumes import (
 )
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView

@@ -5,7 +5,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import restart
 from swarmlet.control.decision import change_commands, shut_down
 from swarmlet.control.volumes import grouping, operations, protection, settings
@@ -25,6 +24,7 @@ from swarmlet.model.volumes import (
 )
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats, volumes
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name

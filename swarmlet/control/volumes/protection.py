@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.clock import SECOND, Instant, format_time
 from swarmlet.control.volumes import settings
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition
@@ -13,6 +12,7 @@ from swarmlet.model.quantities import format_age, format_duration
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import STAMP_FORMAT, VolumeCopy, VolumeGroup
 from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state import volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView

@@ -5,7 +5,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.clock import Instant
 from swarmlet.control.volumes import grouping, operations, planner, protection, settings
 from swarmlet.control.volumes.settings import is_lost, is_placed
 from swarmlet.errors import FailedPrecondition, InvalidInput
@@ -22,6 +21,7 @@ from swarmlet.model.volumes import (
     slot_volumes,
 )
 from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView

@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import msgspec
 
-from swarmlet.clock import Instant, Nanos, Seconds
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.model import generic_resources, host_access
 from swarmlet.model.defaults import HEALTH_PERIOD, HEALTH_RETRIES, stop_grace
@@ -24,6 +23,7 @@ from swarmlet.model.specs import (
     TaskSpec,
 )
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime.clock import Instant, Nanos, Seconds
 
 Json = dict[str, Any]
 

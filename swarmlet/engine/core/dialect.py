@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, ClassVar, Final, NamedTuple
 
-from swarmlet.clock import SECOND, Seconds
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.engine.core.versions import NEWEST_API, ApiVersion
 from swarmlet.model.networks import MTU
+from swarmlet.runtime.clock import SECOND, Seconds
 
 Json = Any  # what the engine answers; callers know the shape from the Engine API
 

@@ -6,8 +6,6 @@ Each check has a name that does not change: ``doctor --only`` and ``--fix`` take
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet import packages, systemd
-from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import LET_THROUGH
 from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
 from swarmlet.model.allowed_clients import ALLOW
@@ -30,6 +28,8 @@ from swarmlet.model.paths import (
 from swarmlet.model.publish_addresses import IPV6
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.tunnels import lane_ports
+from swarmlet.runtime import packages, systemd
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
 
 OK: Final = "ok"

@@ -5,10 +5,10 @@ They travel as JSON between nodes, so each may be missing. None or empty means "
 
 import msgspec
 
-from swarmlet.clock import Instant
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
+from swarmlet.runtime.clock import Instant
 
 
 class _Facts(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Seconds
+from swarmlet.runtime.clock import Seconds
 
 #: Seconds that a stop waits for nodes that do not answer. By default a silent node is down before:
 #: one that is only slow, as its processors are busy, still sends clients.

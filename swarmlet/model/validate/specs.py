@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
-from swarmlet.clock import SECOND
 from swarmlet.model import (
     defaults,
     encryption,
@@ -46,6 +45,7 @@ from swarmlet.model.specs import (
 )
 from swarmlet.model.validate.container import container_problems, mount_warnings, resource_problems
 from swarmlet.model.validate.endpoint import ON_THE_SERVICE, endpoint_problems, endpoint_warnings
+from swarmlet.runtime.clock import SECOND
 
 __all__ = [
     "FieldProblem",

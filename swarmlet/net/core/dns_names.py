@@ -29,7 +29,6 @@ from typing import Final, TypeVar
 
 import msgspec
 
-from swarmlet.clock import Rng
 from swarmlet.model.forwarding import (
     ForwardingTables,
     NetworkRecord,
@@ -39,6 +38,7 @@ from swarmlet.model.forwarding import (
 )
 from swarmlet.model.networks import INGRESS, NODE_POOL
 from swarmlet.model.paths import PeerPath, path_between
+from swarmlet.runtime.clock import Rng
 
 #: Record types (RFC 1035; RFC 3596).
 A: Final = 1

@@ -30,7 +30,7 @@ _RECORD_DECODER: Final = msgspec.json.Decoder(ProcessRecord)
 def replace(path: Path, data: bytes) -> None:
     """Replace a file whole, readable by its owner only.
 
-    Not :func:`swarmlet.durable.replace_file`: tables come in bursts, and no disk needs to have one.
+    It is not synced to disk: tables change in bursts, and none needs to survive a crash.
     """
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     new = path.with_name(f"{path.name}.{os.getpid()}.new")

@@ -19,8 +19,8 @@ import dns.rdataclass
 import dns.rdatatype
 import msgspec
 
-from swarmlet.clock import Rng
 from swarmlet.net.core.dns_names import DnsAnswer, DnsAnswerKind, random_sample
+from swarmlet.runtime.clock import Rng
 
 HEADER: Final = 12
 

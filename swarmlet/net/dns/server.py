@@ -15,12 +15,12 @@ from typing import Final
 import dns.rcode
 import trio
 
-from swarmlet.clock import Rng
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.core.dns_names import DnsAnswerKind, DnsClient, DnsIndex
 from swarmlet.net.dns import messages, upstreams
 from swarmlet.net.dns.files import NameTable
 from swarmlet.net.dns.messages import DnsQuery, ResponseTemplate
+from swarmlet.runtime.clock import Rng
 
 #: Questions for others that are under way at once. Each has a socket or two, and lives 3.5 s at
 #: most; Docker's own resolver allows 1,024 for each container, and this is for a node.
@@ -305,7 +305,7 @@ async def _listen_with_retry(
             if last_error != str(exc):
                 last_error = str(exc)
                 log.warning(
-                    "address-not-had address=%s port=%d kind=%s reason=%s",
+                    "bind-failed address=%s port=%d kind=%s reason=%s formerly=address-not-had",
                     *sockaddr,
                     kind.name,
                     exc,
@@ -346,4 +346,4 @@ def _log_errors() -> Iterator[None]:
     try:
         yield
     except Exception:
-        log.exception("question-failed")
+        log.exception("dns-query-failed formerly=question-failed")

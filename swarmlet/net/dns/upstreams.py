@@ -15,10 +15,10 @@ from typing import Final
 
 import trio
 
-from swarmlet.clock import Rng
 from swarmlet.net.detached.files import WatchedFile
 from swarmlet.net.dns import messages
 from swarmlet.net.dns.files import PORT
+from swarmlet.runtime.clock import Rng
 
 RESOLV_CONF: Final = Path("/etc/resolv.conf")
 

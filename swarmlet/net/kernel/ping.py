@@ -7,10 +7,10 @@ from typing import Final, NamedTuple
 
 import trio
 
-from swarmlet.clock import Rng
 from swarmlet.model.diagnostics import Connectivity
 from swarmlet.net.core import icmp
 from swarmlet.net.plan.constants import DEVICE
+from swarmlet.runtime.clock import Rng
 
 #: Nodes that are asked at the same time.
 AT_ONCE: Final = 32

@@ -18,10 +18,10 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet import packages
 from swarmlet.errors import ForwardingFailed, TunnelFailed
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.plan.links import Tunnel, TunnelChange, TunnelPeer
+from swarmlet.runtime import packages
 
 log = structlog.get_logger()
 
@@ -91,7 +91,9 @@ class WireGuard:
                 *("set", name, "private-key", "/dev/stdin", "listen-port", str(desired.port)),
                 stdin=private,
             )
-            log.info("tunnel-made", device=name, by="kernel" if self._kernel_support else _PROGRAM)
+            log.info(
+                "tunnel-created", device=name, by="kernel" if self._kernel_support else _PROGRAM
+            )
         peer_args = [["peer", key, "remove"] for key in change.gone]
         peer_args += [_peer_arguments(key, peer) for key, peer in change.peers.items()]
         queue = iter(peer_args)

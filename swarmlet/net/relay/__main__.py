@@ -107,7 +107,7 @@ class RelayProcess:
             request = sock.recv(control.MESSAGE_SIZE)
             if request == control.HAND_OVER:
                 self._server.hand_over(sock)
-                log.info("succeeded-by-another")
+                log.info("relay-replaced")
             elif request == control.REFRESH:
                 self._read_table()
                 self._server.tidy()

@@ -12,14 +12,14 @@ import structlog
 import trio
 
 import swarmlet
-from swarmlet.durable import TRY_AGAIN
 from swarmlet.errors import DiskFailed
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.detached.supervisor import PUBLISHED_WITHIN, ProcessSupervisor
 from swarmlet.net.kernel.monitor import watch_ipv6_addresses
 from swarmlet.net.plan.relay import RelayPort, relay_ports
 from swarmlet.net.relay import control
-from swarmlet.polling import Wakeup
+from swarmlet.runtime.durable import TRY_AGAIN
+from swarmlet.runtime.wakeup import Wakeup
 
 #: Seconds for which the relay stays without an address: connections outlive a link that flaps.
 ADDRESS_GRACE: Final = 120.0

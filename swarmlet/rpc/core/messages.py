@@ -13,7 +13,6 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.clock import Instant, Nanos
 from swarmlet.model.board import TaskUsage
 from swarmlet.model.forwarding import (
     Attachment,
@@ -35,6 +34,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.specs import GenericResource, PortConfig, Role, TaskSpec
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.rpc.core.frames import MAX_FRAME, RemoteProtocolError
+from swarmlet.runtime.clock import Instant, Nanos
 from swarmlet.state.formats import FIRST
 
 #: Reports that an agent may have sent without an acknowledgement; newer statuses coalesce.

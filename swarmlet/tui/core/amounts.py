@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from swarmlet.clock import SECOND, Instant
+from swarmlet.runtime.clock import SECOND, Instant
 
 _UNITS: Final = "KMGTPE"
 _MINUTE: Final = 60

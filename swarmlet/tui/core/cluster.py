@@ -11,7 +11,6 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import astuple, replace
 
-from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import (
     Board,
     BoardEvent,
@@ -26,6 +25,7 @@ from swarmlet.model.board import (
     UsageSample,
 )
 from swarmlet.model.objects import TaskState
+from swarmlet.runtime.clock import SECOND, Instant
 
 # --- task summaries -----------------------------------------------------------------------------
 # The tasks of a service in the order of the tables, sorted when one of them changes.

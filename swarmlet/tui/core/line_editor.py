@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 
 class TextInput(msgspec.Struct, frozen=True):

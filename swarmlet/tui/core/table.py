@@ -5,7 +5,7 @@ from textwrap import wrap
 from typing import Any, Final, NamedTuple
 
 from swarmlet.model.board import BoardRow
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.text import (
     Line,

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from rich.cells import cell_len, set_cell_size
 
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 
 #: Eighths of a cell, from the bottom; the first is for "nothing at all".
 LEVELS: Final = " ▁▂▃▄▅▆▇█"

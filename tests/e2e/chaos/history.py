@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
-from swarmlet.client import Json, encode_filters
+from swarmlet.client.api import Json, encode_filters
 from swarmlet.errors import SwarmletError
 
 from tests.e2e.chaos.faults import STEADY

@@ -5,6 +5,7 @@ daemon's wall clock, and may change while it runs. The machine's clock is never 
 and the time stamps of the log stay right.
 """
 
+import importlib
 import os
 import runpy
 import sys
@@ -26,8 +27,8 @@ def use_code(folder: Path) -> None:
 
 def shift_clock(folder: Path) -> None:
     """Add the offset to each reading of the wall clock. No other module may be imported before."""
-    from swarmlet import clock  # noqa: PLC0415 - of the chosen code
-
+    is_release = Path(sys.path[0], "swarmlet", "clock.py").exists()
+    clock = importlib.import_module("swarmlet.clock" if is_release else "swarmlet.runtime.clock")
     true_time, offset = clock.wall_clock, folder / CLOCK_OFFSET
     clock.wall_clock = lambda: true_time() + int(offset.read_bytes()) * 10**9
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from swarmlet.client import DaemonUnreachable, RemoteError
+from swarmlet.client.api import DaemonUnreachable, RemoteError
 from swarmlet.errors import SwarmletError
 
 from tests.e2e.cluster import PATIENCE, Cluster, eventually

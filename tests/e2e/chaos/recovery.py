@@ -4,7 +4,7 @@ import shutil
 from contextlib import suppress
 from typing import Final
 
-from swarmlet.client import Client
+from swarmlet.client.api import Client
 
 from tests.e2e.chaos import faults, wishes
 from tests.e2e.chaos.monkey import Refused

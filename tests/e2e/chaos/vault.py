@@ -5,7 +5,7 @@ import random
 from contextlib import suppress
 from typing import Final
 
-from swarmlet.client import Client, Json, RemoteError
+from swarmlet.client.api import Client, Json, RemoteError
 
 from tests.e2e.chaos import wishes
 from tests.e2e.chaos.monkey import Broken

@@ -6,7 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from swarmlet.client import Client, DaemonUnreachable, Json, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
 
 from tests.e2e.chaos.monkey import Broken, Fault, Refused, asked
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster

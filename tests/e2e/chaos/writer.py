@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Self
 
-from swarmlet.client import Client, DaemonUnreachable, Json, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster
 

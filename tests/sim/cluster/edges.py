@@ -12,7 +12,6 @@ import structlog
 import trio
 import trio._core._run
 import trio._path
-from swarmlet import clock, pacing, polling
 from swarmlet.agent import description, session, usage
 from swarmlet.agent.core.counters import UsageCounters
 from swarmlet.agent.networks import controller, peer_health
@@ -38,6 +37,7 @@ from swarmlet.rpc import listener
 from swarmlet.rpc.calls import JoinRaftRequest
 from swarmlet.rpc.channel import stream_errors
 from swarmlet.rpc.core.messages import Hello
+from swarmlet.runtime import clock, pacing, polling
 
 from tests.sim.cluster.engine import Kernel
 from tests.sim.cluster.machine import PROCESS

@@ -13,13 +13,13 @@ from urllib.parse import unquote
 
 import msgspec
 import trio
-from swarmlet.clock import Instant, format_time
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.dialect import EngineRequest
 from swarmlet.engine.core.versions import OLDEST_API, EngineVersions
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.runtime.clock import Instant, format_time
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
 

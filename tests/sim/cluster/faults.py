@@ -2,7 +2,7 @@
 
 import trio
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import FORMAT
 
 DAY = 86_400 * SECOND
@@ -141,7 +141,7 @@ class Faults:
             store = manager.replica._store
             if secrets := store.secrets.ordered():
                 store.secrets.put(replace(secrets[0], created_at=secrets[0].created_at + 1))
-                self.world.on_next_log(machine, "manager-begins-anew", self.maybe_set_trap)
+                self.world.on_next_log(machine, "manager-resyncing", self.maybe_set_trap)
                 if (leader := self.world.leader()) and self.rng.random() < 0.3:  # out of Raft
                     self.world.on_next_log(leader, "member-removed", lambda _: machine.kill())
 

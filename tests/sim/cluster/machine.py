@@ -10,13 +10,13 @@ from typing import NamedTuple
 import msgspec
 import trio
 from swarmlet.api.server import Api
-from swarmlet.clock import Instant
 from swarmlet.config import DaemonConfig
 from swarmlet.daemon import STOP_TIMEOUT, start_delay
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import DiskFailed, EngineError, EngineUnavailable, first_of
 from swarmlet.model.specs import Role
 from swarmlet.node.node import LocalNode
+from swarmlet.runtime.clock import Instant
 from swarmlet.security import ca
 from swarmlet.state.commands import FORMAT
 from trio.testing import memory_stream_pair

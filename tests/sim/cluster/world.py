@@ -9,8 +9,8 @@ from pathlib import Path
 
 import trio
 import trio._core._run
-from swarmlet.clock import SECOND, Instant
 from swarmlet.consensus.interface import RaftSettings
+from swarmlet.runtime.clock import SECOND, Instant
 
 from tests.sim.cluster.admin import Admin
 from tests.sim.cluster.automation import Automation
@@ -81,8 +81,8 @@ NOT_WITH_VOLUMES = {"remove", "rollback", "lost_disk"}
 RARE_STATES = (
     "manager-stopped",
     "log-set-aside",
-    "manager-begins-anew",
-    "going-on-alone",
+    "manager-resyncing",
+    "forcing-new-cluster",
     "demotion refused",
     "rollback of a machine",
     "rollback of all managers",
@@ -182,7 +182,7 @@ class World:
             self.checks.fail(8, f"{machine} logs {event} {fields}\n{_traceback(fields)}")
         fields.pop("advice", None)
         self.note(machine, event, **fields)
-        if event == "manager-begins-anew":
+        if event == "manager-resyncing":
             self.rejoining.add(machine.node_id)
         if event == "manager-stopped" and "has obeyed" in fields["reason"]:
             self.checks.obeyed.pop(machine, None)  # it has found out that it obeyed its old self

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 import trio
-from swarmlet import durable
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.session import AgentSession, NodeRemoved
 from swarmlet.errors import DiskFailed, OlderLeader
@@ -16,6 +15,7 @@ from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import Channel
 from swarmlet.rpc.core.messages import AgentMessage, Hello, PositionUpdate, SessionRefused, Welcome
+from swarmlet.runtime import durable
 
 from tests.unit.agent.test_session import MANAGER, Side
 

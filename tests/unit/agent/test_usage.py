@@ -15,13 +15,13 @@ from swarmlet.agent.usage import (
     UsageCollector,
     delay_until_next_step,
 )
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import EngineUnavailable
 from swarmlet.model.board import PAST_SAMPLES, ResourceUsage, TaskUsage
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import TaskSpec
 from swarmlet.rpc.core.messages import Assignment, UsageRequest
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
 from tests.fakes.kernel import FakeKernel
 

@@ -5,7 +5,7 @@ import os
 import pytest
 from swarmlet.agent.core.counters import UsageCounters
 from swarmlet.agent.usage import ContainerProcess, KernelCounters
-from swarmlet.clock import SECOND, Seconds
+from swarmlet.runtime.clock import SECOND, Seconds
 
 from tests.fakes.kernel import FakeKernel
 

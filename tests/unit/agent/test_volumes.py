@@ -14,13 +14,13 @@ from swarmlet.agent.core.healthcheck import is_unhealthy_from_pause
 from swarmlet.agent.volumes import files, pause, restic, storage
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.server import VolumeServer
-from swarmlet.clock import SECOND, wall_clock
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import parse_container
 from swarmlet.engine.core.volumes import mask_passwords
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.volumes import BackupSpec
+from swarmlet.runtime.clock import SECOND, wall_clock
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="rsync sets owners, in a chroot")
 

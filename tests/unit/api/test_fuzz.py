@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.api.core import bodies, filters, network_shapes, shapes
 from swarmlet.api.server import Api
-from swarmlet.clock import Instant
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.core import attachments
 from swarmlet.engine.core.networks import Endpoint
@@ -19,6 +18,7 @@ from swarmlet.model.objects import Network, Service
 from swarmlet.model.specs import ClusterSpec, ServiceSpec
 from swarmlet.model.validate.network import network_problems
 from swarmlet.model.validate.specs import cluster_problems, service_problems
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import PutNetwork, PutService, decode, encode
 from swarmlet.state.store import Store
 

@@ -3,12 +3,12 @@
 from unittest.mock import patch
 
 import pytest
-from swarmlet import pacing
 from swarmlet.api import handler
 from swarmlet.api.core import bodies
 from swarmlet.errors import InvalidInput
 from swarmlet.model import label_places
 from swarmlet.model.specs import ContainerSpec, ServiceSpec
+from swarmlet.runtime import pacing
 
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import create, get, spec, template, update

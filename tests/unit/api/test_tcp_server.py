@@ -16,10 +16,10 @@ from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.api.server import Api
 from swarmlet.api.tcp_server import RemoteApi
 from swarmlet.cli.common.terminal import relay
-from swarmlet.client import Client, DaemonUnreachable, RemoteError, TlsAddress
-from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError, TlsAddress
 from swarmlet.model.specs import Role
 from swarmlet.rpc.listener import RemoteNode, dial, serve
+from swarmlet.runtime.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.security import ca
 from swarmlet.security.ca import MANAGER_NAME
 from swarmlet.security.identity import Identity, IdentityFiles
@@ -147,7 +147,7 @@ async def test_a_port_where_nobody_listens_is_told_as_one(rig):
 
 async def test_a_manager_that_is_frozen_or_gone_is_passed_over(rig, monkeypatch):
     """The kernel of the frozen one takes the connection, but nobody shakes hands."""
-    monkeypatch.setattr("swarmlet.client.PATIENCE", 0.2)
+    monkeypatch.setattr("swarmlet.client.api.PATIENCE", 0.2)
     certs = await rig.enroll("laptop")
     with socket.socket() as frozen, socket.socket() as gone:
         for one in (frozen, gone):

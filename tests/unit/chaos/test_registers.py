@@ -6,7 +6,7 @@ import threading
 from http.server import BaseHTTPRequestHandler
 
 import pytest
-from swarmlet.client import STALE_HEADER, Client
+from swarmlet.client.api import STALE_HEADER, Client
 
 from tests.e2e.chaos.registers import KEYS, Registers, violations
 from tests.e2e.cluster import eventually

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 import structlog
-from swarmlet import console
 from swarmlet.obs import log
+from swarmlet.runtime import console
 
 from tests.fakes import swarm
 
-PACKAGE = Path(console.__file__).parent
+PACKAGE = Path(console.__file__).parents[1]
 
 #: Colour, erasure, clipboard, link, 8-bit CSI, return, backspace, right-to-left, rich's markup.
 HOSTILE = "<\x1b[35m\x1b[2J\x1b]52;c;eA==\x07\x1b]8;;x\x1b\\\x9b2J\r\b\u202e[/red]>"
@@ -26,19 +26,19 @@ WRITERS = re.compile(
     r"print|input|getpass\..*|os\.write|rich\.(?:print|console\.Console)"
     r"|click\.(?:s?echo|echo_via_pager|style|confirm|prompt|progressbar|get_\w+_stream)"
     r"|sys\.(?:__)?std(?:out|err)(?:__)?(?:\.(?:write\w*|buffer).*)?"
-    r"|swarmlet\.console\.(?:write_raw|TrustedText)"
+    r"|swarmlet\.runtime\.console\.(?:write_raw|TrustedText)"
 )
 
 ALLOWED = {
     # They connect the user to another program.
-    "cli/task/exec.py": {"swarmlet.console.write_raw"},
-    "cli/system/dial_stdio.py": {"swarmlet.console.write_raw"},
+    "cli/task/exec.py": {"swarmlet.runtime.console.write_raw"},
+    "cli/system/dial_stdio.py": {"swarmlet.runtime.console.write_raw"},
     # They move the cursor, or have made each value harmless.
-    "cli/common/table.py": {"swarmlet.console.TrustedText"},
-    "cli/common/template.py": {"swarmlet.console.TrustedText"},
-    "cli/common/watch.py": {"swarmlet.console.TrustedText"},
-    "cli/task/stats.py": {"swarmlet.console.TrustedText"},
-    "playground/progress.py": {"swarmlet.console.TrustedText"},
+    "cli/common/table.py": {"swarmlet.runtime.console.TrustedText"},
+    "cli/common/template.py": {"swarmlet.runtime.console.TrustedText"},
+    "cli/common/watch.py": {"swarmlet.runtime.console.TrustedText"},
+    "cli/task/stats.py": {"swarmlet.runtime.console.TrustedText"},
+    "playground/progress.py": {"swarmlet.runtime.console.TrustedText"},
     "cli/service/progress.py": {"rich.console.Console", "sys.stderr"},
     "tui/terminal.py": {"os.write"},  # what Theme.encode returns
     # They write to no terminal.

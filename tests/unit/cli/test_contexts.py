@@ -12,8 +12,8 @@ import trustme
 from swarmlet.cli import contexts
 from swarmlet.cli.contexts import ConnectionFlags, ContextSelection, select_context
 from swarmlet.cli.errors import BadValue
-from swarmlet.client import Client, SshAddress, TlsAddress
-from swarmlet.dial import DEFAULT_SOCKET
+from swarmlet.client.api import Client, SshAddress, TlsAddress
+from swarmlet.client.dial import DEFAULT_SOCKET
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Pieces, Upgraded, serve

@@ -10,10 +10,11 @@ from unittest import mock
 
 import pytest
 from click.testing import CliRunner
-from swarmlet import dial, systemd
 from swarmlet.cli.app import wants_color
 from swarmlet.cli.main import run
-from swarmlet.client import Client, DaemonTimeout, DaemonUnreachable, SocketDenied
+from swarmlet.client import dial
+from swarmlet.client.api import Client, DaemonTimeout, DaemonUnreachable, SocketDenied
+from swarmlet.runtime import systemd
 
 from tests.fakes import swarm
 
@@ -91,7 +92,7 @@ def test_permission_denied_is_exit_status_7(monkeypatch):
     def denied(*_: object) -> None:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr("swarmlet.dial._UnixConnection.connect", denied)
+    monkeypatch.setattr("swarmlet.client.dial._UnixConnection.connect", denied)
     status, _, err = _run("service", "ls")
     assert status == 7
     assert "run the command with sudo" in err
@@ -216,7 +217,7 @@ def test_mistakes_of_typing_end_with_a_way_out(cli, api, args, status, words):
 
 def test_a_defect_goes_to_a_file_and_tokens_do_not(monkeypatch, tmp_path):
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("swarmlet.client.Client.call", lambda *_, **__: 1 / 0)
+    monkeypatch.setattr("swarmlet.client.api.Client.call", lambda *_, **__: 1 / 0)
     status, _, err = _run("join", "--token", "SWMTKN-1-aaa-secret", "10.0.0.1:2377")
     assert status == 1
     assert "Traceback" not in err
@@ -230,7 +231,7 @@ def test_ctrl_c_is_exit_status_130(monkeypatch):
     def interrupt(*_: object, **__: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("swarmlet.client.Client.call", interrupt)
+    monkeypatch.setattr("swarmlet.client.api.Client.call", interrupt)
     assert _run("service", "ls")[0] == 130
 
 
@@ -288,7 +289,7 @@ def test_a_crash_that_cannot_be_logged_is_told_all_the_same(cli, monkeypatch):
     def boom(*_: object) -> None:
         raise ZeroDivisionError
 
-    monkeypatch.setattr("swarmlet.client.Client.get", boom)
+    monkeypatch.setattr("swarmlet.client.api.Client.get", boom)
     monkeypatch.setattr("tempfile.NamedTemporaryFile", mock.Mock(side_effect=OSError(28, "full")))
     result = cli("service", "ls")
     assert result.status == 1

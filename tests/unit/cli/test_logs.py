@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue
-from swarmlet.console import sanitize_line
+from swarmlet.runtime.console import sanitize_line
 
 from tests.fakes import swarm
 from tests.fakes.api_server import Pieces, Request

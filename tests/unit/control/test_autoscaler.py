@@ -4,7 +4,6 @@ import math
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.control.autoscaler import (
     ServiceLoad,
     ServiceScaler,
@@ -18,6 +17,7 @@ from swarmlet.model import service_labels
 from swarmlet.model.objects import NodeState, ScalingStatus, UpdateState, UpdateStatus
 from swarmlet.model.scaling import ScalingTarget, scaling_policy
 from swarmlet.model.specs import RestartPolicy
+from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.releasing import Releasing
 from tests.fakes.scaling import autoscaled, scale_labels

@@ -1,7 +1,6 @@
 """Who may stay, and who may be forgotten."""
 
 import pytest
-from swarmlet.clock import SECOND, Instant
 from swarmlet.control import dirty, enforcer
 from swarmlet.control.decision import Decision, WakeupTimers
 from swarmlet.control.orchestrator import Orchestrator
@@ -12,6 +11,7 @@ from swarmlet.model.specs import (
     Platform,
     RestartPolicy,
 )
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import ChangeTasks, DeleteNode, DeleteService
 from swarmlet.state.store import ChangeSet
 

@@ -2,11 +2,11 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.control import health
 from swarmlet.control.health import ServiceHealth, ServiceState, SlotProblemCause, TaskCounts
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Placement, PortConfig, RestartPolicy, UpdateConfig
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import ReportTasks, TaskReport
 
 from tests.fakes.world import World, a_job, a_node, a_service, result_of

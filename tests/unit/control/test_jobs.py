@@ -2,10 +2,10 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.model.defaults import ALWAYS, ON_CHANGE, RERUN_LABEL, runs_again
 from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.model.specs import Availability, NetworkAttachment, Placement, RestartPolicy
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import CreateTasks, DeleteNode, NewTask
 
 from tests.fakes.world import World, a_job, a_node, a_service

@@ -5,7 +5,6 @@ from collections.abc import Collection
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.clock import Instant
 from swarmlet.control.liveness import (
     RESTART_GRACE,
     STALL_THRESHOLD,
@@ -17,6 +16,7 @@ from swarmlet.control.liveness import (
 )
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
+from swarmlet.runtime.clock import Instant
 
 SETTINGS = LivenessTimeouts(suspect_after=1.7, down_after=3.3)
 READY, SUSPECT, DOWN = NodeState.READY, NodeState.DISCONNECTED, NodeState.DOWN

@@ -5,7 +5,6 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 from swarmlet.api.core import filters, service_status
-from swarmlet.clock import SECOND
 from swarmlet.control import health, lost_nodes
 from swarmlet.model.objects import Credentials, NodeState, Task, TaskState, TaskStatus
 from swarmlet.model.specs import (
@@ -17,6 +16,7 @@ from swarmlet.model.specs import (
     ServiceMode,
     SpreadOver,
 )
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import (
     ChangeNodes,
     ChangeTasks,

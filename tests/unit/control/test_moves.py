@@ -2,9 +2,9 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
+from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume
 from tests.fakes.world import a_job, a_node, a_service

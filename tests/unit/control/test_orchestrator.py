@@ -1,9 +1,9 @@
 """Slots, replacements and rolling updates, as short stories."""
 
 import pytest
-from swarmlet.clock import SECOND
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability, Placement, RestartPolicy
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteService
 
 from tests.fakes.world import World, a_node, a_service

@@ -5,11 +5,11 @@ from collections.abc import Sequence
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.control.restart import next_start
 from swarmlet.model.defaults import GUARD_PERIOD, GUARD_STARTS, EffectiveRestartPolicy
 from swarmlet.model.objects import Task, TaskState, TaskStatus
 from swarmlet.model.specs import TaskSpec
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
 NOW = Instant(1_000 * SECOND)
 

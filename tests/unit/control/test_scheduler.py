@@ -2,7 +2,6 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.control import scheduler
 from swarmlet.control.filters import FilterReason, explain, explain_briefly
 from swarmlet.control.nodeset import NodeSet
@@ -19,6 +18,7 @@ from swarmlet.model.specs import (
     SpreadOver,
 )
 from swarmlet.model.tunnels import TunnelKeys
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import ChangeTasks, DeleteNode
 
 from tests.fakes.world import World, a_node, a_service, counted, named

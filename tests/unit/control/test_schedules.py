@@ -5,7 +5,6 @@ from random import Random
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.control import health, schedules
 from swarmlet.control.decision import WakeupTimers
 from swarmlet.control.service_notes import service_notes
@@ -14,6 +13,7 @@ from swarmlet.model.job_runs import RUNS_KEPT
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Placement, RestartPolicy
 from swarmlet.model.validate.specs import service_problems, service_warnings
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteService
 from swarmlet.state.events import entry_events
 from swarmlet.state.snapshot import restore_store, snapshot_store

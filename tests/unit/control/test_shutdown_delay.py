@@ -2,11 +2,11 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.control import shutdown_delay
 from swarmlet.control.service_notes import service_notes
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import UpdateConfig
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteService
 
 from tests.fakes.volumes import VolumeWorld, with_volumes

@@ -2,7 +2,6 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.slot_index import SlotIndex
 from swarmlet.model.objects import (
@@ -28,6 +27,7 @@ from swarmlet.model.specs import (
     Ulimit,
     UpdateConfig,
 )
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteNetwork
 
 from tests.fakes.world import World, a_config, a_file, a_network, a_node, a_secret, a_service

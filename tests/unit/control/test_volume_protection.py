@@ -2,7 +2,6 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.control.volumes import operations, protection, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput
@@ -13,6 +12,7 @@ from swarmlet.model.volume_requests import ASIDE_LABEL, RESTORE_ID_LABEL, RESTOR
 from swarmlet.model.volumes import BackupSpec, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 
 from tests.fakes.volumes import VolumeWorld, with_volumes

@@ -1,9 +1,9 @@
 """What ``doctor --fix`` does, and what it says of it."""
 
 import pytest
-from swarmlet import systemd
 from swarmlet.host import repair
 from swarmlet.host.repair import FixFailed
+from swarmlet.runtime import systemd
 
 
 def test_forwarding_is_on_now_and_after_a_boot(tmp_path):

@@ -5,7 +5,6 @@ from contextlib import asynccontextmanager
 from random import Random
 
 import trio
-from swarmlet.clock import SECOND, Instant
 from swarmlet.manager.dispatcher import Dispatcher
 from swarmlet.manager.membership import MembershipServer
 from swarmlet.manager.proposer import Committer, ManagerConnectionPool, Proposer
@@ -45,6 +44,7 @@ from swarmlet.rpc.core.messages import (
     StatusAck,
     Welcome,
 )
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import ca, tokens
 from swarmlet.state.commands import (
     ChangeTasks,

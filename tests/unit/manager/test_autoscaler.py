@@ -5,7 +5,6 @@ from contextlib import asynccontextmanager
 import trio
 import trio.testing
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.control.volumes import operations
 from swarmlet.manager import prometheus
 from swarmlet.manager.autoscaler import Autoscaler
@@ -15,6 +14,7 @@ from swarmlet.model.prometheus import QueryFailed
 from swarmlet.model.traffic import TaskTraffic
 from swarmlet.model.volumes import OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.rpc.core.messages import TrafficReport, UsageRequest, UsageResponse
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import (
     FORMAT,
     DeleteService,

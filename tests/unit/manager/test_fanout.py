@@ -15,8 +15,8 @@ from swarmlet.model import defaults
 from swarmlet.model.forwarding import ForwardingRecord
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig
-from swarmlet.pacing import TIME_SLICE
 from swarmlet.rpc.core.messages import Assignments, ForwardingAck, ForwardingUpdate, StatusReport
+from swarmlet.runtime.pacing import TIME_SLICE
 from swarmlet.state.commands import (
     FORMAT,
     ChangeTasks,

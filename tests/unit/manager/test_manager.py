@@ -7,7 +7,6 @@ import pytest
 import structlog
 import trio
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant, WallClock
 from swarmlet.errors import NotAllowed, Unavailable
 from swarmlet.manager.manager import Manager
 from swarmlet.manager.proposer import ManagerConnectionPool
@@ -29,6 +28,7 @@ from swarmlet.rpc.calls import (
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.messages import GoodbyeReason, Hello, ManagerMessage
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.runtime.clock import SECOND, Instant, WallClock
 from swarmlet.security import ca
 from swarmlet.state.commands import (
     FORMAT,
@@ -256,7 +256,7 @@ async def test_a_leader_that_nobody_gets_through_to_calls_nobody_down(others, au
         nursery.cancel_scope.cancel()
     states = {node.status.state for node in rig.manager.replica.view.nodes()}
     assert NodeState.DOWN not in states
-    assert [log["event"] for log in logs].count("manager-unreached") == 1
+    assert [log["event"] for log in logs].count("manager-unreachable") == 1
     assert rig.member.leadership.leader == ("m2" if "m2" in others else "m1")
 
 
@@ -402,7 +402,7 @@ async def test_managers_of_another_cluster_of_two_are_named_and_not_served(autoj
         with structlog.testing.capture_logs() as logs:
             rig.member.others = ["m2"]
             await trio.sleep(5)
-        assert [entry["event"] for entry in logs].count("two-clusters") == 1
+        assert [entry["event"] for entry in logs].count("split-cluster-detected") == 1
         ours, theirs = trio.testing.memory_stream_pair()
         with pytest.raises(NotAllowed, match="another cluster"):
             await rig.manager.serve_agent(ours, who)

@@ -4,7 +4,6 @@ import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import (
     FailedPrecondition,
     InvalidInput,
@@ -31,6 +30,7 @@ from swarmlet.rpc.calls import (
     WithdrawRequest,
 )
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import ca, ca_rotation, tokens
 from swarmlet.security.dates import CertificateDates
 from swarmlet.state import allocator

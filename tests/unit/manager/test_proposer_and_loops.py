@@ -6,7 +6,6 @@ from random import Random
 import pytest
 import structlog
 import trio
-from swarmlet.clock import SECOND, Instant
 from swarmlet.consensus.interface import MemberStatus, OutcomeUnknown, ProposalId
 from swarmlet.control.decision import Decision, build_decision
 from swarmlet.errors import (
@@ -31,6 +30,7 @@ from swarmlet.rpc.calls import (
     serve_calls,
 )
 from swarmlet.rpc.channel import ConnectionLost
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
     DeleteNode,
     DeleteService,

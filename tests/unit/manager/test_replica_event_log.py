@@ -1,9 +1,9 @@
 """The chronicle: what it keeps, whom it wakes, and what replicas write into it."""
 
 import trio
-from swarmlet.clock import SECOND, Instant
 from swarmlet.manager.replica import EVENTS_KEPT, EventLog, Replica
 from swarmlet.model.specs import Role
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, DeleteService, PutNode, PutService, encode
 from swarmlet.state.events import ClusterEvent
 

@@ -3,8 +3,8 @@
 import datetime as dt
 
 import pytest
-from swarmlet.clock import SECOND
 from swarmlet.model.cron import parse_cron, parse_zone
+from swarmlet.runtime.clock import SECOND
 
 
 def at(text):

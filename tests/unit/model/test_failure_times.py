@@ -1,9 +1,9 @@
 """Heartbeats and the silence that they allow."""
 
 import pytest
-from swarmlet.clock import SECOND
 from swarmlet.model import defaults
 from swarmlet.model.specs import ClusterSpec, DispatcherConfig
+from swarmlet.runtime.clock import SECOND
 
 
 @pytest.mark.parametrize("nodes", [1, 50, 200, 500, 5_000])

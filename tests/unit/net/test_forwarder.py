@@ -469,7 +469,7 @@ async def test_an_engine_whose_rules_were_flushed_is_said_once(host, capsys, aut
         host.kernel.facts = replace(host.kernel.facts, accept_chain=chain)
         await host.repairs()
         assert host.forwarder.engine_rules_gone is gone
-        assert capsys.readouterr().out.count("engine-rules-gone") == said
+        assert capsys.readouterr().out.count("engine-firewall-rules-missing") == said
 
 
 OWNER = PortOwner("10.1.0.8", "02:42:0a:01:00:08")

@@ -7,7 +7,6 @@ from unittest import mock
 
 import msgspec
 import pytest
-from swarmlet import durable
 from swarmlet.consensus.core.snapshot import RaftSnapshot, SnapshotStore, encode_snapshot
 from swarmlet.consensus.core.storage import reseal
 from swarmlet.consensus.core.wal import LogPosition, RaftConfiguration, Wal
@@ -17,6 +16,7 @@ from swarmlet.manager.manager import Manager
 from swarmlet.model.specs import ClusterSpec, EncryptionConfig, Role
 from swarmlet.node.autolock import AutolockManager
 from swarmlet.node.state_dir import StateDir
+from swarmlet.runtime import durable
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import WrongUnlockKey, unlock_key_for

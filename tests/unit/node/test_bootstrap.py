@@ -3,9 +3,9 @@
 from random import Random
 
 from swarmlet.api.backend import InitRequest
-from swarmlet.clock import Instant
 from swarmlet.model.specs import CaConfig, ClusterSpec
 from swarmlet.node.bootstrap import bootstrap_cluster
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import fsm
 from swarmlet.state.commands import FORMAT, Batch
 from swarmlet.state.store import Store

@@ -6,11 +6,11 @@ from unittest import mock
 import msgspec
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.objects import Cluster, Node, TaskState
 from swarmlet.model.specs import ClusterSpec, Role
 from swarmlet.node import bootstrap, join
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import ca, tokens
 from swarmlet.state import snapshot
 from swarmlet.state.commands import FORMAT, PutCluster

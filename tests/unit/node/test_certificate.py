@@ -11,10 +11,8 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
-from swarmlet import durable
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.session import NodeRemoved
-from swarmlet.clock import SECOND, Instant, Nanos, WallClock
 from swarmlet.errors import IdentityInUse, Unavailable
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.lineage import LeaderPosition
@@ -32,6 +30,8 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime import durable
+from swarmlet.runtime.clock import SECOND, Instant, Nanos, WallClock
 from swarmlet.security import ca
 from swarmlet.security.dates import CertificateDates
 from swarmlet.security.identity import Identity, IdentityFiles

@@ -9,7 +9,6 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.agent.last_leader import LastLeader
-from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.errors import NotAllowed
 from swarmlet.manager.membership import MembershipServer
 from swarmlet.model.lineage import LeaderPosition
@@ -28,6 +27,7 @@ from swarmlet.rpc.calls import (
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode, serve
+from swarmlet.runtime.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity, IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, server_context

@@ -3,7 +3,6 @@
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord
 from swarmlet.model.specs import Role
@@ -12,6 +11,7 @@ from swarmlet.node.join_checks import Joiner, answering, data_path_failure, requ
 from swarmlet.node.state_dir import NodeFile
 from swarmlet.rpc.calls import JoinCheckRequest, JoinCheckResponse
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.runtime.clock import SECOND, Instant
 
 from tests.unit.manager.rig import Rig
 from tests.unit.net.clusters import keys

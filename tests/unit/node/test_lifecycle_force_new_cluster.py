@@ -7,11 +7,11 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.api.backend import InitRequest
-from swarmlet.clock import wall_clock
 from swarmlet.config import DaemonConfig
 from swarmlet.errors import FailedPrecondition, InvalidInput, LeaderTimeout, NoQuorum
 from swarmlet.node.node import LocalNode
 from swarmlet.node.state_dir import NodeFile
+from swarmlet.runtime.clock import wall_clock
 
 FORCE = InitRequest(force_new_cluster=True)
 

@@ -6,8 +6,8 @@ import trio
 from swarmlet.errors import Unavailable
 from swarmlet.model.defaults import SIZE_STEP
 from swarmlet.node.listener_survey import ANSWER_TTL, ListenerSurvey
-from swarmlet.pacing import RateLimiter
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.pacing import RateLimiter
 
 
 class Nodes:

@@ -13,7 +13,6 @@ from unittest import mock
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Nanos, wall_clock
 from swarmlet.consensus.core.snapshot import SnapshotStore, encode_snapshot
 from swarmlet.consensus.core.wal import Wal
 from swarmlet.consensus.disk import FileDisk
@@ -28,6 +27,7 @@ from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.state_dir import FROM_SET_ASIDE, NodeFile, NodeFileStore, StateDir
 from swarmlet.rpc.calls import JoinRaftRequest, LeaveRaftRequest, RenewRequest, RenewResponse
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.clock import SECOND, Nanos, wall_clock
 from swarmlet.security import ca
 
 from tests.fakes import identity

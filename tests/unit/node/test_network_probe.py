@@ -6,7 +6,6 @@ from random import Random
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.errors import NotAllowed
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck, clock_offset
 from swarmlet.model.forwarding import (
@@ -37,6 +36,7 @@ from swarmlet.rpc.calls import (
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from trio.testing import memory_stream_pair
 
 MANAGER = RemoteNode("m1", Role.MANAGER, "c", "10.0.0.1")

@@ -9,7 +9,6 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 from swarmlet.api.backend import InitRequest, JoinRequest, RestoreRequest
-from swarmlet.clock import wall_clock
 from swarmlet.config import DaemonConfig
 from swarmlet.consensus.interface import OutcomeUnknown
 from swarmlet.engine.client import Engine
@@ -36,6 +35,7 @@ from swarmlet.node.node import LocalNode
 from swarmlet.node.state_dir import NodeFile
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer
+from swarmlet.runtime.clock import wall_clock
 from swarmlet.security.identity import Identity
 from swarmlet.security.keyring import Keyring, WrongUnlockKey
 from swarmlet.state import fsm, snapshot
@@ -295,7 +295,7 @@ async def test_a_node_whose_certificate_is_worth_nothing_says_so_once_and_goes_o
     with capture_logs() as logs, trio.move_on_after(5 * REMOVAL_CHECK):
         await membership._check_removed()
     assert asked.await_count > 1
-    assert [line["event"] for line in logs] == ["certificate-worthless"]
+    assert [line["event"] for line in logs] == ["certificate-no-longer-trusted"]
     assert node.local_state().state == "error"
     assert "swarmlet leave --force" in node.local_state().error
     monkeypatch.setattr(membership.agent.session, "disconnected_for", lambda: 0)

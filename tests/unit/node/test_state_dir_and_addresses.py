@@ -4,11 +4,11 @@ import shutil
 from unittest import mock
 
 import pytest
-from swarmlet import durable
 from swarmlet.errors import Damaged, DiskFailed, InvalidInput
 from swarmlet.node import addresses
 from swarmlet.node.state_dir import NodeFile, StateDir
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime import durable
 
 FILE = NodeFile(
     listen_addr="0.0.0.0:2377", advertise_addr="10.0.0.1:2377", managers=(Peer("a", "h:1"),)

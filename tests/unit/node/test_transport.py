@@ -5,8 +5,6 @@ from pathlib import Path
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet import clock
-from swarmlet.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.errors import NotAllowed
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.objects import RootCa
@@ -16,6 +14,8 @@ from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.calls import CheckRequest, CheckResponse, RpcRequest, RpcResponse, call_once
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.listener import RemoteNode
+from swarmlet.runtime import clock
+from swarmlet.runtime.clock import SECOND, Instant, Nanos, wall_clock
 from swarmlet.security import ca
 from swarmlet.security.identity import Identity, IdentityFiles
 

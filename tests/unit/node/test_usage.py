@@ -4,7 +4,6 @@ from collections.abc import Callable, Sequence
 
 import pytest
 import trio
-from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import EngineUnavailable
 from swarmlet.model.board import PAST_SAMPLES, NodeUsage, ResourceUsage, UsageSample
 from swarmlet.node.usage import (
@@ -15,6 +14,7 @@ from swarmlet.node.usage import (
     UsageMonitor,
 )
 from swarmlet.rpc.core.messages import Peer
+from swarmlet.runtime.clock import SECOND, Instant
 
 NOW = Instant(1_800_000_000 * SECOND)
 ONE = ResourceUsage(cpu=1)

@@ -4,7 +4,7 @@ import threading
 from contextlib import ExitStack
 
 import pytest
-from swarmlet.client import Client
+from swarmlet.client.api import Client
 from swarmlet.playground import api_calls
 from swarmlet.playground.layout import PlaygroundLayout, PlaygroundRoots
 from swarmlet.playground.state import HostRecord

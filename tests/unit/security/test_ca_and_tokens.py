@@ -5,10 +5,10 @@ import random
 import re
 
 import pytest
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.objects import JoinTokens, RootCa
 from swarmlet.model.specs import Role
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import ca, tokens
 from swarmlet.security.identity import Identity, IdentityFiles
 

@@ -10,10 +10,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Nanos, wall_clock
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import Cluster, JoinTokens, RootCa
 from swarmlet.model.specs import CaConfig, ClusterSpec, Role
+from swarmlet.runtime.clock import SECOND, Nanos, wall_clock
 from swarmlet.security import ca, ca_rotation
 from swarmlet.security.identity import Identity, IdentityFiles
 from swarmlet.security.tls import AlpnProtocol, client_context, server_context

@@ -2,9 +2,9 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.model.objects import Cluster, JoinTokens
 from swarmlet.model.specs import CaConfig, ClusterSpec
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import ca, ca_rotation, dates
 from swarmlet.security.dates import CertificateDates
 

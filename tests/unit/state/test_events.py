@@ -2,9 +2,9 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant
 from swarmlet.model.objects import NodeState, NodeStatus, Service, UpdateState, UpdateStatus
 from swarmlet.model.specs import Availability, Role
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import events, snapshot
 from swarmlet.state.commands import DeleteService, PutService
 

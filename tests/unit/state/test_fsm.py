@@ -2,7 +2,6 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant
 from swarmlet.errors import Damaged
 from swarmlet.model.lineage import EPOCH_FORMAT, EPOCHS_KEPT, Epoch
 from swarmlet.model.objects import (
@@ -18,6 +17,7 @@ from swarmlet.model.objects import (
     UpdateStatus,
 )
 from swarmlet.model.specs import ClusterSpec, NetworkAttachment, PortConfig, Role
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import commands as log
 from swarmlet.state import snapshot
 from swarmlet.state.commands import (

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from swarmlet.client import TlsAddress
+from swarmlet.client.api import TlsAddress
 from swarmlet.tui import feed
 
 from tests.fakes import boards

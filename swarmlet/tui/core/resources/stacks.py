@@ -5,8 +5,8 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from swarmlet.clock import Instant
 from swarmlet.model.board import BoardRow, ResourceUsage, ServiceRow
+from swarmlet.runtime.clock import Instant
 from swarmlet.tui.core import amounts
 from swarmlet.tui.core.cluster import NOTHING, ClusterModel
 from swarmlet.tui.core.resources import services

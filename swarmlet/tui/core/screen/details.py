@@ -14,7 +14,7 @@ from swarmlet.model.board import (
     TaskRow,
     image_version,
 )
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core import amounts
 from swarmlet.tui.core.amounts import format_bytes, format_cpu, format_percent
 from swarmlet.tui.core.cluster import NOTHING, ClusterModel, UsagePeriod, trend

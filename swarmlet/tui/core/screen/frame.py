@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from textwrap import wrap
 from typing import Final
 
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core import actions, amounts, commands, keymap, navigation
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.line_editor import TextInput

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core import amounts, pager
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.keys import MouseEvent

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.agent.core import check_report
 from swarmlet.agent.core.check_report import CheckReport, describe_failure, next_report
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine.core.convert import Container, HealthCheck, HealthCheckResult, parse_container
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
 CHECK = HealthCheck(
     command=("true",),

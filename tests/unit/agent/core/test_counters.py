@@ -3,8 +3,8 @@
 import pytest
 from swarmlet.agent.core import counters
 from swarmlet.agent.core.counters import UsageCounters
-from swarmlet.clock import Seconds
 from swarmlet.model.board import ResourceUsage
+from swarmlet.runtime.clock import Seconds
 
 ID = "4f" * 32
 

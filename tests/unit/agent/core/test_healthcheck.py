@@ -13,11 +13,11 @@ from swarmlet.agent.core.healthcheck import (
     unchecked_containers,
 )
 from swarmlet.agent.tasks.prober import HealthChecker
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
 BEGAN = Instant(1_000 * SECOND)
 BEFORE, AFTER = Instant(BEGAN - SECOND), Instant(BEGAN + SECOND)

@@ -1,8 +1,8 @@
 """Which containers went down with their host."""
 
 from swarmlet.agent.core.lifecycle import ContainerExit, ended_by_host
-from swarmlet.clock import SECOND, Instant
 from swarmlet.engine.incarnation import Incarnation
+from swarmlet.runtime.clock import SECOND, Instant
 
 START = 1_000_000 * SECOND
 NOW = Incarnation(name="second", started_at=Instant(START))

@@ -525,7 +525,7 @@ async def test_an_engine_that_is_away_for_long_is_logged_once(node):
     with node.engine.fault("networks", refuse), capture_logs() as logs:
         node.tell(FRONT)
         await eventually(lambda: len(asked) > 3, what="it is asked again")
-    assert [entry["event"] for entry in logs] == ["networks-not-kept"]
+    assert [entry["event"] for entry in logs] == ["networks-not-reconciled"]
 
 
 async def test_a_node_without_managers_forwards_by_what_it_knew(fake, directory):

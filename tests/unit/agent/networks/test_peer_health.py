@@ -17,7 +17,6 @@ from swarmlet.agent.networks.peer_health import (
     separate_tunnels,
     tunnel_of,
 )
-from swarmlet.clock import Seconds
 from swarmlet.model.forwarding import (
     Attachment,
     ForwardingTables,
@@ -28,6 +27,7 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
+from swarmlet.runtime.clock import Seconds
 
 from tests.unit.net.clusters import keys
 

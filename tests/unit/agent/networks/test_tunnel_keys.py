@@ -20,10 +20,10 @@ from swarmlet.agent.core.key_rotation import (
 )
 from swarmlet.agent.networks import tunnel_keys
 from swarmlet.agent.networks.tunnel_keys import FILE, IDLE_POLL, TunnelKeyManager
-from swarmlet.clock import SECOND, Instant, Nanos
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability
 from swarmlet.model.tunnels import TunnelKeys, is_key
 from swarmlet.net.plan.facts import LocalTunnel
+from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
 PACE = RotationSchedule()
 HOUR = Nanos(3600 * SECOND)

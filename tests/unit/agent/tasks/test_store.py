@@ -5,9 +5,9 @@ import os
 import pytest
 from msgspec.structs import replace
 from swarmlet.agent.tasks.store import StoredTask, TaskStorage
-from swarmlet.clock import Instant
 from swarmlet.errors import DiskFailed
 from swarmlet.model.objects import ContainerStatus, TaskState, TaskStatus
+from swarmlet.runtime.clock import Instant
 
 from tests.rig import task
 

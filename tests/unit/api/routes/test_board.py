@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from swarmlet.api.core import board as api_board
 from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.api.routes import board
-from swarmlet.clock import SECOND, Instant
 from swarmlet.model.board import Board, BoardEvent, BoardRows, ResourceUsage, UsageSample
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import (
@@ -30,6 +29,7 @@ from swarmlet.model.specs import (
     ServiceSpec,
     TaskSpec,
 )
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import ChangeTasks, DeleteTasks, PutService, TaskChange
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import Store

@@ -5,9 +5,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from swarmlet.api.routes.cluster_volumes import remove_managed
-from swarmlet.clock import SECOND
 from swarmlet.errors import FailedPrecondition
-from swarmlet.pacing import RoundGate
+from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.pacing import RoundGate
 
 from tests.fakes.volumes import with_volumes
 from tests.unit.control.test_volumes import deployed

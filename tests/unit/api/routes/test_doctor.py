@@ -1,9 +1,9 @@
 """``/swarmlet/network/…``: what every node says of itself, and managers of all."""
 
 from swarmlet.api.backend import LocalState
-from swarmlet.clock import Nanos
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck
 from swarmlet.model.specs import Role
+from swarmlet.runtime.clock import Nanos
 
 from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask

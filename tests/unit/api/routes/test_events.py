@@ -11,9 +11,9 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.api.server import Api
-from swarmlet.clock import SECOND
 from swarmlet.manager.replica import EVENTS_KEPT
 from swarmlet.model.specs import Role
+from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.backend import START
 from tests.fakes.engine import Visit

@@ -15,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.api.routes.table import ROUTES, Route
-from swarmlet.clock import wall_clock
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.specs import ConfigSpec, SecretSpec
+from swarmlet.runtime.clock import wall_clock
 from swarmlet.security import ca
 from swarmlet.state.commands import PutCluster, PutConfig, PutSecret
 

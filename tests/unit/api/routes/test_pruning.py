@@ -4,9 +4,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from swarmlet.clock import SECOND
 from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.model.objects import TaskState
+from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.backend import START
 from tests.fakes.engine import FakeEngine, Script, Visit

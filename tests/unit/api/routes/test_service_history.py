@@ -8,7 +8,7 @@ from swarmlet import __version__
 from swarmlet.api.http.transports import listening
 from swarmlet.api.routes import service_history
 from swarmlet.api.server import Api
-from swarmlet.client import Client
+from swarmlet.client.api import Client
 from swarmlet.model.objects import UpdateState
 
 from tests.unit.api.routes.test_swarm import SPEC, create, get, service, spec, template, update

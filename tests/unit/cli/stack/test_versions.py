@@ -9,9 +9,9 @@ import pytest
 import trio
 from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
-from swarmlet.clock import Instant
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import DeleteSecret
 
 from tests.fakes.backend import FakeBackend

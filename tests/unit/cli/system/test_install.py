@@ -3,9 +3,10 @@
 import os
 
 import pytest
-from swarmlet import config, systemd
+from swarmlet import config
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.system import install
+from swarmlet.runtime import systemd
 
 
 @pytest.fixture(autouse=True)

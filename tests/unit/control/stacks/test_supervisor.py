@@ -1,11 +1,11 @@
 """How deployments end without their client, and how atomic ones are taken back."""
 
 import pytest
-from swarmlet.clock import SECOND
 from swarmlet.control.updater import MANUAL_ROLLBACK, with_previous_spec
 from swarmlet.model.deployments import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER, TaskState
 from swarmlet.model.specs import Placement, UpdateConfig
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import PutService
 
 from tests.fakes.stacks import ANN, StackWorld, member

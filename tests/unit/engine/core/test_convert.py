@@ -5,7 +5,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from swarmlet.clock import Instant
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import create_body, parse_container, parse_instant
 from swarmlet.engine.core.networks import Endpoint
@@ -28,6 +27,7 @@ from swarmlet.model.specs import (
     TmpfsOptions,
 )
 from swarmlet.rpc.core.messages import Assignment
+from swarmlet.runtime.clock import Instant
 
 from tests.fakes.world import named
 

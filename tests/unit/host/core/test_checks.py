@@ -4,7 +4,6 @@ import re
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND, Instant
 from swarmlet.host.core.checks import (
     CHECKS,
     OK,
@@ -27,6 +26,7 @@ from swarmlet.host.repair import FIXES
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.paths import BOTH_BEHIND_NAT
+from swarmlet.runtime.clock import SECOND, Instant
 
 DAY = 86_400 * SECOND
 NOW = Instant(1_000 * DAY)

@@ -2,10 +2,10 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.clock import SECOND
 from swarmlet.manager.core import assignments
 from swarmlet.model.objects import Cluster, JoinTokens, RootCa, Service, TaskState
 from swarmlet.model.specs import ClusterSpec, Driver, TaskDefaults
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import PutCluster, PutService
 
 from tests.fakes.world import World, a_node, a_service

@@ -4,7 +4,6 @@ from typing import Any
 
 import msgspec
 import pytest
-from swarmlet.clock import SECOND
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role, ServiceSpec
 from swarmlet.model.validate.specs import (
     cluster_problems,
@@ -13,6 +12,7 @@ from swarmlet.model.validate.specs import (
     service_problems,
     service_warnings,
 )
+from swarmlet.runtime.clock import SECOND
 
 Json = Any
 

@@ -7,7 +7,8 @@ from typing import Final
 
 import trio
 
-from swarmlet.clock import next_tick
+from swarmlet.runtime.clock import next_tick
+from swarmlet.runtime.wakeup import Wakeup
 
 #: Shorter delays (seconds) are kept exactly.
 _COARSE_FROM: Final = 5.0
@@ -33,49 +34,6 @@ async def poll_until(condition: Callable[[], object], *, period: float) -> None:
         await poller.wait(_Poll(condition, period, next_tick(trio.current_time(), period)))
         if condition():
             return
-
-
-class Wakeup:
-    """A flag for one task that waits with a deadline, again and again.
-
-    It is cheaper than an event in a cancel scope, because the deadline raises no exception.
-    """
-
-    def __init__(self) -> None:
-        self._is_set = False
-        self._waiter: trio.lowlevel.Task | None = None
-
-    def set(self) -> None:
-        """End the present wait, and all further ones until :meth:`clear`."""
-        self._is_set = True
-        self._resume()
-
-    def is_set(self) -> bool:
-        """Whether it was set since it was last cleared."""
-        return self._is_set
-
-    def clear(self) -> None:
-        """Let the next wait block again."""
-        self._is_set = False
-
-    async def wait_until(self, deadline: float) -> None:
-        """Return when the flag is set, or at the deadline."""
-        if self._is_set:
-            await trio.lowlevel.checkpoint()
-            return
-        with trio.CancelScope(deadline=deadline):
-            self._waiter = trio.lowlevel.current_task()
-            await trio.lowlevel.wait_task_rescheduled(self._abort)
-        await trio.lowlevel.checkpoint_if_cancelled()  # by a scope of the caller
-
-    def _abort(self, _raise_cancel: object) -> trio.lowlevel.Abort:
-        self._resume()
-        return trio.lowlevel.Abort.FAILED
-
-    def _resume(self) -> None:
-        if self._waiter is not None:
-            trio.lowlevel.reschedule(self._waiter)
-            self._waiter = None
 
 
 @dataclass(eq=False, slots=True)

@@ -14,9 +14,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
-from swarmlet import systemd
-from swarmlet.duplex import DuplexStream
+from swarmlet.client.duplex import DuplexStream
 from swarmlet.errors import NotAllowed, Unavailable
+from swarmlet.runtime import systemd
 
 if TYPE_CHECKING:  # it costs the start-up, and only ssh needs it
     import subprocess

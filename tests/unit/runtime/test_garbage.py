@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 import trio.testing
-from swarmlet import garbage
+from swarmlet.runtime import garbage
 
 
 @pytest.mark.parametrize("large", [False, True])
@@ -124,7 +124,7 @@ def test_free_pages_between_used_ones_return_to_the_system():
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
 def test_threads_get_no_heaps_of_their_own():
     script = (
-        "import ctypes, threading; from swarmlet import garbage; garbage.configure(); "
+        "import ctypes, threading; from swarmlet.runtime import garbage; garbage.configure(); "
         "thread = threading.Thread(target=bytearray, args=(4096,)); thread.start(); thread.join(); "
         "ctypes.CDLL(None).malloc_stats()"
     )

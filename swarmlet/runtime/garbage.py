@@ -18,7 +18,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.pacing import Pacer
+from swarmlet.runtime.pacing import Pacer
 
 #: New objects after which Python collects young cycles. Its own 700 are a few requests, and the
 #: daemon leaves little that reference counts do not free. Each thousand takes 1 to 2 ms.

@@ -1,12 +1,11 @@
 """Shared timers, in virtual time."""
 
-import math
 from unittest import mock
 
 import pytest
 import trio
 import trio.testing
-from swarmlet.polling import Wakeup, coarse_deadline, poll_until
+from swarmlet.runtime.polling import coarse_deadline, poll_until
 
 
 async def test_each_condition_is_checked_at_its_own_period(autojump_clock):
@@ -48,33 +47,3 @@ async def test_an_error_reaches_only_its_waiter(autojump_clock):
 async def test_only_long_delays_end_on_whole_seconds(autojump_clock):
     await trio.sleep(0.25)
     assert (coarse_deadline(0.5), coarse_deadline(5)) == (0.75, 5)
-
-
-@pytest.mark.parametrize("set_at", [0, 1, 2, 3, 4])
-async def test_a_wakeup_is_never_lost(autojump_clock, nursery, set_at):
-    wakeup = Wakeup()
-
-    async def wake():
-        await trio.sleep_until(set_at)
-        wakeup.set()
-        wakeup.set()
-
-    nursery.start_soon(wake)
-    await trio.sleep(1)
-    await wakeup.wait_until(3)
-    assert trio.current_time() == min(max(set_at, 1), 3)
-    await wakeup.wait_until(9)
-    assert trio.current_time() == max(set_at, 1)
-    wakeup.clear()
-    await wakeup.wait_until(9)
-    assert trio.current_time() == 9
-
-
-@pytest.mark.parametrize(("limit", "deadline"), [(0, -math.inf), (0, 1), (1, 1), (1, math.inf)])
-async def test_a_wait_can_be_cancelled_and_repeated(autojump_clock, limit, deadline):
-    wakeup = Wakeup()
-    with trio.move_on_at(limit) as scope:
-        await wakeup.wait_until(deadline)
-    assert scope.cancelled_caught
-    with trio.testing.assert_checkpoints():
-        await wakeup.wait_until(0)

@@ -7,8 +7,8 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from swarmlet import durable
 from swarmlet.errors import DiskFailed
+from swarmlet.runtime import durable
 
 
 def test_a_replacement_is_synced_with_its_directory(tmp_path):

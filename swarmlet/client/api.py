@@ -1,4 +1,4 @@
-"""The synchronous API client of the command line, over any transport of :mod:`swarmlet.dial`.
+"""The synchronous API client of the command line, over any transport of :mod:`.dial`.
 
 The standard library's ``http.client`` is enough and costs the CLI's start-up little; trio stays on
 the daemon's side (docs/design/cli.md).
@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from urllib.parse import quote, urlencode
 
 from swarmlet import __version__
-from swarmlet.dial import (
+from swarmlet.client.dial import (
     DEFAULT_SOCKET,
     DaemonAddress,
     DaemonTimeout,
@@ -28,7 +28,7 @@ from swarmlet.dial import (
     dial,
     dial_duplex,
 )
-from swarmlet.duplex import CHUNK, DuplexStream
+from swarmlet.client.duplex import CHUNK, DuplexStream
 from swarmlet.errors import SwarmletError
 
 T = TypeVar("T")
@@ -280,7 +280,7 @@ class Client:
         raise NoneReachable(failed)
 
     def connection_errors(self) -> AbstractContextManager[None]:
-        """Tell what goes wrong on the way to the daemon in the words of :mod:`swarmlet.dial`."""
+        """Turn socket and TLS errors into errors that name the daemon's address."""
         return connection_errors(self.path, self.timeout)
 
 

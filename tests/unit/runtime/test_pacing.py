@@ -3,7 +3,14 @@
 from itertools import pairwise
 
 import trio
-from swarmlet.pacing import LONG_ROUND, TIME_SLICE, Pacer, RateLimiter, RoundGate, ThreadPacer
+from swarmlet.runtime.pacing import (
+    LONG_ROUND,
+    TIME_SLICE,
+    Pacer,
+    RateLimiter,
+    RoundGate,
+    ThreadPacer,
+)
 from trio.testing import assert_no_checkpoints
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from swarmlet.plain_text import escape_controls, one_line
+from swarmlet.runtime.plain_text import escape_controls, one_line
 
 #: What may stay in the lines of a container: colours and tabs.
 _COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m|\t)")
