@@ -20,7 +20,7 @@ AUTOSCALED = 20
 SETTLE_SECONDS = 8.0
 IDLE_SECONDS = 20.0
 
-_SCRIPTS = Path(__file__).resolve().parent.parent
+_HERE = Path(__file__).resolve().parent
 
 
 def idle(lab: Lab, trials: int) -> list[Figure]:
@@ -100,7 +100,7 @@ def _resident_mb(pid: int | None) -> float:
 
 def raft(trials: int) -> list[Figure]:
     """Replicated writes a second of the core: three processes, TLS, fsync."""
-    rounds = [_run("bench_raft.py", "--only", "writes")["writes"] for _ in range(trials)]
+    rounds = [_run("raft.py", "--only", "writes")["writes"] for _ in range(trials)]
     figures = []
     for writers, target in ((256, 4_000), (16, 1_000)):
         rates: list[float] = []
@@ -121,14 +121,14 @@ def scheduler(trials: int) -> list[Figure]:
             (row["worst"], row["median"], row["best"]),
             at_least(20_000),
         )
-        for row in _run("bench_scheduler.py", "--repeat", str(trials))
+        for row in _run("scheduler.py", "--repeat", str(trials))
     ]
 
 
 def forwarding(trials: int) -> list[Figure]:
     """Processor time of one node's forwarding, in a network namespace of its own."""
     alone = ("unshare", "--net")
-    found = _run("bench_plan.py", "--trials", str(trials), within=alone)
+    found = _run("plan.py", "--trials", str(trials), within=alone)
     return [
         Figure(
             "100 services x 10 backends from scratch", "ms", tuple(found["whole"]), at_most(100)
@@ -139,6 +139,6 @@ def forwarding(trials: int) -> list[Figure]:
 
 
 def _run(script: str, *options: str, within: tuple[str, ...] = ()) -> Any:
-    command = [*within, sys.executable, str(_SCRIPTS / script), "--json", *options]
+    command = [*within, sys.executable, str(_HERE / script), "--json", *options]
     done = subprocess.run(command, check=True, stdout=subprocess.PIPE)
     return json.loads(done.stdout)

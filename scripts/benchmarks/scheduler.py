@@ -1,4 +1,4 @@
-#!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../.venv/bin/python" "$0" "$@"'
+#!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../../.venv/bin/python" "$0" "$@"'
 """Decisions a second of the scheduler, in memory; swarmkit's benchmark is the model.
 
 One service with a spec version on N nodes, all tasks waiting; the node set is built outside of the

@@ -1,8 +1,8 @@
-#!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../.venv/bin/python" "$0" "$@"'
+#!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../../.venv/bin/python" "$0" "$@"'
 """What a node's forwarding costs: 100 services of 10 tasks from scratch, and one task that changes.
 
 The last case is one task that changes in a service of 50,000 on 500 nodes.
-In a network namespace of its own: ``unshare --net python scripts/bench_plan.py`` (as root).
+In a network namespace of its own: ``unshare --net python scripts/benchmarks/plan.py`` (as root).
 Times are the processor's, of this process and of the programs that it runs, in milliseconds.
 """
 

@@ -1,7 +1,7 @@
-#!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../.venv/bin/python" "$0" "$@"'
+#!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../../.venv/bin/python" "$0" "$@"'
 """Measure replicated writes and failover: three processes, mutual TLS, fsync, encryption at rest.
 
-``python scripts/bench_raft.py [--json] [--seconds S] [--trials N]``. Loopback only.
+``python scripts/benchmarks/raft.py [--json] [--seconds S] [--trials N]``. Loopback only.
 """
 
 import argparse
@@ -26,12 +26,9 @@ from typing import Any
 import trio
 import trustme
 from cryptography import x509
-from swarmlet.rpc.tls_stream import TlsStream
-
-sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
-
 from swarmlet.consensus.driver import SyncObjConsensus
 from swarmlet.consensus.interface import NotLeader, OutcomeUnknown
+from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.security.keyring import Keyring
 
 IDS = ("n0", "n1", "n2")

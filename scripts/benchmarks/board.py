@@ -1,4 +1,4 @@
-#!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../.venv/bin/python" "$0" "$@"'
+#!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../../.venv/bin/python" "$0" "$@"'
 """What a board costs a manager with many tasks, in memory: processor time, and bytes.
 
 The tasks are hollow: rows that were proposed and nobody runs. Sending is not part of it.
