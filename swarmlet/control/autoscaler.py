@@ -20,7 +20,6 @@ from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.scaling import (
     MAX_REPLICAS,
-    SCALING_FORMAT,
     ScalingLimit,
     ScalingPolicy,
     ScalingTarget,
@@ -30,6 +29,7 @@ from swarmlet.model.scaling import (
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.volumes import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant, format_time
+from swarmlet.state import formats
 from swarmlet.state.commands import ScaleService
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import related_groups
@@ -367,7 +367,7 @@ def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
     targets = (f"{t.metric} {format_figure(*t)} per task" for t in policy.targets)
     sleep = [f"sleeps after {_duration(policy.idle)} idle"] if policy.sleeps else []
     yield ", ".join((f"{policy.minimum} to {policy.maximum} replicas", *targets, *sleep))
-    if view.format < SCALING_FORMAT:
+    if view.format < formats.V0_2:
         yield "autoscaling waits until all managers run this release of swarmlet"
     elif not service.spec.replicas and policy.sleeps:
         yield "asleep until it is needed"

@@ -1,23 +1,20 @@
 """Which nodes do not enforce the allowed clients of a service."""
 
 from collections.abc import Iterator
-from typing import Final
 
 from swarmlet.model.allowed_clients import ALLOW
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView
-
-#: The format of the release that the label came with.
-_SINCE: Final = 7
 
 
 def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Where a port is open to everybody in spite of the label."""
     if ALLOW.name not in spec.labels or not spec.ports:
         return
-    if view.format < _SINCE:
+    if view.format < formats.V0_3:
         yield (
             f"{ALLOW.name}: a manager runs an older release, so the ports may be open to all "
             "clients on every node; upgrade swarmlet on all nodes"

@@ -7,11 +7,12 @@ from typing import Final
 from swarmlet.control import forwarding
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import paths
-from swarmlet.model.encryption import FORMAT, Encryption
+from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import PeerRecord
 from swarmlet.model.networks import DEFAULT_DATA_PORT, node_address
 from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.model.tunnels import lane_ports
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 _MAX_LINES: Final = 5
@@ -89,7 +90,7 @@ def require_encryptable(view: StoreView, wanted: Encryption) -> None:
     """Refuse more encryption while it would cut a node off. Raises FailedPrecondition."""
     if wanted <= forwarding.cluster_encryption(view):
         return
-    if view.format < FORMAT:
+    if view.format < formats.V0_3:
         raise FailedPrecondition(
             "the cluster cannot encrypt all traffic: a manager runs an older release of swarmlet",
             advice="upgrade all nodes",

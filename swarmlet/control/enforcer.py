@@ -31,12 +31,11 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
-from swarmlet.model.placement import FORMAT
 from swarmlet.model.proxies import is_behind_proxy
 from swarmlet.model.specs import Availability, TaskSpec
 from swarmlet.model.volume_labels import is_managed
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
-from swarmlet.state import placement, volumes
+from swarmlet.state import formats, placement, volumes
 from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.store import StoreView
 
@@ -96,7 +95,7 @@ def _drains_gradually(view: StoreView, task: Task) -> bool:
         and not is_managed(service.spec)
         and not volumes.groups_of(view, task)
         and task.node_id not in view.down_nodes()
-        and view.format >= FORMAT
+        and view.format >= formats.V0_2
     )
 
 

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.model.allowed_clients import allowed_ranges
-from swarmlet.model.encryption import FORMAT, Encryption, encryption_of
+from swarmlet.model.encryption import Encryption, encryption_of
 from swarmlet.model.forwarding import (
     MAX_WEIGHT,
     STICKY_LABEL,
@@ -39,6 +39,7 @@ from swarmlet.model.scaling import is_load_balanced, scaling_policy
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text
 from swarmlet.model.templates import BadTemplate, TemplateScope, is_template
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 #: The topics that all nodes subscribe to. Every other topic is the identifier of a network.
@@ -50,7 +51,7 @@ _REACH: Final = {NodeState.DOWN: Reachability.LOST, NodeState.DISCONNECTED: Reac
 
 def cluster_encryption(view: StoreView) -> Encryption:
     """How far the cluster encrypts all traffic; not at all while a manager's release is older."""
-    if view.cluster is None or view.format < FORMAT:
+    if view.cluster is None or view.format < formats.V0_3:
         return Encryption.OFF
     return encryption_of(view.cluster.spec.labels)
 

@@ -3,15 +3,10 @@
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.images import (
-    IMAGES_SINCE,
-    INDEX_TYPES,
-    ImageReference,
-    ImageSettings,
-    read_settings,
-)
+from swarmlet.model.images import INDEX_TYPES, ImageReference, ImageSettings, read_settings
 from swarmlet.model.objects import ImageSource, Service, StoredImage
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.state import formats
 from swarmlet.state.commands import ImageChange
 from swarmlet.state.deployments import earlier_specs
 from swarmlet.state.history import spec_changes
@@ -28,7 +23,7 @@ def image_source(view: StoreView, image: str) -> ImageSource | None:
     stored = view.images.resolve(image) if view.images else None
     if stored is not None and not stored.cached:
         return ImageSource(stored.id)
-    if "@" in image and view.format >= IMAGES_SINCE and (cache := settings(view).cache):
+    if "@" in image and view.format >= formats.V0_2 and (cache := settings(view).cache):
         reference = ImageReference.parse(image)
         if reference.registry in cache and reference.is_valid:
             return ImageSource(f"{reference.repository}@{reference.digest}", cached=True)

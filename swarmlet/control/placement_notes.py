@@ -11,6 +11,7 @@ from swarmlet.control.restart import newest_attempt
 from swarmlet.model import placement
 from swarmlet.model.objects import EvictionReason, Service
 from swarmlet.model.sizes import format_bytes
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 _MAX_LINES: Final = 3
@@ -34,7 +35,7 @@ def policy_notes(view: StoreView, service: Service) -> Iterator[str]:
             if find_partner(view, service, name) is None:
                 yield f"{label.name} names {name}, and there is no such service"
     policy = placement.placement_policy(own, cluster)
-    if view.format < placement.FORMAT and (policy.measured or policy.priority):
+    if view.format < formats.V0_2 and (policy.measured or policy.priority):
         yield placement.NEEDS_UPGRADE
     elif policy.measured and (usage := expected_usage(view, service.id)):
         cpus, memory = usage.nano_cpus / 1e9, format_bytes(usage.memory_bytes)

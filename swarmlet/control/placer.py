@@ -16,6 +16,7 @@ from swarmlet.control.task_queue import TaskQueue
 from swarmlet.model import placement
 from swarmlet.model.specs import Labels
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: What can be dirty, besides the services that have moves.
@@ -165,7 +166,7 @@ class _AutoRebalancer:
         must_wait = (
             services and not self._plans_all and all(is_unsettled(view, s) for s in services)
         )
-        if must_wait or view.format < placement.FORMAT:
+        if must_wait or view.format < formats.V0_2:
             return None
         plan = RebalancePlan(view, services)
         return plan, plan.compute()

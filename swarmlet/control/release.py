@@ -17,6 +17,7 @@ from swarmlet.model.release import MAX_STEPS, PROMOTE, STEPS, ReleaseStep
 from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
 from swarmlet.state.commands import SetUpdateStatus
 from swarmlet.state.store import StoreView
 
@@ -24,8 +25,6 @@ from swarmlet.state.store import StoreView
 STARTING: Final = "the new tasks to start"
 #: Docker's message of an update.
 IN_PROGRESS: Final = "update in progress"
-
-_FORMAT: Final = 6
 
 
 def steps_of(spec: ServiceSpec) -> tuple[ReleaseStep, ...]:
@@ -195,7 +194,7 @@ def _require_promotable(service: Service, *, same_version: bool) -> None:
 
 def _require_possible(old: ServiceSpec, new: ServiceSpec, view: StoreView) -> None:
     skip = f"or skip the steps with the label {PROMOTE.name}=full"
-    if view.format < _FORMAT:
+    if view.format < formats.V0_2:
         raise FailedPrecondition(
             f"{STEPS.name}: a manager with an older release of swarmlet cannot update in steps",
             advice=f"upgrade swarmlet on all managers, {skip}",

@@ -12,17 +12,10 @@ from msgspec.structs import replace
 from swarmlet.control.task_template import is_same_version
 from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import ScalingStatus, Service
-from swarmlet.model.scaling import (
-    CURRENT_LABEL,
-    MAX,
-    MIN,
-    PAUSED,
-    SCALING_FORMAT,
-    ScalingPolicy,
-    scaling_policy,
-)
+from swarmlet.model.scaling import CURRENT_LABEL, MAX, MIN, PAUSED, ScalingPolicy, scaling_policy
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 
@@ -119,7 +112,7 @@ def edit_warnings(
 ) -> list[str]:
     """Why the autoscaler will not act on a spec that was just written, or what it undoes."""
     policy = scaling_policy(stored)
-    if policy is not None and view.format < SCALING_FORMAT:
+    if policy is not None and view.format < formats.V0_2:
         return ["autoscaling waits until all managers run this release of swarmlet"]
     if policy is not None and not policy.sleeps and requested.replicas and not stored.replicas:
         return [f"{stored.name} was scaled to 0 by hand, and stays so until you scale it up"]

@@ -27,7 +27,6 @@ from swarmlet.control.policies import NO_AFFINITIES, PolicyIndex
 from swarmlet.control.preemption import Preemption, Preemptor, after_stops
 from swarmlet.control.ranking import NodeRank, rank_node, spread_levels
 from swarmlet.control.updater import scheduling_priority
-from swarmlet.model import placement
 from swarmlet.model.constraints import node_attribute
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.generic_resources import named_resources
@@ -41,7 +40,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.placement import DEFAULT_POLICY, PlacementPolicy
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import ingress, volumes
+from swarmlet.state import formats, ingress, volumes
 from swarmlet.state.allocator import network_full_message
 from swarmlet.state.commands import TaskAnnotation, TaskChange
 from swarmlet.state.ipam import REST
@@ -115,7 +114,7 @@ def may_fit(view: StoreView, policies: PolicyIndex, task: Task, loads: Iterable[
 def may_preempt(view: StoreView, policies: PolicyIndex, service_id: str) -> bool:
     """Whether any service has a lower priority than this one, or this one is waking."""
     is_higher = policies.policy(service_id).priority > policies.lowest_priority
-    return (is_higher or sleepers.is_waking(view, service_id)) and view.format >= placement.FORMAT
+    return (is_higher or sleepers.is_waking(view, service_id)) and view.format >= formats.V0_2
 
 
 def assigned_status(now: Instant) -> TaskStatus:

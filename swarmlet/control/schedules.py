@@ -21,6 +21,7 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import SchedulePolicy, schedule_policy
 from swarmlet.model.specs import Replicated, ServiceMode, ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
 from swarmlet.state.store import StoreView
 
@@ -30,7 +31,6 @@ START_DEADLINE: Final = 60 * SECOND
 #: If the clock is further behind the cursor, it was wrong, and the new time counts. As in cron.
 CLOCK_CORRECTION: Final = 3 * 3600 * SECOND
 
-_FORMAT: Final = 6
 _OLD_MANAGER: Final = "schedules need this release of swarmlet on all managers"
 
 
@@ -39,7 +39,7 @@ def inactive_reason(view: StoreView, policy: SchedulePolicy) -> str:
     tool = view.cronjob_tool() if policy.is_cronjob else None
     if tool is not None:
         return f"the service {tool.spec.name} starts its runs; remove that, and swarmlet does"
-    return _OLD_MANAGER if view.format < _FORMAT else ""
+    return _OLD_MANAGER if view.format < formats.V0_2 else ""
 
 
 def active_policy(view: StoreView, service: Service) -> SchedulePolicy | None:
@@ -56,7 +56,7 @@ def is_scheduled_job(view: StoreView, service: Service) -> bool:
 
 def require_supported(view: StoreView, spec: ServiceSpec) -> None:
     """Raise FailedPrecondition if an older manager would run a scheduled job at once."""
-    if schedules.SCHEDULE.name in spec.labels and view.format < _FORMAT:
+    if schedules.SCHEDULE.name in spec.labels and view.format < formats.V0_2:
         raise FailedPrecondition(_OLD_MANAGER, advice="upgrade all managers, then try again")
 
 

@@ -1,17 +1,13 @@
 """What a service that may sleep needs to wake: its slot, room, and the nodes that have its data."""
 
-from typing import Final
-
 from swarmlet.control.filters import is_eligible
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Service, Task, TaskState, TaskStatus
 from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volume_labels import has_local_data, is_managed
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView
-
-#: The replicated format that has :attr:`ScalingStatus.data_nodes`.
-_FORMAT: Final = 7
 
 
 def may_sleep(spec: ServiceSpec) -> bool:
@@ -66,7 +62,7 @@ def _has_unmanaged_data(spec: ServiceSpec) -> bool:
 
 def data_nodes(view: StoreView, service: Service) -> tuple[str, ...] | None:
     """What :attr:`ScalingStatus.data_nodes` should be; None if the service has no need of it."""
-    if view.format < _FORMAT or not _has_unmanaged_data(service.spec):
+    if view.format < formats.V0_3 or not _has_unmanaged_data(service.spec):
         return None
     nodes = dict(enumerate(service.scaling.data_nodes if service.scaling else (), start=1))
     nodes |= {t.slot: t.node_id for t in view.active_tasks(service.id) if t.running_at}

@@ -26,7 +26,7 @@ from swarmlet.model.objects import Network, Service, Task, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import ingress
+from swarmlet.state import formats, ingress
 from swarmlet.state.commands import Refusal
 from swarmlet.state.ipam import first_free_subnet
 from swarmlet.state.lookup import node_name
@@ -200,7 +200,9 @@ def no_address_message(network: Network) -> str:
 def network_full_message(view: StoreView, network: Network) -> str:
     """The same for a service, which has a way out."""
     hint = "move a service to another network (swarmlet service update --network-add)"
-    return no_address_message(network) + (f": {hint}" if view.effective_format > 5 else "")
+    return no_address_message(network) + (
+        f": {hint}" if view.effective_format >= formats.V0_2 else ""
+    )
 
 
 def _networks(

@@ -38,18 +38,8 @@ from swarmlet.model.volumes import VolumeGroup
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 
-#: The newest format of commands and snapshots that this version reads: their form and meaning.
-#: 2: nodes get numbers, services and tasks addresses and ports when they are written; tasks carry
-#: when they came up and ended, a begun update is a new spec version. 3: plain containers are
-#: attached. 4: secrets and configs. 5: a placement gives generic resources; jobs; a cluster's CA
-#: can be replaced; it lists clients of its API; tasks get the privileges that labels of their
-#: service ask for; managers may need an unlock key; a service knows when it was written as a whole,
-#: and by whom. This is the format of the first release. 6: published ports have more networks than
-#: one; any update of a job runs it again; names that differ only in letter case are the same;
-#: a removed service leaves its labels while it has tasks, and many tasks to the reaper. 7: each
-#: leadership begins an epoch; groups of volumes have stamps and a background operation, and one of
-#: them at a time works on a repository; stacks have a history of deployments.
-FORMAT: Final = 7
+#: The newest format of commands and snapshots that this version reads.
+FORMAT: Final = formats.V0_3
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -149,8 +139,8 @@ class DeleteService(Command, frozen=True, kw_only=True, gc=False, tag="DeleteSer
     deployment: str = ""
 
 
-formats.SINCE[PutService] = {"deployment": 7, "keeps_execution": 7}
-formats.SINCE[DeleteService] = {"author": 7, "deployment": 7}
+formats.SINCE[PutService] = {"deployment": formats.V0_3, "keeps_execution": formats.V0_3}
+formats.SINCE[DeleteService] = {"author": formats.V0_3, "deployment": formats.V0_3}
 
 
 class BeginDeployment(Command, frozen=True, kw_only=True, gc=False, tag="BeginDeployment"):
@@ -250,7 +240,7 @@ class CreateTasks(Command, frozen=True, kw_only=True, gc=False, tag="CreateTasks
     run: int | None = None
 
 
-formats.SINCE[CreateTasks] = {"run": 6}  # that module cannot import this one
+formats.SINCE[CreateTasks] = {"run": formats.V0_2}  # that module cannot import this one
 
 
 class UpdateSchedule(Command, frozen=True, kw_only=True, gc=False, tag="UpdateSchedule"):

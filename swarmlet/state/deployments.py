@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from swarmlet.errors import FailedPrecondition, OutOfSequence
 from swarmlet.model.deployments import (
     DEFAULT_TIMEOUT,
-    DEPLOYMENTS_FORMAT,
     Deployment,
     DeploymentState,
     ServiceChange,
@@ -23,6 +22,7 @@ from swarmlet.model.deployments import (
 from swarmlet.model.objects import THE_CLUSTER, Author, Service, UpdateState
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
 from swarmlet.state.commands import (
     BeginDeployment,
     DeleteDeployments,
@@ -84,8 +84,8 @@ def is_removed(view: StoreView, stack: str) -> bool:
 def begin(store: Store, command: BeginDeployment, now: Instant) -> Outcome:
     """See :class:`swarmlet.state.commands.BeginDeployment`."""
     last = latest(store, command.stack)
-    if store.effective_format < DEPLOYMENTS_FORMAT:
-        return Refusal(FailedPrecondition.code, f"deployments need format {DEPLOYMENTS_FORMAT}")
+    if store.effective_format < formats.V0_3:
+        return Refusal(FailedPrecondition.code, f"deployments need format {formats.V0_3}")
     if command.expect not in {None, last.version if last else 0}:
         return _STALE
     existed = any(stack_services(store, command.stack))
@@ -194,7 +194,7 @@ def record_write(
     """Add a write of a service, which has just been applied, to the history of its stack."""
     before = old.spec if old else None
     stack = stack_of(new) or stack_of(before)
-    if not stack or store.effective_format < DEPLOYMENTS_FORMAT:
+    if not stack or store.effective_format < formats.V0_3:
         return
     last = latest(store, stack)
     if last is not None and command.deployment and command.deployment == last.id:

@@ -27,42 +27,51 @@ from swarmlet.model.problems import api_name
 from swarmlet.model.specs import ResourceRequirements, Role
 from swarmlet.model.volumes import BackupSpec, VolumeCopy, VolumeGroup, VolumeOperation
 
-#: Format of the first release: that of an empty log, and what a manager reads that says nothing.
+#: The format of swarmlet 0.1, of an empty log, and of a manager that reports no format.
 FIRST: Final = 5
+#: The format of swarmlet 0.2. It adds autoscaling, canary releases, scheduled jobs, evictions,
+#: images, volume groups and further ingress networks. Any update of a job runs it again; names that
+#: differ only in letter case conflict; a removed service leaves its labels while it has tasks, and
+#: leaves a large number of tasks to the reaper.
+V0_2: Final = 6
+#: The format of swarmlet 0.3. It adds epochs, the deployments of stacks, tunnel capabilities of
+#: nodes, IPv6 publish addresses and client limits. Volume groups have stamps and a background
+#: operation, and only one group at a time uses a backup repository.
+V0_3: Final = 7
 
 #: Fields of stored objects that are not in the first release: the format that each came with.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
-    Author: {"process": 7},
-    JobStatus: {"is_stopped": 7},
-    Revision: {"replicas": 6},
-    Service: {"scaling": 6},
+    Author: {"process": V0_3},
+    JobStatus: {"is_stopped": V0_3},
+    Revision: {"replicas": V0_2},
+    Service: {"scaling": V0_2},
     UpdateStatus: {
-        "release": 6,
-        "aborted": 6,
-        "starts_first": 7,
-        "fallback": 7,
-        "untested_steps": 7,
+        "release": V0_2,
+        "aborted": V0_2,
+        "starts_first": V0_3,
+        "fallback": V0_3,
+        "untested_steps": V0_3,
     },
-    ScalingStatus: {"busy": 7, "data_nodes": 7},
+    ScalingStatus: {"busy": V0_3, "data_nodes": V0_3},
     NodeDescription: {
-        "network_version": 7,
-        "unreached": 7,
-        "unreached_tunnels": 7,
-        "behind_nat": 7,
+        "network_version": V0_3,
+        "unreached": V0_3,
+        "unreached_tunnels": V0_3,
+        "behind_nat": V0_3,
     },
-    JobRun: {"timed_out": 7},
-    ResourceRequirements: {"swap_bytes": 6, "memory_swappiness": 6},
-    Task: {"eviction": 6, "nominated_node": 6, "usage": 6},
-    TaskStatus: {"failed_check": 7},
-    BackupSpec: {"retention": 7, "sources": 7, "is_new": 7},
-    VolumeCopy: {"image_error": 7},
-    VolumeOperation: {"is_background": 7, "warnings": 7},
+    JobRun: {"timed_out": V0_3},
+    ResourceRequirements: {"swap_bytes": V0_2, "memory_swappiness": V0_2},
+    Task: {"eviction": V0_2, "nominated_node": V0_2, "usage": V0_2},
+    TaskStatus: {"failed_check": V0_3},
+    BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
+    VolumeCopy: {"image_error": V0_3},
+    VolumeOperation: {"is_background": V0_3, "warnings": V0_3},
     VolumeGroup: dict.fromkeys(
         (
             *("background", "stamp", "outdated", "empty", "idle_since", "lost_at"),
             *("lost_in_service", "backups", "verified_id", "verified_at", "refuted_id"),
         ),
-        7,
+        V0_3,
     ),
 }
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, OutOfSequence
 from swarmlet.model.defaults import runs_again
-from swarmlet.model.lineage import EPOCH_FORMAT, EPOCHS_KEPT
+from swarmlet.model.lineage import EPOCHS_KEPT
 from swarmlet.model.objects import (
     AttachedContainer,
     Config,
@@ -32,6 +32,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state import (
     allocator,
     deployments,
+    formats,
     history,
     ingress,
     placement,
@@ -127,8 +128,8 @@ def _put_cluster(store: Store, command: PutCluster, now: Instant) -> Outcome:
 
 
 def _begin_epoch(store: Store, command: BeginEpoch, _now: Instant) -> Outcome:
-    if store.effective_format < EPOCH_FORMAT:
-        return Refusal(InvalidInput.code, f"epochs need format {EPOCH_FORMAT}")
+    if store.effective_format < formats.V0_3:
+        return Refusal(InvalidInput.code, f"epochs need format {formats.V0_3}")
     store.epochs = (*store.epochs, command.epoch)[-EPOCHS_KEPT:]
     return None
 
@@ -179,7 +180,11 @@ def _replay_order(store: Store, objects: Iterable[_O]) -> list[_O]:
 
     Up to format 5 it was that of the index, which is another one after a snapshot.
     """
-    return sorted(objects, key=lambda obj: obj.id) if store.effective_format > 5 else list(objects)
+    return (
+        sorted(objects, key=lambda obj: obj.id)
+        if store.effective_format >= formats.V0_2
+        else list(objects)
+    )
 
 
 def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
@@ -258,7 +263,7 @@ def _restarts(store: Store, old: Service, new: Service) -> bool:
     A job runs again; up to format 5 only if anything but its labels differed.
     """
     if new.spec.is_job:
-        if store.effective_format > 5:
+        if store.effective_format >= formats.V0_2:
             return runs_again(old.spec, new.spec) or _was_cut_short(store, old)
         return replace(old.spec, labels=new.spec.labels) != new.spec
     return old.spec.template != new.spec.template or old.spec.ports != new.spec.ports
@@ -312,7 +317,7 @@ def _delete_service(store: Store, command: DeleteService, now: Instant) -> Outco
     store.delete_service(command.id)
     deployments.record_write(store, command, old, None)
     tasks = store.tasks_of_service(command.id)
-    if store.effective_format > 5 and tasks:
+    if store.effective_format >= formats.V0_2 and tasks:
         store.tombstones[command.id] = old.spec.labels
         if len(tasks) > REMOVED_AT_ONCE:
             return None
@@ -484,7 +489,7 @@ def _may_place(store: Store, task: Task, node_id: str) -> bool:
 
 
 def _annotate_tasks(store: Store, command: AnnotateTasks, now: Instant) -> Outcome:
-    if store.effective_format < 6:
+    if store.effective_format < formats.V0_2:
         return _STALE
     for note in command.annotations:
         task = store.task(note.id)

@@ -17,14 +17,9 @@ from swarmlet.model.ids import ID_LENGTH, base36
 from swarmlet.model.networks import DEFAULT_POOLS, NODE_POOL
 from swarmlet.model.objects import Network, Service
 from swarmlet.runtime.clock import Instant
+from swarmlet.state import formats
 from swarmlet.state.ipam import first_free_subnet, with_safety_margin
 from swarmlet.state.store import Store, StoreView
-
-#: The format from which on there can be several.
-_SINCE: Final = 6
-
-#: The format from which on their subnets keep a distance from those of hosts.
-_MARGIN_SINCE: Final = 7
 
 #: Free addresses of a network that grows.
 _UNLIMITED: Final = 1 << 16
@@ -81,7 +76,7 @@ def network_with_capacity(store: Store, network_id: str) -> str:
 def _has_alternatives(view: StoreView, network_id: str) -> bool:
     """Whether others will do as well as a network."""
     network = view.network(network_id)
-    return network is not None and network.spec.ingress and view.effective_format >= _SINCE
+    return network is not None and network.spec.ingress and view.effective_format >= formats.V0_2
 
 
 def _make(store: Store, subnet: str) -> str:
@@ -113,7 +108,7 @@ def _next_subnet(view: StoreView) -> str:
     size = cluster.subnet_size if cluster else 24
     used_subnets = [network.subnet for network in view.networks()]
     avoided = tuple(_node_subnets(view, pools))
-    if view.effective_format >= _MARGIN_SINCE:
+    if view.effective_format >= formats.V0_3:
         avoided = with_safety_margin(pools, size, avoided, used_subnets)
     return first_free_subnet(pools, size, [*used_subnets, *avoided, NODE_POOL])
 

@@ -8,6 +8,7 @@ from swarmlet.errors import OutOfSequence
 from swarmlet.model.job_runs import RUNS_KEPT, RunState, ScheduleStatus
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.runtime.clock import Instant
+from swarmlet.state import formats
 from swarmlet.state.commands import Outcome, Refusal, UpdateSchedule
 from swarmlet.state.store import Store, StoreView
 
@@ -18,7 +19,7 @@ def update_schedule(store: Store, command: UpdateSchedule, _now: Instant) -> Out
     """See :class:`UpdateSchedule`."""
     service = store.service(command.service_id)
     old = store.schedule(command.service_id) or ScheduleStatus()
-    if service is None or old.version != command.expect or store.effective_format < 6:
+    if service is None or old.version != command.expect or store.effective_format < formats.V0_2:
         return Refusal(OutOfSequence.code, OutOfSequence().message)
     if command.cursor is None:
         store.put_schedule(service.id, None)

@@ -67,12 +67,12 @@ class Snapshot(msgspec.Struct, Generic[_T], frozen=True, array_like=True, gc=Fal
 
 #: Tables that are not in the first release: the format that each came with.
 TABLES_SINCE: Final = {
-    "tombstones": 6,
-    "images": 6,
-    "schedules": 6,
-    "volumes": 6,
-    "epochs": 7,
-    "deployments": 7,
+    "tombstones": formats.V0_2,
+    "images": formats.V0_2,
+    "schedules": formats.V0_2,
+    "volumes": formats.V0_2,
+    "epochs": formats.V0_3,
+    "deployments": formats.V0_3,
 }
 
 #: Tasks are decoded one by one: each comes with a copy of its spec, which is dropped at once.

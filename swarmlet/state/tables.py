@@ -6,6 +6,7 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from swarmlet.model.objects import Cluster, Config, Node, Secret
+from swarmlet.state import formats
 
 _S = TypeVar("_S", Secret, Config)
 _C_co = TypeVar("_C_co", Secret, Config, covariant=True)
@@ -27,11 +28,11 @@ class NameIndex(msgspec.Struct):
         """The identifier of the object of exactly that name."""
         return self.owners.get(name)
 
-    def conflict(self, name: str, meaning: int) -> str:
+    def conflict(self, name: str, level: int) -> str:
         """The name that keeps a new object from having this one in a format; "" if it is free."""
         if name in self.owners:
             return name
-        return min(self.alike.get(name.lower(), ()), default="") if meaning > 5 else ""
+        return min(self.alike.get(name.lower(), ()), default="") if level >= formats.V0_2 else ""
 
     def reserve(self, name: str, ident: str) -> None:
         """Note whose name it is."""

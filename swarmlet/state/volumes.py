@@ -11,8 +11,9 @@ from swarmlet.errors import OutOfSequence
 from swarmlet.model import volume_labels
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes import STAMP_FORMAT, VolumeGroup, slot_volumes, task_volumes
+from swarmlet.model.volumes import VolumeGroup, slot_volumes, task_volumes
 from swarmlet.runtime.clock import Instant
+from swarmlet.state import formats
 from swarmlet.state.commands import Outcome, Refusal, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import Store, StoreView
@@ -102,7 +103,7 @@ def unlocated(view: StoreView, task: Task) -> list[str]:
     """The volumes of a task that need a group and have none yet. All do if one has."""
     service = view.service(task.service_id)
     is_managed = service is not None and volume_labels.is_managed(service.spec)
-    if view.effective_format < 6 or not (is_managed or groups_of(view, task)):
+    if view.effective_format < formats.V0_2 or not (is_managed or groups_of(view, task)):
         return []
     return [name for name in task_volumes(task) if view.volumes.get(name) is None]
 
@@ -124,7 +125,7 @@ def affinity(view: StoreView, task: Task) -> VolumeAffinity:
         places = " and ".join(f"{g.title} is on {node_name(view, n)}" for n, g in bound.items())
         first, *_, last = bound.values()
         command = "swarmlet volume move"
-        if view.effective_format >= STAMP_FORMAT:  # all managers must store the same text
+        if view.effective_format >= formats.V0_3:  # all managers must store the same text
             command += f" {last.id} {node_name(view, first.primary)}"
         return VolumeAffinity(wait=f"{places}; bring them together with {command}")
     if bound and any(_is_original(other, task) for other in view.tasks_in_slot(task.slot_key)):
@@ -185,7 +186,7 @@ def _takes_used_repository(
 ) -> bool:
     held = {op.repository for group in old for op in group.operations}
     taken = {op.repository for group in new for op in group.operations} - held - {""}
-    return store.effective_format >= STAMP_FORMAT and any(repository_user(store, r) for r in taken)
+    return store.effective_format >= formats.V0_3 and any(repository_user(store, r) for r in taken)
 
 
 def replace_groups(store: Store, command: ReplaceVolumeGroups, now: Instant) -> Outcome:

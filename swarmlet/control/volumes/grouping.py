@@ -11,17 +11,10 @@ from swarmlet.model import volume_labels as labels
 from swarmlet.model.defaults import failure_timeouts
 from swarmlet.model.objects import Task
 from swarmlet.model.volume_requests import NodeVolume
-from swarmlet.model.volumes import (
-    STAMP_FORMAT,
-    BackupRecord,
-    StaleData,
-    VolumeGroup,
-    slot_volumes,
-    task_volumes,
-)
+from swarmlet.model.volumes import BackupRecord, StaleData, VolumeGroup, slot_volumes, task_volumes
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state import volumes
+from swarmlet.state import formats, volumes
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.placement import may_run
 from swarmlet.state.store import ChangeSet, StoreView
@@ -83,7 +76,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
         updated = _with_other_data(updated, tasks)
     if any(stale.node_id == updated.primary and stale.volumes for stale in updated.stale):
         updated = operations.without_stale(updated, updated.primary)
-    if view.format < STAMP_FORMAT:
+    if view.format < formats.V0_3:
         return updated
     has_copies = group.primary and (group.copies or labels.COPIES.get(given, 1) > 1)
     is_idle = has_copies and not any(map(is_placed, tasks))

@@ -8,10 +8,11 @@ from swarmlet.control.volumes.settings import services_of
 from swarmlet.model import volume_labels as labels
 from swarmlet.model import volume_requests as rpc
 from swarmlet.model.objects import TaskState
-from swarmlet.model.volumes import STAMP_FORMAT, BackupSpec, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes import BackupSpec, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes import OperationKind as Kind
 from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.runtime.clock import SECOND
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels, tasks_of
 
@@ -108,7 +109,7 @@ def _backup_request(
         container=container,
         max_pause=_max_pause(view, group),
         last=group.backup_record(backup.repository),
-        inherits=view.format < STAMP_FORMAT,
+        inherits=view.format < formats.V0_3,
         is_scheduled=not op.request_id,
         verified_id=group.verified_id,
     )

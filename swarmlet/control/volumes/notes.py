@@ -13,7 +13,7 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import OperationKind, OperationPhase, VolumeGroup, VolumeOperation
 from swarmlet.runtime.clock import Instant, format_time
-from swarmlet.state import volumes
+from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.placement import may_run
 from swarmlet.state.store import StoreView
@@ -40,7 +40,7 @@ _PREPARATIONS: Final = {
 
 def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Why the data of a service is less safe in this cluster than its owner may think."""
-    if labels.is_managed(spec) and view.format < 6:
+    if labels.is_managed(spec) and view.format < formats.V0_2:
         yield NEEDS_UPGRADE
     if missing := protection.missing_secret(view, spec.labels):
         yield missing

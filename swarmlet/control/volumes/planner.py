@@ -13,8 +13,9 @@ from swarmlet.control.volumes.settings import is_lost, is_placed, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import Task, TaskState
+from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.model.volumes import (
-    STAMP_FORMAT,
     OperationResult,
     StaleData,
     VolumeCopy,
@@ -22,8 +23,6 @@ from swarmlet.model.volumes import (
     VolumeOperation,
     repository_key,
 )
-from swarmlet.model.volumes import OperationKind as Kind
-from swarmlet.model.volumes import OperationPhase as Phase
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats, volumes
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, ReplaceVolumeGroups
@@ -132,7 +131,7 @@ class _Planner:
 
     def _has_stamps(self, node_id: str) -> bool:
         """Whether the managers and a node know stamps and background operations."""
-        return min(self._view.format, self._given.format_of(node_id)) >= STAMP_FORMAT
+        return min(self._view.format, self._given.format_of(node_id)) >= formats.V0_3
 
     def _is_in_use(self, node_id: str) -> bool:
         return any(is_placed(task) and task.node_id == node_id for task in self._tasks)
@@ -421,7 +420,7 @@ class _Planner:
         if copy is None or (copy.node_id == failing and not self._may_retry(Kind.FAILOVER)):
             return None
         # It begins with the images: without them, no task would start on the copy.
-        phase = Phase.PREPARE if view.format >= STAMP_FORMAT else Phase.INSTALL
+        phase = Phase.PREPARE if view.format >= formats.V0_3 else Phase.INSTALL
         return operations.failover_to(copy, phase)
 
     def _useful_copies(self, copies: list[VolumeCopy]) -> Iterator[VolumeCopy]:
@@ -499,7 +498,7 @@ class _Planner:
     def _verify(self) -> VolumeOperation | None:
         group, when = self._group, labels.VERIFY.read(self._labels)
         record = group.backup_record(labels.REPOSITORY.get(self._labels, ""))
-        if not when or record is None or group.requested or self._view.format < STAMP_FORMAT:
+        if not when or record is None or group.requested or self._view.format < formats.V0_3:
             return None
         if group.refuted_id and group.refuted_id == record.backup_id:
             return None

@@ -10,10 +10,10 @@ from swarmlet.model import volume_labels as labels
 from swarmlet.model.objects import TaskState
 from swarmlet.model.quantities import format_age, format_duration
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes import STAMP_FORMAT, VolumeCopy, VolumeGroup
 from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes import VolumeCopy, VolumeGroup
 from swarmlet.runtime.clock import SECOND, Instant, format_time
-from swarmlet.state import volumes
+from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
@@ -65,7 +65,7 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
         labels.max_age(volumes.group_labels(view, group)),
         lacking_time(group, copy, now),
     )
-    if view.format < STAMP_FORMAT and primary and is_lost(view, primary.id):
+    if view.format < formats.V0_3 and primary and is_lost(view, primary.id):
         lacking = primary.status.since - copy.data_at
     if abs(lacking) > limit:
         return (
@@ -175,10 +175,10 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
             f"node {node} has lost the data, or has older data in its place, so it is not copied",
             recovery_advice(view, group),
         )
-    elif view.format < STAMP_FORMAT or (
+    elif view.format < formats.V0_3 or (
         group.protected and not group.stamp and not group.operation
     ):
-        who = "a manager" if view.format < STAMP_FORMAT else f"node {node}"
+        who = "a manager" if view.format < formats.V0_3 else f"node {node}"
         yield Problem(
             f"{who} runs an older release, which takes any volume of this name for the data",
             "upgrade swarmlet there",
@@ -263,7 +263,7 @@ def last_copy_failure(view: StoreView, group: VolumeGroup) -> str:
     last = group.result(Kind.COPY)
     if not awaits_last_copy(view, group):
         return ""
-    if view.format < STAMP_FORMAT:
+    if view.format < formats.V0_3:
         return "a manager runs an older release"
     if is_lost(view, group.primary):
         return "the node is down"

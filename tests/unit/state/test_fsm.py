@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.errors import Damaged
-from swarmlet.model.lineage import EPOCH_FORMAT, EPOCHS_KEPT, Epoch
+from swarmlet.model.lineage import EPOCHS_KEPT, Epoch
 from swarmlet.model.objects import (
     Cluster,
     ContainerStatus,
@@ -19,7 +19,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.specs import ClusterSpec, NetworkAttachment, PortConfig, Role
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import commands as log
-from swarmlet.state import snapshot
+from swarmlet.state import formats, snapshot
 from swarmlet.state.commands import (
     BeginEpoch,
     ChangeNodes,
@@ -116,7 +116,7 @@ def test_the_latest_epochs_are_kept_in_order_and_are_in_a_snapshot(world):
 
 def test_an_epoch_is_refused_in_a_format_whose_snapshots_have_none():
     store = Store()
-    batch = log.Batch(EPOCH_FORMAT - 1, START, (BeginEpoch(epoch=Epoch("e", 0)),))
+    batch = log.Batch(formats.V0_3 - 1, START, (BeginEpoch(epoch=Epoch("e", 0)),))
     [outcome] = apply(store, batch, 1)
     assert isinstance(outcome, Refusal)
     assert store.epochs == ()
