@@ -10,6 +10,8 @@ import pytest
 import trio
 from hypothesis import HealthCheck, settings
 
+from tests.skips import pytest_sessionfinish  # noqa: F401 (a hook)
+
 _QUIET = (HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much)
 
 # The same examples in each run: a test that fails fails again. ``explore`` looks for new ones.

@@ -29,7 +29,7 @@ def unpacked(commit: str, folder: Path) -> Path:
     """
     if shutil.which("git") is None or _git("cat-file", "-e", f"{commit}^{{commit}}").returncode:
         pytest.skip(
-            f"needs git and commit {commit[:7]}, a release, which this checkout lacks; "
+            f"needs the git history: this checkout lacks the release {commit[:7]}; "
             "git fetch --unshallow completes a shallow clone"
         )
     archive = _git("archive", "--format=zip", commit, "swarmlet", "README.md", "docs")

@@ -66,7 +66,7 @@ def engines_of(which: str) -> dict[str, str]:
         return {}
     folder = os.environ.get(ENGINE_VARIABLE)
     if not folder:
-        pytest.skip(f"needs another engine: {ENGINE_VARIABLE} names its folder")
+        pytest.skip(f"needs a second Docker version in ${ENGINE_VARIABLE}: set it to its folder")
     return dict.fromkeys(("m1", "w1"), f"{folder}/dockerd")
 
 

@@ -6,12 +6,14 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-HOME = Path("/usr/lib/postgresql/15")
+_VERSIONS = Path("/usr/lib/postgresql")
+#: The newest installed server, or a path that does not exist.
+HOME = max(_VERSIONS.glob("*/bin/postgres"), default=_VERSIONS / "none/bin/postgres").parents[1]
 IMAGE = "postgres:lab"
 
 _DATA = "/var/lib/postgresql/data"
 _PROGRAMS = ("postgres", "initdb", "psql", "pg_isready", "pg_dump", "pg_amcheck")
-_UNUSED = re.compile(r"/15/(man|extension/(?!plpgsql|amcheck))")
+_UNUSED = re.compile(r"/\d+/(man|extension/(?!plpgsql|amcheck))")
 _TEXTS = {
     "etc/passwd": "postgres:x:70:70::/tmp:/bin/sh\n",
     "start": '[ -f "$PGDATA/PG_VERSION" ] || initdb -A trust -N -k --wal-segsize=1\n'
@@ -37,7 +39,7 @@ def write_root(path):
             *programs,
             *modules,
             *libraries,
-            "/usr/share/postgresql/15",
+            f"/usr/share/postgresql/{HOME.name}",
             "/usr/share/zoneinfo/UTC",
         ):
             tar.add(file, filter=lambda entry: None if _UNUSED.search(entry.name) else entry)

@@ -48,8 +48,8 @@ def equipped(hosts, tmp_path_factory):
     archive = tmp_path_factory.mktemp("image") / "image.tar"
     try:
         image.build(archive, ["nginx"])
-    except FailedPrecondition as exc:
-        pytest.skip(f"{exc.message}: apt-get install nginx-light")
+    except FailedPrecondition:
+        pytest.skip("needs nginx: apt-get install nginx")
     hosts.playground.load_image(archive, hosts.hosts)
     return hosts
 

@@ -255,7 +255,7 @@ def test_an_engine_may_be_replaced_by_another_release(cluster):
     """In place, up and down. Its tasks answer other nodes through the networks that it finds."""
     record = cluster.playground.record
     if "m1" not in record.engines:
-        pytest.skip("needs two engines")
+        pytest.skip("only for the variant with two engines")
     cluster.create(
         *("web", "--publish=8086:80", "--constraint=node.hostname==w2"), *HEALTHY, command=SERVER
     )

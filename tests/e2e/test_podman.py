@@ -11,7 +11,7 @@ from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 pytestmark = [
     pytest.mark.netns,
     pytest.mark.docker,
-    pytest.mark.skipif(not shutil.which("podman"), reason="needs podman, 5.4 or newer"),
+    pytest.mark.skipif(not shutil.which("podman"), reason="needs podman 5.4 or newer"),
 ]
 
 #: Managers and workers of its playground.

@@ -14,7 +14,7 @@ import pytest
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "install"
 
 #: What the script runs and every machine has.
-TOOLS = ("bash", "cat", "chmod", "cmp", "dirname", "grep", "ln", "mkdir", "sort", "touch")
+TOOLS = "bash cat chmod cmp cut dirname grep ln mkdir mktemp rm sed sort touch"
 
 #: A Python 3.{minor}. It can make an environment if it has ensurepip.
 PYTHON = """#!/bin/sh
@@ -30,8 +30,9 @@ case "$*" in
 esac
 """
 
-#: The package manager, and what its packages bring.
+#: The package manager. Like Debian's, a package with a unit enables and starts it.
 MANAGER = """#!/bin/sh
+echo "$*" >>{root}/calls
 case "$0 $*" in
   *"apt-cache show "*) # of a name that is only mentioned it prints nothing, and succeeds
     grep -x "$2" {root}/offered || true ;;
@@ -39,16 +40,31 @@ case "$0 $*" in
   *" install "*)
     for package; do
       case $package in
+        DPkg::Path=*) first=${{package#*=}}; PATH=${{first%%:*}}:$PATH ;;
         -* | install) ;;
         *) grep -qx "$package" {root}/offered || exit 1
            echo "$package" >>{root}/installed ;;
       esac
+      case $package in docker.io | docker-registry | nginx | postgresql | prometheus)
+        grep -qs "^$package.service " {root}/enabled ||
+          echo "$package.service enabled enabled" >>{root}/enabled
+        invoke-rc.d "$package" start
+        deb-systemd-invoke start "$package" ;;
+      esac
+      [ ! -e {root}/broken ] || ! grep -qx -e "$package" {root}/broken || exit 1
       [ ! -e "{root}/brings/$package" ] || ln -sf "{root}/brings/$package" {root}/bin/
     done
     for python in {root}/brings/python*; do
       name=${{python##*/}}
       ! grep -qsx -e "$name" -e "$name-venv" {root}/installed || ln -sf "$python" {root}/bin/$name
     done ;;
+esac
+"""
+
+SYSTEMCTL = """#!/bin/sh
+case $1 in
+  list-unit-files) cat {root}/enabled ;;
+  disable) sed -i "/^$3 /d" {root}/enabled ;;
 esac
 """
 
@@ -73,6 +89,10 @@ ROCKY_9 = Distribution(
     "rsync python3.11 python3.12"
 )  # fmt: skip
 DOCKERS_OWN = "docker-ce docker-ce-cli containerd.io"
+FOR_TESTS = (
+    "docker-registry apache2-utils nginx prometheus postgresql xfsprogs btrfs-progs fish zsh "
+    "groff-base git"
+)
 
 
 class Machine:
@@ -82,10 +102,13 @@ class Machine:
         self._root, self._bin = root, root / "bin"
         for folder in ("bin", "brings", "checkout/scripts"):
             (root / folder).mkdir(parents=True)
-        for tool in TOOLS:
+        for tool in TOOLS.split():
             (self._bin / tool).symlink_to(shutil.which(tool) or tool)
         self.program("id", "#!/bin/sh\necho 0\n")
         self.program("true", "#!/bin/sh\n")
+        self.program("systemctl", SYSTEMCTL.format(root=root))
+        for name in ("invoke-rc.d", "deb-systemd-invoke"):
+            self.program(name, f'#!/bin/sh\necho "$*" >>{root}/started\n')
         manager = MANAGER.format(root=root)
         for name in {"apt-get": ("apt-get", "apt-cache"), "dnf": ("dnf",)}[kind.manager]:
             self.program(name, manager)
@@ -100,10 +123,12 @@ class Machine:
         text = SCRIPT.read_text()
         assert "PATH=$PATH:/usr/sbin:/sbin\n" in text
         text = text.replace("/etc/swarmlet/", f"{root}/")
+        text = text.replace("/usr/lib/postgresql/", f"{root}/postgresql/")
+        text = text.replace("/bin/busybox", "busybox")
         text = text.replace("/usr/bin/python3", f"{self._bin}/system-python")
         self.script = root / "checkout/scripts/install"
         self.script.write_text(text.replace("PATH=$PATH:/usr/sbin:/sbin\n", ""))
-        for lock in ("requirements.lock", "pyproject.toml"):
+        for lock in ("requirements.lock", "requirements-dev.lock", "pyproject.toml"):
             (root / "checkout" / lock).touch()
 
     def python(self, minor: int, *, ensurepip: bool) -> str:
@@ -119,12 +144,15 @@ class Machine:
         environment = {"PATH": str(self._bin)}
         return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
+    def words(self, log: str) -> set[str]:
+        """The words in one of the fakes' log files."""
+        file = self._root / log
+        return set(file.read_text().split()) if file.exists() else set()
+
     @property
     def installed(self) -> set[str]:
         """The packages, without those that depend on the kernel below the test."""
-        file = self._root / "installed"
-        found = set(file.read_text().split()) if file.exists() else set()
-        return found - {"wireguard-go", "busybox-static", "apparmor"}
+        return self.words("installed") - {"wireguard-go", "busybox-static", "apparmor"}
 
     @property
     def environment(self) -> str:
@@ -250,3 +278,57 @@ def test_the_programs_for_volumes_are_optional(tmp_path, is_offered):
     assert "rsync" in machine.installed
     assert ("restic" in machine.installed) is is_offered
     assert ("restic is not installed" in done.stdout) is not is_offered
+
+
+@pytest.mark.parametrize("options", [(), ("--dev",), ("--dev", "--no-engine"), ("--test",)])
+def test_only_the_test_option_installs_the_programs_for_tests(tmp_path, options):
+    machine = Machine(tmp_path, DEBIAN_12, *FOR_TESTS.split())
+    done = machine.install(*options)
+    assert done.returncode == 0, done.stderr
+    expected = set(FOR_TESTS.split()) if "--test" in options else set()
+    assert machine.installed & set(FOR_TESTS.split()) == expected
+
+
+def test_rocky_installs_the_programs_for_tests_that_it_offers(tmp_path):
+    machine = Machine(tmp_path, ROCKY_9, *DOCKERS_OWN.split(), "httpd-tools", "zsh")
+    done = machine.install("--test")
+    assert done.returncode == 0, done.stderr
+    assert {"httpd-tools", "zsh"} <= machine.installed
+
+
+@pytest.mark.parametrize("broken", ["", "prometheus"])
+def test_services_of_programs_for_tests_are_neither_started_nor_left_enabled(tmp_path, broken):
+    """Also if the installation fails halfway, which does not stop the script."""
+    machine = Machine(tmp_path, DEBIAN_12, *FOR_TESTS.split())
+    (tmp_path / "broken").write_text(broken)
+    done = machine.install("--test")
+    assert done.returncode == 0, done.stderr
+    assert ("could be installed" in done.stdout) is bool(broken)
+    assert "nginx" in machine.installed
+    assert machine.words("started") == {"docker.io", "start"}
+    assert machine.words("enabled") == {"docker.io.service", "enabled"}
+
+
+def test_a_service_that_was_enabled_before_stays_enabled(tmp_path):
+    machine = Machine(tmp_path, DEBIAN_12, *FOR_TESTS.split())
+    (tmp_path / "enabled").write_text("postgresql.service enabled enabled\n")
+    assert machine.install("--test").returncode == 0
+    assert "postgresql.service" in machine.words("enabled")
+
+
+@pytest.mark.parametrize("kind", [DEBIAN_12, ROCKY_9])
+def test_the_package_manager_is_not_called_when_nothing_is_missing(tmp_path, kind):
+    machine = Machine(tmp_path, kind)
+    machine.program("python3", machine.python(11, ensurepip=True))
+    programs = (
+        "dockerd docker nft iptables ip conntrack nsenter wg wireguard-go apparmor_parser busybox "
+        "rsync restic docker-registry htpasswd nginx prometheus mkfs.xfs mkfs.btrfs fish zsh "
+        "groff git"
+    )
+    for program in programs.split():
+        machine.program(program)
+    (tmp_path / "postgresql/17/bin").mkdir(parents=True)
+    (tmp_path / "postgresql/17/bin/postgres").touch()
+    done = machine.install("--test")
+    assert done.returncode == 0, done.stderr
+    assert machine.words("calls") == set()
