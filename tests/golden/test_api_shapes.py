@@ -52,7 +52,7 @@ Json = Any
 #: Recordings are not part of the repository; they may lie beside it.
 TRACES = Path(os.environ.get("SWARMLET_TRACES", "../shared/docker-api/traces"))
 
-pytestmark = pytest.mark.skipif(not TRACES.is_dir(), reason="no recordings here")
+pytestmark = pytest.mark.skipif(not TRACES.is_dir(), reason="needs recordings in $SWARMLET_TRACES")
 
 
 def recorded(kind: str) -> Iterator[Json]:

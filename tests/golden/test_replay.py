@@ -26,7 +26,7 @@ from tests.unit.api.http_client import ask
 
 Json = Any
 
-pytestmark = pytest.mark.skipif(not TRACES.is_dir(), reason="no recordings here")
+pytestmark = pytest.mark.skipif(not TRACES.is_dir(), reason="needs recordings in $SWARMLET_TRACES")
 
 #: Paths that are not compared, and why.
 ELSEWHERE: Final = {

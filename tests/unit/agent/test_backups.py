@@ -282,7 +282,7 @@ def test_an_anonymous_volume_of_the_image_below_a_managed_one_is_named(path, ask
     assert any(path in text for text in hidden_data_warnings(container, ["data"])) is is_hidden
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it sets file owners")
 @pytest.mark.parametrize("place", ["repository", "1.tar"])
 async def test_an_empty_volume_comes_back_with_its_owner_and_mode(node, place, tmp_path):
     """PostgreSQL does not start in a folder that is another user's, or open to all."""

@@ -30,7 +30,7 @@ def disk(request, tmp_path):
     os.truncate(image, 1 << 30)
     subprocess.run([mkfs, "-q", image], check=True, capture_output=True)
     if subprocess.run(["mount", "-o", "loop", image, disk], check=False).returncode:
-        pytest.skip(f"no {request.param} can be mounted here")
+        pytest.skip(f"needs a kernel that mounts {request.param}")
     yield disk
     subprocess.run(["umount", "--lazy", disk], check=True)
 

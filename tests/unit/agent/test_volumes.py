@@ -22,7 +22,7 @@ from swarmlet.model import volume_requests as rpc
 from swarmlet.model.volumes import BackupSpec
 from swarmlet.runtime.clock import SECOND, wall_clock
 
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="rsync sets owners, in a chroot")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: rsync runs in a chroot")
 
 NAMES = ("data",)
 

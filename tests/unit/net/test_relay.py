@@ -30,7 +30,7 @@ def has_loopback() -> bool:
     return False
 
 
-pytestmark = pytest.mark.skipif(not has_loopback(), reason="this machine has no IPv6")
+pytestmark = pytest.mark.skipif(not has_loopback(), reason="needs IPv6")
 
 
 def tables(*ports: int, address: str = "::1") -> ForwardingTables:

@@ -208,7 +208,7 @@ async def test_process_ends_when_another_is_the_resolver_and_no_question_is_lost
 async def test_the_kernel_announces_each_new_table(tmp_path):
     with resolver._directory_changes(tmp_path) as changes, trio.fail_after(PATIENCE):
         if changes is None:
-            pytest.skip("this kernel has no F_NOTIFY")
+            pytest.skip("needs a kernel with F_NOTIFY")
         for data in (b"first", b"second"):
             write(tmp_path, data)
             assert await anext(changes) == signal.SIGIO

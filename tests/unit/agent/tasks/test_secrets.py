@@ -19,7 +19,7 @@ from tests.fakes.fake_engine import FakeEngine
 from tests.rig import running, task, wanting
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="owners of files are root's to give")
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it sets file owners")
 
 DATA = {"s1": b"secret one", "s2": b"secret two", "c1": b"config one"}
 

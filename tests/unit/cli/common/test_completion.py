@@ -118,7 +118,7 @@ def test_every_argument_can_be_completed_or_is_new():
 
 def _shell(name: str, script: str, tmp_path: Path) -> list[str]:
     if shutil.which(name) is None:
-        pytest.skip(f"there is no {name} here")
+        pytest.skip(f"needs {name}")
     program = tmp_path / "bin/swarmlet"
     program.parent.mkdir()
     program.write_text(f'#!/bin/sh\nexec {sys.executable} -m swarmlet "$@"\n')

@@ -37,7 +37,7 @@ def test_a_page_says_what_help_says(pages):
 
 def test_roff_has_no_complaint(pages):
     if shutil.which("groff") is None:
-        pytest.skip("there is no groff here")
+        pytest.skip("needs groff")
     sources = sorted(map(str, pages.iterdir()))
     done = subprocess.run(
         ["groff", "-man", "-ww", "-z", "-Tutf8", *sources],
