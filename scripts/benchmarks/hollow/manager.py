@@ -1,5 +1,6 @@
 """The process of a manager: ``swarmlet daemon`` with a monitor on its event loop."""
 
+import gc
 import signal
 import time
 from collections import Counter
@@ -12,7 +13,6 @@ from typing import Any, Final
 import trio
 from scripts.benchmarks.hollow import remote
 from swarmlet import daemon
-from swarmlet.runtime import garbage
 
 #: Seconds of processor time between two samples of a profile.
 SAMPLE_INTERVAL: Final = 0.004
@@ -75,7 +75,7 @@ class LoopMonitor(trio.abc.Instrument):
 
     def collect_garbage(self) -> None:
         """Do what the daemon does when its heap has grown."""
-        trio.from_thread.run(garbage.collect, trio_token=self._token)
+        trio.from_thread.run_sync(gc.collect, trio_token=self._token)
 
     def stop(self) -> dict[str, Any]:
         """End it: the longest stall in seconds, its stacks, and all stacks."""

@@ -218,7 +218,7 @@ def garbage(cluster: HollowCluster, _size: ClusterSize) -> Iterator[Figure]:
     with cluster.measure("garbage") as usage:
         cluster.collect_garbage()
     yield _figure("leader's processor", usage.cpu, "s")
-    yield _stall(usage)
+    yield _figure("pause", 1000 * usage.stall, "ms", at_most(500))  # longer may start an election
 
 
 def node_loss(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:

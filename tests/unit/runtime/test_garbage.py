@@ -1,4 +1,4 @@
-"""Old cycles are freed, and nothing else is."""
+"""When reference cycles are collected, and that free memory returns to the system."""
 
 import gc
 import mmap
@@ -13,50 +13,6 @@ import pytest
 import trio
 import trio.testing
 from swarmlet.runtime import garbage
-
-
-@pytest.mark.parametrize("large", [False, True])
-async def test_old_cycles_are_freed_and_in_batches_if_the_heap_is_large(
-    large, nursery, monkeypatch
-):
-    class Link:
-        def __init__(self, other=None):
-            self.cycle = ({"back": self}, other)
-
-    sizes, collect_batch = [], garbage._collect_batch
-
-    async def hold(_links):
-        await trio.sleep_forever()
-
-    def counting(batch):
-        sizes.append(sum(type(item) is Link for item in batch))
-        collect_batch(batch)
-
-    monkeypatch.setattr(garbage, "LARGE_HEAP", 0 if large else sys.maxsize)
-    monkeypatch.setattr(garbage, "_BATCH", 30)
-    monkeypatch.setattr(garbage, "_collect_batch", counting)
-    live = [Link() for _ in range(100)]
-    nursery.start_soon(hold, live)
-    dead = [Link(live)]
-    dead += [Link(dead[0]) for _ in range(99)]
-    alive = weakref.WeakSet(live + dead)
-    gc.collect(1)
-    dead.clear()
-    gc.collect(1)
-    assert len(alive) == 200
-    await garbage.collect()
-    assert set(alive) == {link.cycle[0]["back"] for link in live}
-    assert sum(sizes) == (100 if large and garbage.CAN_SLICE else 0)
-    assert max(sizes, default=0) < 30
-
-
-def test_a_collection_holds_no_tuple_and_no_view_that_is_in_use():
-    steps, buffer = garbage._steps([]), bytearray(1)
-    view = memoryview(buffer)
-    assert len(tuple(next(steps) if number == 5 else [] for number in range(50))) == 50
-    del view
-    buffer.extend(bytes(100))
-    steps.close()
 
 
 async def test_young_cycles_are_freed_after_some_work_and_without_python_s_trigger(
@@ -94,11 +50,12 @@ async def test_old_garbage_is_collected_only_after_the_heap_has_grown(
 ):
     heap, collected_at, released_at = [sizes[0]], [], []
 
-    async def collect():
-        collected_at.append(heap[-1])
+    def collect(generation=2):
+        if generation == 2:
+            collected_at.append(heap[-1])
 
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: heap[-1] * 1000)
-    monkeypatch.setattr(garbage, "collect", collect)
+    monkeypatch.setattr(gc, "collect", collect)
     monkeypatch.setattr(garbage, "release_free_memory", lambda: released_at.append(heap[-1]))
     nursery.start_soon(garbage.run)
     await trio.sleep(1)
