@@ -23,7 +23,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
 from swarmlet.model.objects import Cluster, Node
-from swarmlet.runtime.pacing import Pacer, RoundGate
+from swarmlet.runtime.pacing import RoundGate, run_step
 from swarmlet.state.store import StoreView
 
 T = TypeVar("T")
@@ -78,13 +78,12 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
     """One call of a route: who can answer it, and what was asked.
 
     ``metrics`` has the text of all metrics made. ``doubts`` collects why the answer may be behind,
-    for its reader. All calls share ``pacer``, for work that grows with the cluster, and ``gate``.
+    for its reader. All calls share ``gate``.
     """
 
     backend: Backend
     engine: EngineHttpClient
     exchange: Exchange
-    pacer: Pacer
     gate: RoundGate
     metrics: Callable[[], Awaitable[bytes]]
     version: tuple[int, int]
@@ -135,7 +134,7 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
     async def step(self, work: Callable[[*Ts], T], *args: *Ts) -> T:
         """Do work that grows with the body: in a time slice if that is large, else at once."""
         if len(await self.raw_body()) > LARGE_BODY_BYTES:
-            return await self.pacer.call(lambda: work(*args))
+            return await run_step(lambda: work(*args))
         return work(*args)
 
     async def raw_body(self) -> bytes:

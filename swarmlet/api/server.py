@@ -42,7 +42,6 @@ from swarmlet.engine.core import versions
 from swarmlet.engine.core.versions import ApiVersion, clamp, format_version
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError, Unavailable, first_of
-from swarmlet.runtime.pacing import Pacer
 
 #: Seconds for an engine to take down a command: it waits for its locks of one container.
 COMMAND_SECONDS: Final = 30.0
@@ -70,7 +69,6 @@ class Api:
             (b"Server", b"swarmlet/%s (%s)" % (__version__.encode(), system)),
         ]
         self._remote_containers = ContainerRouter(backend)
-        self._pacer = Pacer()
         self.http = HttpServer(self, limits=limits)
         self.metrics = MetricsExporter(backend, self.http.statistics)
 
@@ -129,7 +127,6 @@ class Api:
             backend=self._backend,
             engine=self._engine,
             exchange=exchange,
-            pacer=self._pacer,
             gate=self.http.gate,
             metrics=self.metrics.render,
             version=version,

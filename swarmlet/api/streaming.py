@@ -5,6 +5,7 @@ from typing import Final
 
 from swarmlet.api.core.json_stream import Fragments
 from swarmlet.api.handler import ApiCall, ApiResponse
+from swarmlet.runtime.pacing import run_steps
 
 #: An answer of up to this many bytes is sent whole, with its length; a longer one in such chunks.
 CHUNK_BYTES: Final = 128 * 1024
@@ -35,7 +36,7 @@ async def send_fragments(call: ApiCall, fragments: Fragments) -> None:
 
 async def _next_chunk(call: ApiCall, fragments: Fragments) -> tuple[bytes, bool]:
     """The next chunk, and whether more may follow."""
-    chunk = b"".join(await call.pacer.collect(_up_to(CHUNK_BYTES, fragments)))
+    chunk = b"".join(await run_steps(_up_to(CHUNK_BYTES, fragments)))
     return chunk, len(chunk) >= CHUNK_BYTES
 
 

@@ -159,7 +159,7 @@ def _count(view: StoreView, service: Service, steady: int, slots: _Slots) -> Ste
     for tasks in slots:
         running += any(_runs(t) and (switched or not service.is_canary(t)) for t in tasks)
         desired += is_global and _should_have_task(view, service, tasks)
-        yield
+        yield None
     return TaskCounts(running, desired)
 
 
@@ -206,7 +206,7 @@ def _failing_checks(batches: Iterable[Iterable[Task]]) -> Steps[list[SlotProblem
     found: list[SlotProblem] = []
     for tasks in batches:
         found += _check_problems(tasks)
-        yield
+        yield None
     return sorted(found, key=attrgetter("task.slot_key"))
 
 
@@ -221,7 +221,7 @@ def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[
     for tasks in slots:
         state_counts[_slot_state(service, tasks)] += 1
         reasons += _reasons(service, tasks)
-        yield
+        yield None
     return state_counts, reasons
 
 
@@ -233,13 +233,13 @@ def _survey(
     for batch in task_batches(steady):
         updated += template.count(batch)
         since = max(since, *map(attrgetter("running_at"), batch))
-        yield
+        yield None
     for tasks in slots:
         if running := [task for task in tasks if _runs(task)]:
             updated += any(map(template.is_up_to_date, running))
             since = max(since, *map(attrgetter("running_at"), running))
             warnings += [task for task in running if task.status.err]
-        yield
+        yield None
     return updated, since, warnings
 
 
@@ -266,7 +266,7 @@ def _unreachable_tasks(view: StoreView, service: Service) -> Steps[list[Task]]:
     down, found = view.down_nodes(), list[Task]()
     for batch in task_batches(view.tasks_of_service(service.id) if down else ()):
         found += [t for t in batch if t.node_id in down and t.status.state is TaskState.RUNNING]
-        yield
+        yield None
     return found
 
 
@@ -279,13 +279,13 @@ def _slots(view: StoreView, service: Service) -> Steps[tuple[list[Task], _Slots]
         for batch in batches:
             keys += [task.slot_key for task in batch if task.node_id in down]
             steady += [task for task in batch if task.node_id not in down]
-            yield
-    yield
+            yield None
+    yield None
     slots: _Slots = []
     for key in _sort_slots(service, keys):
         if tasks := [task for task in _slot_tasks(view, key) if task.desired < TaskState.REMOVE]:
             slots.append(tasks)
-        yield
+        yield None
     return steady, slots
 
 
@@ -310,7 +310,7 @@ def _counted_slots(
     live: list[bool] = []
     for tasks in slots:
         live.append(any(task.is_active for task in tasks))
-        yield
+        yield None
     vacancies = replicas - sum(live)
     counted_slots: _Slots = []
     for tasks, is_live in zip(slots, live, strict=True):
@@ -320,7 +320,7 @@ def _counted_slots(
             if _may_return(view, service, tasks) if service.spec.is_global else vacancies > 0:
                 counted_slots.append(tasks)
             vacancies -= 1
-        yield
+        yield None
     return counted_slots
 
 
@@ -436,7 +436,7 @@ def _execution(view: StoreView, service: Service) -> Steps[tuple[TaskCounts, _Sl
         elif tasks:
             attempted += any(task.is_active or restart.ended_by_itself(task) for task in tasks)
             open_.append(tasks)
-        yield
+        yield None
     return TaskCounts(
         running, attempted if job is None else job.max_concurrent or 0, completed
     ), open_
@@ -524,7 +524,7 @@ def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
         return limited
     for index, load in enumerate(fit):
         fit[index] = load_of(view, load.node)
-        yield
+        yield None
     if all(needs.failed_filter(load) is FilterReason.RESOURCES for load in fit):
         return (*limited, *_missing_resources(needs.reservations, fit))
     return limited

@@ -99,7 +99,7 @@ class RebalancePlan:
         for service in sorted(self._services, key=lambda s: (-policy(s.id).priority, s.spec.name)):
             if tasks := self._movable_tasks(service, cluster):
                 searches.append(_ServiceSearch(self._view, cluster, service, tasks))
-            yield
+            yield None
         steps, before = list[PlannedMove](), -1
         while before < len(steps) < MAX_MOVES:
             before = len(steps)
@@ -154,7 +154,7 @@ class _ClusterModel:
         """Read the state in short steps."""
         self.policies.update(self._view, (s.id for s in self._view.services()), cluster=True)
         for load in self.loads.values():
-            yield
+            yield None
             for task in self._view.tasks_on_node(load.node.id):
                 if task.is_active and task.status.state >= TaskState.ASSIGNED:
                     self.add(load, task, 1)
@@ -162,7 +162,7 @@ class _ClusterModel:
                         self.running[task.service_id].append(task)
         for service in list(self._view.services()):
             if is_asleep(service.spec):
-                yield
+                yield None
                 task = sleepers.first_task(service)
                 home = volumes.affinity(self._view, task)[0] or sleepers.data_node(self._view, task)
                 self._sleepers.append(
@@ -204,7 +204,7 @@ class _ClusterModel:
     ) -> Generator[None, None, bool]:
         """Make each move as soon as its target has room. Returns whether all of them got there."""
         while moves:
-            yield
+            yield None
             blocked = []
             for task, target in moves:
                 if needs[task.service_id].failed_filter(self.loads[target]) is None:
@@ -252,14 +252,14 @@ class _ServiceSearch:
 
     def improve(self) -> Generator[None, None, PlannedMove | None]:
         """Move the worst placed task that has a better node, if there is one."""
-        yield
+        yield None
         targets = self._best_targets()
-        yield
+        yield None
         sources = []
         for node_id, tasks in self._tasks.items():
             sources.append(self._source(node_id) if tasks else None)
             if not len(sources) % _NODES_PER_STEP:
-                yield
+                yield None
         for source, task in sorted(filter(None, sources), reverse=True):
             origin = self._zone(source.node_id)
             options = (
@@ -275,7 +275,7 @@ class _ServiceSearch:
                 self._move(task, source.node_id, target.node_id)
                 return self._moved[task.id]
             if len(targets) > 1:
-                yield
+                yield None
         return None
 
     def _best_targets(self) -> dict[_Zone, tuple[NodeRank, str]]:

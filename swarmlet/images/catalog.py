@@ -19,7 +19,7 @@ from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.rpc.core.messages import Peer
-from swarmlet.runtime.pacing import Pacer
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import ChangeImages, DeleteImages, ImageChange
 from swarmlet.state.store import StoreView
 
@@ -41,7 +41,6 @@ class ImageCatalog:
     def __init__(self, manager: Manager, call_node: NodeCaller) -> None:
         self.manager = manager
         self.call_node = call_node
-        self.pacer = Pacer()
         self._readers: dict[str, list[str]] = {}
 
     @property
@@ -111,7 +110,7 @@ class ImageCatalog:
     async def used(self) -> tuple[int, list[tuple[str, str]]]:
         """An index of the log, and the images that services needed then, with these services."""
         await self.manager.proposer.barrier()
-        return self.view.index, await self.pacer.collect(decisions.image_users(self.view))
+        return self.view.index, await run_steps(decisions.image_users(self.view))
 
     async def remove(
         self, repository: str, reference: str, *, untag_only: bool = False

@@ -22,6 +22,7 @@ from swarmlet.model.constraints import normalize_architecture
 from swarmlet.model.images import DIGEST, MAX_BLOBS, TAG, ImageReference, is_repository
 from swarmlet.model.objects import StoredImage
 from swarmlet.rpc.calls import EmptyResponse
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import ChangeImages, ImageChange, PutImage
 from swarmlet.state.volumes import destinations
 
@@ -213,7 +214,7 @@ class ImageLeader:
                 keep = decisions.settings(self._catalog.view).keep
                 period = max(1, min(keep // 4, COLLECT_EVERY))
                 try:
-                    if changes := await self._catalog.pacer.collect(self._start_work(nursery)):
+                    if changes := await run_steps(self._start_work(nursery)):
                         await self._propose(ChangeImages(changes=tuple(changes)))
                     if trio.current_time() >= collected_at + period:
                         collected_at = trio.current_time()

@@ -34,7 +34,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.runtime.clock import SECOND, Instant, WallClock, next_tick
-from swarmlet.runtime.pacing import Pacer, RateLimiter
+from swarmlet.runtime.pacing import RateLimiter, run_step, run_steps
 from swarmlet.state.commands import ScaleService
 
 #: Queries that begin in a second, and at once.
@@ -71,7 +71,6 @@ class Autoscaler:
         #: For dry runs, by service: the time, open connections, their rate, and idle seconds.
         self._past_traffic: dict[str, deque[tuple[Instant, float, float, float]]] = {}
         self._queries = RateLimiter(rate=QUERY_RATE, burst=QUERY_BURST)
-        self._pacer = Pacer()
 
     async def run(self) -> None:
         """Follow the services and their waiting clients, until cancelled."""
@@ -91,7 +90,7 @@ class Autoscaler:
                     if reset:
                         dirty.update(self._scalers, (s.id for s in self._replica.view.services()))
                     while dirty:
-                        await self._pacer.call(lambda: self._follow(dirty.pop(), nursery))
+                        await run_step(lambda: self._follow(dirty.pop(), nursery))
 
     def _follow(self, service_id: str, nursery: trio.Nursery) -> None:
         view = self._replica.view
@@ -159,7 +158,7 @@ class Autoscaler:
             self._measuring.discard(service_id)
             return
         counter = LoadCounter(self._replica.view, measured, policy, self._now())
-        await self._pacer.collect(self._read_tasks(service_id, usage, counter))
+        await run_steps(self._read_tasks(service_id, usage, counter))
 
         def decide() -> bool:
             view = self._replica.view
@@ -191,8 +190,8 @@ class Autoscaler:
                 self._committer.submit(command)
             return is_metered
 
-        if await self._pacer.call(decide):
-            await self._pacer.call(lambda: self._record_traffic(service_id))
+        if await run_step(decide):
+            await run_step(lambda: self._record_traffic(service_id))
         self._measuring.discard(service_id)
 
     async def _query(self, policy: ScalingPolicy) -> MetricReading | None:
@@ -220,7 +219,7 @@ class Autoscaler:
             if traffic := self._traffic.of_task(task):
                 figures |= {"connections": traffic.open, "rate": traffic.rate}
             counter.add(task, figures)
-            yield
+            yield None
 
     def _record_traffic(self, service_id: str) -> None:
         past = self._past_traffic.get(service_id)
@@ -279,7 +278,7 @@ class Autoscaler:
                     add(round(seconds) * SECOND, query=value)
             except QueryFailed as exc:
                 notes.append(exc.message)
-        steps = await self._pacer.collect(scaling_replay.replay(policy, history) if policy else ())
+        steps = await run_steps(scaling_replay.replay(policy, history) if policy else ())
         summaries = tuple(scaling_replay.summarize(history))
         return ScalingReport(notes=tuple(notes), metrics=summaries, steps=tuple(steps))
 

@@ -23,7 +23,7 @@ from swarmlet.model import defaults
 from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.rpc.core.messages import SessionMessage
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.pacing import Pacer
+from swarmlet.runtime.pacing import run_step, run_steps
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView, full_change_set, task_batches
 
@@ -83,7 +83,6 @@ class Fanout:
         #: Those that got their shutdown delay. A new leader gives it anew.
         self._had_delay: set[str] = set()
         self._expiry = trio.CancelScope()
-        self._pacer = Pacer()
         self._readers = trio.Semaphore(_SENDERS)
         self._writers = trio.Semaphore(_SENDERS)
         #: The nodes of the next broadcast.
@@ -168,7 +167,7 @@ class Fanout:
             if len(first) < _FIRST_WRITE:
                 return
             async with self._writers:  # not the write: a slow node must not hold up others
-                batch = await self._pacer.call(lambda: list(islice(remaining, 1)))
+                batch = await run_step(lambda: list(islice(remaining, 1)))
 
     # --- the backlog ----------------------------------------------------------------------------
 
@@ -179,7 +178,7 @@ class Fanout:
             return [read(self._replica.view)] if self._advance() else []
 
         while True:
-            if result := await self._pacer.call(step):
+            if result := await run_step(step):
                 return result[0]
 
     def _advance(self) -> bool:
@@ -385,7 +384,7 @@ class Fanout:
                         tasks=task_ids[:_LOGGED],
                         by_nodes=sorted(node_ids)[:_LOGGED],
                     )
-                await self._pacer.collect(map(self._release, task_ids))
+                await run_steps(map(self._release, task_ids))
 
     def _release(self, task_id: str) -> None:
         task = self._replica.view.task(task_id)

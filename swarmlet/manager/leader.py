@@ -47,7 +47,7 @@ from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.runtime.clock import Instant, Rng, SteadyClock, WallClock
-from swarmlet.runtime.pacing import Pacer, RateLimiter
+from swarmlet.runtime.pacing import RateLimiter
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.security import ca_rotation
 from swarmlet.state import formats
@@ -118,9 +118,8 @@ class Leader:
             new_id=lambda: ids.new_id(rng),
             format_of=self._format_of,
         )
-        pacer = Pacer()
         self.loops = [
-            ReconcileLoop(rule, replica=replica, proposer=proposer, now=now, pacer=pacer)
+            ReconcileLoop(rule, replica=replica, proposer=proposer, now=now)
             for rule in self._rules()
         ]
         self.dispatcher = Dispatcher(

@@ -22,7 +22,7 @@ from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica, Watch
 from swarmlet.model.objects import Task
 from swarmlet.runtime.clock import Instant, WallClock
-from swarmlet.runtime.pacing import Pacer
+from swarmlet.runtime.pacing import run_step
 from swarmlet.state.commands import AnnotateTasks, AnyCommand, ChangeTasks, CreateTasks, DeleteTasks
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 
@@ -86,7 +86,6 @@ class ReconcileLoop:
         replica: Replica,
         proposer: Proposer,
         now: WallClock,
-        pacer: Pacer | None = None,
     ) -> None:
         self.name = rule.name
         self.decisions = self.refusals = 0
@@ -95,7 +94,6 @@ class ReconcileLoop:
         self._replica = replica
         self._proposer = proposer
         self._now = now
-        self._pacer = pacer or Pacer()
 
     async def run(self) -> None:
         """Reconcile until cancelled."""
@@ -157,7 +155,7 @@ class ReconcileLoop:
             return result
 
         while True:
-            if outcome := await self._pacer.call(step):
+            if outcome := await run_step(step):
                 return outcome
 
     def _until(self, wake_at: Instant | None) -> float:

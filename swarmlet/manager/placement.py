@@ -17,7 +17,7 @@ from swarmlet.manager.usage import UsagePoller
 from swarmlet.model import placement
 from swarmlet.model.board import TaskUsage
 from swarmlet.model.specs import Resources
-from swarmlet.runtime.pacing import Pacer
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import TaskAnnotation
 from swarmlet.state.store import ChangeSet, StoreView
 
@@ -53,7 +53,7 @@ class PlacementRunner:
                 current = {s.id for s in view.services() if policies.policy(s.id).measured}
                 changes = self._changes(current, previous, await poller.tasks(current))
                 with suppress(SwarmletError):  # the next round repeats it
-                    await self._write(await Pacer().collect(changes))
+                    await self._write(await run_steps(changes))
                     previous = current
             await trio.sleep(MEASURE_EVERY)
 

@@ -3,12 +3,13 @@
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
 import trio
 
-from swarmlet.runtime.pacing import ThreadPacer
+from swarmlet.runtime.pacing import run_paced
 from swarmlet.state import commands, events, fsm, snapshot
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import ChangeSet, Store, StoreView
@@ -71,7 +72,7 @@ class Replica:
         raises_format = batch.format > self._store.format
         outcomes = fsm.apply(self._store, batch, index)
         if not batch.commands:
-            self._digest_checkpoint = index, snapshot.digest(self._store, ThreadPacer().pause)
+            self._digest_checkpoint = index, partial(run_paced, snapshot.digest(self._store))
         written, notices = self._store.take_written(), self._store.take_notices()
         for event in events.entry_events(written, notices, batch.at):
             self.event_log.publish(event)
@@ -83,7 +84,7 @@ class Replica:
 
     def snapshot(self) -> Callable[[], bytes]:
         """Freeze the state; the result encodes it."""
-        return snapshot.snapshot_store(self._store, ThreadPacer().pause)
+        return partial(run_paced, snapshot.snapshot_store(self._store))
 
     def take_checkpoint(self) -> tuple[int, Callable[[], bytes]] | None:
         """The last entry without commands, and what computes a digest of the state there; once."""

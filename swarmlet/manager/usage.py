@@ -14,7 +14,7 @@ from swarmlet.model.board import TaskUsage
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import UsageRequest, UsageResponse
 from swarmlet.runtime.clock import Instant
-from swarmlet.runtime.pacing import Pacer, RateLimiter
+from swarmlet.runtime.pacing import RateLimiter, run_steps
 from swarmlet.state import formats
 
 #: Seconds for an agent to answer. It answers from memory.
@@ -34,7 +34,6 @@ class UsagePoller:
         self._numbers = itertools.count(1)
         self._waiting: dict[tuple[str, int], trio.MemorySendChannel[UsageResponse]] = {}
         self._rate = RateLimiter(rate=REQUEST_RATE, burst=REQUEST_BURST)
-        self._pacer = Pacer()
 
     async def tasks(self, service_ids: Iterable[str]) -> dict[str, TaskUsage]:
         """What the tasks of these services used in the last full ten seconds, by task.
@@ -48,7 +47,7 @@ class UsagePoller:
             for service_id in list(service_ids):
                 for task in list(self._replica.view.active_tasks(service_id)):
                     services[task.node_id].add(service_id)
-                    yield
+                    yield None
 
         def add(node_id: str, response: UsageResponse) -> None:
             for task_id, used in response.tasks.items():
@@ -56,7 +55,7 @@ class UsagePoller:
                 if task is not None and task.node_id == node_id:
                     usage[task_id] = used
 
-        await self._pacer.collect(find_nodes())
+        await run_steps(find_nodes())
         seq = next(self._numbers)
         await self._ask_all(
             {node: UsageRequest(seq=seq, services=tuple(ids)) for node, ids in services.items()},

@@ -30,7 +30,7 @@ from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.volumes import PrefetchImages, VerifyBackup, VolumeOutdated
 from swarmlet.runtime.clock import SECOND, Instant, WallClock
-from swarmlet.runtime.pacing import Pacer
+from swarmlet.runtime.pacing import run_step
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import ChangeSet, StoreView
@@ -80,7 +80,6 @@ class VolumeController:
         self._now = now
         self._new_id = new_id
         self._format_of = format_of
-        self._pacer = Pacer()
         self._dirty: set[str] = set()
         self._has_dirty = trio.Event()
         self._wakeups: dict[str, trio.Event] = {}
@@ -187,7 +186,7 @@ class VolumeController:
         attempts: list[_Attempt] = []
         while True:
             wakeup = self._wakeups[ident] = trio.Event()
-            plan = await self._pacer.call(partial(self._plan, ident, attempts))
+            plan = await run_step(partial(self._plan, ident, attempts))
             if plan.commands:
                 if await self._propose(*plan.commands) and plan.runnable:
                     attempts.append(_Attempt(*plan.runnable))

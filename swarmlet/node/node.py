@@ -52,7 +52,6 @@ from swarmlet.model.scaling_report import ScalingReport
 from swarmlet.model.specs import NodeSpec, Role, ServiceSpec
 from swarmlet.net.plan import report
 from swarmlet.net.plan.planner import is_large
-from swarmlet.net.worker import compute
 from swarmlet.node import addresses
 from swarmlet.node.agent import Agent
 from swarmlet.node.lifecycle import MembershipOperations
@@ -64,7 +63,7 @@ from swarmlet.obs import metrics
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.runtime.clock import SECOND, Instant, Rng, WallClock
-from swarmlet.runtime.pacing import Pacer
+from swarmlet.runtime.pacing import compute, run_steps
 from swarmlet.security import ca
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import ChangeSet, StoreView, task_batches
@@ -464,7 +463,7 @@ async def node_metrics(membership: Membership | None, now: Instant) -> list[Metr
         samples += _raft_metrics(manager)
         if manager.leader is not None:
             samples += _leader_metrics(manager.leader)
-            samples += await Pacer().collect(cluster_metrics(manager.replica.view, now))
+            samples += await run_steps(cluster_metrics(manager.replica.view, now))
     return samples
 
 

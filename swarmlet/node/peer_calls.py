@@ -36,7 +36,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import ConnectionRegistry, RemoteNode
-from swarmlet.runtime.pacing import Pacer, RateLimiter
+from swarmlet.runtime.pacing import RateLimiter, run_steps
 
 #: Connections that are opened to other nodes for API clients: a second, and at once. Each costs a
 #: TLS handshake on the loop that also carries Raft's heartbeats.
@@ -78,7 +78,6 @@ class NodeCalls:
         )
         self._dials = RateLimiter(rate=DIAL_RATE, burst=DIAL_BURST)
         self._survey = ListenerSurvey(self._nodes, self._listeners_of, self._dials)
-        self._pacer = Pacer()
         self._callers = ConnectionRegistry()
         port.network_checker = self._answer_check
         port.engine_proxy = self._serve_engine
@@ -138,7 +137,7 @@ class NodeCalls:
         async with gate.stream(USAGE_PATH) as pieces:
             async for piece in pieces:
                 reports = (msgspec.json.decode(line, type=NodeUsage) for line in lines.feed(piece))
-                await self._pacer.collect(map(on_usage, reports))
+                await run_steps(map(on_usage, reports))
 
     def disconnect_former_managers(self) -> None:
         """Other nodes are managers now: end what is served to those that are none any more."""

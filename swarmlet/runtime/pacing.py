@@ -1,68 +1,121 @@
-"""Time slices for bulk work on the event loop, which also carries Raft's heartbeats.
+"""Time slices for long work, because the event loop also carries Raft's heartbeats.
 
-trio runs all runnable tasks before it looks at sockets and timers again. A checkpoint in each of a
-thousand tasks therefore does not keep the loop responsive: the tasks need one budget between them.
+Work that grows with the cluster takes one of two forms:
+
+- On the loop, it is a generator that yields after each short step: a result, or None if the step
+  has none. :func:`run_steps` runs it, and :func:`run_step` runs a single step. The state may change
+  between steps. All such work shares one budget: trio runs all runnable tasks before it polls
+  sockets and timers again, so a slice for each of a thousand tasks would still stall the loop.
+- In a thread, it is a function that calls :mod:`.checkpoints`. :func:`compute` runs it.
 """
 
 import math
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
 import trio
 
+from swarmlet.runtime import checkpoints
+
 T = TypeVar("T")
 
 #: Seconds of work before other tasks run. A write needs some twenty rounds of the loop.
 TIME_SLICE: Final = 0.003
 
-#: Seconds after which a round of the loop is long. Each pacer that is busy takes a slice of it.
+#: Seconds after which a round of the loop counts as long.
 LONG_ROUND: Final = 2 * TIME_SLICE
 
 
-class Pacer:
-    """A budget that any number of tasks share.
+class _Budget:
+    """The rest of the current time slice, and the tasks that wait for a new one.
 
-    Work runs at once, without a checkpoint, until a time slice is used up. After that, tasks queue
-    and one of them gets a new slice in each round of the loop.
+    Tasks that run the same function share one place in the queue. So hundreds of API clients
+    delay the leader's loops no more than one does.
     """
 
     def __init__(self) -> None:
-        self._remaining = TIME_SLICE
+        self.remaining = TIME_SLICE
         self._queue = trio.StrictFIFOLock()
+        self._places = defaultdict[str, trio.StrictFIFOLock](trio.StrictFIFOLock)
 
-    async def call(self, step: Callable[[], T]) -> T:
-        """Run one short step and charge its time to the budget."""
-        if self._remaining <= 0:
-            async with self._queue:
-                self._remaining = TIME_SLICE
-        started = trio.current_time()
-        try:
-            return step()
-        finally:
-            self._remaining -= trio.current_time() - started
+    async def renew(self) -> None:
+        async with self._places[trio.lowlevel.current_task().name], self._queue:
+            self.remaining = TIME_SLICE
 
-    async def collect(self, items: Iterable[T | None]) -> list[T]:
-        """All items of a lazy iterable. It yields None for a step without a result.
 
-        Other tasks run in between, so it must not iterate over a table that they change.
-        """
-        iterator, results, has_more = iter(items), list[T](), True
-        while has_more:
-            has_more = await self.call(lambda: self._extend(results, iterator))
-        return results
+_process_budget: Final = trio.lowlevel.RunVar[_Budget | None]("budget")
 
-    def _extend(self, results: list[T], items: Iterator[T | None]) -> bool:
-        """Take items until the time slice ends; return whether more may follow."""
-        now = trio.lowlevel.current_clock().current_time
-        deadline = now() + self._remaining
-        for item in items:
+
+def _budget() -> _Budget:
+    if (budget := _process_budget.get(None)) is None:
+        _process_budget.set(budget := _Budget())
+    return budget
+
+
+async def run_step(step: Callable[[], T]) -> T:
+    """Run one short step: at once, or in a later round if the time slice is used up."""
+    budget = _budget()
+    if budget.remaining <= 0:
+        await budget.renew()
+    started = trio.current_time()
+    try:
+        return step()
+    finally:
+        budget.remaining -= trio.current_time() - started
+
+
+async def run_steps(steps: Iterable[T | None]) -> list[T]:
+    """Exhaust a lazy iterable in time slices, and return its items that are not None.
+
+    Other tasks run in between, so it must not iterate over a table that they change.
+    """
+    iterator, results = iter(steps), list[T]()
+    now = trio.lowlevel.current_clock().current_time
+
+    def fill_slice() -> bool:
+        deadline = now() + _budget().remaining
+        for item in iterator:
             if item is not None:
                 results.append(item)
             if now() >= deadline:
                 return True
         return False
+
+    while await run_step(fill_slice):
+        pass
+    return results
+
+
+async def compute(function: Callable[[], T], *, is_long: bool) -> T:
+    """Call a pure function: a long one in a thread, a short one at once, which costs less."""
+    return await trio.to_thread.run_sync(run_paced, function) if is_long else function()
+
+
+def run_paced(function: Callable[[], T]) -> T:
+    """Call a function in this worker thread. Its checkpoints can pause or cancel it.
+
+    After each time slice the thread waits for a round of the loop. The loop drops the GIL at each
+    system call, and a busy thread then keeps it for 5 ms. Only releasing the GIL does not help: on
+    a busy machine the thread has it back before the loop wakes up.
+    """
+    deadline = time.thread_time() + TIME_SLICE
+
+    def pause() -> None:
+        nonlocal deadline
+        with suppress(RuntimeError):  # the caller is not in a worker thread
+            trio.from_thread.check_cancelled()
+            if time.thread_time() >= deadline:
+                trio.from_thread.run_sync(lambda: None)
+                deadline = time.thread_time() + TIME_SLICE
+
+    token = checkpoints.HOOK.set(pause)
+    try:
+        return function()
+    finally:
+        checkpoints.HOOK.reset(token)
 
 
 class RoundGate:
@@ -123,29 +176,6 @@ class StepAlarm(trio.abc.Instrument):
         """See trio.abc.Instrument."""
         if (now := self._now()) >= self.deadline:
             self.deadline = self._fire(now)
-
-
-class ThreadPacer:
-    """Gives a worker thread at most one time slice in each round of the loop.
-
-    The loop drops the interpreter's lock at each system call, and a busy thread then keeps it for
-    5 ms. To release the lock is no cure: on a busy machine the thread has it back before the loop
-    wakes up. So the thread waits for the loop.
-    """
-
-    def __init__(self, clock: Callable[[], float] = time.thread_time) -> None:
-        self._clock = clock
-        self._deadline: float | None = None
-
-    def pause(self) -> None:
-        """Call this between short steps. It does nothing outside trio's worker threads."""
-        now = self._clock()
-        if self._deadline is None:
-            self._deadline = now + TIME_SLICE
-        elif now >= self._deadline:
-            self._deadline = None
-            with suppress(RuntimeError):
-                trio.from_thread.run_sync(lambda: None)
 
 
 class RateLimiter:

@@ -29,6 +29,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.specs import Labels
 from swarmlet.model.volumes import VolumeGroup
+from swarmlet.runtime.checkpoints import checkpoint
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT
 from swarmlet.state.ipam import PoolSnapshot
@@ -84,28 +85,25 @@ _PIECE: Final = 20
 _SORT_RUN: Final = 1_000
 
 
-def snapshot_store(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[], bytes]:
-    """Copy the tables (objects are immutable); the result encodes them, in any thread.
-
-    It calls ``pause`` between small pieces of its work, so that other threads can run.
-    """
+def snapshot_store(store: Store) -> Callable[[], bytes]:
+    """Copy the tables (objects are immutable); the result encodes them, in any thread."""
     snapshot = _from_store(store)
 
     def encode() -> bytes:
-        tables = _tables(snapshot, pause)
+        tables = _tables(snapshot)
         chunks = [_header(tables)]
         for table in tables:
             chunks.append(_header(table))
             chunks.extend(
                 msgspec.msgpack.encode(piece).removeprefix(_header(piece))
-                for piece in _pieces(table, pause)
+                for piece in _pieces(table)
             )
         return b"".join(chunks)
 
     return encode
 
 
-def digest(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[], bytes]:
+def digest(store: Store) -> Callable[[], bytes]:
     """As :func:`snapshot_store`, but the result is a digest of the tables.
 
     It is the same on all managers that have applied the same log. An empty table counts for
@@ -115,31 +113,31 @@ def digest(store: Store, pause: Callable[[], None] = lambda: None) -> Callable[[
 
     def compute() -> bytes:
         checksum = hashlib.sha256()
-        for table in _tables(snapshot, pause):
-            for piece in _pieces(table, pause):
+        for table in _tables(snapshot):
+            for piece in _pieces(table):
                 checksum.update(msgspec.msgpack.encode(piece))
         return checksum.digest()
 
     return compute
 
 
-def _tables(snapshot: Snapshot[Task], pause: Callable[[], None]) -> list[object]:
+def _tables(snapshot: Snapshot[Task]) -> list[object]:
     """The fields that the format of a snapshot has, with the tasks sorted."""
     by_id = attrgetter("id")
     runs: list[list[Task]] = []
     for start in range(0, len(snapshot.tasks), _SORT_RUN):
         runs.append(sorted(snapshot.tasks[start : start + _SORT_RUN], key=by_id))
-        pause()
+        checkpoint()
     tasks: list[Task] = []
     for task in heapq.merge(*runs, key=by_id):
         tasks.append(task)
         if len(tasks) % _PIECE == 0:
-            pause()
+            checkpoint()
     tables = msgspec.structs.asdict(replace(snapshot, tasks=tasks))
     return [table for name, table in tables.items() if TABLES_SINCE.get(name, 0) <= snapshot.format]
 
 
-def _pieces(table: object, pause: Callable[[], None]) -> Iterator[object]:
+def _pieces(table: object) -> Iterator[object]:
     """A list or a dict as short ones; any other value as it is."""
     if not isinstance(table, list | dict):
         yield table
@@ -147,7 +145,7 @@ def _pieces(table: object, pause: Callable[[], None]) -> Iterator[object]:
     items = list(table.items()) if isinstance(table, dict) else table
     for start in range(0, len(items), _PIECE):
         yield type(table)(items[start : start + _PIECE])
-        pause()
+        checkpoint()
 
 
 def _header(value: object) -> bytes:

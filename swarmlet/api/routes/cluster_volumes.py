@@ -17,6 +17,7 @@ from swarmlet.model.sizes import quote_input
 from swarmlet.model.volume_requests import ASIDE_LABEL, VERIFY_LABEL, NodeVolume, RemoveVolumes
 from swarmlet.model.volumes import OperationKind, VolumeGroup
 from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
@@ -64,7 +65,7 @@ async def list_volumes(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes``: an entry for each volume or copy on each node."""
     survey, view = await _survey(call, sizes=call.flag("size"))
     stored = [name for group in view.volumes.ordered() for name in group.names]
-    entries = await call.pacer.collect(_entries(view, survey, stored, call.backend.now()))
+    entries = await run_steps(_entries(view, survey, stored, call.backend.now()))
     return ApiResponse({"Volumes": entries, "Warnings": _warnings(view, survey)})
 
 
@@ -213,7 +214,7 @@ async def list_protection(call: ApiCall) -> ApiResponse:
         }
         for group in view.volumes.ordered()
     )
-    return ApiResponse(await call.pacer.collect(entries))
+    return ApiResponse(await run_steps(entries))
 
 
 async def list_losses(call: ApiCall) -> ApiResponse:

@@ -11,6 +11,7 @@ from swarmlet.api.backend import Backend
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime.clock import Seconds
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.lookup import find_service
 
 log = structlog.get_logger(__name__)
@@ -37,13 +38,13 @@ async def service_connections(call: ApiCall) -> ApiResponse:
                 tasks[task.node_id].append(task.id)
                 if service.is_canary(task):
                     canaries.append(task.id)
-            yield
+            yield None
 
     async def ask_nodes() -> None:
         while tasks:
             await _fetch_counts(call.backend, *tasks.popitem(), counts, silent)
 
-    await call.pacer.collect(group())
+    await run_steps(group())
     async with trio.open_nursery() as nursery:
         for _ in range(min(len(tasks), AT_ONCE)):
             nursery.start_soon(ask_nodes)

@@ -22,6 +22,7 @@ from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.model.images import STORE_ADDRESSES, STORE_USER, ImageReference
 from swarmlet.model.objects import Node, StoredImage
 from swarmlet.model.specs import Role
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.lookup import find_node
 from swarmlet.state.store import StoreView
 
@@ -161,7 +162,7 @@ async def list_images(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/images``: without the manifests that are only parts of an index."""
     view = await fresh_view(call)
     users: dict[str, set[str]] = {}
-    for image_id, service in await call.pacer.collect(decisions.image_users(view)):
+    for image_id, service in await run_steps(decisions.image_users(view)):
         users.setdefault(image_id, set()).add(service)
     images = view.images.ordered()
     parts = decisions.index_parts(images) - users.keys()

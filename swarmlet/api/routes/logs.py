@@ -24,6 +24,7 @@ from swarmlet.errors import InvalidInput, NotFound, SwarmletError
 from swarmlet.model.job_runs import LOG_BYTES, LOG_LINES
 from swarmlet.model.objects import Task
 from swarmlet.runtime.clock import Seconds
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.lookup import find_service
 from swarmlet.state.store import StoreView
 
@@ -162,7 +163,7 @@ class _LogStream:
                 while True:
                     await changed()
                     finished = self._is_finished(backend.view())
-                    for task in await self._call.pacer.collect(self._unread_tasks(started_ids)):
+                    for task in await run_steps(self._unread_tasks(started_ids)):
                         started_ids.add(task.id)
                         await limit.acquire()
                         nursery.start_soon(self._read, task, send.clone(), limit)

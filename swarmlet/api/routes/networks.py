@@ -38,6 +38,7 @@ from swarmlet.model.problems import NOT_YET, FieldProblem
 from swarmlet.model.validate.network import PREDEFINED, network_problems, network_warnings
 from swarmlet.model.validate.specs import raise_problems
 from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import deployments, ingress
 from swarmlet.state.commands import DeleteNetwork, PutNetwork
 from swarmlet.state.lookup import network_by_name, network_by_prefix
@@ -162,7 +163,7 @@ async def inspect_network(call: ApiCall) -> ApiResponse | None:
     local = await _local_network(call, network)
     view = call.backend.view()
     shape = shapes.network_to_json(network)
-    if peers := await call.pacer.collect(shapes.peers_to_json(network, view)):
+    if peers := await run_steps(shapes.peers_to_json(network, view)):
         shape["Peers"] = peers
     if call.version >= _HAS_STATUS:
         shape["Status"] = shapes.ipam_status_to_json(network, view, call.backend.now())

@@ -14,6 +14,7 @@ from swarmlet.manager.proposer import retry_on_conflict
 from swarmlet.model.objects import Node
 from swarmlet.model.specs import Availability, Labels, NodeSpec, Role
 from swarmlet.model.validate.specs import node_problems, raise_problems
+from swarmlet.runtime.pacing import run_step
 from swarmlet.state.lookup import find_node
 from swarmlet.state.store import StoreView
 
@@ -47,7 +48,7 @@ async def list_nodes(call: ApiCall) -> ApiResponse:
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.NODE_FILTERS)
     view, health = await fresh_view(call), call.backend.manager_health()
     nodes = json_stream.sort_incrementally(
-        await call.pacer.call(lambda: filters.filter_nodes(view, criteria))
+        await run_step(lambda: filters.filter_nodes(view, criteria))
     )
     gaps = find_gaps(view)
     entries = (

@@ -12,6 +12,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model import placement
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import EvictionState, Task
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.lookup import find_service, node_name
 from swarmlet.state.store import StoreView, task_batches
 
@@ -32,7 +33,7 @@ async def start_rebalance(call: ApiCall) -> ApiResponse:
     _require_idle(view)
     named = {find_service(view, name) for name in set(body.services)}
     plan = RebalancePlan(view, named or view.services())
-    await call.pacer.collect(plan.compute())
+    await run_steps(plan.compute())
     if plan.moves and not body.dry_run:
         _require_idle(call.backend.view())
         await call.backend.propose(*plan.commands())
@@ -70,7 +71,7 @@ async def inspect_rebalance(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/rebalance``: by task, the moves that are open and why others failed."""
     view = await fresh_view(call)
     open_ = [task.id for task in evictions.rebalancing_tasks(view)]
-    cancelled = await call.pacer.collect(map(_cancelled_moves, task_batches(view.tasks())))
+    cancelled = await run_steps(map(_cancelled_moves, task_batches(view.tasks())))
     return ApiResponse({"Open": open_, "Cancelled": dict(chain.from_iterable(cancelled))})
 
 

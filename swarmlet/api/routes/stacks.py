@@ -28,6 +28,7 @@ from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volume_labels import has_local_data, is_managed
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
 from swarmlet.state.deployments import earlier_specs, is_removed, stack_services
 from swarmlet.state.store import StoreView
@@ -127,7 +128,7 @@ def _differences(before: ServiceSpec | None, after: ServiceSpec | None) -> list[
 async def list_needed_files(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/stacks/{name}/files``: the secrets and configs of earlier versions."""
     view, ids = await fresh_view(call), set[str]()
-    for spec in await call.pacer.collect(earlier_specs(view, call.params["name"])):
+    for spec in await run_steps(earlier_specs(view, call.params["name"])):
         container = spec.task_template.container
         ids.update(secret.secret_id for secret in container.secrets)
         ids.update(config.config_id for config in container.configs)

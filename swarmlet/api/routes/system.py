@@ -27,7 +27,7 @@ from swarmlet.model.label_places import Place
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import CONTENT_TYPE, MetricSample, MetricsRegistry
-from swarmlet.runtime.pacing import Pacer
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
@@ -284,7 +284,7 @@ class MetricsExporter:
                     *await self._backend.metric_samples(),
                     *_server_metrics(self._server_stats()),
                 ]
-                text = b"".join(await Pacer().collect(self._metrics.render(readings)))
+                text = b"".join(await run_steps(self._metrics.render(readings)))
                 self._cache = (trio.current_time(), text)
             return text
 

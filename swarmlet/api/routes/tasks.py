@@ -6,6 +6,7 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.decision import shut_down
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model.objects import Task
+from swarmlet.runtime.pacing import run_step
 from swarmlet.state.commands import ChangeTasks
 from swarmlet.state.lookup import find_node, find_service, find_task
 from swarmlet.state.store import StoreView
@@ -54,4 +55,4 @@ async def inspect_task(call: ApiCall) -> ApiResponse:
 async def named_task(call: ApiCall) -> Task:
     """The task of the path. A prefix of an identifier costs a look at all tasks."""
     view = await fresh_view(call)
-    return await call.pacer.call(lambda: find_task(view, call.params["id"]))
+    return await run_step(lambda: find_task(view, call.params["id"]))

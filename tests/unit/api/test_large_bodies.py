@@ -20,7 +20,7 @@ ENV = [f"K{number}=value" for number in range(MANY)]
 @pytest.mark.parametrize(("env", "is_paced"), [(ENV, True), (ENV[:10], False)])
 async def test_only_a_large_body_waits_for_time_slices(api, env, is_paced):
     with (
-        patch.object(pacing.Pacer, "call", autospec=True, side_effect=pacing.Pacer.call) as call,
+        patch.object(handler, "run_step", wraps=pacing.run_step) as call,
         patch.object(bodies, "parse", wraps=bodies.parse) as parse,
     ):
         reply = await ask(api, "POST", "/services/create", spec(TaskTemplate=template(Env=env)))

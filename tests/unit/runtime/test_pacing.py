@@ -1,33 +1,40 @@
-"""Tasks that share a pacer do a bounded amount of work in each round of the loop."""
+"""Long work takes a bounded share of each round of the event loop."""
 
+from functools import partial
 from itertools import pairwise
+from types import SimpleNamespace
 
+import pytest
 import trio
+from swarmlet.runtime import pacing
+from swarmlet.runtime.checkpoints import BATCH, checkpoint, paced
 from swarmlet.runtime.pacing import (
     LONG_ROUND,
     TIME_SLICE,
-    Pacer,
     RateLimiter,
     RoundGate,
-    ThreadPacer,
+    compute,
+    run_paced,
+    run_step,
+    run_steps,
 )
 from trio.testing import assert_no_checkpoints
 
 
 async def test_work_within_a_slice_does_not_yield(mock_clock):
     with assert_no_checkpoints():
-        assert await Pacer().collect([0, None, 2]) == [0, 2]
+        assert await run_steps([0, None, 2]) == [0, 2]
 
 
 async def test_many_tasks_share_one_slice_a_round(mock_clock):
-    pacer, results, rounds = Pacer(), list[list[int]](), [0.0]
+    results, rounds = list[list[int]](), [0.0]
 
     def step(number: int) -> int:
         mock_clock.jump(TIME_SLICE / 4)
         return number
 
     async def work() -> None:
-        results.append(await pacer.collect(map(step, range(10))))
+        results.append(await run_steps(map(step, range(10))))
 
     async with trio.open_nursery() as nursery:
         for _ in range(50):
@@ -38,6 +45,20 @@ async def test_many_tasks_share_one_slice_a_round(mock_clock):
     assert results == [list(range(10))] * 50
     # This task may run first in one round and last in the next.
     assert max(after - before for before, after in pairwise(rounds)) < 3 * TIME_SLICE
+
+
+async def test_many_tasks_of_one_kind_do_not_starve_another_kind(mock_clock, nursery):
+    client_steps = []
+
+    async def client():
+        while True:
+            await run_step(lambda: client_steps.append(mock_clock.jump(2 * TIME_SLICE)))
+
+    for _ in range(100):
+        nursery.start_soon(client)
+    for _ in range(10):
+        await run_step(lambda: mock_clock.jump(2 * TIME_SLICE))
+    assert 5 <= len(client_steps) <= 20
 
 
 async def test_a_gate_is_open_in_a_short_round(mock_clock):
@@ -72,20 +93,43 @@ async def test_a_burst_passes_at_once_and_the_rest_at_the_rate(autojump_clock):
     assert times == [0, 0, 0, 0.5, 1]
 
 
-async def test_a_thread_gets_one_slice_a_round():
+async def test_a_thread_gets_one_time_slice_in_each_round(monkeypatch):
     steps, seen = [0], [0]
-    pacer = ThreadPacer(clock=lambda: steps[0] * TIME_SLICE * 0.4)
+    clock = SimpleNamespace(thread_time=lambda: steps[0] * TIME_SLICE * 0.3)
+    monkeypatch.setattr(pacing, "time", clock)
 
     def work() -> None:
         for _ in range(100):
             steps[0] += 1
-            pacer.pause()
+            checkpoint()
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(trio.to_thread.run_sync, work)
+        nursery.start_soon(partial(compute, work, is_long=True))
         while seen[-1] < 100:
             await trio.lowlevel.checkpoint()
             seen.append(steps[0])
-    # A slice has four steps; one may end and the next begin between two looks.
+    # A slice has four steps; one slice may end and the next begin between two samples.
     assert max(after - before for before, after in pairwise(seen)) <= 8
-    work()  # on the loop itself it must not wait
+    run_paced(work)  # on the loop itself it must not wait
+
+
+async def test_a_short_computation_runs_on_the_loop():
+    assert await compute(trio.lowlevel.current_task, is_long=False) is trio.lowlevel.current_task()
+
+
+@pytest.mark.parametrize("size", [0, BATCH, BATCH + 1, 3 * BATCH])
+async def test_checkpoints_leave_no_item_out(size):
+    assert await compute(lambda: list(paced(range(size))), is_long=True) == list(range(size))
+
+
+async def test_a_long_computation_is_cancelled_at_a_checkpoint():
+    seen = []
+
+    def walk():
+        trio.from_thread.run_sync(scope.cancel)
+        seen.extend(paced(range(10 * BATCH)))
+
+    with trio.CancelScope() as scope:
+        await compute(walk, is_long=True)
+    assert scope.cancelled_caught
+    assert len(seen) == BATCH
