@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment, PublishedPort
-from swarmlet.net.core.icmp import checksum
 from swarmlet.net.kernel.conntrack import conntrack_socket, request
+from swarmlet.net.plan.icmp import checksum
 
 from tests.netns.rig import Lan, Namespace, connect, eventually, exchange, lan_of, tcp, udp
 

@@ -19,7 +19,7 @@ import dns.rdataclass
 import dns.rdatatype
 import msgspec
 
-from swarmlet.net.core.dns_names import DnsAnswer, DnsAnswerKind, random_sample
+from swarmlet.net.plan.dns_names import DnsAnswer, DnsAnswerKind, random_sample
 from swarmlet.runtime.clock import Rng
 
 HEADER: Final = 12

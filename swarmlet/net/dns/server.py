@@ -16,10 +16,10 @@ import dns.rcode
 import trio
 
 from swarmlet.model.forwarding import ForwardingTables
-from swarmlet.net.core.dns_names import DnsAnswerKind, DnsClient, DnsIndex
 from swarmlet.net.dns import messages, upstreams
 from swarmlet.net.dns.files import NameTable
 from swarmlet.net.dns.messages import DnsQuery, ResponseTemplate
+from swarmlet.net.plan.dns_names import DnsAnswerKind, DnsClient, DnsIndex
 from swarmlet.runtime.clock import Rng
 
 #: Questions for others that are under way at once. Each has a socket or two, and lives 3.5 s at

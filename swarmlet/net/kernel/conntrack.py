@@ -16,15 +16,15 @@ from typing import Final, NamedTuple
 import trio
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.core.netlink import (
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.plan.constants import TABLE
+from swarmlet.net.plan.netlink import (
     HEADER,
     NetlinkMessage,
     encode_attribute,
     parse_attributes,
     parse_messages,
 )
-from swarmlet.net.kernel.commands import CommandRunner
-from swarmlet.net.plan.constants import TABLE
 
 # --- flows --------------------------------------------------------------------------------------
 

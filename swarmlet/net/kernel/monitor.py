@@ -19,7 +19,6 @@ from typing import Final, NamedTuple
 
 import trio
 
-from swarmlet.net.core.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
 from swarmlet.net.plan.constants import (
     BRIDGE_PREFIX,
     ENGINE_CHAIN,
@@ -33,6 +32,7 @@ from swarmlet.net.plan.constants import (
     TABLE,
     TAILSCALE_CHAIN,
 )
+from swarmlet.net.plan.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
 
 # --- monitor ------------------------------------------------------------------------------------
 

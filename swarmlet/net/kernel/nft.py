@@ -1,6 +1,6 @@
 """nftables: text in, one transaction a call.
 
-The usual changes are put to the kernel as they are (:mod:`swarmlet.net.core.nft_messages`). All
+The usual changes are put to the kernel as they are (:mod:`swarmlet.net.plan.nft_messages`). All
 others are by libnftables, in a worker thread, which is ten times faster than a process; by ``nft -f
 -`` where the library is missing.
 """
@@ -17,9 +17,9 @@ from typing import Final, Protocol
 import trio
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.core.netlink import parse_messages
-from swarmlet.net.core.nft_messages import LONG, encode_transaction
 from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.plan.netlink import parse_messages
+from swarmlet.net.plan.nft_messages import LONG, encode_transaction
 from swarmlet.net.worker import compute
 
 # linux/netlink.h, asm-generic/socket.h

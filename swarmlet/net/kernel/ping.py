@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 import trio
 
 from swarmlet.model.diagnostics import Connectivity
-from swarmlet.net.core import icmp
+from swarmlet.net.plan import icmp
 from swarmlet.net.plan.constants import DEVICE
 from swarmlet.runtime.clock import Rng
 

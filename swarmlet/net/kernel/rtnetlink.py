@@ -11,7 +11,8 @@ from typing import Final
 import trio
 
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.core.netlink import (
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.plan.netlink import (
     HEADER,
     RouteType,
     encode_attribute,
@@ -21,7 +22,6 @@ from swarmlet.net.core.netlink import (
     parse_messages,
     parse_route_type,
 )
-from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.worker import run_paced
 
 # --- routes -------------------------------------------------------------------------------------

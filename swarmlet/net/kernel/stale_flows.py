@@ -19,8 +19,6 @@ import trio
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import Reachability
 from swarmlet.model.tunnels import lane_ports
-from swarmlet.net.core.icmp import checksum
-from swarmlet.net.core.netlink import RouteType
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import (
     Flow,
@@ -44,6 +42,8 @@ from swarmlet.net.plan.constants import (
     TABLE,
     UDP_TARGETS,
 )
+from swarmlet.net.plan.icmp import checksum
+from swarmlet.net.plan.netlink import RouteType
 from swarmlet.net.plan.planner import (
     ForwardingPlan,
     is_large,

@@ -7,11 +7,11 @@ from typing import Final
 
 import trio
 
-from swarmlet.net.core.netlink import encode_attribute, parse_attributes, parse_messages
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import GET_ELEMENT, conntrack_socket, dump, request
 from swarmlet.net.kernel.monitor import read_datagrams
 from swarmlet.net.plan.constants import LOG_GROUP, TABLE
+from swarmlet.net.plan.netlink import encode_attribute, parse_attributes, parse_messages
 from swarmlet.net.plan.traffic import PacketCounts
 
 # linux/netfilter/nf_tables.h: paths of nested attributes.

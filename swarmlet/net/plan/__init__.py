@@ -1,1 +1,1 @@
-"""What a node's kernel must hold, as values. Pure. Start with :mod:`.planner`."""
+"""Pure code: the kernel's desired state, netlink messages, DNS names. Start with :mod:`.planner`."""

@@ -8,9 +8,9 @@ import dns.rcode
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.net.core.dns_names import DnsAnswer, DnsAnswerKind
 from swarmlet.net.dns import messages
 from swarmlet.net.dns.messages import TCP_LARGEST, UDP_LARGE, UDP_SMALL, DnsQuery
+from swarmlet.net.plan.dns_names import DnsAnswer, DnsAnswerKind
 
 RNG = random.Random(1)
 

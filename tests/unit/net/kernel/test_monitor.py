@@ -4,13 +4,13 @@ import struct
 import sys
 
 import pytest
-from swarmlet.net.core.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
 from swarmlet.net.kernel.monitor import (
     InterfaceIndexes,
     KernelChange,
     LinkChangeDecoder,
     RuleChangeDecoder,
 )
+from swarmlet.net.plan.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
 
 OURS, OTHERS = 100, 200
 NFT = 10 << 8

@@ -6,10 +6,10 @@ import struct
 
 import pytest
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.core.netlink import HEADER
 from swarmlet.net.kernel import nft
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.nft import LibNft, NetlinkNft
+from swarmlet.net.plan.netlink import HEADER
 
 SCRIPT = "flush chain ip swarmlet v_s_n\n"
 

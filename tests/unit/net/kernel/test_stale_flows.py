@@ -12,11 +12,11 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
-from swarmlet.net.core.netlink import RouteType
 from swarmlet.net.kernel.conntrack import Flow
 from swarmlet.net.kernel.stale_flows import UdpRoutes
 from swarmlet.net.plan.constants import PUBLISHED
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, PortMapping, PortOwner
+from swarmlet.net.plan.netlink import RouteType
 from swarmlet.net.plan.planner import build_plan, opens_udp_ports
 
 from tests.unit.net.clusters import network

@@ -3,10 +3,10 @@
 import errno
 import socket
 
-from swarmlet.net.core.icmp import checksum
 from swarmlet.net.kernel import stale_flows
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.stale_flows import ConnectionTuple
+from swarmlet.net.plan.icmp import checksum
 
 ENDS = ConnectionTuple(socket.inet_aton("192.0.2.9"), 40_000, socket.inet_aton("192.0.2.1"), 8080)
 

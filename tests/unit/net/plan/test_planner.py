@@ -19,11 +19,11 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.net.core.nft_messages import encode_transaction
 from swarmlet.net.plan.balancing import WeightedBackend
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE, bridge_name
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.links import LinkState, diff_links
+from swarmlet.net.plan.nft_messages import encode_transaction
 from swarmlet.net.plan.planner import ForwardingPlan, build_plan, removed_backends
 from swarmlet.net.plan.report import ObservedHost, find_drift, format_plan
 from swarmlet.net.plan.ruleset import expected_listing, replace_script, update_script

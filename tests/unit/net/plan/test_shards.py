@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Reachability
-from swarmlet.net.core.nft_messages import encode_transaction
 from swarmlet.net.plan import shards
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.links import diff_links
+from swarmlet.net.plan.nft_messages import encode_transaction
 from swarmlet.net.plan.planner import build_plan, removed_backends
 from swarmlet.net.plan.report import plan_to_json
 from swarmlet.net.plan.ruleset import update_script

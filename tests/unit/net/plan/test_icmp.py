@@ -4,7 +4,7 @@ import struct
 
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.net.core import icmp
+from swarmlet.net.plan import icmp
 
 
 @given(st.integers(0, 0xFFFF), st.integers(0, 0xFFFF), st.integers(28, 9000))

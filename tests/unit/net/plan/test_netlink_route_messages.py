@@ -3,7 +3,7 @@
 import struct
 
 import pytest
-from swarmlet.net.core.netlink import (
+from swarmlet.net.plan.netlink import (
     encode_attribute,
     encode_routes,
     parse_attributes,

@@ -7,7 +7,7 @@ from dns.rdatatype import AAAA
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.model.forwarding import ForwardingRecord, Reachability
-from swarmlet.net.core.dns_names import (
+from swarmlet.net.plan.dns_names import (
     ANY,
     PTR,
     TASK_TTL,

@@ -1,8 +1,8 @@
 """What changes of our tables are in netlink; that the kernel makes the same of it is in netns."""
 
 import pytest
-from swarmlet.net.core.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
-from swarmlet.net.core.nft_messages import LONG, encode_transaction
+from swarmlet.net.plan.netlink import HEADER, encode_attribute, parse_attributes, parse_messages
+from swarmlet.net.plan.nft_messages import LONG, encode_transaction
 
 NEW_RULE, DELETE_RULE, NEW_ELEMENTS = 6, 8, 12
 BEGIN, END = 16, 17

@@ -1,1 +1,0 @@
-"""Netlink and ICMP messages as bytes, and the index of DNS names. Pure."""
