@@ -39,7 +39,7 @@ async def _containers(engine: Engine, retry: Backoff) -> list[dict[str, Any]]:
         try:
             return list(await engine.containers())
         except EngineUnavailable:
-            await trio.sleep(retry.delay())
+            await retry.wait()
 
 
 async def _renew_in(engine: Engine, container: str, socket: Path, targets: list[str]) -> None:

@@ -10,6 +10,7 @@ import trio
 from swarmlet.errors import DiskFailed, OlderLeader
 from swarmlet.model.lineage import LeaderPosition
 from swarmlet.runtime import durable
+from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger()
 
@@ -23,7 +24,7 @@ class LastLeader:
     def __init__(self, path: Path | None = None) -> None:
         self.path = path
         self.position = _load(path) if path else None
-        self._changed = trio.Event()
+        self._changed = Wakeup()
         self._pause = trio.CancelScope()
 
     @property
@@ -59,8 +60,8 @@ class LastLeader:
     async def run(self) -> NoReturn:
         """Write each change, until cancelled. A full disk stops nothing: tasks matter more."""
         while True:
-            await self._changed.wait()
-            self._changed, self._pause, pause = trio.Event(), trio.CancelScope(), SAVE_EVERY
+            await self._changed.take()
+            self._pause, pause = trio.CancelScope(), SAVE_EVERY
             try:
                 await trio.to_thread.run_sync(self._save, self.position)
             except DiskFailed as exc:

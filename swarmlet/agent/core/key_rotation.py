@@ -72,7 +72,7 @@ def next_rotation_step(
     ring: TunnelKeyring,
     handshakes: HandshakeTimes,
     now: Instant,
-    pace: RotationSchedule,
+    schedule: RotationSchedule,
     ready: AbstractSet[int] = frozenset(),
 ) -> RotationStep:
     """The next step. A clock that was set back counts as time that has passed.
@@ -82,20 +82,22 @@ def next_rotation_step(
     """
     if not ring.lanes[ring.idle_lane]:
         return (
-            RotationStep.MAKE if _has_elapsed(ring.since, now, pace.period) else RotationStep.WAIT
+            RotationStep.MAKE
+            if _has_elapsed(ring.since, now, schedule.period)
+            else RotationStep.WAIT
         )
     if ring.coming:
         lacking = peers_without_key(ring, handshakes, now)
-        if _has_elapsed(ring.made, now, pace.most):
+        if _has_elapsed(ring.made, now, schedule.most):
             return RotationStep.BLOCKED if lacking & ready else RotationStep.SWITCH
-        is_due = _has_elapsed(ring.made, now, pace.least) and not lacking
+        is_due = _has_elapsed(ring.made, now, schedule.least) and not lacking
         return RotationStep.SWITCH if is_due else RotationStep.WAIT
-    unused = _has_elapsed(ring.since, now, pace.keep) and not _active_peers(
+    unused = _has_elapsed(ring.since, now, schedule.keep) and not _active_peers(
         handshakes[ring.idle_lane], now
     )
     return (
         RotationStep.FORGET
-        if unused or _has_elapsed(ring.since, now, pace.period)
+        if unused or _has_elapsed(ring.since, now, schedule.period)
         else RotationStep.WAIT
     )
 

@@ -282,25 +282,25 @@ class ContainerExit(msgspec.Struct, frozen=True):
     seen_in: str
 
 
-def ended_by_host(deaths: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
+def ended_by_host(exits: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
     """The tasks whose containers their host or engine took down. ``engine`` is the one now."""
-    unknown = frozenset(death.task_id for death in deaths if not death.finished_at)
-    return unknown | _killed_by_restart([death for death in deaths if death.finished_at], engine)
+    unknown = frozenset(ended.task_id for ended in exits if not ended.finished_at)
+    return unknown | _killed_by_restart([ended for ended in exits if ended.finished_at], engine)
 
 
-def _killed_by_restart(deaths: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
-    earlier_deaths = [death for death in deaths if death.seen_in and death.seen_in != engine.name]
+def _killed_by_restart(exits: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
+    earlier_exits = [ended for ended in exits if ended.seen_in and ended.seen_in != engine.name]
     discovered_ids = {
-        death.task_id for death in earlier_deaths if _was_discovered_dead(death, engine)
+        ended.task_id for ended in earlier_exits if _was_discovered_dead(ended, engine)
     }
-    if discovered_ids or not earlier_deaths:
+    if discovered_ids or not earlier_exits:
         return frozenset(discovered_ids)
-    last = max(death.finished_at for death in earlier_deaths)
-    return frozenset(d.task_id for d in earlier_deaths if last - d.finished_at <= SHUTDOWN_SPAN)
+    last = max(ended.finished_at for ended in earlier_exits)
+    return frozenset(d.task_id for d in earlier_exits if last - d.finished_at <= SHUTDOWN_SPAN)
 
 
-def _was_discovered_dead(death: ContainerExit, engine: Incarnation) -> bool:
+def _was_discovered_dead(ended: ContainerExit, engine: Incarnation) -> bool:
     """Whether it ended under the present engine, which did not run it."""
-    if death.exit_code == FOUND_DEAD:
-        return death.finished_at >= engine.started_at - CLOCK_SLACK
-    return bool(engine.started_at) and death.finished_at >= engine.started_at
+    if ended.exit_code == FOUND_DEAD:
+        return ended.finished_at >= engine.started_at - CLOCK_SLACK
+    return bool(engine.started_at) and ended.finished_at >= engine.started_at

@@ -8,7 +8,7 @@ comparison runs after an engine event, after a gap in the event stream, and when
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import Final, NoReturn, Protocol, TypeVar
+from typing import Final, NoReturn, TypeVar
 
 import structlog
 import trio
@@ -20,6 +20,7 @@ from swarmlet.agent.core.attachment_diff import (
     diff_attachments,
     resolve_container_id,
 )
+from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.control.forwarding import container_record_on
 from swarmlet.engine.client import ContainerEvent, Engine
 from swarmlet.engine.core import attachments
@@ -34,7 +35,7 @@ from swarmlet.errors import (
     SwarmletError,
     Unavailable,
 )
-from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord, TaskRecord
+from swarmlet.model.forwarding import Attachment, NetworkRecord, TaskRecord
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.rpc.calls import (
     AttachmentRpcRequest,
@@ -49,6 +50,7 @@ from swarmlet.rpc.calls import (
 )
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds
+from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
@@ -59,7 +61,7 @@ ACTIONS: Final = ("start", "die", "destroy", "rename", "pause", "unpause")
 RECORD_TIMEOUT: Final = Seconds(10.0)
 
 #: Events that follow each other within this time are looked at together.
-GATHER: Final = Seconds(0.02)
+DEBOUNCE: Final = Seconds(0.02)
 
 #: Seconds that a refused place is waited for: its owner may be gone, and nobody heard of it yet.
 SETTLE_WITHIN: Final = 2.0
@@ -80,34 +82,15 @@ AttachmentCall = Callable[[AttachmentRpcRequest], Awaitable[RpcResponse]]
 _Response = TypeVar("_Response", ContainersResponse, NetworkResponse)
 
 
-class AttachableNetworks(Protocol):
-    """This node's networks (:class:`swarmlet.agent.networks.controller.NetworkManager`)."""
-
-    @property
-    def tables(self) -> ForwardingTables:
-        """What this node forwards by."""
-        ...
-
-    async def prepare_endpoints(
-        self, ident: str, attachments: Sequence[Attachment], nameservers: tuple[str, ...]
-    ) -> list[Endpoint]:
-        """Bring up networks on this node for a container."""
-        ...
-
-    def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
-        """Ask these for what is not the cluster's, for each of these containers."""
-        ...
-
-
 class AttachmentManager:
     """This node's attached containers. ``ask`` reaches the managers."""
 
     def __init__(
-        self, engine: Engine, networks: AttachableNetworks, ask: AttachmentCall, *, rng: Rng
+        self, engine: Engine, networks: NetworkManager, call_manager: AttachmentCall, *, rng: Rng
     ) -> None:
         self._engine = engine
         self._networks = networks
-        self._call_manager = ask
+        self._call_manager = call_manager
         self._rng = rng
         self._has_records = False  # managers have said what this node forwards by, since the start
         self._leaving = False
@@ -116,10 +99,10 @@ class AttachmentManager:
         self._recently_busy: set[str] = set()  # were busy since the last look began
         self._last_records: dict[str, TaskRecord] = {}
         self._stale: set[str] = set()  # containers that the engine told of since the last look
-        self._wake = trio.Event()
+        self._dirty = Wakeup()
         self._reconciling = False
-        self._reconciled = trio.Event()
-        self._records_changed = trio.Event()
+        self._reconciled = Wakeup()
+        self._records_changed = Wakeup()
 
     # --- who tells ------------------------------------------------------------------------------
 
@@ -128,9 +111,8 @@ class AttachmentManager:
         records = self._attached_records()
         if not self._has_records or records != self._last_records:
             self._has_records, self._last_records = True, records
-            self._schedule_reconcile()
-        self._records_changed.set()
-        self._records_changed = trio.Event()
+            self._dirty.set()
+        self._records_changed.notify()
 
     def _attached_records(self) -> dict[str, TaskRecord]:
         tables = self._networks.tables
@@ -139,9 +121,6 @@ class AttachmentManager:
             for ident, record in tables.tasks.items()
             if record.is_plain and record.node == tables.me
         }
-
-    def _schedule_reconcile(self) -> None:
-        self._wake.set()
 
     async def run(self) -> None:
         """Keep cluster and engine in line, until cancelled, which touches no container."""
@@ -155,12 +134,12 @@ class AttachmentManager:
         while True:
             try:
                 async with self._engine.events(actions=ACTIONS) as events:
-                    self._schedule_reconcile()  # at what happened meanwhile
+                    self._dirty.set()  # at what happened meanwhile
                     retry.reset()
                     async for event in events:
                         if self._is_relevant(event):
                             self._stale.add(event.container_id)
-                            self._schedule_reconcile()
+                            self._dirty.set()
             except (EngineUnavailable, EngineError, NotFound) as exc:
                 log.debug("engine-events-not-read", reason=exc.message)
             await retry.wait()
@@ -175,23 +154,22 @@ class AttachmentManager:
     async def _follow_changes(self) -> NoReturn:
         retry = Backoff(rng=self._rng)
         while True:
-            await self._wake.wait()
-            await trio.sleep(GATHER)
-            self._wake = trio.Event()
+            await self._dirty.wait()
+            await trio.sleep(DEBOUNCE)
+            self._dirty.clear()
             self._reconciling = True
             try:
                 if self._has_records and not self._leaving:
                     await self._compare()
             except SwarmletError as exc:
                 log.info("attachments-not-reconciled", reason=exc.message)
-                self._schedule_reconcile()
+                self._dirty.set()
             else:
                 retry.reset()
             finally:
                 self._reconciling = False
-                self._reconciled.set()
-                self._reconciled = trio.Event()
-            if self._wake.is_set():
+                self._reconciled.notify()
+            if self._dirty.is_set():
                 await retry.wait()
 
     def resolve_container_id(self, labels: Mapping[str, str], container_id: str) -> str:
@@ -206,18 +184,18 @@ class AttachmentManager:
         This node's own news may be of before it was made, or of one that had the name before.
         Raises Unavailable.
         """
-        return (await self._answer(NetworkRequest(wanted=reference), NetworkResponse)).network
+        return (await self._request(NetworkRequest(wanted=reference), NetworkResponse)).network
 
-    async def _answer(self, request: AttachmentRpcRequest, kind: type[_Response]) -> _Response:
+    async def _request(self, request: AttachmentRpcRequest, kind: type[_Response]) -> _Response:
         """Ask for an answer of this kind. Raises Unavailable when it is another."""
-        answer = await self._call_manager(request)
-        if not isinstance(answer, kind):
-            request_type, response_type = type(request).__name__, type(answer).__name__
+        response = await self._call_manager(request)
+        if not isinstance(response, kind):
+            request_type, response_type = type(request).__name__, type(response).__name__
             raise Unavailable(
                 f"a manager answered {request_type} with {response_type}: its version of swarmlet "
                 "may not match this one"
             )
-        return answer
+        return response
 
     # --- attaching ------------------------------------------------------------------------------
 
@@ -251,7 +229,7 @@ class AttachmentManager:
             self._busy[ident] -= 1
             if not self._busy[ident]:
                 del self._busy[ident], self._locks[ident]
-            self._schedule_reconcile()
+            self._dirty.set()
 
     def _networks_of(self, ident: str) -> frozenset[str]:
         """The networks that a container has places in, as far as this node was told."""
@@ -262,19 +240,19 @@ class AttachmentManager:
         """Have managers give it its places. One that was just removed here may still have them."""
         request = AttachRequest(container=container)
         try:
-            answer = await self._answer(request, ContainersResponse)
+            response = await self._request(request, ContainersResponse)
         except FailedPrecondition:
             await self._settle()
-            answer = await self._answer(request, ContainersResponse)
-        if not answer.containers:
+            response = await self._request(request, ContainersResponse)
+        if not response.containers:
             raise Unavailable("a manager gave the container no address")
-        return answer.containers[0]
+        return response.containers[0]
 
     async def _settle(self) -> None:
         """Look at the engine, and wait until managers know of what was found."""
-        self._schedule_reconcile()
+        self._dirty.set()
         with trio.move_on_after(SETTLE_WITHIN):
-            while self._wake.is_set() or self._reconciling:
+            while self._dirty.is_set() or self._reconciling:
                 await self._reconciled.wait()
 
     async def _await_endpoints(
@@ -314,7 +292,7 @@ class AttachmentManager:
             await self._detach(ident, network_id)
         except SwarmletError as exc:
             log.info("container-detach-delayed", reason=exc.message)
-            self._schedule_reconcile()
+            self._dirty.set()
 
     async def _detach(self, ident: str, network_id: str) -> None:
         await self._call_manager(DetachRequest(ids=(ident,), network_id=network_id))
@@ -379,11 +357,11 @@ class AttachmentManager:
 
     async def _fetch_records(self) -> dict[str, TaskRecord]:
         """This node's attached containers: what was said last may be an old leader's word."""
-        answer = await self._answer(ContainersRequest(), ContainersResponse)
+        response = await self._request(ContainersRequest(), ContainersResponse)
         own_number = self._networks.tables.me
         return {
             container.id: container_record_on(container, own_number)
-            for container in answer.containers
+            for container in response.containers
         }
 
     async def _disconnect(self, unauthorized: Sequence[UnknownAttachment]) -> None:
@@ -403,7 +381,7 @@ class AttachmentManager:
                 failures.append(exc)
         if failures:
             raise failures[0]
-        self._schedule_reconcile()
+        self._dirty.set()
 
     async def _report(self, diff: AttachmentDiff) -> None:
         for start in range(0, len(diff.gone), MAX_PER_REPORT):

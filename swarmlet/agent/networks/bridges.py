@@ -3,7 +3,7 @@
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import structlog
 import trio
@@ -14,6 +14,7 @@ from swarmlet.engine.core import networks
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineRulesGone, ForwardingFailed
 from swarmlet.model.forwarding import NetworkRecord
+from swarmlet.net.forwarder import Forwarder
 
 Json = dict[str, Any]
 
@@ -26,51 +27,7 @@ RULES_GONE: Final = (
 )
 
 
-class BridgeInfo(Protocol):
-    """A bridge that the kernel's rules expect for a network of this node's tasks."""
-
-    @property
-    def name(self) -> str:
-        """Of the device."""
-        ...
-
-    @property
-    def mtu(self) -> int:
-        """In bytes."""
-        ...
-
-
-class BridgeDriver(Protocol):
-    """The kernel's side of bridges (:class:`swarmlet.net.forwarder.Forwarder`)."""
-
-    @property
-    def engine_has_rules(self) -> bool:
-        """Whether the engine's own firewall rules are there."""
-        ...
-
-    @property
-    def engine_rules_gone(self) -> bool:
-        """Whether they were there and are no more."""
-        ...
-
-    def bridge(self, network: NetworkRecord) -> BridgeInfo:
-        """The bridge of a network on this node."""
-        ...
-
-    async def ensure_bridge(self, network: NetworkRecord) -> bool:
-        """Make the bridge of a network if there is none; says whether. Raises ForwardingFailed."""
-        ...
-
-    async def configure_bridge(self, network: NetworkRecord) -> None:
-        """Set up a bridge that was just made, before anything is plugged into it."""
-        ...
-
-    async def remove_bridge(self, network_id: str) -> None:
-        """Remove the bridge of a network, unless it is used. Raises ForwardingFailed."""
-        ...
-
-
-def _as_copied(record: NetworkRecord, network: Json) -> NetworkRecord:
+def _with_local_mtu(record: NetworkRecord, network: Json) -> NetworkRecord:
     """With the MTU of its copy: a bridge that is made anew must not send its ports more."""
     mtu = networks.network_mtu(network)
     return replace(record, mtu=int(mtu)) if mtu.isdecimal() and not record.mtu else record
@@ -79,9 +36,9 @@ def _as_copied(record: NetworkRecord, network: Json) -> NetworkRecord:
 class BridgeManager:
     """Makes copies when they are needed, and removes them when their networks are gone."""
 
-    def __init__(self, engine: Engine, kernel: BridgeDriver) -> None:
+    def __init__(self, engine: Engine, forwarder: Forwarder) -> None:
         self._engine = engine
-        self._kernel = kernel
+        self._forwarder = forwarder
         self._creation_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._last_refused = False  # the last bridge, for want of the engine's own rules
         #: Networks that the engine would not make, and why.
@@ -98,18 +55,18 @@ class BridgeManager:
         EngineRulesGone, EngineUnavailable, ForwardingFailed.
         """
         async with self._creation_locks[record.id]:
-            return await self._copy(record, get_networks)
+            return await self._find_or_create(record, get_networks)
 
-    async def _copy(
+    async def _find_or_create(
         self, record: NetworkRecord, get_networks: Callable[[], Mapping[str, NetworkRecord]]
     ) -> str:
-        bridge = self._kernel.bridge(record)
+        bridge = self._forwarder.bridge(record)
         for network in await self._engine.list_local_networks():
             if networks.network_matches(network, record, bridge.name):
-                if await self._is_outdated(network, record, bridge):
+                if await self._is_outdated(network, record, bridge.mtu):
                     await self._remove(network)
                     continue
-                await self._configure(_as_copied(record, network))
+                await self._configure(_with_local_mtu(record, network))
                 return str(network["Id"])
             other = get_networks().get(network["Labels"][NETWORK_LABEL])
             if other is None or other is record:
@@ -118,7 +75,7 @@ class BridgeManager:
         if not (await self._engine.dialect()).makes_bridges:
             # An engine may refuse a subnet that the host has, so the bridge comes after the copy.
             # There is a bridge here if a user has removed the copy.
-            await self._discard(record.id)
+            await self._remove_bridge(record.id)
         try:
             created = await self._engine.create_local_network(
                 record, bridge=bridge.name, mtu=bridge.mtu
@@ -126,7 +83,7 @@ class BridgeManager:
         except EngineRulesGone:
             self._last_refused = True
             # The engine would leave it here, and take it for somebody else's from now on.
-            await self._discard(record.id)
+            await self._remove_bridge(record.id)
             raise
         except EngineError as exc:
             summary = f"network {record.name} ({record.subnet}) cannot be made on this node"
@@ -139,19 +96,19 @@ class BridgeManager:
         await self._configure(record)
         return created
 
-    async def _is_outdated(self, network: Json, record: NetworkRecord, bridge: BridgeInfo) -> bool:
+    async def _is_outdated(self, network: Json, record: NetworkRecord, mtu: int) -> bool:
         """Whether a copy has another MTU than its network asks for, and no container is in it.
 
         The first release made copies without a look at that option. Containers know a copy by its
         identifier.
         """
-        if not record.mtu or networks.network_mtu(network) == str(bridge.mtu):
+        if not record.mtu or networks.network_mtu(network) == str(mtu):
             return False
         return not await self._engine.containers(networks=(str(network["Id"]), record.name))
 
-    async def _build(self, record: NetworkRecord) -> None:
+    async def _ensure_bridge(self, record: NetworkRecord) -> None:
         """Make the bridge if it is not there and not the engine's to make: a boot takes it."""
-        if not (await self._engine.dialect()).makes_bridges and await self._kernel.ensure_bridge(
+        if not (await self._engine.dialect()).makes_bridges and await self._forwarder.ensure_bridge(
             record
         ):
             self._unconfigured.add(record.id)
@@ -160,17 +117,17 @@ class BridgeManager:
         """Remove a copy, and its bridge if the engine does not do that."""
         await self._engine.remove_network(str(network["Id"]))
         if not (await self._engine.dialect()).makes_bridges:
-            await self._discard(network["Labels"][NETWORK_LABEL])
+            await self._remove_bridge(network["Labels"][NETWORK_LABEL])
 
-    async def _discard(self, network_id: str) -> None:
+    async def _remove_bridge(self, network_id: str) -> None:
         with contextlib.suppress(ForwardingFailed):
-            await self._kernel.remove_bridge(network_id)
+            await self._forwarder.remove_bridge(network_id)
 
     async def _configure(self, record: NetworkRecord) -> None:
         """See to it that the bridge of a copy is there, and set up."""
-        await self._build(record)
+        await self._ensure_bridge(record)
         if record.id in self._unconfigured:
-            await self._kernel.configure_bridge(record)
+            await self._forwarder.configure_bridge(record)
             self._unconfigured.discard(record.id)
 
     async def _restore(self, record: NetworkRecord) -> None:
@@ -189,17 +146,17 @@ class BridgeManager:
         in_use = False
         for network in await self._engine.list_local_networks():
             if record := get_networks().get(network["Labels"][NETWORK_LABEL]):
-                await self._restore(_as_copied(record, network))
+                await self._restore(_with_local_mtu(record, network))
                 continue
             try:
                 await self._remove(network)
             except (EngineError, EngineRulesGone) as exc:
                 log.info("network-not-removed", network=network["Name"], reason=exc.message)
                 in_use = True
-        self._forget(get_networks())
+        self._drop_removed(get_networks())
         return in_use
 
-    def _forget(self, retained_ids: Collection[str]) -> None:
+    def _drop_removed(self, retained_ids: Collection[str]) -> None:
         """What was known of networks that are gone; but not who waits for one at this moment."""
         for ident in [i for i, lock in self._creation_locks.items() if not lock.locked()]:
             if ident not in retained_ids:
@@ -213,8 +170,8 @@ class BridgeManager:
 
     def firewall_problem(self) -> str:
         """What ails the engine's own firewall rules, or nothing."""
-        rules_missing = self._last_refused and not self._kernel.engine_has_rules
-        return RULES_GONE if rules_missing or self._kernel.engine_rules_gone else ""
+        rules_missing = self._last_refused and not self._forwarder.engine_has_rules
+        return RULES_GONE if rules_missing or self._forwarder.engine_rules_gone else ""
 
     def failed_networks(self, network_ids: Collection[str]) -> tuple[str, ...]:
         """The networks, of these, that the engine would not make, and why."""

@@ -9,13 +9,13 @@ import math
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.networks import bridges, diagnostics, drain, peer_health, port_owners
+from swarmlet.agent.networks import diagnostics, drain, peer_health
 from swarmlet.agent.networks.bridges import BridgeManager
 from swarmlet.agent.networks.port_owners import PortOwnerResolver
 from swarmlet.agent.networks.records import ForwardingFile, ForwardingReceiver
@@ -30,12 +30,15 @@ from swarmlet.errors import (
 )
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord
-from swarmlet.net.kernel.conntrack import ConnectionCounts
+from swarmlet.net.dns.supervisor import ResolverSupervisor
+from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.planner import ForwardingPlan
+from swarmlet.net.relay.supervisor import RelaySupervisor
 from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds
 from swarmlet.runtime.durable import TRY_AGAIN
+from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
@@ -48,52 +51,25 @@ log = structlog.get_logger(__name__)
 PUBLISH_EVERY: Final = Seconds(0.2)
 
 
-class DnsService(Protocol):
-    """What answers the names of services and tasks (:mod:`swarmlet.net.dns.supervisor`)."""
-
-    async def run(self) -> None:
-        """See to it that names are answered, until cancelled; then they still are."""
-        ...
-
-    async def publish(
-        self,
-        tables: ForwardingTables,
-        listen: Sequence[str],
-        nameservers: Mapping[str, Sequence[str]],
-    ) -> None:
-        """Answer by these from now on. Raises DiskFailed."""
-        ...
-
-    async def problem(self) -> str:
-        """Why names are not answered now, or nothing."""
-        ...
-
-    async def restart(self) -> None:
-        """Put another in place of what is no good."""
-        ...
-
-    async def stop(self) -> None:
-        """Answer no more."""
-        ...
-
-
 class DnsPublisher:
     """Has names answered by what ``tables`` are at any moment."""
 
-    def __init__(self, names: DnsService, tables: Callable[[], ForwardingTables]) -> None:
-        self._names = names
+    def __init__(
+        self, resolver: ResolverSupervisor, tables: Callable[[], ForwardingTables]
+    ) -> None:
+        self._resolver = resolver
         self._tables = tables
         #: Of each task and container, those that it wants asked for what is not the cluster's.
         self._nameservers: dict[str, tuple[str, ...]] = {}
         self._version = 1  # of what names must show
         self._published = 0  # the version that names are answered by
         self._awaited = 0  # the newest version that a container waits for
-        self._progress = trio.Event()
+        self._progress = Wakeup()
 
     def mark_dirty(self) -> None:
         """The tables are others now."""
         self._version += 1
-        self._wake()
+        self._progress.notify()
 
     def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
         """Ask these for what is not the cluster's, for those of the tasks and containers there."""
@@ -110,7 +86,7 @@ class DnsPublisher:
     async def wait_published(self) -> None:
         """Return once names are answered by all that was said so far."""
         target_version = self._awaited = self._version
-        self._wake()
+        self._progress.notify()
         while self._published < target_version:
             await self._progress.wait()
 
@@ -129,14 +105,10 @@ class DnsPublisher:
                 log.warning("dns-table-not-written", reason=exc.message)
                 failed = True
             self._published = version  # failed or not: a container that starts matters more
-            self._wake()
+            self._progress.notify()
             with trio.move_on_after(PUBLISH_EVERY):
                 while self._awaited <= version:
                     await self._progress.wait()
-
-    def _wake(self) -> None:
-        self._progress.set()
-        self._progress = trio.Event()
 
     async def _publish(self) -> None:
         tables = self._tables()
@@ -145,7 +117,7 @@ class DnsPublisher:
         listen = sorted(n.gateway for n in tables.networks.values() if n.id in network_ids)
         task_ids = {task.id for task in local}
         self._nameservers = {k: v for k, v in self._nameservers.items() if k in task_ids}
-        await self._names.publish(tables, listen, self._nameservers)
+        await self._resolver.publish(tables, listen, self._nameservers)
 
 
 # --- controller ---------------------------------------------------------------------------------
@@ -164,81 +136,27 @@ READY_WITHIN: Final = Seconds(10.0)
 SWEEP_TIMEOUT: Final = Seconds(10.0)
 
 
-class DataPlane(
-    diagnostics.ForwardingInspector, bridges.BridgeDriver, port_owners.PortOwnerSink, Protocol
-):
-    """What makes the kernel forward (:class:`swarmlet.net.forwarder.Forwarder`)."""
-
-    async def run(self, *, task_status: trio.TaskStatus[None] = ...) -> None:
-        """Keep the kernel as the tables say, until cancelled."""
-        ...
-
-    def set_tables(self, tables: ForwardingTables) -> None:
-        """Forward by these from now on."""
-        ...
-
-    async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
-        """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
-        ...
-
-    def tunnel_unsupported_reason(self) -> str:
-        """Why this node will never exchange packets of encrypted networks as it is, or nothing."""
-        ...
-
-    def tunnel_problem(self) -> str:
-        """Why no packets of encrypted networks are exchanged with other nodes now, or nothing."""
-        ...
-
-    async def clear(self) -> None:
-        """Leave the kernel as it was found."""
-        ...
-
-
-class Ipv6Relay(Protocol):
-    """What serves IPv6 clients of published ports (:mod:`swarmlet.net.relay.supervisor`)."""
-
-    async def run(self) -> None:
-        """Follow the tables until cancelled; clients are still served then."""
-        ...
-
-    def set_tables(self, tables: ForwardingTables) -> None:
-        """Serve the ports of these from now on."""
-        ...
-
-    async def wait_applied(self) -> None:
-        """Return once it listens as the tables say, or after a while."""
-        ...
-
-    async def problems(self, *, fix: bool) -> tuple[str, ...]:
-        """Why some clients are not served; ``fix`` has a broken relay replaced first."""
-        ...
-
-    async def stop(self) -> None:
-        """Serve no more."""
-        ...
-
-
 class NetworkManager:
     """:class:`swarmlet.agent.tasks.executor.TaskNetworks`; also receives forwarding records."""
 
     def __init__(  # noqa: PLR0913 - one parameter for each part
         self,
         engine: Engine,
-        forwarder: DataPlane,
-        names: DnsService,
+        forwarder: Forwarder,
+        resolver: ResolverSupervisor,
         *,
-        relay: Ipv6Relay,
+        relay: RelaySupervisor,
         control_port: int,
         directory: Path,
         rng: Rng,
     ) -> None:
         self._control_port = control_port
         self._forwarder = forwarder
-        self._names = names
+        self._resolver = resolver
         self._relay = relay
-        self._dns = DnsPublisher(names, self._reachable_tables)
+        self._dns = DnsPublisher(resolver, self._reachable_tables)
         self._bridges = BridgeManager(engine, forwarder)
-        self._identification = PortOwnerResolver(engine, forwarder, rng=rng)
+        self._port_owners = PortOwnerResolver(engine, forwarder, rng=rng)
         self._file = ForwardingFile(directory)
         self._rng = rng
         self._records = ForwardingReceiver(self._file.load())
@@ -247,7 +165,7 @@ class NetworkManager:
         #: Why the tunnels' key is not replaced, or "".
         self.key_problem: Callable[[], str] = str
         self._version = 1  # of what the disk must show
-        self._updated = trio.Event()
+        self._updated = Wakeup()
         self._follow_scope = trio.CancelScope()
 
     @property
@@ -275,8 +193,7 @@ class NetworkManager:
     def _notify_changed(self) -> None:
         self._dns.mark_dirty()
         self._version += 1
-        self._updated.set()
-        self._updated = trio.Event()
+        self._updated.notify()
 
     async def wait_applied(self) -> None:
         """Return once the kernel forwards by all that was said so far."""
@@ -290,7 +207,7 @@ class NetworkManager:
         """Keep kernel, names and engine in line until cancelled, which touches none of them."""
         self._forward()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._names.run)
+            nursery.start_soon(self._resolver.run)
             await nursery.start(self._follow)
             task_status.started()
 
@@ -298,7 +215,7 @@ class NetworkManager:
         with self._follow_scope:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._forwarder.run)
-                nursery.start_soon(self._identification.run)
+                nursery.start_soon(self._port_owners.run)
                 nursery.start_soon(self._dns.run)
                 nursery.start_soon(self._relay.run)
                 nursery.start_soon(self._follow_disk)
@@ -311,7 +228,7 @@ class NetworkManager:
         """
         self._follow_scope.cancel()
         await self._relay.stop()
-        await self._names.stop()
+        await self._resolver.stop()
         try:
             with trio.fail_after(SWEEP_TIMEOUT):
                 await self._bridges.prune(dict)
@@ -331,10 +248,10 @@ class NetworkManager:
 
     async def check(self, *, fix: bool = False) -> NodeCheck:
         """Compare kernel and names with what they should be; ``fix`` has it repaired first."""
-        dns_error = await self._names.problem()
+        dns_error = await self._resolver.problem()
         if fix and dns_error:
-            await self._names.restart()
-            dns_error = await self._names.problem()
+            await self._resolver.restart()
+            dns_error = await self._resolver.problem()
         report = await diagnostics.check_networking(
             self._forwarder, self._own_tables(), resolver=dns_error, fix=fix
         )

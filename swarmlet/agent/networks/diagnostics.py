@@ -1,6 +1,6 @@
 """Reports how this node's kernel and DNS differ from the plan, for ``network doctor``."""
 
-from typing import Final, Protocol
+from typing import Final
 
 import trio
 
@@ -8,8 +8,8 @@ from swarmlet.errors import ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock, NodeCheck, TrafficKind
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
-from swarmlet.net.plan.planner import ForwardingPlan
 from swarmlet.runtime.clock import Seconds
 
 #: Seconds for what was said last to reach the kernel: until then it differs for a good reason.
@@ -17,49 +17,20 @@ SETTLED_WITHIN: Final = Seconds(2.0)
 
 #: Looks at what differs, and seconds between two of them. The kernel follows tasks that come and go
 #: within about a second (:mod:`swarmlet.net.kernel.monitor`): only what every look finds is wrong.
-LOOKS: Final = 5
+CHECK_ROUNDS: Final = 5
 CHECK_INTERVAL: Final = Seconds(0.5)
 
 #: Seconds for a repair. It takes a fraction of one; what fails is tried again without us.
 REPAIRED_WITHIN: Final = Seconds(10.0)
 
 #: Named of one look's differences; a flushed table has thousands.
-NAMED: Final = 50
+MAX_LISTED: Final = 50
 
 _NO_RECORDS: Final = "no manager has sent this node its forwarding records yet"
 
 
-class ForwardingInspector(Protocol):
-    """The part of :class:`swarmlet.net.forwarder.Forwarder` that is asked here."""
-
-    @property
-    def failure(self) -> str:
-        """Why the kernel lags behind, or nothing."""
-        ...
-
-    async def desired_plan(self) -> ForwardingPlan:
-        """What the records of now want."""
-        ...
-
-    async def wait_applied(self) -> None:
-        """Return once the kernel forwards by the tables that were set last."""
-        ...
-
-    async def find_drift(self) -> list[str]:
-        """Each thing in which the host is not as planned."""
-        ...
-
-    async def firewall_blocks(self) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
-        """Chains of other programs that refuse what this node needs, and who may do so."""
-        ...
-
-    async def repair(self) -> None:
-        """Look at everything now, and repair it."""
-        ...
-
-
 async def check_networking(
-    forwarder: ForwardingInspector, tables: ForwardingTables, *, resolver: str, fix: bool = False
+    forwarder: Forwarder, tables: ForwardingTables, *, resolver: str, fix: bool = False
 ) -> NodeCheck:
     """Look at the kernel; with ``fix`` have it repaired first. ``resolver``: what ails names."""
     if not tables.me:
@@ -78,20 +49,20 @@ async def check_networking(
     except ForwardingFailed as exc:
         failure = exc.message
     plan = await forwarder.desired_plan()
-    device, sealed = map(plan.links.devices.get, (DEVICE, ENCRYPTED_DEVICE))
+    device, encrypted_device = map(plan.links.devices.get, (DEVICE, ENCRYPTED_DEVICE))
     return NodeCheck(
-        differences=tuple(remaining[:NAMED]),
-        more=max(0, len(remaining) - NAMED),
+        differences=tuple(remaining[:MAX_LISTED]),
+        more=max(0, len(remaining) - MAX_LISTED),
         repaired=tuple(difference for difference in drift if difference not in set(remaining))[
-            :NAMED
+            :MAX_LISTED
         ],
         failure=failure or forwarder.failure,
-        problems=plan.problems[:NAMED],
+        problems=plan.problems[:MAX_LISTED],
         resolver=resolver,
         refusals=tuple(block for block in refusals if block.traffic not in _unneeded(tables)),
         suspects=suspects,
         mtu=device.mtu if device else 0,
-        encrypted_mtu=sealed.mtu if sealed else 0,
+        encrypted_mtu=encrypted_device.mtu if encrypted_device else 0,
         data_port=tables.data_port,
         control_port=tables.control_port,
     )
@@ -105,9 +76,9 @@ def _unneeded(tables: ForwardingTables) -> set[TrafficKind]:
     return {TrafficKind.VXLAN} if own_peer and own_peer.encryption is Encryption.ON else set()
 
 
-async def _lasting_differences(forwarder: ForwardingInspector) -> list[str]:
+async def _lasting_differences(forwarder: Forwarder) -> list[str]:
     differences = await forwarder.find_drift()
-    for _ in range(LOOKS - 1):
+    for _ in range(CHECK_ROUNDS - 1):
         if not differences:
             break
         await trio.sleep(CHECK_INTERVAL)

@@ -53,8 +53,8 @@ async def drain_connections(
 
 #: Seconds between two looks at a task's connections; longer when a look takes long: there are many
 #: flows then, and forwarding has to be looked after meanwhile.
-LOOK_EVERY: Final = Seconds(0.25)
-REST: Final = 10
+POLL_INTERVAL: Final = Seconds(0.25)
+POLL_COST_FACTOR: Final = 10
 
 
 def drain_timeout(task: Assignment) -> Seconds:
@@ -64,7 +64,7 @@ def drain_timeout(task: Assignment) -> Seconds:
 
 def poll_delay(elapsed: Seconds) -> Seconds:
     """How long to wait after a look that took so long."""
-    return Seconds(max(LOOK_EVERY, REST * elapsed))
+    return Seconds(max(POLL_INTERVAL, POLL_COST_FACTOR * elapsed))
 
 
 def falls_asleep(tables: ForwardingTables, task: Assignment) -> bool:

@@ -100,11 +100,11 @@ class PeerMonitor:
     def __init__(
         self,
         disconnected_for: Callable[[], Seconds],
-        ask: Callable[[Collection[int] | None], Awaitable[ProbeReplies]],
+        probe: Callable[[Collection[int] | None], Awaitable[ProbeReplies]],
         on_change: Callable[[frozenset[int]], None],
     ) -> None:
         self._disconnected_for = disconnected_for
-        self._probe_peers = ask
+        self._probe_peers = probe
         self._on_change = on_change
 
     async def run(self) -> NoReturn:
@@ -195,8 +195,8 @@ async def probe_peers(
         address = node_address(number, NodeAddressKind.ENCRYPTED)
         targets.setdefault(ENCRYPTED_DEVICE, {})[address] = tunnel_of(number)
     replies: dict[int, bool | None] = {}
-    for device, known in targets.items():
-        addresses = {address: n for address, n in known.items() if only is None or n in only}
+    for device, by_address in targets.items():
+        addresses = {address: n for address, n in by_address.items() if only is None or n in only}
         if not addresses:
             continue
         pings, _, refused = await ping_peers(list(addresses), mtu=SMALL, rng=rng, device=device)

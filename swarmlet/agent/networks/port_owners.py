@@ -7,9 +7,9 @@ container's addresses and process, and the kernel knows which namespace a port l
 import math
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
-from typing import Any, Final, NoReturn, Protocol
+from typing import Any, Final, NoReturn
 
 import structlog
 import trio
@@ -19,18 +19,20 @@ from swarmlet.engine.core import networks
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import SwarmletError
 from swarmlet.model.networks import is_address
+from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.kernel.port_owners import Sandbox, unowned_ports
 from swarmlet.net.plan.constants import bridge_name
-from swarmlet.net.plan.facts import BridgePort, PortMapping, PortOwner
+from swarmlet.net.plan.facts import PortMapping, PortOwner
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng
+from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
 Json = dict[str, Any]
 
 #: Containers that are inspected at once.
-AT_ONCE: Final = 8
+PARALLEL_INSPECTIONS: Final = 8
 
 _ANY_ADDRESS: Final = "0.0.0.0"  # noqa: S104 - compared, not listened on
 
@@ -41,35 +43,18 @@ SEARCH_INTERVAL: Final = 1.0
 _MAC: Final = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 
 
-class PortOwnerSink(Protocol):
-    """The kernel's side of it (:class:`swarmlet.net.forwarder.Forwarder`)."""
-
-    @property
-    def ports(self) -> Mapping[str, BridgePort]:
-        """The ports of this node's bridges, by name."""
-        ...
-
-    async def wait_ports_changed(self) -> None:
-        """Return when other ports are found than before, or owners of some become known."""
-        ...
-
-    async def set_port_owners(self, containers: Sequence[Sandbox]) -> None:
-        """Take in who is plugged in. Raises ForwardingFailed."""
-        ...
-
-
 class PortOwnerResolver:
     """Asks when a container starts, and while there is a port whose container is not known."""
 
-    def __init__(self, engine: Engine, kernel: PortOwnerSink, *, rng: Rng) -> None:
+    def __init__(self, engine: Engine, forwarder: Forwarder, *, rng: Rng) -> None:
         self._engine = engine
-        self._kernel = kernel
+        self._forwarder = forwarder
         self._rng = rng
-        self._calls = trio.CapacityLimiter(AT_ONCE)
+        self._calls = trio.CapacityLimiter(PARALLEL_INSPECTIONS)
         self._started: set[str] = set()  # containers, since the last look
         #: Bridges by the engine's identifiers of networks; "" for networks of others.
         self._bridges: dict[str, str] = {}
-        self._wake = trio.Event()
+        self._wake = Wakeup()
 
     async def run(self) -> None:
         """See to it that all are known, until cancelled."""
@@ -93,14 +78,14 @@ class PortOwnerResolver:
 
     async def _watch_ports(self) -> NoReturn:
         while True:
-            await self._kernel.wait_ports_changed()
+            await self._forwarder.wait_ports_changed()
             self._wake.set()
 
     async def _identify_all(self) -> NoReturn:
         """One that is not found is asked for again: a port may be there before its process is."""
         retry, attempted, search_at = Backoff(rng=self._rng), frozenset[int](), -math.inf
         while True:
-            self._wake = trio.Event()
+            self._wake.clear()
             unknown = self._unknown()
             if unknown - attempted:
                 retry.reset()
@@ -120,7 +105,7 @@ class PortOwnerResolver:
                 await self._wake.wait()
 
     def _unknown(self) -> frozenset[int]:
-        return frozenset(port.number for port in unowned_ports(self._kernel.ports).values())
+        return frozenset(port.number for port in unowned_ports(self._forwarder.ports).values())
 
     async def _identify(self, started: set[str], *, search: bool) -> None:
         """Identify the containers that started and, with ``search``, all that are not known."""
@@ -131,7 +116,7 @@ class PortOwnerResolver:
                 for container in containers:
                     nursery.start_soon(self._open_namespace, container, files, namespaces)
             if namespaces:
-                await self._kernel.set_port_owners(namespaces)
+                await self._forwarder.set_port_owners(namespaces)
 
     async def _bridges_of(self, *containers: Json) -> Mapping[str, str]:
         """The bridges of these containers' networks. The engine is asked only about new ones."""
@@ -149,7 +134,7 @@ class PortOwnerResolver:
             return set()
         containers = await self._engine.containers()
         copies = await self._bridges_of(*containers)
-        ports = self._kernel.ports.values()
+        ports = self._forwarder.ports.values()
         identified = {(port.bridge, port.owner.address) for port in ports if port.owner}
         return {
             str(container["Id"])

@@ -3,18 +3,20 @@
 It samples only while such a task runs here. The kernel announces waiting clients.
 """
 
-from collections.abc import Callable, Collection, Mapping
-from typing import Final, Protocol
+from collections.abc import Mapping
+from typing import Final
 
 import structlog
 import trio
 
 from swarmlet.agent.core.traffic import TaskMeter
+from swarmlet.agent.session import AgentSession
 from swarmlet.errors import ForwardingFailed
-from swarmlet.net.kernel.conntrack import ConnectionCounts
+from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.traffic import PacketCounts
 from swarmlet.rpc.core.messages import TrafficReport
+from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
@@ -30,38 +32,12 @@ CLIENT_TIMEOUT: Final = 70.0
 LOG_RETRY: Final = 10.0
 
 
-class TrafficSource(Protocol):
-    """The kernel's side (:class:`swarmlet.net.forwarder.Forwarder`)."""
-
-    async def counters(self) -> dict[str, PacketCounts]:
-        """The counters of each metered address. Raises ForwardingFailed."""
-        ...
-
-    async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
-        """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
-        ...
-
-    async def watch_held_packets(
-        self, notify: Callable[[str, str], None], on_listening: Callable[[], None]
-    ) -> None:
-        """Pass on the service and the client of held packets. Raises ForwardingFailed."""
-        ...
-
-
-class TrafficSink(Protocol):
-    """The leader's side (:class:`swarmlet.agent.session.AgentSession`)."""
-
-    def report_traffic(self, report: TrafficReport, *, changed: bool) -> None:
-        """Keep a report for the next session, and send it now if it has ``changed``."""
-        ...
-
-
 class TrafficMonitor:
     """Connects the two."""
 
-    def __init__(self, source: TrafficSource, sink: TrafficSink) -> None:
-        self._source = source
-        self._sink = sink
+    def __init__(self, forwarder: Forwarder, session: AgentSession) -> None:
+        self._forwarder = forwarder
+        self._session = session
         self._plan = ServicePlan()
         self._interval = SAMPLE_INTERVAL
         #: The addresses of each metered task that serves here.
@@ -69,7 +45,7 @@ class TrafficMonitor:
         self._meters: dict[str, TaskMeter] = {}
         #: By service: the first client that waits, and when the last one has given up.
         self._waiting: dict[str, tuple[str, float]] = {}
-        self._has_work = trio.Event()
+        self._has_work = Wakeup()
         self._needs_log = trio.Event()
         self._failure = ""
         self._cannot_wake = False
@@ -99,7 +75,7 @@ class TrafficMonitor:
                 if self._tasks or self._meters or self._waiting:
                     await trio.sleep(self._interval)
                 else:
-                    self._has_work = trio.Event()
+                    self._has_work.clear()
 
     def _report(self, *, changed: bool) -> None:
         report = TrafficReport(
@@ -107,21 +83,21 @@ class TrafficMonitor:
             waiting={service: client for service, (client, _) in self._waiting.items()},
             cannot_wake=self._cannot_wake,
         )
-        self._sink.report_traffic(report, changed=changed)
+        self._session.report_traffic(report, changed=changed)
 
     async def _try_sample(self) -> bool:
         """Return whether figures changed. After a failure there are none, so nothing sleeps."""
-        known = set(self._meters)
+        metered_before = set(self._meters)
         try:
             changed, self._failure = await self._sample(self._tasks), ""
         except ForwardingFailed as exc:
             if exc.message != self._failure:
                 log.warning("traffic-not-counted", reason=exc.message)
             changed, self._failure, self._meters = False, exc.message, {}
-        return changed or known != self._meters.keys()
+        return changed or metered_before != self._meters.keys()
 
     async def _sample(self, tasks: Mapping[str, tuple[str, ...]]) -> bool:
-        counters = await self._source.counters() if tasks else {}
+        counters = await self._forwarder.counters() if tasks else {}
         counts = {
             task: PacketCounts(*map(sum, zip(*(counters[a] for a in addresses), strict=True)))
             for task, addresses in tasks.items()
@@ -131,7 +107,7 @@ class TrafficMonitor:
         active = [
             a for task in counts if not self._is_quiet(task, counts[task]) for a in tasks[task]
         ]
-        connections = await self._source.connections(active) if active else {}
+        connections = await self._forwarder.connections(active) if active else {}
         now, changed = trio.current_time(), False
         self._meters = {t: self._meters.get(t) or TaskMeter(counts[t], now) for t in counts}
         for task, meter in self._meters.items():
@@ -148,7 +124,7 @@ class TrafficMonitor:
         await self._needs_log.wait()
         while True:
             try:
-                await self._source.watch_held_packets(self._on_client, self._on_listening)
+                await self._forwarder.watch_held_packets(self._on_client, self._on_listening)
             except ForwardingFailed as exc:
                 if not self._cannot_wake:
                     log.warning(
@@ -168,10 +144,10 @@ class TrafficMonitor:
     def _on_client(self, service_id: str, client: str) -> None:
         if service_id not in self._plan.frontends.held:
             return
-        known = self._waiting.get(service_id)
+        waiting = self._waiting.get(service_id)
         deadline = trio.current_time() + CLIENT_TIMEOUT
-        self._waiting[service_id] = known[0] if known else client, deadline
-        if known is None:
+        self._waiting[service_id] = waiting[0] if waiting else client, deadline
+        if waiting is None:
             self._report(changed=True)
             self._has_work.set()
 

@@ -4,9 +4,9 @@ The private ones are in one file that only its owner may read; only public ones 
 """
 
 import base64
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 import structlog
@@ -19,6 +19,7 @@ from swarmlet.errors import DiskFailed, SwarmletError
 from swarmlet.model.forwarding import ForwardingTables, Reachability
 from swarmlet.model.paths import name_some
 from swarmlet.model.tunnels import TunnelKeys, lane_ports
+from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.facts import LocalTunnel
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import Seconds, WallClock
@@ -36,31 +37,13 @@ ROTATION_POLL: Final = Seconds(5.0)
 IDLE_POLL: Final = Seconds(60.0)
 
 
-class TunnelDriver(Protocol):
-    """What encrypts by the keys (:class:`swarmlet.net.forwarder.Forwarder`)."""
-
-    async def encryption_unsupported_reason(self) -> str:
-        """Why this host can have no tunnels, or nothing."""
-        ...
-
-    def set_tunnel(
-        self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str = ""
-    ) -> None:
-        """Encrypt with these keys from now on."""
-        ...
-
-    async def handshakes(self) -> tuple[dict[int, int], dict[int, int]]:
-        """When tunnels of each lane last agreed on session keys, by node."""
-        ...
-
-
 class TunnelKeyManager:
     """Holds the keys; ``changed`` is called when what others must know of them has."""
 
     def __init__(
         self,
         directory: Path,
-        tunnels: TunnelDriver,
+        forwarder: Forwarder,
         changed: Callable[[], None],
         *,
         clock: WallClock,
@@ -68,10 +51,10 @@ class TunnelKeyManager:
         pace: RotationSchedule | None = None,
     ) -> None:
         self._file = directory / FILE
-        self._tunnels = tunnels
+        self._forwarder = forwarder
         self._changed = changed
         self._clock = clock
-        self._pace = pace or RotationSchedule()
+        self._schedule = pace or RotationSchedule()
         self._ring: TunnelKeyring | None = None
         self._last_error = ""
         self._stopped = False
@@ -90,7 +73,7 @@ class TunnelKeyManager:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Hand out keys and replace them, until cancelled or the node leaves."""
-        await self._try_to_begin()
+        await self._try_start()
         task_status.started()
         while True:
             busy = self._ring is not None and self._ring.lanes[self._ring.idle_lane]
@@ -98,7 +81,7 @@ class TunnelKeyManager:
             if self._stopped:
                 return
             if self._ring is None:
-                await self._try_to_begin()
+                await self._try_start()
                 continue
             try:
                 await self.rotate_if_due()
@@ -109,11 +92,11 @@ class TunnelKeyManager:
         """Take the next step if it is time. Raises DiskFailed, or TunnelFailed."""
         ring, now = self._ring, self._clock()
         assert ring is not None
-        handshakes = await self._tunnels.handshakes()
+        handshakes = await self._forwarder.handshakes()
         tables = self._tables()
         ready = {p.number: p for p in tables.peers.values() if p.reach is Reachability.READY}
         previous, self.problem = self.problem, ""
-        match key_rotation.next_rotation_step(ring, handshakes, now, self._pace, ready.keys()):
+        match key_rotation.next_rotation_step(ring, handshakes, now, self._schedule, ready.keys()):
             case RotationStep.WAIT:
                 return
             case RotationStep.BLOCKED:
@@ -143,8 +126,8 @@ class TunnelKeyManager:
         self._stopped, self._ring = True, None
         self._file.unlink(missing_ok=True)
 
-    async def _try_to_begin(self) -> None:
-        error = await self._tunnels.encryption_unsupported_reason()
+    async def _try_start(self) -> None:
+        error = await self._forwarder.encryption_unsupported_reason()
         if not error:
             try:
                 await self._use(self._load() or self._new_ring())
@@ -152,7 +135,7 @@ class TunnelKeyManager:
                 error = exc.message
         if error and error != self._last_error:
             log.info("encryption-unavailable", reason=error)
-            self._tunnels.set_tunnel(None, {}, error)
+            self._forwarder.set_tunnel(None, {}, error)
         self._last_error = error
 
     def _new_ring(self) -> TunnelKeyring:
@@ -187,7 +170,7 @@ class TunnelKeyManager:
         public = self.public
         assert public is not None
         private = dict(zip(public.lanes, ring.lanes, strict=True))
-        self._tunnels.set_tunnel(LocalTunnel(public, warming=ring.coming), private)
+        self._forwarder.set_tunnel(LocalTunnel(public, warming=ring.coming), private)
         self._changed()
 
 

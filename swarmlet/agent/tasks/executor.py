@@ -89,9 +89,9 @@ class TaskExecutor:
     def __init__(  # noqa: PLR0913 - the worker wires it once
         self,
         engine: Engine,
-        watch: EngineWatcher,
-        endpoints: TaskNetworks,
-        files: PayloadStore,
+        watcher: EngineWatcher,
+        networks: TaskNetworks,
+        payloads: PayloadStore,
         persister: TaskPersister,
         *,
         calls: trio.CapacityLimiter,
@@ -100,181 +100,186 @@ class TaskExecutor:
         images: OpenImages | None,
     ) -> None:
         self._engine = engine
-        self._watch = watch
-        self._endpoints = endpoints
-        self._files = files
-        self._facts = TemplateContextProvider(engine)
+        self._watcher = watcher
+        self._networks = networks
+        self._payloads = payloads
+        self._templates = TemplateContextProvider(engine)
         self._persister = persister
-        self._pulls = ImagePuller(engine, images)
+        self._puller = ImagePuller(engine, images)
         self._calls = calls
         self._protected_volumes = protected_volumes
         self._pauser = pauser
         # Fewer creates at once than starts, so that the first tasks start while others are created.
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
 
-    def awaits_payloads(self, unit: TaskHandle) -> bool:
+    def awaits_payloads(self, handle: TaskHandle) -> bool:
         """Whether a task needs something that only managers have, and none has spoken yet."""
-        return self._files.awaits_payloads(unit.task)
+        return self._payloads.awaits_payloads(handle.task)
 
-    async def execute(self, unit: TaskHandle, action: TaskAction) -> None:
+    async def execute(self, handle: TaskHandle, action: TaskAction) -> None:
         """Do one thing. Raises EngineUnavailable, or an EngineError that a later try may not get.
 
         A refusal that repeating will not change is noted on the unit instead.
         """
-        unit.acting = True
+        handle.acting = True
         try:
-            await self._call(unit, action)
+            await self._call(handle, action)
         except (EngineError, PreparationFailed, NotFound) as exc:
-            await self._handle_refusal(unit, action, exc)
+            await self._handle_refusal(handle, action, exc)
         finally:
-            unit.acting = False
+            handle.acting = False
 
-    async def _call(self, unit: TaskHandle, action: TaskAction) -> None:
+    async def _call(self, handle: TaskHandle, action: TaskAction) -> None:
         match action:
             case TaskAction.WAIT:
                 pass
             case TaskAction.PULL:
-                await self._pull(unit)
+                await self._pull(handle)
             case TaskAction.CREATE:
-                await self._create(unit)
+                await self._create(handle)
             case TaskAction.START:
-                self._will_run(unit)
-                await self._persister.wait_persisted(unit)
-                if self._watch.mark_starting(unit):
-                    await (
-                        self._endpoints.wait_ready()
-                    )  # else its own first connections would be refused
+                self._record_incarnation(handle)
+                await self._persister.wait_persisted(handle)
+                if self._watcher.mark_starting(handle):
+                    await self._networks.wait_ready()  # or its first connections are refused
                 async with self._calls:
-                    await self._start(unit)
-                await self._watch.inspect(unit)
+                    await self._start(handle)
+                await self._watcher.inspect(handle)
             case TaskAction.STOP:
-                await self._stop(unit)
+                await self._stop(handle)
             case TaskAction.REMOVE:
                 async with self._calls:
-                    await self._engine.remove(unit.container_ref)
-                self._watch.observe(unit, None)
+                    await self._engine.remove(handle.container_ref)
+                self._watcher.observe(handle, None)
             case _:
                 assert_never(action)
 
-    async def _pull(self, unit: TaskHandle) -> None:
+    async def _pull(self, handle: TaskHandle) -> None:
         with trio.CancelScope() as scope:
-            unit.pulling = scope
+            handle.pulling = scope
             try:
-                await self._pull_with_newest_login(unit)
-                unit.pulled = True
-                unit.observe(image_missing=False)
+                await self._pull_with_newest_login(handle)
+                handle.pulled = True
+                handle.observe(image_missing=False)
             finally:
-                unit.pulling = None
+                handle.pulling = None
 
-    async def _pull_with_newest_login(self, unit: TaskHandle) -> None:
+    async def _pull_with_newest_login(self, handle: TaskHandle) -> None:
         """The login may be renewed while the pull waits for its turn."""
         while True:
-            task = unit.task
+            task = handle.task
             try:
-                return await self._pulls.fetch(task)
+                return await self._puller.fetch(task)
             except EngineError:
-                if unit.task.registry_auth == task.registry_auth:
+                if handle.task.registry_auth == task.registry_auth:
                     raise
 
-    async def _create(self, unit: TaskHandle) -> None:
+    async def _create(self, handle: TaskHandle) -> None:
         async with self._creates:
-            if unsupported := convert.too_new(unit.task, parse_version(self._engine.api_version)):
+            if unsupported := convert.too_new(handle.task, parse_version(self._engine.api_version)):
                 raise PreparationFailed(unsupported)
-            self._will_run(unit)  # so that it is on disk when the container is made
-            task = await self._facts.expand(unit.task)
+            self._record_incarnation(handle)  # so that it is on disk when the container is made
+            task = await self._templates.expand(handle.task)
             await require_volumes(self._engine, task, self._protected_volumes)
-            endpoints = await self._endpoints.prepare(task)
-            mounted = await self._files.prepare(unit.task, self._facts.for_task)
+            endpoints = await self._networks.prepare(task)
+            mounted = await self._payloads.prepare(handle.task, self._templates.for_task)
             files = [(mount.source, mount.target) for mount in mounted]
             body = convert.create_body(task, endpoints, files, api=str(self._engine.api or ""))
-            body["Image"] = await self._pulls.engine_name(task)
-            container_id = await self._engine.create(unit.task.name, body)
-        task_id = unit.task.task_id
+            body["Image"] = await self._puller.engine_name(task)
+            container_id = await self._engine.create(handle.task.name, body)
+        task_id = handle.task.task_id
         volumes = frozenset(m.source for m in task.spec.container.mounts if m.type == "volume")
         created = Container(id=container_id, task_id=task_id, state="created", volumes=volumes)
-        self._watch.observe(unit, created)
-        unit.observe(remark=await self._remark(task, container_id))
+        self._watcher.observe(handle, created)
+        handle.observe(remark=await self._volume_warnings(task, container_id))
 
-    async def _remark(self, task: Assignment, container_id: str) -> str:
+    async def _volume_warnings(self, task: Assignment, container_id: str) -> str:
         """What a user should know of the volumes of a task."""
         remarks = [await volume_mismatch_warning(self._engine, task.spec.container.mounts)]
         if task.volumes:
             remarks += hidden_data_warnings(await self._engine.inspect(container_id), task.volumes)
         return "; ".join(filter(None, remarks))
 
-    def _will_run(self, unit: TaskHandle) -> None:
+    def _record_incarnation(self, handle: TaskHandle) -> None:
         """Note under which engine a container is about to run: one that dies with it says no more.
 
         (:mod:`swarmlet.agent.core.lifecycle`.)
         """
-        if unit.seen_in != self._watch.incarnation:
-            unit.seen_in = self._watch.incarnation
+        if handle.seen_in != self._watcher.incarnation:
+            handle.seen_in = self._watcher.incarnation
             self._persister.mark_dirty()
 
-    async def _start(self, unit: TaskHandle) -> None:
+    async def _start(self, handle: TaskHandle) -> None:
         """Start a container in all of its networks: a daemon may have died after the create.
 
         And with its files: a host that went down has lost them, and bridges that we made.
         """
-        await self._files.prepare(unit.task, self._facts.for_task)
-        if len(unit.task.attachments) > 1 or not (await self._engine.dialect()).makes_bridges:
-            connected = convert.networks_of(await self._engine.inspect(unit.container_ref))
-            for endpoint in await self._endpoints.prepare(unit.task):
+        await self._payloads.prepare(handle.task, self._templates.for_task)
+        if len(handle.task.attachments) > 1 or not (await self._engine.dialect()).makes_bridges:
+            connected = convert.networks_of(await self._engine.inspect(handle.container_ref))
+            for endpoint in await self._networks.prepare(handle.task):
                 if endpoint.network not in connected:
                     await self._engine.connect(
-                        endpoint.network, unit.container_ref, endpoint.address
+                        endpoint.network, handle.container_ref, endpoint.address
                     )
-        await self._engine.start(unit.container_ref)
+        await self._engine.start(handle.container_ref)
 
-    async def _stop(self, unit: TaskHandle) -> None:
+    async def _stop(self, handle: TaskHandle) -> None:
         # Not under the limit: a stop waits for the grace period, not for the engine.
-        has_spec = unit.task.spec.container_spec is not None  # else a stranger: the engine knows
-        grace = convert.stop_seconds(unit.task.spec) if has_spec else None
-        if has_spec and _needs_draining(unit):
+        has_spec = handle.task.spec.container_spec is not None  # else a stranger: the engine knows
+        grace = convert.stop_seconds(handle.task.spec) if has_spec else None
+        if has_spec and _needs_draining(handle):
             with trio.CancelScope() as scope:
-                unit.draining = scope
-                await self._endpoints.drain_connections(unit.task)
-            unit.draining = None
-        with self._pauser.stopping(unit.container_ref) if self._pauser else nullcontext():
-            await self._engine.stop(unit.container_ref, grace=grace)
-        await self._watch.inspect(unit)
+                handle.draining = scope
+                await self._networks.drain_connections(handle.task)
+            handle.draining = None
+        with self._pauser.stopping(handle.container_ref) if self._pauser else nullcontext():
+            await self._engine.stop(handle.container_ref, grace=grace)
+        await self._watcher.inspect(handle)
 
     # --- refusals -------------------------------------------------------------------------------
 
     async def _handle_refusal(
-        self, unit: TaskHandle, action: TaskAction, exc: EngineError | PreparationFailed | NotFound
+        self,
+        handle: TaskHandle,
+        action: TaskAction,
+        exc: EngineError | PreparationFailed | NotFound,
     ) -> None:
         """Judge an answer that repeating will not change."""
         no_image = isinstance(exc, NotFound) and "no such image" in exc.message.lower()
-        if action is TaskAction.CREATE and no_image and not unit.pulled:
-            unit.observe(image_missing=True)
+        if action is TaskAction.CREATE and no_image and not handle.pulled:
+            handle.observe(image_missing=True)
         elif action is TaskAction.CREATE and isinstance(exc, EngineError) and exc.status == 409:
-            await self._adopt_by_name(unit, exc)
+            await self._adopt_by_name(handle, exc)
         elif action in (TaskAction.CREATE, TaskAction.PULL, TaskAction.START):
-            unit.observe(failure=ActionFailure(action=action, message=mask_passwords(exc.message)))
+            handle.observe(
+                failure=ActionFailure(action=action, message=mask_passwords(exc.message))
+            )
             if action is TaskAction.START:
-                await self._watch.inspect(unit)
+                await self._watcher.inspect(handle)
         elif isinstance(exc, NotFound):
-            self._watch.observe(unit, None)
+            self._watcher.observe(handle, None)
         else:
             raise exc  # a stop or a removal that the engine cannot do now: again, later
 
-    async def _adopt_by_name(self, unit: TaskHandle, conflict: EngineError) -> None:
+    async def _adopt_by_name(self, handle: TaskHandle, conflict: EngineError) -> None:
         """The name is taken: by this task, when a create was cut off before its answer came."""
         try:
-            container = convert.parse_container(await self._engine.inspect(unit.task.name))
+            container = convert.parse_container(await self._engine.inspect(handle.task.name))
         except NotFound:
             return  # it went away meanwhile: create again
-        if container.task_id == unit.task.task_id:
-            self._watch.observe(unit, container)
+        if container.task_id == handle.task.task_id:
+            self._watcher.observe(handle, container)
         else:
-            unit.observe(failure=ActionFailure(action=TaskAction.CREATE, message=conflict.message))
+            handle.observe(
+                failure=ActionFailure(action=TaskAction.CREATE, message=conflict.message)
+            )
 
 
-def _needs_draining(unit: TaskHandle) -> bool:
+def _needs_draining(handle: TaskHandle) -> bool:
     """Whether a manager took a task out of service; one that failed has nothing to answer with."""
-    stop_requested = unit.task.desired > TaskState.RUNNING and not unit.gone
-    return stop_requested and not unit.known.state(unit.task).ended
+    stop_requested = handle.task.desired > TaskState.RUNNING and not handle.gone
+    return stop_requested and not handle.known.state(handle.task).ended
 
 
 # --- template context ---------------------------------------------------------------------------
@@ -406,8 +411,8 @@ async def require_volumes(engine: Engine, task: Assignment, protected: Collectio
             continue
         try:
             folder = Path((await engine.volume(name))["Mountpoint"])
-            found = await read_stamp(folder) if stamp else 0
-            reason = wrong_volume(name, found) if found < stamp else ""
+            actual_stamp = await read_stamp(folder) if stamp else 0
+            reason = wrong_volume(name, actual_stamp) if actual_stamp < stamp else ""
         except NotFound:
             reason = f"volume {name} was removed, but not by swarmlet"
         except OSError as exc:

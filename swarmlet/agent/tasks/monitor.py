@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
-from typing import Final, NoReturn, Protocol
+from typing import Final, NoReturn
 
 import structlog
 import trio
@@ -30,6 +30,7 @@ from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds, WallClock
 from swarmlet.runtime.polling import coarse_deadline
+from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
@@ -57,7 +58,7 @@ class EngineWatcher:
     def __init__(  # noqa: PLR0913 - what it stands on, and whom it tells by name
         self,
         engine: Engine,
-        units: TaskHandles,
+        handles: TaskHandles,
         *,
         calls: trio.CapacityLimiter,
         clock: WallClock,
@@ -69,7 +70,7 @@ class EngineWatcher:
         secret_values: Callable[[Assignment], list[str] | None],
     ) -> None:
         self._engine = engine
-        self._units = units
+        self._handles = handles
         self._calls = calls
         self._clock = clock
         self._rng = rng
@@ -77,9 +78,9 @@ class EngineWatcher:
         self._halted = halted
         self._on_resync = resynced
         self._incarnation = Incarnation(name="", started_at=convert.parse_instant(""))
-        self._ready = trio.Event()  # the event stream is up and the units know their containers
-        self._health_monitor = EngineMonitor(engine, missed=self._on_missed_ping)
-        self._prober = HealthChecker(
+        self._ready = Wakeup()  # the event stream is up and the units know their containers
+        self._engine_monitor = EngineMonitor(engine, missed=self._on_missed_ping)
+        self._health_checker = HealthChecker(
             engine, self._health_changed, clock=clock, was_paused=was_paused
         )
         self._was_paused = was_paused
@@ -101,103 +102,105 @@ class EngineWatcher:
 
     def downtime(self) -> Seconds:
         """For how long the engine is of no use; 0 while it is."""
-        return self._health_monitor.downtime()
+        return self._engine_monitor.downtime()
 
     # --- one container --------------------------------------------------------------------------
 
-    async def inspect(self, unit: TaskHandle) -> None:
+    async def inspect(self, handle: TaskHandle) -> None:
         """Inspect a unit's container."""
         generation = self._generation
-        unit.stale = False
+        handle.stale = False
         container: Container | None
         try:
-            container = convert.parse_container(await self._engine.inspect(unit.container_ref))
+            container = convert.parse_container(await self._engine.inspect(handle.container_ref))
         except NotFound:
             container = None
         if generation != self._generation or not self._ready.is_set():
-            unit.stale = True  # the engine was replaced meanwhile: whose doing is it?
+            handle.stale = True  # the engine was replaced meanwhile: whose doing is it?
             return
-        if container is None or container.task_id == unit.task.task_id:
-            self.observe(unit, container)
+        if container is None or container.task_id == handle.task.task_id:
+            self.observe(handle, container)
 
-    def observe(self, unit: TaskHandle, container: Container | None) -> None:
+    def observe(self, handle: TaskHandle, container: Container | None) -> None:
         """Take over what the engine showed of a unit's container; None: there is none."""
-        container = self._prober.with_health(container) if container else None
+        container = self._health_checker.with_health(container) if container else None
         if container and healthcheck.is_unhealthy_from_pause(container, self._was_paused):
             container = replace(container, health="starting" if container.running else "")
-        unit.observe(container=container)
+        handle.observe(container=container)
         if container is not None and container.check is not None:
-            self._update_check_report(unit, container)
-        self._track_process(unit, container)
+            self._update_check_report(handle, container)
+        self._track_process(handle, container)
         if container is not None and container.running:
-            unit.observe(host_ended=False)
-            if unit.seen_in != self._incarnation.name:
-                unit.seen_in = self._incarnation.name
+            handle.observe(host_ended=False)
+            if handle.seen_in != self._incarnation.name:
+                handle.seen_in = self._incarnation.name
                 self._changed()
         else:
-            self._units.wake_slot(unit)
+            self._handles.wake_slot(handle)
 
-    def _update_check_report(self, unit: TaskHandle, container: Container) -> None:
+    def _update_check_report(self, handle: TaskHandle, container: Container) -> None:
         def describe(result: HealthCheckResult) -> str:
-            secrets = self._secret_values(unit.task)
+            secrets = self._secret_values(handle.task)
             if secrets is not None:
-                secrets += check_report.secret_variables(unit.task.spec.container.env)
+                secrets += check_report.secret_variables(handle.task.spec.container.env)
             return check_report.describe_failure(result, secrets)
 
         last = container.last_check
         in_pause = last and self._was_paused(container.id, last.started_at, last.ended_at)
         if in_pause and container.health != "unhealthy":
             return
-        unit.check_report = check_report.next_report(unit.check_report, container, describe)
-        unit.observe(failed_check=unit.check_report.text)
+        handle.check_report = check_report.next_report(handle.check_report, container, describe)
+        handle.observe(failed_check=handle.check_report.text)
 
     # --- its process ----------------------------------------------------------------------------
 
-    def mark_starting(self, unit: TaskHandle) -> bool:
+    def mark_starting(self, handle: TaskHandle) -> bool:
         """Its container is about to get a process; returns whether it had lost one."""
-        return self._set_halted(unit, halted=False)
+        return self._set_halted(handle, halted=False)
 
-    def _track_process(self, unit: TaskHandle, container: Container | None) -> None:
+    def _track_process(self, handle: TaskHandle, container: Container | None) -> None:
         if container is None or container.created:
             return
         if not container.running:
-            self._set_halted(unit, halted=True)
-        elif not unit.stale and container.pid != unit.ended_pid:
+            self._set_halted(handle, halted=True)
+        elif not handle.stale and container.pid != handle.ended_pid:
             # Else it may have ended since the engine was asked, or the engine does not know yet.
-            self._set_halted(unit, halted=False)
-            self._watch_process(unit, container)
+            self._set_halted(handle, halted=False)
+            self._watch_process(handle, container)
 
-    def _set_halted(self, unit: TaskHandle, *, halted: bool) -> bool:
-        if unit.halted is halted:
+    def _set_halted(self, handle: TaskHandle, *, halted: bool) -> bool:
+        if handle.halted is halted:
             return False
-        unit.halted = halted
-        self._halted(unit)
+        handle.halted = halted
+        self._halted(handle)
         return True
 
-    def _watch_process(self, unit: TaskHandle, container: Container) -> None:
-        if self._nursery is not None and unit.watched_pid != container.pid:
-            unit.watched_pid = container.pid
-            self._nursery.start_soon(self._await_end, unit, container)
+    def _watch_process(self, handle: TaskHandle, container: Container) -> None:
+        if self._nursery is not None and handle.watched_pid != container.pid:
+            handle.watched_pid = container.pid
+            self._nursery.start_soon(self._await_exit, handle, container)
             if container.check is not None:
-                self._nursery.start_soon(self._follow_checks, unit, container)
+                self._nursery.start_soon(self._follow_checks, handle, container)
                 if not self._engine_runs_checks:
-                    self._nursery.start_soon(self._check_when_due, unit, container)
+                    self._nursery.start_soon(self._check_when_due, handle, container)
 
-    async def _await_end(self, unit: TaskHandle, container: Container) -> None:
+    async def _await_exit(self, handle: TaskHandle, container: Container) -> None:
         """Nothing follows for the task: why it ended only the engine can tell."""
         if await wait_process_exit(container.pid, container.id):
-            unit.ended_pid = container.pid
-            if unit.known.container is not None and unit.known.container.pid == container.pid:
-                self._set_halted(unit, halted=True)
+            handle.ended_pid = container.pid
+            if handle.known.container is not None and handle.known.container.pid == container.pid:
+                self._set_halted(handle, halted=True)
 
-    async def _check_when_due(self, unit: TaskHandle, container: Container) -> None:
+    async def _check_when_due(self, handle: TaskHandle, container: Container) -> None:
         """Have the engine check a container's health as long as it has this process."""
-        await check_when_due(self._engine, container, runs=partial(_runs, unit, container))
+        await check_when_due(
+            self._engine, container, runs=partial(_has_same_process, handle, container)
+        )
 
-    async def _follow_checks(self, unit: TaskHandle, container: Container) -> None:
+    async def _follow_checks(self, handle: TaskHandle, container: Container) -> None:
         """Inspect a container after each of its health checks as long as it has this process."""
-        while unit.known.container is not None and _runs(unit, container):
-            wait = check_report.seconds_to_next_result(unit.known.container, self._clock())
+        while handle.known.container is not None and _has_same_process(handle, container):
+            wait = check_report.seconds_to_next_result(handle.known.container, self._clock())
             await trio.sleep(wait)
             self._health_changed(container)
             await trio.sleep(INSPECT_TIME)
@@ -208,7 +211,7 @@ class EngineWatcher:
         """Read the stream of events, for good; after each break look at everything anew."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
-            nursery.start_soon(self._health_monitor.watch)
+            nursery.start_soon(self._engine_monitor.watch)
             await self._follow_events()
 
     async def _follow_events(self) -> NoReturn:
@@ -223,18 +226,18 @@ class EngineWatcher:
             except (EngineUnavailable, EngineError, NotFound) as exc:
                 reason = exc.message
             log.info("engine-event-stream-failed", reason=reason)
-            if self._ready.is_set():  # never replace one that supervisors wait for
-                self._ready = trio.Event()
-                self._health_monitor.mark_suspect()
+            if self._ready.is_set():
+                self._ready.clear()
+                self._engine_monitor.mark_suspect()
             else:
-                self._health_monitor.record_failure(started_at)
+                self._engine_monitor.record_failure(started_at)
             await retry.wait()
 
     async def _read_event_stream(self, retry: Backoff) -> None:
         async with self._engine.events(labels=[convert.TASK_LABEL], actions=ACTIONS) as events:
             self._stream.deadline = math.inf
             await self._resync()
-            self._health_monitor.record_success()
+            self._engine_monitor.record_success()
             retry.reset()
             async for event in events:
                 self._on_event(event)
@@ -248,20 +251,20 @@ class EngineWatcher:
             self._stream.cancel()
 
     def _on_event(self, event: ContainerEvent) -> None:
-        unit = self._units.get(event.attributes.get(convert.TASK_LABEL, ""))
-        if unit is None:
+        handle = self._handles.get(event.attributes.get(convert.TASK_LABEL, ""))
+        if handle is None:
             return  # a stranger
-        container = unit.known.container
+        container = handle.known.container
         if container is not None and container.id != event.container_id:
             return
         runs = container is not None and container.running
-        if event.action == "start" and (unit.acting or runs):
+        if event.action == "start" and (handle.acting or runs):
             return  # the echo of our own call
-        unit.stale = True
+        handle.stale = True
         if event.action == "die":
             # Now: an engine that stops takes no more questions.
-            self._set_halted(unit, halted=True)
-        unit.wake()
+            self._set_halted(handle, halted=True)
+        handle.wake()
 
     async def _resync(self) -> None:
         """Learn which containers there are, and who ended those that ended."""
@@ -270,35 +273,35 @@ class EngineWatcher:
         entries = await self._engine.containers(labels=[convert.TASK_LABEL])
         containers = await self._inspect([entry["Id"] for entry in entries])
         for entry in entries:
-            self._units.register_container(convert.task_id_of(entry), convert.orphan_slot(entry))
+            self._handles.register_container(convert.task_id_of(entry), convert.orphan_slot(entry))
         self._incarnation = incarnation
         self._classify_exits(containers)
-        for unit in [*self._units, *self._units.orphans.values()]:
-            unit.stale = False
-            self.observe(unit, containers.get(unit.task.task_id))
-            unit.wake()
+        for handle in [*self._handles, *self._handles.orphans.values()]:
+            handle.stale = False
+            self.observe(handle, containers.get(handle.task.task_id))
+            handle.wake()
         self._generation += 1
         self._on_resync()
         self._ready.set()
-        self._check_forgotten(containers.values())
+        self._start_missing_checks(containers.values())
 
-    def _check_forgotten(self, containers: Iterable[Container]) -> None:
+    def _start_missing_checks(self, containers: Iterable[Container]) -> None:
         """Have the agent run the health checks that the engine does not (:mod:`.prober`)."""
         self._check_scope.cancel()
         self._check_scope = trio.CancelScope()
         api = parse_version(self._engine.api_version)
-        forgotten = healthcheck.unchecked_containers(containers, self._incarnation, api)
+        unchecked = healthcheck.unchecked_containers(containers, self._incarnation, api)
         if self._nursery is not None:
-            self._nursery.start_soon(self._check_health, forgotten, self._check_scope)
+            self._nursery.start_soon(self._check_health, unchecked, self._check_scope)
 
     async def _check_health(self, containers: list[Container], scope: trio.CancelScope) -> None:
         with scope:
-            await self._prober.run(containers)
+            await self._health_checker.run(containers)
 
     def _health_changed(self, container: Container) -> None:
-        if unit := self._units.get(container.task_id):
-            unit.stale = True
-            unit.wake()
+        if handle := self._handles.get(container.task_id):
+            handle.stale = True
+            handle.wake()
 
     async def _inspect(self, container_ids: list[str]) -> dict[str, Container]:
         """The containers that are still there, by task."""
@@ -325,27 +328,27 @@ class EngineWatcher:
 
     def _classify_exits(self, containers: dict[str, Container]) -> None:
         """Note which tasks went down with the host or the engine, and for no fault of their own."""
-        deaths = [
+        exits = [
             ContainerExit(
-                task_id=unit.task.task_id,
+                task_id=handle.task.task_id,
                 exit_code=container.exit_code,
                 finished_at=container.finished_at,
-                seen_in=unit.seen_in,
+                seen_in=handle.seen_in,
             )
             for task_id, container in containers.items()
             if not (container.running or container.created)
-            and (unit := self._units.get(task_id)) is not None
-            and not unit.known.state(unit.task).ended
+            and (handle := self._handles.get(task_id)) is not None
+            and not handle.known.state(handle.task).ended
         ]
-        for task_id in ended_by_host(deaths, self._incarnation):
+        for task_id in ended_by_host(exits, self._incarnation):
             log.warning("task-ended-by-host", task=task_id)
-            if unit := self._units.get(task_id):
-                unit.observe(host_ended=True)
+            if handle := self._handles.get(task_id):
+                handle.observe(host_ended=True)
 
 
-def _runs(unit: TaskHandle, container: Container) -> bool:
+def _has_same_process(handle: TaskHandle, container: Container) -> bool:
     """Whether a unit's container still has the process that it had then."""
-    current = unit.known.container
+    current = handle.known.container
     return current is not None and current.running and current.pid == container.pid
 
 
@@ -368,27 +371,19 @@ PROBE_TIMEOUT: Final = 10.0
 PROBE_AGAIN: Final = 1.0
 
 
-class Pingable(Protocol):
-    """The one thing that is asked of an engine here."""
-
-    async def ping(self) -> None:
-        """Return when the engine answers a new connection."""
-        ...
-
-
 class EngineMonitor:
     """For how long an engine is away.
 
     ``missed`` is called at each question without an answer.
     """
 
-    def __init__(self, engine: Pingable, *, missed: Callable[[], None]) -> None:
+    def __init__(self, engine: Engine, *, missed: Callable[[], None]) -> None:
         self._engine = engine
         self._on_missed = missed
         self._silent_since: float | None = None  # no sign of life since then
         # it lives, but shows no containers since then
         self._listing_failed_since: float | None = None
-        self._check_requested = trio.Event()
+        self._check_requested = Wakeup()
 
     def downtime(self) -> Seconds:
         """For how long the engine is of no use; 0 while it is."""
@@ -418,7 +413,7 @@ class EngineMonitor:
                 self._silent_since = None
                 with trio.move_on_at(coarse_deadline(PROBE_EVERY)):
                     await self._check_requested.wait()
-                self._check_requested = trio.Event()
+                self._check_requested.clear()
             else:
                 self._on_missed()
                 await trio.sleep(PROBE_AGAIN)
@@ -456,7 +451,7 @@ async def wait_process_exit(pid: int, container_id: str) -> bool:
     except OSError:
         return False
     try:
-        if not _is_of(pid, container_id):
+        if not _is_in_container(pid, container_id):
             return False
         await trio.lowlevel.wait_readable(process)
         return True
@@ -464,7 +459,7 @@ async def wait_process_exit(pid: int, container_id: str) -> bool:
         os.close(process)
 
 
-def _is_of(pid: int, container_id: str) -> bool:
+def _is_in_container(pid: int, container_id: str) -> bool:
     """Whether a process is in the container's control group, which is named after it."""
     try:
         return container_id in Path(f"/proc/{pid}/cgroup").read_text()

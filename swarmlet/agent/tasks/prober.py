@@ -1,24 +1,26 @@
 """Runs the health checks that the engine does not run (:mod:`swarmlet.agent.core.healthcheck`)."""
 
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
-from typing import Final, Protocol
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import suppress
+from typing import Final
 
 import structlog
 import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core.healthcheck import ContainerHealth, WasPaused, health_after_check
+from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import NO_EXIT, Container, HealthCheck, HealthCheckResult
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, WallClock
 
 #: Seconds between two looks whether a check has ended: the first, and the longest.
-FIRST_LOOK: Final = Seconds(0.02)
-LAST_LOOK: Final = Seconds(1.0)
+FIRST_POLL: Final = Seconds(0.02)
+LONGEST_POLL: Final = Seconds(1.0)
 
 #: What an engine answers of a container that is paused, or about to end: no check can say more.
-_NOT_NOW: Final = 409
+_CONFLICT: Final = 409
 
 #: Bytes of a check's output that are kept, as engines do; and of the header of each of its frames.
 _KEPT_BYTES: Final = 4096
@@ -27,33 +29,7 @@ _FRAME_HEADER: Final = 8
 log = structlog.get_logger(__name__)
 
 
-class ExecRunner(Protocol):
-    """The part of :class:`swarmlet.engine.client.Engine` that is needed."""
-
-    async def create_exec(self, container: str, command: Sequence[str], *, attach: bool) -> str:
-        """Prepare a command in a container; returns its identifier."""
-        ...
-
-    def start_attached(self, ident: str) -> AbstractAsyncContextManager[AsyncIterator[bytes]]:
-        """Begin the command, and stream its output."""
-        ...
-
-    async def exit_code(self, ident: str) -> int | None:
-        """How a command ended; None while it runs."""
-        ...
-
-
-class HealthCheckTrigger(Protocol):
-    """The part of the same that :func:`check_when_due` needs."""
-
-    async def check_health(self, container: str, *, within: Seconds) -> None:
-        """Have it check the health of a container now."""
-        ...
-
-
-async def check_when_due(
-    engine: HealthCheckTrigger, container: Container, *, runs: Callable[[], bool]
-) -> None:
+async def check_when_due(engine: Engine, container: Container, *, runs: Callable[[], bool]) -> None:
     """Have an engine check a container whenever it is time, as long as that runs.
 
     For one that leaves the time to somebody else.
@@ -73,7 +49,7 @@ class HealthChecker:
 
     def __init__(
         self,
-        engine: ExecRunner,
+        engine: Engine,
         changed: Callable[[Container], None],
         *,
         clock: WallClock,
@@ -153,31 +129,30 @@ class HealthChecker:
                 return NO_EXIT, timed_out, None
             return NO_EXIT, timed_out, running
         try:
-            ident = await self._engine.create_exec(container, check.command, attach=True)
-            async with self._engine.start_attached(ident) as pieces:
+            exec_id = await self._engine.create_exec(container, check.command, attach=True)
+            async with self._engine.start_attached(exec_id) as chunks:
                 with trio.move_on_after(timeout):
-                    output = await _read_output(pieces)
-                    return await self._exit_code(ident), output, None
+                    output = await _read_output(chunks)
+                    return await self._exit_code(exec_id), output, None
         except EngineError as exc:
-            if exc.status == _NOT_NOW:
+            if exc.status == _CONFLICT:
                 raise
             # It cannot begin at all: a failure (moby, daemon/health.go).
             return NO_EXIT, exc.message, None
-        return NO_EXIT, timed_out, ident
+        return NO_EXIT, timed_out, exec_id
 
-    async def _exit_code(self, ident: str) -> int:
-        pause = FIRST_LOOK
-        while (code := await self._engine.exit_code(ident)) is None:
-            await trio.sleep(pause)
-            pause = min(Seconds(2 * pause), LAST_LOOK)
+    async def _exit_code(self, exec_id: str) -> int:
+        backoff = Backoff(FIRST_POLL, LONGEST_POLL)
+        while (code := await self._engine.exit_code(exec_id)) is None:
+            await backoff.wait()
         return code
 
 
-async def _read_output(pieces: AsyncIterator[bytes]) -> str:
+async def _read_output(chunks: AsyncIterator[bytes]) -> str:
     """Read a multiplexed stream to its end, and return the text at its beginning."""
     frames, output = b"", b""
-    async for piece in pieces:
-        frames += piece[: _KEPT_BYTES - len(frames)]
+    async for chunk in chunks:
+        frames += chunk[: _KEPT_BYTES - len(frames)]
     while frames:
         end = _FRAME_HEADER + int.from_bytes(frames[4:_FRAME_HEADER])
         output, frames = output + frames[_FRAME_HEADER:end], frames[end:]

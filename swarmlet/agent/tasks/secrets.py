@@ -98,7 +98,7 @@ class PayloadStore:
     # --- files ----------------------------------------------------------------------------------
 
     async def prepare(
-        self, task: Assignment, facts_of: Callable[[Assignment], Awaitable[TemplateContext]]
+        self, task: Assignment, context_of: Callable[[Assignment], Awaitable[TemplateContext]]
     ) -> list[FileMount]:
         """Make the files of a task that are not there yet.
 
@@ -107,18 +107,18 @@ class PayloadStore:
         files = files_of(task.spec.container)
         if not files:
             return []
-        facts = None
+        context = None
         if any(file.ident in self._templates for file in files):
-            facts = await facts_of(task)
+            context = await context_of(task)
         await ensure_tmpfs(self._directory)
-        if lost := self._missing_files(task):
-            names = ", ".join(sorted({f"{file.kind} {file.name}" for file in lost}))
+        if missing := self._missing_files(task):
+            names = ", ".join(sorted({f"{file.kind} {file.name}" for file in missing}))
             raise PreparationFailed(f"not found: {names}")
         try:
             self._shared_dir.mkdir(mode=0o700, exist_ok=True)
             (self._directory / task.task_id).mkdir(mode=0o700, exist_ok=True)
             for file in files:
-                self._place(task, file, facts)
+                self._place(task, file, context)
         except OSError as exc:
             self.release(task.task_id)
             raise PreparationFailed(
@@ -161,24 +161,26 @@ class PayloadStore:
     def _link(self, task: Assignment, file: ContainerFile) -> Path:
         return self._directory / task.task_id / file.key
 
-    def _place(self, task: Assignment, file: ContainerFile, facts: TemplateContext | None) -> None:
+    def _place(
+        self, task: Assignment, file: ContainerFile, context: TemplateContext | None
+    ) -> None:
         link = self._link(task, file)
         if link.exists():
             return
-        if facts is not None and file.ident in self._templates:
-            self._write(link, file, self._render(task, file, facts))
+        if context is not None and file.ident in self._templates:
+            self._write(link, file, self._render(task, file, context))
             return
         shared = self._shared_dir / file.key
         if not shared.exists():
             self._write(shared, file, self._data[file.ident])
         link.hardlink_to(shared)
 
-    def _render(self, task: Assignment, file: ContainerFile, facts: TemplateContext) -> bytes:
+    def _render(self, task: Assignment, file: ContainerFile, context: TemplateContext) -> bytes:
         """A template, filled in. Raises PreparationFailed."""
         try:
             template = Template(_text(self._data[file.ident]), LOOKUPS)
             rendered = template.render(
-                TemplateScope(facts.fields, self._lookups(task.spec.container))
+                TemplateScope(context.fields, self._lookups(task.spec.container))
             )
         except BadTemplate as exc:
             self.release(task.task_id)
@@ -206,14 +208,14 @@ class PayloadStore:
 
     def _write(self, path: Path, file: ContainerFile, data: bytes) -> None:
         """Whole or not at all, and nobody else's for a moment."""
-        half = self._shared_dir / "half"
-        half.unlink(missing_ok=True)
-        descriptor = os.open(half, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        temporary = self._shared_dir / "half"
+        temporary.unlink(missing_ok=True)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "wb") as output:
             output.write(data)
             os.fchown(output.fileno(), file.uid, file.gid)
             os.fchmod(output.fileno(), file.mode)
-        half.rename(path)
+        temporary.rename(path)
 
     def _unshare(self, shared: Path) -> None:
         with suppress(FileNotFoundError):

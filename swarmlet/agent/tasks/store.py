@@ -20,6 +20,7 @@ from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import Seconds
 from swarmlet.runtime.durable import TRY_AGAIN
+from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
@@ -107,7 +108,7 @@ class TaskHandle:
         self.watched_pid = 0
         self.acting = False
         self.supervised = False
-        self.wakeup = trio.Event()
+        self.wakeup = Wakeup()
         self.pulling: trio.CancelScope | None = None
         #: The wait for its clients to leave, if it has to stop.
         self.draining: trio.CancelScope | None = None
@@ -173,18 +174,18 @@ class TaskHandles:
         """Identifiers of the tasks that were named."""
         return set(self._by_id)
 
-    def add(self, unit: TaskHandle) -> None:
+    def add(self, handle: TaskHandle) -> None:
         """Take in a task that was named."""
-        self._by_id[unit.task.task_id] = unit
-        self._by_slot.setdefault(unit.slot, set()).add(unit)
+        self._by_id[handle.task.task_id] = handle
+        self._by_slot.setdefault(handle.slot, set()).add(handle)
 
-    def remove(self, unit: TaskHandle) -> None:
+    def remove(self, handle: TaskHandle) -> None:
         """A task is gone and left nothing behind."""
-        del self._by_id[unit.task.task_id]
-        others = self._by_slot[unit.slot]
-        others.discard(unit)
+        del self._by_id[handle.task.task_id]
+        others = self._by_slot[handle.slot]
+        others.discard(handle)
         if not others:
-            del self._by_slot[unit.slot]
+            del self._by_slot[handle.slot]
 
     def register_container(self, task_id: str, origin: tuple[str, str, str]) -> None:
         """Note a container of a task; one that nobody named so far is a stranger's.
@@ -206,50 +207,50 @@ class TaskHandles:
         )
         self.orphans[task_id] = TaskHandle(task, ObservedTask())
 
-    def slot_busy(self, unit: TaskHandle) -> bool:
+    def slot_busy(self, handle: TaskHandle) -> bool:
         """Whether another task must stop first: of its slot, or with its resources or volumes.
 
         Managers give a resource away while it is in use only when the node was lost to them.
         """
-        return any(other.is_stopping for other in self._conflicting(unit)) or any(
-            other.is_leaving_volumes for other in self._sharing_volumes(unit)
+        return any(other.is_stopping for other in self._conflicting(handle)) or any(
+            other.is_leaving_volumes for other in self._sharing_volumes(handle)
         )
 
-    def wake_slot(self, unit: TaskHandle) -> None:
+    def wake_slot(self, handle: TaskHandle) -> None:
         """Let those look again that may have waited for a task to stop."""
-        for other in self._conflicting(unit):
+        for other in self._conflicting(handle):
             other.wake()
-        if unit.task.spec.container_spec is None or unit.task.spec.container.mounts:
+        if handle.task.spec.container_spec is None or handle.task.spec.container.mounts:
             for other in filter(lambda other: other.task.volumes, self):
                 other.wake()
 
-    def _sharing_volumes(self, unit: TaskHandle) -> Iterator[TaskHandle]:
-        own = unit.known.container
-        managed = own.volumes.intersection(unit.task.volumes) if own and not own.running else ()
+    def _sharing_volumes(self, handle: TaskHandle) -> Iterator[TaskHandle]:
+        own = handle.known.container
+        managed = own.volumes.intersection(handle.task.volumes) if own and not own.running else ()
         for other in self if managed else ():
             container = other.known.container
-            if other is not unit and container and not container.volumes.isdisjoint(managed):
+            if other is not handle and container and not container.volumes.isdisjoint(managed):
                 yield other
 
-    def _conflicting(self, unit: TaskHandle) -> Iterator[TaskHandle]:
-        claimed = named_resources(unit.task.generic_resources)
-        same_slot = self._by_slot.get(unit.slot, set())
+    def _conflicting(self, handle: TaskHandle) -> Iterator[TaskHandle]:
+        claimed = named_resources(handle.task.generic_resources)
+        same_slot = self._by_slot.get(handle.slot, set())
         for other in self if claimed else list(same_slot):
             shares = other in same_slot or not claimed.isdisjoint(
                 named_resources(other.task.generic_resources)
             )
-            if other is not unit and shares:
+            if other is not handle and shares:
                 yield other
 
     def halted(self) -> frozenset[str]:
         """Tasks that have no process any more, or not now."""
-        return frozenset(task_id for task_id, unit in self._by_id.items() if unit.halted)
+        return frozenset(task_id for task_id, handle in self._by_id.items() if handle.halted)
 
     def to_stored(self) -> list[StoredTask]:
         """What is to be on disk."""
         return [
-            StoredTask(task=unit.task, status=unit.known.status, seen_in=unit.seen_in)
-            for unit in self._by_id.values()
+            StoredTask(task=handle.task, status=handle.known.status, seen_in=handle.seen_in)
+            for handle in self._by_id.values()
         ]
 
 
@@ -277,9 +278,9 @@ class TaskPersister:
     def __init__(self, storage: TaskStorage, get_records: Callable[[], list[StoredTask]]) -> None:
         self._storage = storage
         self._get_records = get_records
-        self._dirty = trio.Event()
-        self._flush_requested = trio.Event()
-        self._write_attempted = trio.Event()  # set, and replaced, after each write
+        self._dirty = Wakeup()
+        self._flush_requested = Wakeup()
+        self._write_attempted = Wakeup()
         self._on_disk: dict[str, _PersistedState] = {}
 
     async def load(self) -> list[StoredTask]:
@@ -290,25 +291,25 @@ class TaskPersister:
         """Something is to be written."""
         self._dirty.set()
 
-    async def wait_persisted(self, unit: TaskHandle) -> None:
+    async def wait_persisted(self, handle: TaskHandle) -> None:
         """Return once a task is on disk as it is now, or when that takes too long or fails.
 
         What many wait for is written at once.
         """
-        expected = _PersistedState(unit.task.desired, unit.seen_in)
-        if self._holds(unit, expected):
+        expected = _PersistedState(handle.task.desired, handle.seen_in)
+        if self._holds(handle, expected):
             return
         self._dirty.set()
         self._flush_requested.set()
         with trio.move_on_after(PERSIST_TIMEOUT):
             for _ in range(2):  # the write that is under way may have begun before
                 await self._write_attempted.wait()
-                if self._holds(unit, expected):
+                if self._holds(handle, expected):
                     return
-        log.warning("task-not-persisted", task=unit.task.task_id)
+        log.warning("task-not-persisted", task=handle.task.task_id)
 
-    def _holds(self, unit: TaskHandle, expected: _PersistedState) -> bool:
-        return self._on_disk.get(unit.task.task_id) == expected
+    def _holds(self, handle: TaskHandle, expected: _PersistedState) -> bool:
+        return self._on_disk.get(handle.task.task_id) == expected
 
     async def run(self) -> NoReturn:
         """Write until cancelled; what changes last is the caller's to :meth:`save`."""
@@ -320,7 +321,8 @@ class TaskPersister:
 
     async def save(self) -> bool:
         """Write now. False if the disk did not take it, and it is still to be written."""
-        self._dirty, self._flush_requested = trio.Event(), trio.Event()
+        self._dirty.clear()
+        self._flush_requested.clear()
         records, saved = self._get_records(), False
         try:
             await trio.to_thread.run_sync(self._storage.save, records)
@@ -333,6 +335,5 @@ class TaskPersister:
                 k.task.task_id: _PersistedState(k.task.desired, k.seen_in) for k in records
             }
             saved = True
-        self._write_attempted.set()
-        self._write_attempted = trio.Event()
+        self._write_attempted.notify()
         return saved

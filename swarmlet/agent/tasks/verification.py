@@ -51,7 +51,7 @@ class VerificationRunner:
         self._engine = engine
         self._puller = puller
         self._files = files
-        self._facts = TemplateContextProvider(engine)
+        self._templates = TemplateContextProvider(engine)
 
     async def run(self, request: VerifyBackup, volumes: Mapping[str, str]) -> str:
         """Returns what the service has passed. Raises SwarmletError.
@@ -60,25 +60,25 @@ class VerificationRunner:
         """
         await self._puller.fetch(request.task)
         name = f"swarmlet-verify-{request.trial.attempt}"
-        task = await self._facts.expand(replace(request.task, task_id=name))
+        task = await self._templates.expand(replace(request.task, task_id=name))
         files = self._files.with_payloads(request.payloads)
         try:
             mounted = [
-                (m.source, m.target) for m in await files.prepare(task, self._facts.for_task)
+                (m.source, m.target) for m in await files.prepare(task, self._templates.for_task)
             ]
             container = isolated(task.spec.container, volumes)
             spec = replace(task.spec, container_spec=container, log_driver=None)
             body = convert.create_body(replace(task, spec=spec), files=mounted)
             body |= {"Image": await self._puller.engine_name(task), "Labels": {VERIFY_LABEL: name}}
             body["HostConfig"]["NetworkMode"] = "none"
-            ident = await self._engine.create(name, body)
-            await self._engine.start(ident)
+            container_id = await self._engine.create(name, body)
+            await self._engine.start(container_id)
         finally:
             files.release(name)  # a container that runs keeps its files
-        return await self._check(ident, request.trial.command)
+        return await self._check(container_id, request.trial.command)
 
-    async def _check(self, ident: str, command: str) -> str:
-        check = convert.parse_container(await self._engine.inspect(ident)).check
+    async def _check(self, container_id: str, command: str) -> str:
+        check = convert.parse_container(await self._engine.inspect(container_id)).check
         if check is None and not command:
             raise FailedPrecondition(
                 f"the service has no health check; give it one, or set {VERIFY_COMMAND.name}"
@@ -87,34 +87,39 @@ class VerificationRunner:
         if check is not None:
             timeout = check.timeout / SECOND
             await self._require(
-                ident, "its health check", check.command, _start_time(check), timeout
+                container_id, "its health check", check.command, _start_time(check), timeout
             )
             passed.append("its health check")
         if command:  # without a health check, only the command tells when the service is up
-            argv, patience = ("sh", "-c", command), 0 if check else START_TIME
-            await self._require(ident, "the command", argv, patience, COMMAND_TIMEOUT)
+            argv, retry_for = ("sh", "-c", command), 0 if check else START_TIME
+            await self._require(container_id, "the command", argv, retry_for, COMMAND_TIMEOUT)
             passed.append("the command")
         return f"the service passed {' and '.join(passed)}"
 
     async def _require(
-        self, ident: str, what: str, argv: Sequence[str], patience: float, limit: float
+        self,
+        container_id: str,
+        description: str,
+        argv: Sequence[str],
+        retry_for: float,
+        run_limit: float,
     ) -> None:
         """Repeat a command until it passes, for ``patience`` seconds. Raises FailedPrecondition."""
-        deadline = trio.current_time() + patience
+        deadline = trio.current_time() + retry_for
         while True:
-            status, end = None, f"did not end within {limit:g} s"
+            status, outcome = None, f"did not end within {run_limit:g} s"
             try:
                 status = await self._engine.wait_exit_code(
-                    await self._engine.execute(ident, argv), limit
+                    await self._engine.execute(container_id, argv), run_limit
                 )
             except (EngineError, NotFound) as exc:
-                end = f"could not be run: {exc.message}"
+                outcome = f"could not be run: {exc.message}"
             if status == 0:
                 return
-            _require_running(convert.parse_container(await self._engine.inspect(ident)))
+            _require_running(convert.parse_container(await self._engine.inspect(container_id)))
             if trio.current_time() >= deadline:
                 raise FailedPrecondition(
-                    f"{what} {f'ended with status {status}' if status else end}"
+                    f"{description} {f'ended with status {status}' if status else outcome}"
                 )
             await trio.sleep(_RETRY)
 

@@ -42,8 +42,8 @@ log = structlog.get_logger(__name__)
 #: How long a node that starts waits for a manager before it runs its tasks from disk; and how much
 #: longer for a leader that is there: it may say that this machine is a copy of a node.
 ALONE_AFTER: Final = Seconds(5.0)
-JUDGED_WITHIN: Final = Seconds(25.0)
-JUDGED_CHECK: Final = 0.1
+LEADER_TIMEOUT: Final = Seconds(25.0)
+LEADER_POLL: Final = 0.1
 
 #: Seconds between two looks whether the last container is gone when a node leaves.
 IDLE_CHECK: Final = 0.05
@@ -70,8 +70,8 @@ class Worker:
         engine: Engine,
         storage: TaskStorage,
         report: StatusCallback,
-        endpoints: TaskNetworks,
-        files: PayloadStore,
+        networks: TaskNetworks,
+        payload_store: PayloadStore,
         *,
         clock: WallClock,
         rng: Rng,
@@ -85,20 +85,20 @@ class Worker:
     ) -> None:
         self.parallel = parallel
         self._report = report
-        self._endpoints = endpoints
-        self._files = files
+        self._networks = networks
+        self._payload_store = payload_store
         self._awaits_leader = awaits_leader
         self._on_engine_recovered = engine_back
         self._assignment_timeout = alone_after
         self._assignments_received = trio.Event()  # a manager named all tasks since the start
         self._containers_listed = trio.Event()  # the engine showed its containers since the start
         self._nursery: trio.Nursery | None = None
-        self._units = TaskHandles()
-        self._persister = TaskPersister(storage, self._units.to_stored)
+        self._handles = TaskHandles()
+        self._persister = TaskPersister(storage, self._handles.to_stored)
         calls = trio.CapacityLimiter(parallel)
-        self._watch = EngineWatcher(
+        self._watcher = EngineWatcher(
             engine,
-            self._units,
+            self._handles,
             calls=calls,
             clock=clock,
             rng=rng,
@@ -106,16 +106,16 @@ class Worker:
             halted=self._on_halted,
             resynced=self._on_resync,
             was_paused=pauser.was_paused if pauser else lambda *_: False,
-            secret_values=files.secret_values,
+            secret_values=payload_store.secret_values,
         )
         self._supervisor = TaskSupervisor(
-            self._units,
-            self._watch,
+            self._handles,
+            self._watcher,
             TaskExecutor(
                 engine,
-                self._watch,
-                endpoints,
-                files,
+                self._watcher,
+                networks,
+                payload_store,
                 self._persister,
                 calls=calls,
                 protected_volumes=protected_volumes,
@@ -133,16 +133,18 @@ class Worker:
         Started once the tasks on disk are known.
         """
         for record in await self._persister.load():
-            self._remember(record)
-        self._files.prune(unit.task.task_id for unit in self._units if _may_start(unit))
+            self._restore(record)
+        self._payload_store.prune(
+            handle.task.task_id for handle in self._handles if _may_start(handle)
+        )
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._persister.run)
-                nursery.start_soon(self._watch.follow_events)
+                nursery.start_soon(self._watcher.follow_events)
                 nursery.start_soon(self._wait_for_managers)
-                for unit in self._units:
-                    self._supervise_soon(unit)
+                for handle in self._handles:
+                    self._supervise_soon(handle)
                 task_status.started()
         finally:
             self._nursery = None
@@ -153,7 +155,7 @@ class Worker:
 
     def engine_downtime(self) -> Seconds:
         """For how long the engine is of no use; 0 while it is."""
-        return self._watch.downtime()
+        return self._watcher.downtime()
 
     async def wait_idle(self) -> None:
         """Wait until no task is left, dismissed ones included: their containers are removed.
@@ -161,30 +163,30 @@ class Worker:
         A worker that does not run has nothing to wait for: nobody would remove anything.
         """
         # A node does this once in its life, when it leaves: no event is kept for it.
-        while self._units and self._nursery is not None:  # noqa: ASYNC110
+        while self._handles and self._nursery is not None:  # noqa: ASYNC110
             await trio.sleep(IDLE_CHECK)
 
     def statuses(self) -> dict[str, TaskStatus]:
         """The last status of each assigned task, to report again on a new session."""
         return {
-            unit.task.task_id: unit.known.status
-            for unit in self._units
-            if unit.known.status is not None and not unit.gone
+            handle.task.task_id: handle.known.status
+            for handle in self._handles
+            if handle.known.status is not None and not handle.gone
         }
 
     def tasks(self) -> dict[str, Assignment]:
         """The tasks that this node has, ended ones too."""
-        return {unit.task.task_id: unit.task for unit in self._units if not unit.gone}
+        return {handle.task.task_id: handle.task for handle in self._handles if not handle.gone}
 
     async def alive(self) -> tuple[str, ...]:
         """The tasks that have a process, as soon as the engine has shown its containers once."""
         await self._containers_listed.wait()
-        halted = self._units.halted()
+        halted = self._handles.halted()
         return tuple(task.task_id for task, _ in self.running() if task.task_id not in halted)
 
     def running(self) -> list[tuple[Assignment, Container]]:
         """The tasks that have a process, with their containers."""
-        pairs = ((unit.task, unit.known.container) for unit in self._units)
+        pairs = ((handle.task, handle.known.container) for handle in self._handles)
         return [
             (task, container)
             for task, container in pairs
@@ -194,13 +196,13 @@ class Worker:
     @property
     def busy(self) -> bool:
         """Whether tasks that are gone still have something to remove."""
-        return any(unit.gone for unit in self._units) or bool(self._units.orphans)
+        return any(handle.gone for handle in self._handles) or bool(self._handles.orphans)
 
     # --- who names the tasks --------------------------------------------------------------------
 
     def update_payloads(self, payloads: Payloads) -> None:
         """Take over data that tasks need which are assigned next."""
-        self._files.update(payloads)
+        self._payload_store.update(payloads)
 
     def assign(self, assignments: Assignments) -> None:
         """Take over what a manager wants of this node."""
@@ -209,49 +211,51 @@ class Worker:
         removed = set(assignments.gone)
         if assignments.full:
             assigned_ids = {task.task_id for task in assignments.tasks} | set(assignments.others)
-            removed |= self._units.ids() - assigned_ids
-            self._files.retain(assignments.payloads)
+            removed |= self._handles.ids() - assigned_ids
+            self._payload_store.retain(assignments.payloads)
             self._assignments_received.set()
             self._adopt_orphans(assigned_ids)
         for task_id in removed:
-            if unit := self._units.get(task_id):
-                self._unassign(unit)
+            if handle := self._handles.get(task_id):
+                self._unassign(handle)
         if self._assignments_received.is_set():
             self._supervisor.release()
         self._persister.mark_dirty()
 
-    def _remember(self, record: StoredTask) -> None:
+    def _restore(self, record: StoredTask) -> None:
         """Take over what was on disk; a manager may have spoken before."""
-        unit = self._units.get(record.task.task_id)
-        if unit is not None:
-            unit.observe(status=record.status)
-            unit.seen_in = record.seen_in
+        handle = self._handles.get(record.task.task_id)
+        if handle is not None:
+            handle.observe(status=record.status)
+            handle.seen_in = record.seen_in
             return
-        unit = TaskHandle(record.task, ObservedTask(status=record.status), seen_in=record.seen_in)
-        self._units.add(unit)
+        handle = TaskHandle(record.task, ObservedTask(status=record.status), seen_in=record.seen_in)
+        self._handles.add(handle)
         if self._assignments_received.is_set():
-            self._unassign(unit)
+            self._unassign(handle)
 
     def _apply_assignment(self, task: Assignment) -> None:
-        unit = self._units.get(task.task_id)
-        if unit is None:
-            unit = self._units.orphans.pop(task.task_id, None) or TaskHandle(task, ObservedTask())
-            unit.task = task  # a stranger's slot was read from its labels: now it is known
-            self._units.add(unit)
-        unit.task = task
-        unit.gone = False
-        if task.desired > TaskState.RUNNING and unit.pulling is not None:
-            unit.pulling.cancel()  # nobody wants the image any more
-        if not _may_start(unit):
-            self._files.release(task.task_id)
-        self._supervise_soon(unit)
-        unit.wake()
+        handle = self._handles.get(task.task_id)
+        if handle is None:
+            handle = self._handles.orphans.pop(task.task_id, None) or TaskHandle(
+                task, ObservedTask()
+            )
+            handle.task = task  # a stranger's slot was read from its labels: now it is known
+            self._handles.add(handle)
+        handle.task = task
+        handle.gone = False
+        if task.desired > TaskState.RUNNING and handle.pulling is not None:
+            handle.pulling.cancel()  # nobody wants the image any more
+        if not _may_start(handle):
+            self._payload_store.release(task.task_id)
+        self._supervise_soon(handle)
+        handle.wake()
 
-    def _unassign(self, unit: TaskHandle) -> None:
-        self._apply_assignment(msgspec.structs.replace(unit.task, desired=TaskState.REMOVE))
-        unit.gone = True
-        if unit.draining is not None:
-            unit.draining.cancel()  # its record is gone: nobody knows others to go to any more
+    def _unassign(self, handle: TaskHandle) -> None:
+        self._apply_assignment(msgspec.structs.replace(handle.task, desired=TaskState.REMOVE))
+        handle.gone = True
+        if handle.draining is not None:
+            handle.draining.cancel()  # its record is gone: nobody knows others to go to any more
 
     def _on_resync(self) -> None:
         self._containers_listed.set()
@@ -261,19 +265,19 @@ class Worker:
 
     def _adopt_orphans(self, assigned_ids: Collection[str] = ()) -> None:
         """Containers of tasks that a full assignment does not name: stop and remove them."""
-        for task_id, unit in list(self._units.orphans.items()):
+        for task_id, handle in list(self._handles.orphans.items()):
             if task_id in assigned_ids:
                 continue
-            del self._units.orphans[task_id]
-            self._units.add(unit)
-            self._unassign(unit)
+            del self._handles.orphans[task_id]
+            self._handles.add(handle)
+            self._unassign(handle)
 
     async def _wait_for_managers(self) -> None:
         with trio.move_on_after(self._assignment_timeout):
             await self._assignments_received.wait()
-        with trio.move_on_after(JUDGED_WITHIN):
+        with trio.move_on_after(LEADER_TIMEOUT):
             while self._awaits_leader() and not self._assignments_received.is_set():  # noqa: ASYNC110 - rare, short
-                await trio.sleep(JUDGED_CHECK)
+                await trio.sleep(LEADER_POLL)
         if not self._assignments_received.is_set():
             log.warning(
                 "no-manager-answers", consequence="this node runs the tasks that it has on disk"
@@ -282,43 +286,43 @@ class Worker:
 
     # --- supervisors ----------------------------------------------------------------------------
 
-    def _supervise_soon(self, unit: TaskHandle) -> None:
-        if self._nursery is not None and not unit.supervised:
-            unit.supervised = True
-            self._nursery.start_soon(self._supervise, unit)
+    def _supervise_soon(self, handle: TaskHandle) -> None:
+        if self._nursery is not None and not handle.supervised:
+            handle.supervised = True
+            self._nursery.start_soon(self._supervise, handle)
 
-    async def _supervise(self, unit: TaskHandle) -> None:
+    async def _supervise(self, handle: TaskHandle) -> None:
         try:
-            await self._supervisor.supervise(unit)
-            self._units.wake_slot(unit)
-            self._units.remove(unit)
-            self._endpoints.set_halted(self._units.halted())
+            await self._supervisor.supervise(handle)
+            self._handles.wake_slot(handle)
+            self._handles.remove(handle)
+            self._networks.set_halted(self._handles.halted())
             self._persister.mark_dirty()
         finally:
-            unit.supervised = False
+            handle.supervised = False
 
-    def _on_halted(self, unit: TaskHandle) -> None:
+    def _on_halted(self, handle: TaskHandle) -> None:
         """A task lost its process, or has one again. When it serves again, its supervisor says."""
-        self._endpoints.set_halted(self._units.halted())
-        status = unit.known.status
+        self._networks.set_halted(self._handles.halted())
+        status = handle.known.status
         if status is None or status.state is not TaskState.RUNNING or status.halted:
             return
-        if unit.halted and unit.task.desired <= TaskState.RUNNING:
-            self._publish(unit, msgspec.structs.replace(status, halted=True, message=HALTED))
+        if handle.halted and handle.task.desired <= TaskState.RUNNING:
+            self._publish(handle, msgspec.structs.replace(status, halted=True, message=HALTED))
 
-    def _publish(self, unit: TaskHandle, status: TaskStatus) -> None:
-        unit.observe(status=status)
+    def _publish(self, handle: TaskHandle, status: TaskStatus) -> None:
+        handle.observe(status=status)
         self._persister.mark_dirty()
         if status.state.ended:
-            self._files.release(unit.task.task_id)
-            self._units.wake_slot(unit)
-        if not unit.gone:
-            self._report(unit.task.task_id, status)
+            self._payload_store.release(handle.task.task_id)
+            self._handles.wake_slot(handle)
+        if not handle.gone:
+            self._report(handle.task.task_id, status)
 
 
-def _may_start(unit: TaskHandle) -> bool:
+def _may_start(handle: TaskHandle) -> bool:
     """Whether a container of a task may be started, for the first time or again."""
-    return unit.task.desired <= TaskState.RUNNING and not unit.known.state(unit.task).ended
+    return handle.task.desired <= TaskState.RUNNING and not handle.known.state(handle.task).ended
 
 
 # --- supervisor ---------------------------------------------------------------------------------
@@ -330,80 +334,80 @@ class TaskSupervisor:
 
     def __init__(
         self,
-        units: TaskHandles,
-        watch: EngineWatcher,
-        actions: TaskExecutor,
+        handles: TaskHandles,
+        watcher: EngineWatcher,
+        executor: TaskExecutor,
         *,
         publish: Callable[[TaskHandle, TaskStatus], None],
         clock: WallClock,
         rng: Rng,
     ) -> None:
-        self._units = units
-        self._watch = watch
-        self._actions = actions
+        self._handles = handles
+        self._watcher = watcher
+        self._executor = executor
         self._publish = publish
         self._clock = clock
         self._rng = rng
         self._warned_incarnation = ""
-        self._free = False  # a manager spoke, or none did for long enough
+        self._released = False  # a manager spoke, or none did for long enough
 
     def release(self) -> None:
         """Let new containers begin."""
-        self._free = True
-        for unit in self._units:
-            unit.observe(hold=False)
-            unit.wake()
+        self._released = True
+        for handle in self._handles:
+            handle.observe(hold=False)
+            handle.wake()
 
-    async def supervise(self, unit: TaskHandle) -> None:
+    async def supervise(self, handle: TaskHandle) -> None:
         """Keep one task going, whatever happens to it: the one place that catches everything.
 
         Returns when a task that is gone has left nothing behind.
         """
         retry, last_error = Backoff(rng=self._rng), ""
-        while not (unit.gone and lifecycle.is_cleaned_up(unit.task, unit.known)):
-            unit.wakeup = trio.Event()
+        while not (handle.gone and lifecycle.is_cleaned_up(handle.task, handle.known)):
+            handle.wakeup.clear()
             try:
-                await self._watch.wait_ready()
-                if not await self._advance(unit):
+                await self._watcher.wait_ready()
+                if not await self._advance(handle):
                     retry.reset()  # not after each call: one may work and the next fail
-                    await unit.wakeup.wait()
+                    await handle.wakeup.wait()
             except EngineUnavailable as exc:
                 self._warn_once(exc)
-                log.info("engine-unavailable", task=unit.task.task_id, reason=exc.message)
-                unit.stale = True
+                log.info("engine-unavailable", task=handle.task.task_id, reason=exc.message)
+                handle.stale = True
                 await retry.wait()
             except EngineError as exc:
                 # A stop or a removal that it cannot do now: a process may hang in the kernel.
                 if exc.message != last_error:
-                    log.warning("engine-refused", task=unit.task.task_id, reason=exc.message)
-                last_error, unit.stale = exc.message, True
+                    log.warning("engine-refused", task=handle.task.task_id, reason=exc.message)
+                last_error, handle.stale = exc.message, True
                 await retry.wait()
             except Exception:
-                log.exception("task-supervisor-failed", task=unit.task.task_id)
-                unit.stale = True
+                log.exception("task-supervisor-failed", task=handle.task.task_id)
+                handle.stale = True
                 await retry.wait()
 
     def _warn_once(self, exc: EngineUnavailable) -> None:
         """Say once in an engine's life what only somebody else can put right."""
-        incarnation = self._watch.incarnation
+        incarnation = self._watcher.incarnation
         if isinstance(exc, EngineRulesGone) and self._warned_incarnation != incarnation:
             self._warned_incarnation = incarnation
             log.error("engine-firewall-rules-missing", reason=exc.message, advice=exc.advice)
 
-    async def _advance(self, unit: TaskHandle) -> bool:
+    async def _advance(self, handle: TaskHandle) -> bool:
         """Make one step. Returns whether anything was done (else: wait for news)."""
-        if unit.stale:
-            await self._watch.inspect(unit)
+        if handle.stale:
+            await self._watcher.inspect(handle)
             return True
-        on_hold = not self._free or self._actions.awaits_payloads(unit)
-        unit.observe(hold=on_hold, slot_busy=self._units.slot_busy(unit))
-        step = lifecycle.next_step(unit.task, unit.known, self._clock())
+        on_hold = not self._released or self._executor.awaits_payloads(handle)
+        handle.observe(hold=on_hold, slot_busy=self._handles.slot_busy(handle))
+        step = lifecycle.next_step(handle.task, handle.known, self._clock())
         if step.status is not None:
-            self._publish(unit, step.status)
+            self._publish(handle, step.status)
         if step.action is not TaskAction.WAIT:
             try:
-                await self._actions.execute(unit, step.action)
+                await self._executor.execute(handle, step.action)
             finally:
-                if unit.task.desired > TaskState.RUNNING or unit.known.state(unit.task).ended:
-                    self._units.wake_slot(unit)
+                if handle.task.desired > TaskState.RUNNING or handle.known.state(handle.task).ended:
+                    self._handles.wake_slot(handle)
         return step.status is not None or step.action is not TaskAction.WAIT

@@ -255,7 +255,7 @@ async def test_who_leaves_forgets_its_keys(rig, nursery, autojump_clock):
 
 async def test_keys_that_are_forgotten_during_a_look_stay_forgotten(rig):
     keeper = rig.keeper()
-    await keeper._try_to_begin()
+    await keeper._try_start()
     rig.now = Instant(rig.now + PACE.period)
     heard = len(rig.heard)
     async with trio.open_nursery() as nursery:

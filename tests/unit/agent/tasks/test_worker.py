@@ -355,7 +355,7 @@ async def test_an_unhealthy_task_fails_even_if_it_exits_with_0(rig, fake):
 
 async def test_a_task_outlives_a_pause_and_fails_if_it_stays_unhealthy(rig, fake):
     one = task(healthcheck=HealthConfig(test=("CMD", "true"), interval=10_000_000, retries=1))
-    rig.worker._watch._was_paused = was_paused = mock.Mock(return_value=True)
+    rig.worker._watcher._was_paused = was_paused = mock.Mock(return_value=True)
     rig.assign(one)
     fake_id = await eventually(lambda: next(iter(fake.containers), ""))
     await eventually(lambda: fake.containers[fake_id]["State"]["Running"])
