@@ -55,7 +55,7 @@ from swarmlet.net.plan.ruleset import (
 from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
 from swarmlet.net.plan.traffic import LOG_PROBE, PacketCounts
-from swarmlet.net.worker import compute
+from swarmlet.runtime.pacing import compute
 from swarmlet.runtime.polling import poll_until
 
 log = structlog.get_logger()

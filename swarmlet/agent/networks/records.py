@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables
 from swarmlet.net.dns.files import with_encoded_tasks
 from swarmlet.net.plan.planner import is_large
-from swarmlet.net.worker import compute
 from swarmlet.rpc.core.messages import ForwardingUpdate
 from swarmlet.runtime import durable
+from swarmlet.runtime.pacing import compute
 
 log = structlog.get_logger(__name__)
 

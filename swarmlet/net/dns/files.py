@@ -12,7 +12,7 @@ import msgpack
 import msgspec
 
 from swarmlet.model.forwarding import ForwardingTables
-from swarmlet.net.plan.checkpoints import paced
+from swarmlet.runtime.checkpoints import paced
 
 TABLE: Final = "names.table"
 RECORD: Final = "resolver.json"

@@ -16,7 +16,7 @@ from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.detached.supervisor import ProcessSupervisor
 from swarmlet.net.dns import files
 from swarmlet.net.dns.files import PORT, RECORD, TABLE, NameTable
-from swarmlet.net.worker import compute
+from swarmlet.runtime.pacing import compute
 
 #: For a resolver to answer a question; it takes a millisecond.
 ANSWERS_WITHIN: Final = 1.0

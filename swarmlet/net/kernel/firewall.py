@@ -14,7 +14,6 @@ from swarmlet.errors import ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.kernel.nft import Nft
-from swarmlet.net.plan.checkpoints import checkpoint
 from swarmlet.net.plan.constants import (
     ACCEPTED,
     BRIDGE_PREFIX,
@@ -23,7 +22,8 @@ from swarmlet.net.plan.constants import (
     LANE_DEVICES,
     TABLE,
 )
-from swarmlet.net.worker import compute
+from swarmlet.runtime.checkpoints import checkpoint
+from swarmlet.runtime.pacing import compute
 
 Json = Any
 

@@ -22,13 +22,13 @@ from swarmlet.net.kernel.iptables import IptablesChains
 from swarmlet.net.kernel.monitor import InterfaceIndexes
 from swarmlet.net.kernel.rtnetlink import UNKNOWN_NAMESPACE
 from swarmlet.net.kernel.wireguard import WireGuard
-from swarmlet.net.plan.checkpoints import checkpoint, paced
 from swarmlet.net.plan.constants import BRIDGE_PREFIX, LANE_DEVICES, OUR_DEVICES, PROTOCOL
 from swarmlet.net.plan.facts import DEFAULT_MTU, BridgePort, HostNetworkFacts
 from swarmlet.net.plan.links import LinkChanges, LinkState, Vxlan
 from swarmlet.net.plan.policy_rules import first_priority
 from swarmlet.net.plan.routing import host_sysctls
-from swarmlet.net.worker import compute
+from swarmlet.runtime.checkpoints import checkpoint, paced
+from swarmlet.runtime.pacing import compute
 
 _SYSCTLS: Final = Path("/proc/sys")
 _BRIDGE_NF: Final = "net/bridge/bridge-nf-call-iptables"

@@ -20,7 +20,7 @@ from swarmlet.errors import ForwardingFailed
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.plan.netlink import parse_messages
 from swarmlet.net.plan.nft_messages import LONG, encode_transaction
-from swarmlet.net.worker import compute
+from swarmlet.runtime.pacing import compute
 
 # linux/netlink.h, asm-generic/socket.h
 _NETFILTER: Final = 12

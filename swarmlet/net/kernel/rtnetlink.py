@@ -22,7 +22,7 @@ from swarmlet.net.plan.netlink import (
     parse_messages,
     parse_route_type,
 )
-from swarmlet.net.worker import run_paced
+from swarmlet.runtime.pacing import run_paced
 
 # --- routes -------------------------------------------------------------------------------------
 

@@ -32,7 +32,6 @@ from swarmlet.net.kernel.conntrack import (
 )
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.rtnetlink import lookup_route_type
-from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.client_limits import ClientLimit
 from swarmlet.net.plan.constants import (
     FLOW_TARGETS,
@@ -52,7 +51,8 @@ from swarmlet.net.plan.planner import (
     removed_backends,
     udp_mappings,
 )
-from swarmlet.net.worker import compute
+from swarmlet.runtime.checkpoints import paced
+from swarmlet.runtime.pacing import compute
 
 # --- stale flows --------------------------------------------------------------------------------
 

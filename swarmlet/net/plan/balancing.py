@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet.net.plan.checkpoints import checkpoint, paced
+from swarmlet.runtime.checkpoints import checkpoint, paced
 
 #: Slots of sticky balancing. A backend's share is exact to about half a slot. Another size moves
 #: most clients to another backend, so there are only two.

@@ -8,11 +8,11 @@ import msgspec
 from swarmlet.model.forwarding import PublishedPort, ServiceRecord, TaskRecord
 from swarmlet.model.networks import is_address
 from swarmlet.net.plan.balancing import WeightedBackend, dnat_statement, split_traffic
-from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import EMPTY, PUBLISHED
 from swarmlet.net.plan.ruleset import NftChain
 from swarmlet.net.plan.topology import Topology
 from swarmlet.net.plan.traffic import holding_chain
+from swarmlet.runtime.checkpoints import paced
 
 Backends = tuple[WeightedBackend, ...]
 

@@ -10,9 +10,9 @@ from typing import TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import PROTOCOL
 from swarmlet.net.plan.revisions import diff
+from swarmlet.runtime.checkpoints import paced
 
 K = TypeVar("K")
 

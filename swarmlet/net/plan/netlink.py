@@ -6,8 +6,8 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import PROTOCOL
+from swarmlet.runtime.checkpoints import paced
 
 # --- netlink ------------------------------------------------------------------------------------
 

@@ -11,8 +11,8 @@ from functools import lru_cache
 from itertools import islice
 from typing import Final, NamedTuple
 
-from swarmlet.net.plan.checkpoints import checkpoint
 from swarmlet.net.plan.netlink import HEADER, encode_attribute
+from swarmlet.runtime.checkpoints import checkpoint
 
 # linux/netlink.h, linux/netfilter/nfnetlink.h, linux/netfilter/nf_tables.h
 _REQUEST: Final = 1

@@ -18,7 +18,6 @@ from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
 from swarmlet.net.plan import bridge_filtering, downgrade, filtering, sets, traffic, tunnels
 from swarmlet.net.plan.balancing import FEW_BACKENDS, WeightedBackend
-from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.client_limits import ClientLimit, client_limits, limit_chains
 from swarmlet.net.plan.constants import TABLE
 from swarmlet.net.plan.facts import HostNetworkFacts
@@ -28,6 +27,7 @@ from swarmlet.net.plan.routing import plan_links
 from swarmlet.net.plan.ruleset import NftTable
 from swarmlet.net.plan.services import ServicePlans, plan_services
 from swarmlet.net.plan.topology import Bridge, Topology, bridge_of, checked
+from swarmlet.runtime.checkpoints import paced
 
 
 class BasePlanInputs(NamedTuple):

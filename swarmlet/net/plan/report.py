@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import node_address
-from swarmlet.net.plan.checkpoints import paced
 from swarmlet.net.plan.constants import FIRST_RULE, FIRST_TABLE, OUT_OF_ORDER, vtep_mac
 from swarmlet.net.plan.links import LinkState, Tunnel
 from swarmlet.net.plan.planner import BasePlan, ForwardingPlan
@@ -17,6 +16,7 @@ from swarmlet.net.plan.policy_rules import return_path_rule
 from swarmlet.net.plan.revisions import diff
 from swarmlet.net.plan.ruleset import ObservedTable, expected_listing
 from swarmlet.net.plan.services import ServicePlans
+from swarmlet.runtime.checkpoints import paced
 
 Json = dict[str, Any]
 

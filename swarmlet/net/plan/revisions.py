@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 from typing import TypeVar
 
-from swarmlet.net.plan.checkpoints import paced
+from swarmlet.runtime.checkpoints import paced
 
 V = TypeVar("V")
 

@@ -10,8 +10,8 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.net.plan.checkpoints import checkpoint, paced
 from swarmlet.net.plan.revisions import diff
+from swarmlet.runtime.checkpoints import checkpoint, paced
 
 # --- ruleset ------------------------------------------------------------------------------------
 

@@ -14,13 +14,13 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables, ServiceRecord, TaskRecord
-from swarmlet.net.plan.checkpoints import checkpoint, paced
 from swarmlet.net.plan.frontends import Frontends, TaskAddresses, build_frontends
 from swarmlet.net.plan.revisions import DictRevision
 from swarmlet.net.plan.routing import next_hops
 from swarmlet.net.plan.shards import Pool, build_pools, join_pools, shard_count
 from swarmlet.net.plan.topology import Topology
 from swarmlet.net.plan.traffic import MeteredService
+from swarmlet.runtime.checkpoints import checkpoint, paced
 
 V = TypeVar("V")
 R = TypeVar("R", bound=ForwardingRecord)

@@ -1,5 +1,0 @@
-"""See :mod:`swarmlet.runtime.checkpoints`."""
-
-from swarmlet.runtime.checkpoints import checkpoint, paced
-
-__all__ = ["checkpoint", "paced"]
