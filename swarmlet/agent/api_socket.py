@@ -1,7 +1,7 @@
 """Remounts the API socket in running containers after a restart of the daemon.
 
-A socket that is bound again is another file, and a mount keeps the old one, where nobody listens
-any more. To restart such containers (Traefik, say) would cut whatever goes through them.
+Binding the socket again creates a new file, while a bind mount keeps the old, dead one. Restarting
+such containers (Traefik, for example) would cut their connections.
 """
 
 import sys
@@ -23,10 +23,9 @@ _PROGRAM: Final = (sys.executable, "-I", "-S", remount.__file__)
 
 
 async def remount_api_socket(engine: Engine, socket: Path, retry: Backoff) -> None:
-    """Mount ``socket``, which is listened on by now, anew in all running containers that have it.
+    """Mount the newly bound API ``socket`` again in all running containers that mount it.
 
-    Waits for an engine that does not answer. A container where it fails keeps what it has, which
-    is logged.
+    Waits for an unavailable engine. A failure for one container is logged and skipped.
     """
     for container in await _containers(engine, retry):
         targets = [m["Destination"] for m in container["Mounts"] if m.get("Source") == str(socket)]

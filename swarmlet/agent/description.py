@@ -11,7 +11,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.model.objects import NodeDescription, Plugin
 from swarmlet.model.specs import GenericResource, Platform, Resources
 
-#: Go's names of architectures, to the kernel's, which Docker shows for nodes.
+#: Maps Go's architecture names to the kernel's, which Docker shows for nodes.
 _ARCHITECTURES: Final = {"amd64": "x86_64", "arm64": "aarch64", "386": "i686"}
 
 #: Kinds of plugins in ``/info``, in the order in which nodes show them.
@@ -19,7 +19,7 @@ _PLUGIN_KINDS: Final = ("Authorization", "Log", "Network", "Volume")
 
 
 async def describe_node(engine: Engine) -> NodeDescription:
-    """Ask the engine. The hostname is the machine's, not the engine's stale idea of it."""
+    """Describe this node from the engine's info, but with the machine's current hostname."""
     info = await engine.info()
     subnets = await trio.to_thread.run_sync(own_subnets)  # the kernel prints a route for each task
     return parse_node_description(info, socket.gethostname(), subnets)
@@ -28,7 +28,7 @@ async def describe_node(engine: Engine) -> NodeDescription:
 def parse_node_description(
     info: dict[str, Any], hostname: str, subnets: tuple[str, ...] = ()
 ) -> NodeDescription:
-    """Read the answer to ``GET /info``."""
+    """Build a node description from the engine's response to ``GET /info``."""
     architecture = str(info.get("Architecture", ""))
     return NodeDescription(
         hostname=hostname,
@@ -53,7 +53,7 @@ def parse_node_description(
 
 
 def _generic(resources: list[dict[str, Any]]) -> tuple[GenericResource, ...]:
-    """Each once and in order: the engine shows them in another one at each start."""
+    """Parse, deduplicate and sort generic resources; the engine reorders them at each start."""
     return tuple(sorted(set(msgspec.convert(resources, list[GenericResource])), key=repr))
 
 

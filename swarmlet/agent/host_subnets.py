@@ -1,7 +1,7 @@
 """The IPv4 subnets that a machine uses itself: those of its routes and of its own addresses.
 
-Overlay networks keep clear of them. Read from /proc, so it costs no process. Those files have a
-line for each node and for each task that this node forwards to, and none of them is parsed.
+Overlay networks avoid them. They are read from /proc, without a subprocess. The files there have a
+line for each node and task that this node forwards to; those lines are skipped unparsed.
 """
 
 import fcntl
@@ -24,27 +24,26 @@ from swarmlet.net.plan.constants import BRIDGE_PREFIX, DEVICE, OUR_DEVICES
 _ROUTES: Final = Path("/proc/net/route")
 _ADDRESSES: Final = Path("/proc/net/fib_trie")
 
-#: Its device bears such an address: of a membership that ended badly, at worst. (Below /proc, which
-#: shows this process's own network, unlike /sys.)
+#: Exists while the machine is a node, or after an unclean leave. Unlike /sys, /proc shows this
+#: process's own network namespace.
 _NODE_DEVICE: Final = Path(f"/proc/sys/net/ipv4/conf/{DEVICE}")
 
-#: Interfaces of swarmlet's own overlays begin with these; what they route is no foreign subnet.
+#: Name prefixes of swarmlet's own interfaces, whose routes are ignored.
 _OWN_PREFIXES: Final = (BRIDGE_PREFIX, *sorted(OUR_DEVICES))
 
-#: A line of the routes, unless it is swarmlet's way to one address: that of a node or a task.
+#: Matches a route, except for swarmlet's host routes to a node or a task.
 _SUBNET_ROUTE: Final = re.compile(
     rf"\n(?!(?:{'|'.join(sorted(OUR_DEVICES))})\t(?:\w+\t){{6}}FFFFFFFF\t)(.+)"
 )
 
-#: Asks for the address of an interface (netdevice(7)).
+#: The ioctl that gets an interface's address (netdevice(7)).
 _SIOCGIFADDR: Final = 0x8915
 
-#: Anything wider is a way out, such as the two halves of the Internet that a VPN routes; an
-#: overlay inside of it is what everybody has.
+#: A route with a shorter prefix acts as a default route, like the two /1 routes of a VPN. It is
+#: normal for an overlay to lie inside of one.
 _WIDEST: Final = 8
 
-#: A router with a full table says what its own networks are in fewer lines than this; and what a
-#: node says of itself must stay short.
+#: Limits for a router with a full table, which keep the node description small.
 _LINES: Final = 4096
 _MAX_SUBNETS: Final = 1000
 
@@ -53,13 +52,13 @@ _EXCLUDED: Final = (ipaddress.IPv4Network("127.0.0.0/8"), _NODES)
 
 
 def own_subnets() -> tuple[str, ...]:
-    """The subnets of this machine; none where the kernel does not say."""
+    """The IPv4 subnets that this machine uses; empty if /proc cannot be read."""
     before = _own_bridges()
     try:
         routes, trie = _ROUTES.read_text("ascii"), _ADDRESSES.read_text("ascii")
     except (OSError, UnicodeDecodeError):
         return ()
-    # A bridge that comes or goes has an address for a moment, and no route.
+    # A bridge that is being added or removed briefly has an address but no route.
     return parse_subnets(routes, trie, bridge_addresses=before | _own_bridges())
 
 
@@ -76,7 +75,7 @@ def _own_bridges() -> set[ipaddress.IPv4Address]:
 
 
 def own_addresses() -> frozenset[str]:
-    """The addresses of this machine; none where the kernel does not say."""
+    """The IPv4 addresses of this machine; empty if /proc cannot be read."""
     try:
         return frozenset(map(str, parse_local_addresses(_ADDRESSES.read_text("ascii"))))
     except (OSError, UnicodeDecodeError):
@@ -84,7 +83,7 @@ def own_addresses() -> frozenset[str]:
 
 
 def addresses_in_vtep_range() -> tuple[str, ...]:
-    """Addresses of this machine that nodes have inside the overlay; none while it is a node."""
+    """This machine's addresses in the overlay's range for nodes; empty while it is a node."""
     if _NODE_DEVICE.exists():
         return ()
     try:
@@ -94,12 +93,12 @@ def addresses_in_vtep_range() -> tuple[str, ...]:
 
 
 def parse_local_addresses(trie: str) -> set[ipaddress.IPv4Address]:
-    """Read the addresses of ``/proc/net/fib_trie``."""
+    """Parse this machine's own addresses from ``/proc/net/fib_trie``."""
     return set(map(ipaddress.IPv4Address, _local_addresses(trie)))
 
 
 def parse_vtep_addresses(trie: str) -> tuple[str, ...]:
-    """Those of ``/proc/net/fib_trie`` that a node may have inside the overlay."""
+    """The local addresses in ``/proc/net/fib_trie`` that lie in the overlay's range for nodes."""
     nodes = ipaddress.IPv4Network(NODE_ADDRESSES)
     return tuple(
         str(address) for address in sorted(parse_local_addresses(trie)) if address in nodes
@@ -109,9 +108,9 @@ def parse_vtep_addresses(trie: str) -> tuple[str, ...]:
 def parse_subnets(
     routes: str, trie: str, *, bridge_addresses: Collection[ipaddress.IPv4Address] = ()
 ) -> tuple[str, ...]:
-    """Read ``/proc/net/route`` and ``/proc/net/fib_trie``.
+    """Parse the machine's subnets from ``/proc/net/route`` and ``/proc/net/fib_trie``.
 
-    ``bridge_addresses`` are addresses of overlays.
+    ``bridge_addresses`` belong to overlay networks, and are left out.
     """
     lines = tuple(match[1] for match in islice(_SUBNET_ROUTE.finditer(routes), _LINES))
     return _subnets(lines, frozenset(_local_addresses(trie)), frozenset(bridge_addresses))
@@ -148,7 +147,7 @@ def _subnets(
 def _routes(
     lines: Iterable[str],
 ) -> Iterator[tuple[str, ipaddress.IPv4Network, ipaddress.IPv4Address]]:
-    """Interface, destination and gateway."""
+    """Parse lines of ``/proc/net/route`` into interface, destination and gateway."""
     for line in lines:
         fields = line.split()
         if len(fields) < 8 or fields[0] in {"lo", "*"}:
@@ -159,12 +158,12 @@ def _routes(
 
 
 def _address(text: str) -> ipaddress.IPv4Address:
-    """The kernel prints an address as the number that its bytes are in this machine's memory."""
+    """Parse an address of ``/proc/net/route``: hexadecimal, in the host's byte order."""
     return ipaddress.IPv4Address(int(text, 16).to_bytes(4, sys.byteorder))
 
 
 def _local_addresses(trie: str) -> Iterator[str]:
-    """Lines ``|-- 10.0.0.2`` that are followed by ``/32 host LOCAL``."""
+    """Yield the addresses in a FIB trie: lines ``|-- 10.0.0.2`` before ``/32 host LOCAL``."""
     for before in trie.split("/32 host LOCAL\n")[:-1]:
         _, leaf, rest = before.rpartition("|-- ")
         if leaf:  # otherwise a second interface has the same address

@@ -1,4 +1,4 @@
-"""What this node remembers of its last leader, so that it obeys no older one after a restart."""
+"""Stores the last leader's position, so that this node obeys no older leader after a restart."""
 
 from pathlib import Path
 from typing import Final, NoReturn
@@ -19,7 +19,7 @@ SAVE_EVERY: Final = 1.0
 
 
 class LastLeader:
-    """The position that a leader named last. Without a ``path`` it is kept in memory only."""
+    """The position last received from a leader. Without a ``path`` it is only kept in memory."""
 
     def __init__(self, path: Path | None = None) -> None:
         self.path = path
@@ -29,18 +29,18 @@ class LastLeader:
 
     @property
     def has_epoch(self) -> bool:
-        """Whether all managers run a release that compares positions. That never changes back."""
+        """Whether all managers run a version that compares positions. Once true, it stays true."""
         return self.position is not None and bool(self.position.epoch)
 
     @property
     def generation(self) -> int:
-        """How often the cluster was forced to continue, as far as this node knows."""
+        """How often the cluster was forced to continue without a quorum, by the last position."""
         return self.position.generation if self.position else 0
 
     def may_obey(self, *, compared: bool) -> bool:
-        """Whether to obey an answer. ``compared``: its manager has checked this node's position.
+        """Whether to obey a manager's response. ``compared``: it checked this node's position.
 
-        Once there is an epoch, a manager that does not check runs an old release from an old disk.
+        Once there is an epoch, a manager that does not check runs an old version from an old disk.
         """
         return compared or not self.has_epoch
 
@@ -50,7 +50,7 @@ class LastLeader:
             raise OlderLeader
 
     def record(self, position: LeaderPosition | None, *, urgent: bool = False) -> None:
-        """Remember a position. One that comes with orders is ``urgent``, and written at once."""
+        """Store a position. An ``urgent`` one, which came with assignments, is written at once."""
         if position is not None and position != self.position:
             self.position = position
             self._changed.set()
@@ -58,7 +58,7 @@ class LastLeader:
             self._pause.cancel()
 
     async def run(self) -> NoReturn:
-        """Write each change, until cancelled. A full disk stops nothing: tasks matter more."""
+        """Save each change, until cancelled. A failed write is logged and retried."""
         while True:
             await self._changed.take()
             self._pause, pause = trio.CancelScope(), SAVE_EVERY

@@ -1,6 +1,6 @@
 """Compares the cluster's attached containers with those of the engine. Pure.
 
-The engine is right about what there is, the cluster about who has which address.
+The engine decides which containers exist, and the cluster decides which has which address.
 """
 
 from collections.abc import Container, Iterable, Mapping
@@ -12,12 +12,12 @@ from swarmlet.engine.core.attachments import PlainContainer
 from swarmlet.model.forwarding import TaskRecord
 from swarmlet.state.commands import ContainerReport
 
-#: Characters of an identifier in the cluster. Those of an engine's longer one are as random.
+#: The length of an ID in the cluster. A prefix of the engine's longer ID is just as random.
 _IDENT: Final = 25
 
 
 class UnknownAttachment(msgspec.Struct, frozen=True):
-    """A container in a network where the cluster does not know it, or not at this address."""
+    """A container that is in a cluster network with an address that was not allocated to it."""
 
     container_id: str
     name: str
@@ -26,10 +26,10 @@ class UnknownAttachment(msgspec.Struct, frozen=True):
 
 
 class AttachmentDiff(msgspec.Struct, frozen=True, kw_only=True):
-    """What is to be done so that both know the same.
+    """The differences between the cluster's attached containers and the engine's.
 
-    ``gone`` are attached and not there any more; ``left`` have left a network (both by identifier);
-    ``news`` are there and have changed; ``intruders`` must leave.
+    ``gone``: IDs of removed containers. ``left``: container and network IDs of disconnections.
+    ``news``: reports of changed containers. ``intruders``: attachments to disconnect.
     """
 
     gone: tuple[str, ...] = ()
@@ -48,9 +48,9 @@ def diff_attachments(
 ) -> AttachmentDiff:
     """Compare this node's ``attached`` containers with the ``containers`` on its engine.
 
-    ``networks`` are the engine's copies: the cluster's identifier by name. Whoever is ``busy`` is
-    being attached at this moment, and left alone. Unless the engine ``lists_idle_addresses``, a
-    container without an address does not run, and is judged when it does.
+    ``networks`` maps the names of local networks to their IDs in the cluster. Containers in
+    ``busy`` are being attached, and are skipped. Unless the engine ``lists_idle_addresses``, a
+    container without an address is stopped, and its address is checked once it runs.
     """
     removed = {ident for ident in attached if ident not in busy}
     detached: list[tuple[str, str]] = []
@@ -86,9 +86,9 @@ def diff_attachments(
 
 
 def resolve_container_id(attached: Mapping[str, TaskRecord], label: str, container_id: str) -> str:
-    """The identifier in the cluster of an engine's container.
+    """The ID that the cluster uses for an engine's container: its label or its shortened ID.
 
-    A label does not prove it: an image that was committed of a container passes its labels on.
+    The label alone is no proof: an image that is committed from a container inherits its labels.
     """
     short_id, record = container_id[:_IDENT], attached.get(label)
     if not label or short_id in attached:

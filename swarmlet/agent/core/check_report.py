@@ -1,7 +1,7 @@
-"""What a node tells managers of a failing health check, and when. Pure.
+"""Decides what a node reports to managers about a failing health check, and when. Pure.
 
 Each report is a write to the cluster's log. So a failure is reported at once, but a check that
-keeps failing with other words, or that fails and passes in turn, is reported rarely.
+keeps failing with changing output, or that flaps, is reported rarely.
 """
 
 import re
@@ -17,7 +17,7 @@ from swarmlet.runtime.plain_text import one_line, remove_escape_sequences
 
 # --- the text -----------------------------------------------------------------------------------
 
-#: Characters of the output's last line that are kept; earlier lines are added while all is short.
+#: Characters kept of the output's last line. Earlier lines are added up to ``SHORT`` in total.
 LONGEST: Final = 300
 SHORT: Final = 80
 
@@ -35,7 +35,7 @@ _SETTING: Final = re.compile(r"""(?<![\w-])([\w-]+)["']?\s?[=:]\s*["']?([^\s"',]
 def describe_failure(result: HealthCheckResult, secrets: Iterable[str] | None) -> str:
     """A failed check in one line. Its output is withheld if the task's ``secrets`` are unknown."""
     head = "health check failed"
-    if result.exit_code > 0:  # else it timed out or could not start, which its output says
+    if result.exit_code > 0:  # else the output says that it timed out or could not start
         head += f" (exit code {result.exit_code})"
     if secrets is None:
         return head
@@ -52,7 +52,7 @@ def secret_variables(env: Iterable[str]) -> Iterator[str]:
 
 
 def _mask(output: str, secrets: Iterable[str]) -> str:
-    """Replace each line of each secret, also if the engine has cut the output in its middle."""
+    """Mask each line of each secret in a check's output, even if truncated at the end."""
     lines = {line.strip() for secret in secrets for line in secret.splitlines()}
     lines |= {*secret_variables("=".join(s) for line in lines for s in _SETTING.findall(line))}
     values = sorted((v for v in lines if len(v) >= _SHORTEST_SECRET), key=len, reverse=True)
@@ -80,7 +80,7 @@ def _last_lines(output: str) -> str:
 
 # --- when it is reported ------------------------------------------------------------------------
 
-#: Time from a report to the next one with other words: after the first, the second, and so on.
+#: The least time before a report's text is replaced: the first time, the second, and so on.
 _REWORD_AFTER: Final = tuple(Nanos(n * SECOND) for n in (10, 60, 300, 900))
 
 #: A check flaps when it begins to fail so often, each time within ``_FORGOTTEN_AFTER`` of its last
@@ -91,22 +91,22 @@ _STABLE_AFTER: Final = Nanos(120 * SECOND)
 
 
 class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What managers are told of a task's health check; ``text`` is "" if it does not fail."""
+    """The reported state of a task's health check; ``text`` is "" unless the check fails."""
 
     text: str = ""
     reported_at: Instant = Instant(0)
     failed_at: Instant = Instant(0)
-    #: How often the text was replaced since the check began to fail, and how often it began to.
+    #: How often the text was replaced during this failure, and how often a failure began.
     rewordings: int = 0
     onsets: int = 0
-    #: The text is of the check that made the container unhealthy.
+    #: The text is from the check that made the container unhealthy.
     is_verdict: bool = False
 
 
 def next_report(
     report: CheckReport, container: Container, describe: Callable[[HealthCheckResult], str]
 ) -> CheckReport:
-    """The report after a look at the container. All times are those of its checks."""
+    """Update the report from a container's last health check, using that check's times."""
     result = container.last_check
     if container.health == "unhealthy":
         # Checks go on while it is stopped, and then fail only because of that.
@@ -128,16 +128,16 @@ def next_report(
     return replace(report, failed_at=now)
 
 
-# --- when to look -------------------------------------------------------------------------------
+# --- when to inspect ----------------------------------------------------------------------------
 # Engines send an event only when the health changes, and none for a check that cannot start.
 
-#: Time between two looks at least, and for the engine to start a check and record its result.
+#: The least time between inspections, and the time for the engine to run and record a check.
 _SHORTEST_WAIT: Final = SECOND
 _MARGIN: Final = SECOND // 2
 
 
 def seconds_to_next_result(container: Container, now: Instant) -> Seconds:
-    """When the engine should have another result. While that is overdue, the waits double."""
+    """Seconds until the next health check result is due. While it is overdue, the waits double."""
     check, last = container.check, container.last_check
     assert check is not None
     interval = check.interval

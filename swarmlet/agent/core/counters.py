@@ -1,6 +1,6 @@
 """Parses the kernel's usage counters, and computes the usage between two samples. Pure.
 
-Control groups have two versions; a host that has both mounted counts in the first.
+There are two versions of control groups. On a host that mounts both, version 1 has the counters.
 """
 
 from collections import Counter
@@ -14,7 +14,7 @@ from swarmlet.runtime.clock import Seconds
 
 Json = dict[str, Any]
 
-#: What both versions of control groups, and engines, call bytes that were moved.
+#: The names of the I/O byte counters in both cgroup versions and in engines' statistics.
 _IO_FIELDS: Final = {
     "rbytes": "read",
     "Read": "read",
@@ -29,9 +29,9 @@ SECTOR: Final = 512
 
 
 class UsageCounters(msgspec.Struct, frozen=True, kw_only=True):
-    """What was used since something began, but for ``memory``, which it has now.
+    """A sample of cumulative usage counters; only ``memory`` is a current value.
 
-    ``at`` is of a clock that never goes back; ``cpu`` is in nanoseconds, the rest in bytes.
+    ``at`` is a monotonic time; ``cpu`` is in nanoseconds, the rest in bytes.
     """
 
     at: Seconds
@@ -44,7 +44,7 @@ class UsageCounters(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def usage_between(before: UsageCounters | None, after: UsageCounters) -> ResourceUsage:
-    """What was used from one look to the next. A counter that began anew says nothing yet."""
+    """The usage per second between two samples. A counter that was reset gives 0."""
     if before is None or before.at >= after.at:
         return ResourceUsage(memory=after.memory)
     seconds = after.at - before.at
@@ -76,10 +76,10 @@ class CgroupFiles(NamedTuple):
 
 
 def parse_cgroup(text: str, container_id: str) -> CgroupFiles | None:
-    """A container's control group, by /proc/PID/cgroup of a process in it.
+    """Find the files of a container's cgroup in /proc/PID/cgroup of one of its processes.
 
-    What the container has made of it, for its own processes, counts too. None: the process is of
-    something else, or cannot be told to be the container's.
+    Child groups that the container created are included. Returns None if the cgroup path does not
+    contain the container's ID.
     """
     paths = _cgroup_paths(text, container_id)
     if {"cpuacct", "memory", "blkio"} <= paths.keys():
@@ -112,7 +112,7 @@ def parse_freezer(text: str, container_id: str) -> str | None:
 
 
 def _cgroup_paths(text: str, container_id: str) -> dict[str, str]:
-    """By controller; that of version 2 is ""."""
+    """A container's cgroup paths by controller; the key for cgroup version 2 is ""."""
     paths: dict[str, str] = {}
     for line in text.splitlines():
         _, controllers, path = line.split(":", 2)
@@ -124,20 +124,20 @@ def _cgroup_paths(text: str, container_id: str) -> dict[str, str]:
 
 
 def parse_cpu_time(text: str, *, unified: bool) -> int:
-    """Nanoseconds, of cpu.stat or cpuacct.usage."""
+    """Parse the CPU time in nanoseconds from cpu.stat or cpuacct.usage."""
     return _parse_field(text, "usage_usec") * 1000 if unified else int(text or 0)
 
 
 def parse_page_cache(text: str, *, unified: bool) -> int:
-    """Bytes of files that the kernel drops when it needs room, of memory.stat.
+    """Parse the bytes of reclaimable page cache from memory.stat.
 
-    They count as used there, and not in what people are shown (as in ``docker stats``).
+    The kernel counts them as used, but ``docker stats`` and swarmlet subtract them.
     """
     return _parse_field(text, "inactive_file" if unified else "total_inactive_file")
 
 
 def _parse_field(text: str, name: str) -> int:
-    """The number behind a name, one a line; 0 if it is not there."""
+    """The number in the line ``name NUMBER`` of a text; 0 if there is no such line."""
     _, _, rest = f"\n{text}".partition(f"\n{name} ")
     return int(rest.partition("\n")[0] or 0)
 
@@ -172,7 +172,7 @@ def parse_network_io(text: str) -> dict[str, tuple[int, int]]:
 
 
 def sum_io(pairs: Iterable[tuple[int, int]]) -> tuple[int, int]:
-    """The sums of both."""
+    """Sum pairs of byte counts element by element."""
     first = second = 0
     for left, right in pairs:
         first += left
@@ -181,16 +181,16 @@ def sum_io(pairs: Iterable[tuple[int, int]]) -> tuple[int, int]:
 
 
 def parse_host_cpu_time(text: str, tick: int) -> int:
-    """Nanoseconds that a host's processors have worked (/proc/stat); ``tick`` is one's length.
+    """Parse a host's busy CPU time in nanoseconds from /proc/stat; ``tick`` is a tick's length.
 
-    Waiting for a disk is not work, and a guest's time is in that of its host's users already.
+    I/O wait is not busy time, and guest time is already part of user time.
     """
     user, nice, system, _, _, *interrupts = (int(n) for n in text.split("\n", 1)[0].split()[1:8])
     return (user + nice + system + sum(interrupts)) * tick
 
 
 def parse_host_memory(text: str) -> int:
-    """Bytes of memory that nobody could get (/proc/meminfo)."""
+    """Parse the bytes of memory in use, total minus available, from /proc/meminfo."""
     words = text.split()
     total, available = (int(words[words.index(key) + 1]) for key in ("MemTotal:", "MemAvailable:"))
     return (total - available) * 1024
@@ -206,7 +206,7 @@ def parse_disk_io(text: str) -> dict[str, tuple[int, int]]:
 
 
 def parse_engine_stats(stats: Json, timestamp: Seconds) -> UsageCounters:
-    """The same from the answer of an engine (``/containers/ID/stats``)."""
+    """Parse usage counters from the engine's response to ``/containers/ID/stats``."""
     memory = stats.get("memory_stats") or {}
     parts = memory.get("stats") or {}
     dropped = parts.get("total_inactive_file", parts.get("inactive_file", 0))

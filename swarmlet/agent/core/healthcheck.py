@@ -1,8 +1,8 @@
 """Finds containers that the engine no longer checks, and evaluates their health checks. Pure.
 
-With live-restore containers outlive their engine. Engines before 23.0 (API 1.42) then never check
-the health of those again (moby/moby#41871): what was healthy stays so whatever happens to it, and
-what was starting never serves. So the agent checks them (:mod:`swarmlet.agent.tasks.prober`).
+With live-restore, containers outlive their engine. Engines before 23.0 (API 1.42) never check their
+health again (moby/moby#41871): a healthy container stays healthy whatever happens, and a starting
+one never serves. So the agent checks them (:mod:`swarmlet.agent.tasks.prober`).
 """
 
 from collections.abc import Callable, Iterable
@@ -14,7 +14,7 @@ from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.runtime.clock import Instant, Nanos
 
-#: The first API version of which the engines go on to check.
+#: The first API version whose engines resume the checks.
 FIXED_SINCE: Final = (1, 42)
 
 #: Whether swarmlet had a container paused at some time between two instants.
@@ -22,7 +22,7 @@ WasPaused = Callable[[str, Instant, Instant], bool]
 
 
 class ContainerHealth(msgspec.Struct, frozen=True):
-    """What is known of a container's health, as engines have it; failures in a row."""
+    """A container's health status, in the engine's terms, and its number of failures in a row."""
 
     status: str
     streak: int = 0
@@ -31,9 +31,9 @@ class ContainerHealth(msgspec.Struct, frozen=True):
 def unchecked_containers(
     containers: Iterable[Container], engine: Incarnation, api: tuple[int, int]
 ) -> list[Container]:
-    """The containers whose health this engine does not check though it should.
+    """The containers whose health checks an old engine has not resumed after its restart.
 
-    They run since before it began, and it has not checked them yet.
+    They started before the engine did, and it has not checked them since.
     """
     if api >= FIXED_SINCE or not engine.started_at:
         return []
@@ -57,7 +57,7 @@ def is_unhealthy_from_pause(container: Container, was_paused: WasPaused) -> bool
 def health_after_check(
     health: ContainerHealth, check: HealthCheck, *, passed: bool, age: Nanos
 ) -> ContainerHealth:
-    """The health after a check; ``age`` is how long the container runs (moby, daemon/health.go)."""
+    """The health after a check; ``age`` is the container's uptime (moby, daemon/health.go)."""
     if passed:
         return ContainerHealth("healthy")
     if health.status == "starting" and age < check.start_period:

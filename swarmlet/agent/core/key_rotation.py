@@ -1,9 +1,9 @@
-"""When a node replaces the key of its tunnels: a pure decision.
+"""Decides when a node rotates the key of its WireGuard tunnels. Pure.
 
-Two lanes take turns. A new key is made for the idle one and announced; once the nodes that packets
-are exchanged with have it, the node sends by it and asks to be sent to by it; the old key is thrown
-away when nobody uses it any more. Whether they have it shows in the tunnels themselves: they have
-shaken hands by the new key. So nothing is lost, and nobody has to keep count.
+Two lanes take turns. A new key is created for the idle lane and announced. Once all active peers
+have it, the node switches to that lane in both directions, and it deletes the old key when no peer
+uses it any more. A handshake with the new key proves that a peer has it, so no packet is lost and
+no acknowledgements are needed.
 """
 
 import enum
@@ -15,17 +15,17 @@ import msgspec
 
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
-#: How long WireGuard uses what a handshake agreed on, at most.
+#: The longest lifetime of a WireGuard session after its handshake.
 SESSION: Final = Nanos(180 * SECOND)
 
 
 class RotationSchedule(msgspec.Struct, frozen=True, kw_only=True):
-    """How fast keys are replaced.
+    """The timing of the rotation of tunnel keys.
 
-    A key serves for ``period``. A new one is announced for ``least`` before it is used, or longer
-    while a node has not shown that it has it. After ``most``, only ready nodes are waited for: one
-    that is cut off from the managers hears of no key, and must not keep all others from theirs. The
-    old one is kept for ``keep``, or longer while it is used.
+    A key is used for ``period``. A new key is announced at least ``least`` before its use, and
+    longer while a peer has no handshake with it. After ``most``, only ready nodes are waited for: a
+    node without managers receives no keys, and must not block the rotation. The old key is kept for
+    ``keep``, or longer while it is in use.
     """
 
     period: Nanos = Nanos(12 * 3600 * SECOND)
@@ -35,10 +35,10 @@ class RotationSchedule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TunnelKeyring(msgspec.Struct, frozen=True, kw_only=True):
-    """The private keys of both lanes ("" for none), and which of them the node sends by.
+    """The private keys of both lanes ("" for none), and the lane on which the node sends.
 
-    ``coming``: the other lane's key is newer and about to be used; else it is older. ``since`` is
-    when the node began to send by its lane, ``made`` when the other lane's newer key was made.
+    ``coming``: the idle lane's key is the new one, not the old one. ``since`` is when the node
+    switched to its lane, ``made`` when the new key was created.
     """
 
     lanes: tuple[str, str]
@@ -49,12 +49,12 @@ class TunnelKeyring(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def idle_lane(self) -> int:
-        """The other lane."""
+        """The lane on which the node does not send."""
         return 1 - self.lane
 
 
 class RotationStep(enum.Enum):
-    """What to do next."""
+    """The next step of a key rotation."""
 
     WAIT = "wait"
     #: Wait, although the new key is overdue.
@@ -64,7 +64,7 @@ class RotationStep(enum.Enum):
     FORGET = "forget"
 
 
-#: For each lane, when each node last shook hands, in seconds since the epoch.
+#: For each lane, the time of the last handshake with each node, in seconds since the epoch.
 HandshakeTimes = Sequence[Mapping[int, int]]
 
 
@@ -75,10 +75,10 @@ def next_rotation_step(
     schedule: RotationSchedule,
     ready: AbstractSet[int] = frozenset(),
 ) -> RotationStep:
-    """The next step. A clock that was set back counts as time that has passed.
+    """Decide the next step of a key rotation. A clock that was set back counts as elapsed time.
 
-    ``ready`` are the nodes that hear of new keys. If one does not shake hands, its way to the new
-    lane is closed, and a switch would cut it off.
+    ``ready`` are the nodes that receive new keys. If one of them has no handshake, its path to the
+    new lane is blocked, and a switch would cut it off.
     """
     if not ring.lanes[ring.idle_lane]:
         return (
@@ -103,19 +103,19 @@ def next_rotation_step(
 
 
 def with_new_key(ring: TunnelKeyring, key: str, now: Instant) -> TunnelKeyring:
-    """After :attr:`RotationStep.MAKE`."""
+    """The keyring with a new key on its idle lane."""
     return TunnelKeyring(
         lanes=_lanes(ring, key), lane=ring.lane, coming=True, since=ring.since, made=now
     )
 
 
 def with_lane_switched(ring: TunnelKeyring, now: Instant) -> TunnelKeyring:
-    """After :attr:`RotationStep.SWITCH`."""
+    """The keyring after the switch to the lane with the new key."""
     return TunnelKeyring(lanes=ring.lanes, lane=ring.idle_lane, since=now)
 
 
 def without_old_key(ring: TunnelKeyring) -> TunnelKeyring:
-    """After :attr:`RotationStep.FORGET`."""
+    """The keyring without the old key on its idle lane."""
     return TunnelKeyring(lanes=_lanes(ring, ""), lane=ring.lane, since=ring.since)
 
 
@@ -129,7 +129,7 @@ def _has_elapsed(since: Instant, now: Instant, span: Nanos) -> bool:
 
 
 def peers_without_key(ring: TunnelKeyring, handshakes: HandshakeTimes, now: Instant) -> set[int]:
-    """The nodes that packets are exchanged with, and that have not shaken hands by the new key."""
+    """The active peers that have not completed a handshake with the new key."""
     busy = _active_peers(handshakes[ring.lane], now)
     return busy - {
         n

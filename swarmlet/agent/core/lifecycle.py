@@ -1,10 +1,10 @@
 """The life of a task on a node: what to do next, also after a restart of its host or engine.
 
-``next_step`` is handed what is known and answers with the status to report, if that is news, and
-the next action. It remembers nothing: a daemon that restarts at any point goes on from what the
-engine shows. Observed states only grow; a restart by policy is a new task, made by a manager. The
-one exception starts a container again *within* its task: when the host or the engine went down and
-took it along (see the second section).
+``next_step`` takes a task's observed state, and returns the next action and any new status to
+report. It keeps no state, so a restarted daemon continues from what the engine shows. Observed
+states only advance; a restart by policy is a new task, created by a manager. The one exception
+restarts a container *within* its task, if it went down with the host or the engine (see the second
+section).
 """
 
 import enum
@@ -26,7 +26,7 @@ UNHEALTHY: Final = "dockerexec: unhealthy container"
 
 
 class TaskAction(enum.Enum):
-    """What the worker does next. Each is safe to repeat."""
+    """The worker's next action for a task. Each is safe to repeat."""
 
     WAIT = enum.auto()  # nothing, until something changes
     PULL = enum.auto()
@@ -37,19 +37,19 @@ class TaskAction(enum.Enum):
 
 
 class ActionFailure(msgspec.Struct, frozen=True):
-    """An action that the engine refused for good, in its words."""
+    """An action that failed permanently, with the engine's error message."""
 
     action: TaskAction
     message: str
 
 
 class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
-    """What is known of one task.
+    """The state of one task as this node has observed it.
 
-    ``hold``: nothing new may begin before a manager spoke. ``slot_busy``: another task of the slot
-    must stop first. ``host_ended``: the container went down with its host or engine. ``remark``:
-    what a user should know of the task although it runs. ``failed_check``: what to report of its
-    health check (:mod:`.check_report`).
+    ``hold``: create and start nothing until a manager answers. ``slot_busy``: another task of the
+    slot must stop first. ``host_ended``: the container went down with its host or engine.
+    ``remark``: a warning for the user about a running task. ``failed_check``: the report of its
+    failing health check (:mod:`.check_report`).
     """
 
     status: TaskStatus | None = None
@@ -63,12 +63,12 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     failed_check: str = ""
 
     def state(self, task: Assignment) -> TaskState:
-        """The furthest state that anybody saw."""
+        """The later of the task's state on this node and its state in the assignment."""
         return max(self.status.state, task.state) if self.status else task.state
 
 
 class LifecycleStep(msgspec.Struct, frozen=True):
-    """A decision: report ``status`` unless None, then act, then ask again."""
+    """One step of a task's lifecycle: report ``status`` unless it is None, then run ``action``."""
 
     action: TaskAction
     status: TaskStatus | None = None
@@ -93,7 +93,7 @@ def next_step(task: Assignment, observed: ObservedTask, now: Instant) -> Lifecyc
 
 
 def is_cleaned_up(task: Assignment, observed: ObservedTask) -> bool:
-    """Whether a task that is gone leaves nothing behind."""
+    """Whether a task has ended and its container is removed."""
     return observed.container is None and observed.state(task).ended
 
 
@@ -114,7 +114,7 @@ def _step_stopping(observed: ObservedTask, now: Instant) -> LifecycleStep:
 
 
 def _step_absent(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
-    """No container yet, or no more."""
+    """The next step of a task that has no container."""
     state = observed.state(task)
     if state >= TaskState.STARTING:
         return _fail(observed, now, "the container was removed, but not by swarmlet")
@@ -137,7 +137,7 @@ def _step_absent(task: Assignment, observed: ObservedTask, now: Instant) -> Life
 
 
 def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
-    """A container that was not started, or could not be."""
+    """The next step of a task whose container was not started, or failed to start."""
     state = observed.state(task)
     if observed.failure is not None:
         err = f"starting container failed: {observed.failure.message}"
@@ -152,7 +152,7 @@ def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
 
 
 def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
-    """A container with a process: running, unless its health check has yet to say so."""
+    """The next step of a task whose container runs. It is starting until a health check passes."""
     container = observed.container
     match container and container.health:
         case "unhealthy":
@@ -171,7 +171,7 @@ def _step_exited(
     task: Assignment, observed: ObservedTask, container: Container, now: Instant
 ) -> LifecycleStep:
     succeeded = container.exit_code == 0 and not container.error and not container.oom_killed
-    # What completed a job is never started again, not even if its engine stopped at that time.
+    # A completed job is never started again, even if its engine stopped at that moment.
     if observed.host_ended and container.health != "unhealthy" and not (task.job and succeeded):
         should_run = task.desired is TaskState.RUNNING and not (observed.hold or observed.slot_busy)
         return LifecycleStep(TaskAction.START if should_run else TaskAction.WAIT)
@@ -187,7 +187,7 @@ def _step_exited(
 
 
 def _cause(container: Container) -> str:
-    """Why a container failed, as Docker words it and a little more."""
+    """The error message of a failed container: Docker's wording, plus any out-of-memory kill."""
     message = f"task: non-zero exit ({container.exit_code})"
     if container.error:
         message += f": {container.error}"
@@ -210,7 +210,7 @@ def _report(
     *,
     err: str = "",
 ) -> LifecycleStep:
-    """Act, and report unless the managers were told: forward only, or the container changed."""
+    """A step with ``action``, and with a status if the state advanced or the container changed."""
     last_status = observed.status
     container_status = observed.container.status if observed.container is not None else None
     if last_status is not None and last_status.state > state:
@@ -234,7 +234,7 @@ def _report(
 
 
 def _report_check(observed: ObservedTask, action: TaskAction) -> LifecycleStep:
-    """Act, and report the last status again if there is news of the health check."""
+    """A step with ``action`` that repeats the last status if the health check report changed."""
     status = observed.status
     if status is None or status.failed_check == observed.failed_check:
         return LifecycleStep(action)
@@ -253,12 +253,11 @@ def _report_check(observed: ObservedTask, action: TaskAction) -> LifecycleStep:
 # * only dockerd killed: its successor kills what still runs, like a stop in order, but after its
 #   own start.
 #
-# So a death counts as the host's when the engine was replaced since the container was last seen
-# running, and either the next engine found it dead, or (when it found none such, that is, it
-# stopped in order) it ended in the last seconds of the old engine's life: close to the last end of
-# all.
+# So an exit is blamed on the host if the engine restarted since the container was last seen
+# running, and either the next engine found it dead, or (if it found none dead, so the stop was
+# orderly) it ended in the old engine's last seconds, that is, close to the latest exit of all.
 #
-# Podman never learns when a container ended that went down with the host, in order or not.
+# Podman never records the exit time of a container that went down with the host.
 
 #: An engine gives containers 10 s (or their own grace) and itself 15 s before it kills the rest.
 SHUTDOWN_SPAN: Final = 30 * SECOND
@@ -266,14 +265,14 @@ SHUTDOWN_SPAN: Final = 30 * SECOND
 #: The engine's start is known to 10 ms, but clocks are set while a machine boots.
 CLOCK_SLACK: Final = 2 * SECOND
 
-#: What an engine writes for a container that it finds dead.
+#: The exit code that an engine records for a container that it finds dead.
 FOUND_DEAD: Final = 255
 
 
 class ContainerExit(msgspec.Struct, frozen=True):
-    """A container found ended. ``seen_in`` names the engine under which it was last seen alive.
+    """An exited container. ``seen_in`` is the engine incarnation under which it last ran.
 
-    ``finished_at`` is 0 if nobody knows when.
+    ``finished_at`` is 0 if the time is unknown.
     """
 
     task_id: str
@@ -283,7 +282,7 @@ class ContainerExit(msgspec.Struct, frozen=True):
 
 
 def ended_by_host(exits: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
-    """The tasks whose containers their host or engine took down. ``engine`` is the one now."""
+    """The IDs of the tasks that went down with their host or engine. ``engine`` is the new one."""
     unknown = frozenset(ended.task_id for ended in exits if not ended.finished_at)
     return unknown | _killed_by_restart([ended for ended in exits if ended.finished_at], engine)
 
@@ -300,7 +299,7 @@ def _killed_by_restart(exits: Sequence[ContainerExit], engine: Incarnation) -> f
 
 
 def _was_discovered_dead(ended: ContainerExit, engine: Incarnation) -> bool:
-    """Whether it ended under the present engine, which did not run it."""
+    """Whether a container's exit was recorded by the current engine, which never ran it."""
     if ended.exit_code == FOUND_DEAD:
         return ended.finished_at >= engine.started_at - CLOCK_SLACK
     return bool(engine.started_at) and ended.finished_at >= engine.started_at

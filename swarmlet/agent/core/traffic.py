@@ -11,7 +11,7 @@ RATE_WINDOW: Final = 10.0
 
 
 class TaskMeter:
-    """Follows one task from its first sample on. Times are seconds of a monotonic clock."""
+    """Computes one task's traffic figures from samples. Times are monotonic seconds."""
 
     def __init__(self, counts: PacketCounts, now: float) -> None:
         self.counts = counts
@@ -20,7 +20,7 @@ class TaskMeter:
         self._history = deque([(now, counts.opened)])
 
     def update(self, counts: PacketCounts, established: int, now: float) -> bool:
-        """Take a sample; return whether the leader must hear of it."""
+        """Add a sample, and return whether the figures must be reported to the leader."""
         new = PacketCounts(*(a - b for a, b in zip(counts, self.counts, strict=True)))
         if min(new) < 0:  # the rules were loaded again
             new = counts

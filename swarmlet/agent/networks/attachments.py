@@ -54,28 +54,29 @@ from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
-#: What the engine's events are about that managers must hear of.
+#: The container events that must be reported to managers.
 ACTIONS: Final = ("start", "die", "destroy", "rename", "pause", "unpause")
 
-#: Seconds for what managers have committed to come back as this node's news.
+#: Timeout in seconds for a committed attachment to arrive in this node's forwarding records.
 RECORD_TIMEOUT: Final = Seconds(10.0)
 
-#: Events that follow each other within this time are looked at together.
+#: Events within this time cause only one comparison.
 DEBOUNCE: Final = Seconds(0.02)
 
-#: Seconds that a refused place is waited for: its owner may be gone, and nobody heard of it yet.
+#: Seconds to wait for a comparison before a refused attach is retried: the address may still be
+#: allocated to a container that was just removed.
 SETTLE_WITHIN: Final = 2.0
 
-#: Containers in one call: a worker's calls are small.
+#: Containers per call, since calls from workers must be small.
 MAX_PER_REPORT: Final = 100
 
-#: Seconds for a place to be given back when the engine has refused its container.
+#: Timeout in seconds for releasing addresses after the engine refused a container.
 RELEASE_TIMEOUT: Final = 10.0
 
-#: Seconds for the containers of a node that leaves to be disconnected, and for managers to hear it.
+#: Timeout in seconds for detaching all containers when the node leaves.
 LEAVE_TIMEOUT: Final = 10.0
 
-#: Makes a call to whichever manager answers. Raises what that refused with, or Unavailable.
+#: Calls any reachable manager. Raises the manager's error, or Unavailable.
 AttachmentCall = Callable[[AttachmentRpcRequest], Awaitable[RpcResponse]]
 
 
@@ -83,7 +84,7 @@ _Response = TypeVar("_Response", ContainersResponse, NetworkResponse)
 
 
 class AttachmentManager:
-    """This node's attached containers. ``ask`` reaches the managers."""
+    """Keeps the managers' records of this node's plain containers in sync with the engine."""
 
     def __init__(
         self, engine: Engine, networks: NetworkManager, call_manager: AttachmentCall, *, rng: Rng
@@ -92,22 +93,22 @@ class AttachmentManager:
         self._networks = networks
         self._call_manager = call_manager
         self._rng = rng
-        self._has_records = False  # managers have said what this node forwards by, since the start
+        self._has_records = False  # forwarding records have arrived since the start
         self._leaving = False
         self._busy: dict[str, int] = {}
-        self._locks: dict[str, trio.Lock] = {}  # one at a time for each container that is busy
-        self._recently_busy: set[str] = set()  # were busy since the last look began
+        self._locks: dict[str, trio.Lock] = {}  # serialise the attaches of each container
+        self._recently_busy: set[str] = set()  # busy at some time since the last comparison began
         self._last_records: dict[str, TaskRecord] = {}
-        self._stale: set[str] = set()  # containers that the engine told of since the last look
+        self._stale: set[str] = set()  # containers with events since the last comparison
         self._dirty = Wakeup()
         self._reconciling = False
         self._reconciled = Wakeup()
         self._records_changed = Wakeup()
 
-    # --- who tells ------------------------------------------------------------------------------
+    # --- triggers -------------------------------------------------------------------------------
 
     def on_tables(self) -> None:
-        """Managers have said what to forward by; the tables are whole."""
+        """Handle a complete update of the forwarding records: compare again if needed."""
         records = self._attached_records()
         if not self._has_records or records != self._last_records:
             self._has_records, self._last_records = True, records
@@ -123,18 +124,18 @@ class AttachmentManager:
         }
 
     async def run(self) -> None:
-        """Keep cluster and engine in line, until cancelled, which touches no container."""
+        """Reconcile the cluster's records with the engine, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_engine)
             nursery.start_soon(self._follow_changes)
 
     async def _follow_engine(self) -> NoReturn:
-        """Have a look whenever the engine tells of a container that may be attached."""
+        """Schedule a comparison after each engine event of a container that may be attached."""
         retry = Backoff(rng=self._rng)
         while True:
             try:
                 async with self._engine.events(actions=ACTIONS) as events:
-                    self._dirty.set()  # at what happened meanwhile
+                    self._dirty.set()  # events may have been missed
                     retry.reset()
                     async for event in events:
                         if self._is_relevant(event):
@@ -145,7 +146,7 @@ class AttachmentManager:
             await retry.wait()
 
     def _is_relevant(self, event: ContainerEvent) -> bool:
-        """Whether an event is about a container that is attached, or says of itself that it is."""
+        """Whether an event is about a plain container that is attached, or labelled as such."""
         if TASK_LABEL in event.attributes:
             return False
         ident = self.resolve_container_id(event.attributes, event.container_id)
@@ -173,21 +174,21 @@ class AttachmentManager:
                 await retry.wait()
 
     def resolve_container_id(self, labels: Mapping[str, str], container_id: str) -> str:
-        """The identifier in the cluster of a container of this engine."""
+        """The ID that the cluster uses for a container of the local engine."""
         return resolve_container_id(
             self._attached_records(), labels.get(ATTACHED_LABEL, ""), container_id
         )
 
     async def find_network(self, reference: str) -> NetworkRecord | None:
-        """The network of the cluster that has this name or identifier, by what managers know now.
+        """Ask the managers for the network with this name or ID.
 
-        This node's own news may be of before it was made, or of one that had the name before.
-        Raises Unavailable.
+        This node's own records may lack a new network, or hold an old one of the same name. Raises
+        Unavailable.
         """
         return (await self._request(NetworkRequest(wanted=reference), NetworkResponse)).network
 
     async def _request(self, request: AttachmentRpcRequest, kind: type[_Response]) -> _Response:
-        """Ask for an answer of this kind. Raises Unavailable when it is another."""
+        """Call a manager. Raises Unavailable if the response is not of type ``kind``."""
         response = await self._call_manager(request)
         if not isinstance(response, kind):
             request_type, response_type = type(request).__name__, type(response).__name__
@@ -203,11 +204,11 @@ class AttachmentManager:
     async def attaching(
         self, container: AttachedContainer, nameservers: tuple[str, ...] = ()
     ) -> AsyncIterator[list[Endpoint]]:
-        """Get a container places in networks, then let the caller have the engine put it there.
+        """Allocate a container's addresses, and yield the endpoints for the caller to connect.
 
-        When the caller fails because the engine refused, the places are given back; after another
-        error the engine is asked what became of it. Raises what the managers refused with,
-        Unavailable, EngineError or EngineUnavailable.
+        If the engine refuses the caller's request, the addresses are released; after any other
+        error, the next comparison decides. Raises the managers' error, Unavailable, EngineError or
+        EngineUnavailable.
         """
         ident = container.id
         self._busy[ident] = self._busy.get(ident, 0) + 1
@@ -232,12 +233,12 @@ class AttachmentManager:
             self._dirty.set()
 
     def _networks_of(self, ident: str) -> frozenset[str]:
-        """The networks that a container has places in, as far as this node was told."""
+        """The IDs of the networks that a container is attached to, by this node's records."""
         record = self._attached_records().get(ident)
         return frozenset(a.network_id for a in record.attachments) if record else frozenset()
 
     async def _attach(self, container: AttachedContainer) -> AttachedContainer:
-        """Have managers give it its places. One that was just removed here may still have them."""
+        """Request a container's addresses. Retry once: a removed container may hold them."""
         request = AttachRequest(container=container)
         try:
             response = await self._request(request, ContainersResponse)
@@ -249,7 +250,7 @@ class AttachmentManager:
         return response.containers[0]
 
     async def _settle(self) -> None:
-        """Look at the engine, and wait until managers know of what was found."""
+        """Trigger a comparison with the engine, and wait until its result is reported."""
         self._dirty.set()
         with trio.move_on_after(SETTLE_WITHIN):
             while self._dirty.is_set() or self._reconciling:
@@ -261,7 +262,7 @@ class AttachmentManager:
         requested: AttachedContainer,
         nameservers: tuple[str, ...],
     ) -> list[Endpoint]:
-        """The places that were asked for, once this node knows of them and is ready."""
+        """Wait for the allocated addresses to reach this node, and set up their networks."""
         addresses = {a.network_id: a for a in allocated.attachments}
         attachments = [addresses[a.network_id] for a in requested.attachments]
         with trio.move_on_after(RECORD_TIMEOUT):
@@ -278,7 +279,7 @@ class AttachmentManager:
         return record is not None and set(attachments) <= set(record.attachments)
 
     async def _release(self, container: AttachedContainer, *, retained: frozenset[str]) -> None:
-        """Give places back, but for those that it had before."""
+        """Release a container's addresses, except those in the ``retained`` networks."""
         try:
             for attachment in container.attachments:
                 if attachment.network_id not in retained:
@@ -287,7 +288,7 @@ class AttachmentManager:
             log.info("address-not-released", container=container.name, reason=exc.message)
 
     async def on_disconnect(self, ident: str, network_id: str) -> None:
-        """A container has left a network. Who cannot say so now finds it again by comparing."""
+        """Report that a container left a network. On failure, the next comparison reports it."""
         try:
             await self._detach(ident, network_id)
         except SwarmletError as exc:
@@ -300,7 +301,7 @@ class AttachmentManager:
     # --- comparing ------------------------------------------------------------------------------
 
     async def _compare(self) -> None:
-        """Look at the engine, and act on what differs."""
+        """Compare the engine's containers with the records, and resolve the differences."""
         self._recently_busy = set(self._busy)
         dialect = await self._engine.dialect()
         networks = await self._engine.list_local_networks()
@@ -331,9 +332,9 @@ class AttachmentManager:
             await self._disconnect(diff(await self._fetch_records()).intruders)
 
     async def _list_containers(self) -> list[PlainContainer]:
-        """The engine's plain containers.
+        """List the engine's plain containers, and inspect those with recent events.
 
-        It tells of an end before its list shows it; who inspects a container waits for that.
+        The engine sends an exit event before its list shows the exit; an inspection waits for it.
         """
         stale, self._stale = self._stale, set()
         entries = await self._engine.containers()
@@ -353,10 +354,10 @@ class AttachmentManager:
                 container, await self._engine.inspect(container.container_id)
             )
         except NotFound:
-            return replace(container, running=False)  # the engine will tell that it is gone
+            return replace(container, running=False)  # a destroy event will follow
 
     async def _fetch_records(self) -> dict[str, TaskRecord]:
-        """This node's attached containers: what was said last may be an old leader's word."""
+        """Fetch this node's attached containers from a manager; local records may be stale."""
         response = await self._request(ContainersRequest(), ContainersResponse)
         own_number = self._networks.tables.me
         return {
@@ -365,7 +366,7 @@ class AttachmentManager:
         }
 
     async def _disconnect(self, unauthorized: Sequence[UnknownAttachment]) -> None:
-        """Disconnect containers; one that the engine keeps does not keep the others."""
+        """Disconnect containers from networks. Tries all of them, then raises the first error."""
         failures: list[EngineError] = []
         for attachment in unauthorized:
             log.warning(
@@ -396,10 +397,9 @@ class AttachmentManager:
     # --- leaving --------------------------------------------------------------------------------
 
     async def detach_all(self, *, notify_managers: bool) -> None:
-        """Take all containers out of the cluster's networks: the node leaves.
+        """Disconnect all containers from the cluster's networks, when the node leaves.
 
-        ``notify_managers``: managers know this node still, and are told. What cannot be done is
-        said.
+        With ``notify_managers``, also report this to the managers. Failures are logged.
         """
         self._leaving = True
         try:

@@ -1,4 +1,4 @@
-"""The engine's copies of the cluster's networks: a bridge for each that a container here is in."""
+"""The engine's local copies of cluster networks: one bridge network for each that is used here."""
 
 import contextlib
 from collections import defaultdict
@@ -20,7 +20,7 @@ Json = dict[str, Any]
 
 log = structlog.get_logger(__name__)
 
-#: What a check says of it.
+#: The message in ``network doctor``.
 RULES_GONE: Final = (
     "the Docker Engine's firewall rules were removed: the engine cannot create networks or "
     "publish ports"
@@ -28,30 +28,30 @@ RULES_GONE: Final = (
 
 
 def _with_local_mtu(record: NetworkRecord, network: Json) -> NetworkRecord:
-    """With the MTU of its copy: a bridge that is made anew must not send its ports more."""
+    """The record with the MTU of its local copy, so that a new bridge matches existing ports."""
     mtu = networks.network_mtu(network)
     return replace(record, mtu=int(mtu)) if mtu.isdecimal() and not record.mtu else record
 
 
 class BridgeManager:
-    """Makes copies when they are needed, and removes them when their networks are gone."""
+    """Creates the engine's local copies of cluster networks on demand, and removes stale ones."""
 
     def __init__(self, engine: Engine, forwarder: Forwarder) -> None:
         self._engine = engine
         self._forwarder = forwarder
         self._creation_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
-        self._last_refused = False  # the last bridge, for want of the engine's own rules
-        #: Networks that the engine would not make, and why.
+        self._last_refused = False  # the last create failed for lack of the engine's firewall rules
+        #: The error of each network that the engine failed to create.
         self._creation_errors: dict[str, str] = {}
-        #: Networks whose bridges are there, and not set up yet.
+        #: Networks whose bridges exist but are not configured yet.
         self._unconfigured: set[str] = set()
 
     async def ensure_local_network(
         self, record: NetworkRecord, get_networks: Callable[[], Mapping[str, NetworkRecord]]
     ) -> str:
-        """The engine's identifier of its copy of a network; made when it is not there.
+        """Return the engine's ID of a network's local copy, and create the copy if needed.
 
-        ``get_networks`` returns all networks of the cluster at any moment. Raises EngineError,
+        ``get_networks`` returns the current networks of the cluster. Raises EngineError,
         EngineRulesGone, EngineUnavailable, ForwardingFailed.
         """
         async with self._creation_locks[record.id]:
@@ -70,7 +70,7 @@ class BridgeManager:
                 return str(network["Id"])
             other = get_networks().get(network["Labels"][NETWORK_LABEL])
             if other is None or other is record:
-                # Of a network that was removed: a new one may have its name and its addresses.
+                # Its network was removed, and a new one may have the same name and subnet.
                 await self._remove(network)
         if not (await self._engine.dialect()).makes_bridges:
             # An engine may refuse a subnet that the host has, so the bridge comes after the copy.
@@ -82,7 +82,7 @@ class BridgeManager:
             )
         except EngineRulesGone:
             self._last_refused = True
-            # The engine would leave it here, and take it for somebody else's from now on.
+            # The engine would leave the bridge behind, and later treat it as foreign.
             await self._remove_bridge(record.id)
             raise
         except EngineError as exc:
@@ -97,24 +97,23 @@ class BridgeManager:
         return created
 
     async def _is_outdated(self, network: Json, record: NetworkRecord, mtu: int) -> bool:
-        """Whether a copy has another MTU than its network asks for, and no container is in it.
+        """Whether a local network has the wrong MTU and no container, and so can be replaced.
 
-        The first release made copies without a look at that option. Containers know a copy by its
-        identifier.
+        Version 0.1 ignored the MTU option. A copy in use must stay: containers refer to its ID.
         """
         if not record.mtu or networks.network_mtu(network) == str(mtu):
             return False
         return not await self._engine.containers(networks=(str(network["Id"]), record.name))
 
     async def _ensure_bridge(self, record: NetworkRecord) -> None:
-        """Make the bridge if it is not there and not the engine's to make: a boot takes it."""
+        """Create a missing bridge, as after a boot, unless the engine creates its own bridges."""
         if not (await self._engine.dialect()).makes_bridges and await self._forwarder.ensure_bridge(
             record
         ):
             self._unconfigured.add(record.id)
 
     async def _remove(self, network: Json) -> None:
-        """Remove a copy, and its bridge if the engine does not do that."""
+        """Remove a local network from the engine, and its bridge if the engine leaves that."""
         await self._engine.remove_network(str(network["Id"]))
         if not (await self._engine.dialect()).makes_bridges:
             await self._remove_bridge(network["Labels"][NETWORK_LABEL])
@@ -124,24 +123,24 @@ class BridgeManager:
             await self._forwarder.remove_bridge(network_id)
 
     async def _configure(self, record: NetworkRecord) -> None:
-        """See to it that the bridge of a copy is there, and set up."""
+        """Make sure that a local network's bridge exists and is configured."""
         await self._ensure_bridge(record)
         if record.id in self._unconfigured:
             await self._forwarder.configure_bridge(record)
             self._unconfigured.discard(record.id)
 
     async def _restore(self, record: NetworkRecord) -> None:
-        """Give a copy its bridge back if a boot took it: a user may start a container there."""
+        """Recreate a local network's bridge after a boot, so that plain containers can start."""
         lock = self._creation_locks[record.id]
         if not (await self._engine.dialect()).makes_bridges and not lock.locked():
             async with lock:
                 await self._configure(record)
 
     async def prune(self, get_networks: Callable[[], Mapping[str, NetworkRecord]]) -> bool:
-        """Remove the copies of networks that are gone; says whether one is still in use.
+        """Remove the local copies of deleted networks. Returns whether one is still in use.
 
-        A task's container may outlive the records of its network. ``get_networks`` is asked after
-        the engine: what has been made meanwhile stays.
+        A task's container may outlive the records of its network. ``get_networks`` is called after
+        the engine has answered, so that networks created meanwhile stay.
         """
         in_use = False
         for network in await self._engine.list_local_networks():
@@ -157,7 +156,7 @@ class BridgeManager:
         return in_use
 
     def _drop_removed(self, retained_ids: Collection[str]) -> None:
-        """What was known of networks that are gone; but not who waits for one at this moment."""
+        """Drop the state of removed networks, except for locks that are held."""
         for ident in [i for i, lock in self._creation_locks.items() if not lock.locked()]:
             if ident not in retained_ids:
                 del self._creation_locks[ident]
@@ -169,12 +168,12 @@ class BridgeManager:
         self._unconfigured.intersection_update(retained_ids)
 
     def firewall_problem(self) -> str:
-        """What ails the engine's own firewall rules, or nothing."""
+        """A message if the engine's own firewall rules are missing, else ""."""
         rules_missing = self._last_refused and not self._forwarder.engine_has_rules
         return RULES_GONE if rules_missing or self._forwarder.engine_rules_gone else ""
 
     def failed_networks(self, network_ids: Collection[str]) -> tuple[str, ...]:
-        """The networks, of these, that the engine would not make, and why."""
+        """The errors of those of the given networks that the engine failed to create."""
         return tuple(
             reason for ident, reason in self._creation_errors.items() if ident in network_ids
         )

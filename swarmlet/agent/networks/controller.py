@@ -47,32 +47,32 @@ log = structlog.get_logger(__name__)
 # The names that this node resolves for its tasks, published again whenever they change.
 
 
-#: Seconds for which changes gather after a publication, unless a container waits for them.
+#: Seconds between publications, unless a container waits for one.
 PUBLISH_EVERY: Final = Seconds(0.2)
 
 
 class DnsPublisher:
-    """Has names answered by what ``tables`` are at any moment."""
+    """Publishes the current forwarding tables to this node's DNS server after each change."""
 
     def __init__(
         self, resolver: ResolverSupervisor, tables: Callable[[], ForwardingTables]
     ) -> None:
         self._resolver = resolver
         self._tables = tables
-        #: Of each task and container, those that it wants asked for what is not the cluster's.
+        #: The upstream nameservers of each task or container that sets its own.
         self._nameservers: dict[str, tuple[str, ...]] = {}
-        self._version = 1  # of what names must show
-        self._published = 0  # the version that names are answered by
+        self._version = 1  # incremented with each change
+        self._published = 0  # the version that the DNS server has
         self._awaited = 0  # the newest version that a container waits for
         self._progress = Wakeup()
 
     def mark_dirty(self) -> None:
-        """The tables are others now."""
+        """Schedule a publication, because the tables have changed."""
         self._version += 1
         self._progress.notify()
 
     def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
-        """Ask these for what is not the cluster's, for those of the tasks and containers there."""
+        """Set the upstream nameservers of tasks and containers, by ID. Ignores unknown IDs."""
         tasks = self._tables().tasks
         changed = {
             k: v
@@ -84,14 +84,14 @@ class DnsPublisher:
             self.mark_dirty()
 
     async def wait_published(self) -> None:
-        """Return once names are answered by all that was said so far."""
+        """Wait until all changes so far are published to the DNS server."""
         target_version = self._awaited = self._version
         self._progress.notify()
         while self._published < target_version:
             await self._progress.wait()
 
     async def run(self) -> None:
-        """Publish what changed, until cancelled."""
+        """Publish each change, until cancelled."""
         failed = False
         while True:
             with trio.move_on_after(TRY_AGAIN if failed else math.inf):
@@ -104,7 +104,7 @@ class DnsPublisher:
             except DiskFailed as exc:
                 log.warning("dns-table-not-written", reason=exc.message)
                 failed = True
-            self._published = version  # failed or not: a container that starts matters more
+            self._published = version  # also after a failure, so that containers can start
             self._progress.notify()
             with trio.move_on_after(PUBLISH_EVERY):
                 while self._awaited <= version:
@@ -122,22 +122,21 @@ class DnsPublisher:
 
 # --- controller ---------------------------------------------------------------------------------
 
-#: A burst of changes becomes a few writes of the file.
+#: Seconds between writes, so that a burst of changes causes only a few.
 SAVE_EVERY: Final = Seconds(0.5)
 
-#: Seconds after which a network that is gone, and still in use here, is looked at again.
+#: Seconds between attempts to remove a deleted network that is still in use here.
 SWEEP_EVERY: Final = Seconds(5.0)
 
-#: Seconds that a container waits for the kernel to forward for it: it takes milliseconds.
+#: Timeout in seconds for a container's forwarding rules, which normally take milliseconds.
 READY_WITHIN: Final = Seconds(10.0)
 
-#: Seconds for the engine to remove its networks when the node leaves; one that hangs is not waited
-#: for.
+#: Timeout in seconds for removing the engine's networks when the node leaves.
 SWEEP_TIMEOUT: Final = Seconds(10.0)
 
 
 class NetworkManager:
-    """:class:`swarmlet.agent.tasks.executor.TaskNetworks`; also receives forwarding records."""
+    """Applies this node's forwarding records, and sets up the networks of its containers."""
 
     def __init__(  # noqa: PLR0913 - one parameter for each part
         self,
@@ -162,19 +161,19 @@ class NetworkManager:
         self._records = ForwardingReceiver(self._file.load())
         self._halted: frozenset[str] = frozenset()
         self._silent: frozenset[int] = frozenset()
-        #: Why the tunnels' key is not replaced, or "".
+        #: Returns why the tunnel key cannot be rotated, or "".
         self.key_problem: Callable[[], str] = str
-        self._version = 1  # of what the disk must show
+        self._version = 1  # incremented with each change that must be saved
         self._updated = Wakeup()
         self._follow_scope = trio.CancelScope()
 
     @property
     def tables(self) -> ForwardingTables:
-        """What this node forwards by."""
+        """This node's current forwarding records."""
         return self._records.tables
 
     def apply_forwarding(self, message: ForwardingUpdate) -> None:
-        """A manager said what to forward by."""
+        """Apply a forwarding update from a manager."""
         if self._records.apply(message):
             self._forward()
             self._notify_changed()
@@ -196,15 +195,15 @@ class NetworkManager:
         self._updated.notify()
 
     async def wait_applied(self) -> None:
-        """Return once the kernel forwards by all that was said so far."""
+        """Wait until the kernel has all forwarding updates so far."""
         await self._forwarder.wait_applied()
 
     async def wait_ready(self) -> None:
-        """See :class:`swarmlet.agent.tasks.executor.TaskNetworks`."""
+        """Wait until the kernel has all forwarding updates so far. Raises EngineUnavailable."""
         await _ready(self._forwarder.wait_applied())
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep kernel, names and engine in line until cancelled, which touches none of them."""
+        """Keep kernel, DNS and engine up to date until cancelled. Cancelling undoes nothing."""
         self._forward()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._resolver.run)
@@ -222,9 +221,9 @@ class NetworkManager:
                 task_status.started()
 
     async def leave(self) -> None:
-        """Take everything away again; what cannot be is said, and does not keep the rest.
+        """Remove all of this node's cluster networking. A failed step is logged and skipped.
 
-        Nothing that managers say is followed any more, or it would all come back.
+        Updates from managers are ignored from now on, or they would restore everything.
         """
         self._follow_scope.cancel()
         await self._relay.stop()
@@ -240,14 +239,14 @@ class NetworkManager:
             log.warning("forwarding-rules-not-removed", reason=exc.message)
         await self._file.remove()
 
-    # --- what operators ask ---------------------------------------------------------------------
+    # --- diagnostics ----------------------------------------------------------------------------
 
     async def desired_plan(self) -> tuple[ForwardingPlan, str]:
-        """What the kernel shall hold, and why it does not (or nothing)."""
+        """The planned state of the kernel, and the error that keeps it from applying, or ""."""
         return await self._forwarder.desired_plan(), self._forwarder.failure
 
     async def check(self, *, fix: bool = False) -> NodeCheck:
-        """Compare kernel and names with what they should be; ``fix`` has it repaired first."""
+        """Compare the kernel and DNS with the plan; with ``fix``, repair them first."""
         dns_error = await self._resolver.problem()
         if fix and dns_error:
             await self._resolver.restart()
@@ -267,7 +266,7 @@ class NetworkManager:
         )
 
     async def connections(self, tasks: Collection[str]) -> dict[str, int]:
-        """How many TCP connections tasks of this node have. Raises ForwardingFailed."""
+        """Count the open TCP connections of each of these local tasks. Raises ForwardingFailed."""
         task_by_address = {
             attachment.address: task.id
             for task in map(self.tables.tasks.get, tasks)
@@ -280,10 +279,10 @@ class NetworkManager:
             counts[task_by_address[address]] += connections.open
         return dict(counts)
 
-    # --- places for tasks -----------------------------------------------------------------------
+    # --- endpoints ------------------------------------------------------------------------------
 
     async def prepare(self, task: Assignment) -> list[Endpoint]:
-        """See :class:`swarmlet.agent.tasks.executor.TaskNetworks`."""
+        """Set up a task's networks on this node, and return its endpoints."""
         if not task.attachments:
             return []
         dns = task.spec.container.dns_config
@@ -293,9 +292,10 @@ class NetworkManager:
     async def prepare_endpoints(
         self, ident: str, attachments: Sequence[Attachment], nameservers: tuple[str, ...]
     ) -> list[Endpoint]:
-        """Bring up networks on this node for a task or container. Raises as :meth:`prepare`.
+        """Set up the networks of a task or container on this node, and return its endpoints.
 
-        ``nameservers`` are asked for names that are not the cluster's; () leaves that to the host.
+        ``nameservers`` resolve names outside the cluster; () means those of the host. Raises
+        EngineError for a permanent failure, EngineUnavailable for a temporary one.
         """
         await self.wait_ready()  # the bridge's MTU is known then, too
         endpoints = [await self._endpoint(attachment) for attachment in attachments]
@@ -305,17 +305,17 @@ class NetworkManager:
         return endpoints
 
     def set_halted(self, task_ids: frozenset[str]) -> None:
-        """See :class:`swarmlet.agent.tasks.executor.TaskNetworks`."""
+        """Set the tasks that have no process, so that connections to them are refused."""
         if task_ids != self._halted:
             self._halted = task_ids
             self._forward()
 
     def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
-        """Ask these for what is not the cluster's, for those of the tasks and containers there."""
+        """Set the upstream nameservers of tasks and containers, by ID. Ignores unknown IDs."""
         self._dns.set_nameservers(nameservers)
 
     async def drain_connections(self, task: Assignment) -> None:
-        """See :class:`swarmlet.agent.tasks.executor.TaskNetworks`."""
+        """Wait until the clients of a stopping task have moved to other tasks, if they can."""
         await drain.drain_connections(
             task, tables=lambda: self.tables, count=self._forwarder.connections
         )
@@ -323,11 +323,11 @@ class NetworkManager:
     # --- other nodes ----------------------------------------------------------------------------
 
     async def probe_peers(self, only: Collection[int] | None = None) -> peer_health.ProbeReplies:
-        """Whether nodes answer, by their numbers: ``only`` these, or all that are not lost."""
+        """Probe the node numbers in ``only``, or all nodes that are not lost."""
         return await peer_health.probe_peers(self._own_tables(), self._rng, only)
 
     def unreached(self) -> tuple[str, ...]:
-        """The identifiers of the nodes that do not answer."""
+        """The IDs of the nodes that do not answer probes."""
         return tuple(sorted(p.id for p in self.tables.peers.values() if p.number in self._silent))
 
     def unreached_tunnels(self) -> tuple[str, ...]:
@@ -336,7 +336,7 @@ class NetworkManager:
         return tuple(sorted(p.id for p in peers if peer_health.tunnel_of(p.number) in self._silent))
 
     def set_unreachable(self, numbers: frozenset[int]) -> bool:
-        """Avoid the tasks of these nodes, whatever managers said; whether that is news."""
+        """Send no new connections to these nodes' tasks. Returns whether the set changed."""
         if numbers == self._silent:
             return False
         before = self._silent
@@ -378,7 +378,7 @@ class NetworkManager:
         if reason := self._forwarder.tunnel_problem():
             raise EngineUnavailable(f"{summary} at the moment: {reason}")
 
-    # --- what follows a change ------------------------------------------------------------------
+    # --- saving and pruning ---------------------------------------------------------------------
 
     async def _follow_disk(self) -> None:
         retry, saved_version, pending, last_error = Backoff(rng=self._rng), 0, False, ""
@@ -391,14 +391,14 @@ class NetworkManager:
             try:
                 if saved_version != version:
                     await self._file.save(self.tables)
-                # Most changes concern tasks alone. Their sweep can wait, and serves many.
+                # Most changes concern only tasks, so one later prune can serve many of them.
                 networks, pending = set(self.tables.networks), True
                 if networks != pruned_for or trio.current_time() >= prune_at:
                     pending = await self._bridges.prune(lambda: self.tables.networks)
                     pruned_for = networks
                     prune_at = -math.inf if pending else trio.current_time() + SWEEP_EVERY
             except SwarmletError as exc:
-                if exc.message != last_error:  # an engine may be away for a night
+                if exc.message != last_error:  # the engine may be down for hours
                     log.warning("networks-not-reconciled", reason=exc.message)
                 last_error = exc.message
                 await retry.wait()
@@ -409,7 +409,7 @@ class NetworkManager:
 
 
 async def _ready(awaitable: Coroutine[object, object, None]) -> None:
-    """Wait for it, but not for ever. Raises EngineUnavailable."""
+    """Await a network operation. Raises EngineUnavailable after ``READY_WITHIN`` seconds."""
     with trio.move_on_after(READY_WITHIN):
         await awaitable
         return

@@ -12,18 +12,18 @@ from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
 from swarmlet.runtime.clock import Seconds
 
-#: Seconds for what was said last to reach the kernel: until then it differs for a good reason.
+#: Seconds to wait for pending updates to reach the kernel before comparing.
 SETTLED_WITHIN: Final = Seconds(2.0)
 
-#: Looks at what differs, and seconds between two of them. The kernel follows tasks that come and go
-#: within about a second (:mod:`swarmlet.net.kernel.monitor`): only what every look finds is wrong.
+#: The number of comparisons, and the seconds between them. The kernel follows task changes within
+#: about a second (:mod:`swarmlet.net.kernel.monitor`), so only a difference in every round counts.
 CHECK_ROUNDS: Final = 5
 CHECK_INTERVAL: Final = Seconds(0.5)
 
-#: Seconds for a repair. It takes a fraction of one; what fails is tried again without us.
+#: Timeout in seconds for a repair, which takes under a second. The forwarder retries failures.
 REPAIRED_WITHIN: Final = Seconds(10.0)
 
-#: Named of one look's differences; a flushed table has thousands.
+#: The most differences to list; a flushed table has thousands.
 MAX_LISTED: Final = 50
 
 _NO_RECORDS: Final = "no manager has sent this node its forwarding records yet"
@@ -32,7 +32,7 @@ _NO_RECORDS: Final = "no manager has sent this node its forwarding records yet"
 async def check_networking(
     forwarder: Forwarder, tables: ForwardingTables, *, resolver: str, fix: bool = False
 ) -> NodeCheck:
-    """Look at the kernel; with ``fix`` have it repaired first. ``resolver``: what ails names."""
+    """Compare the kernel with the plan; ``fix`` repairs it first. ``resolver`` is a DNS error."""
     if not tables.me:
         return NodeCheck(failure=_NO_RECORDS, resolver=resolver)
     failure, drift, remaining = "", list[str](), list[str]()
@@ -69,7 +69,7 @@ async def check_networking(
 
 
 def _unneeded(tables: ForwardingTables) -> set[TrafficKind]:
-    """What a firewall may refuse, because tunnels take its place."""
+    """The kinds of traffic that a firewall may block, because this node uses tunnels instead."""
     own_peer = tables.own_peer
     if own_peer and own_peer.behind_nat:
         return {TrafficKind.VXLAN, TrafficKind.CONTROL, TrafficKind.WIREGUARD}

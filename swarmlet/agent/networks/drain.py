@@ -26,7 +26,7 @@ ConnectionCounter = Callable[[Collection[str]], Awaitable[Mapping[str, Connectio
 async def drain_connections(
     task: Assignment, *, tables: Callable[[], ForwardingTables], count: ConnectionCounter
 ) -> None:
-    """Return when they went elsewhere, or cannot; ``tables`` are those of any moment."""
+    """Wait until a task's clients have moved elsewhere, if they can, or the drain times out."""
     addresses = [attachment.address for attachment in task.attachments if attachment.address]
     sleeps = falls_asleep(tables(), task)
     with trio.move_on_after(drain_timeout(task)):
@@ -45,30 +45,29 @@ async def drain_connections(
 # --- the decision -------------------------------------------------------------------------------
 # A task that is to stop may have clients on older connections. This part is pure.
 #
-# It gets no new connections any more, but a kept-alive one goes on until its server ends it, and
-# how a server ends it is the matter: one that is told to stop closes what is idle between two
-# requests, and the next request, on its way already, is lost. So the task is not told while clients
-# are busy, for some seconds; web servers end a connection in an orderly way after some number of
-# requests.
+# It gets no new connections, but a keep-alive connection lasts until the server closes it. A server
+# that gets the stop signal closes connections between two requests, and loses a request that is
+# already on its way. So the signal is delayed for some seconds while clients are busy: web servers
+# close a connection cleanly after a number of requests.
 
-#: Seconds between two looks at a task's connections; longer when a look takes long: there are many
-#: flows then, and forwarding has to be looked after meanwhile.
+#: Seconds between counts of a task's connections, and the pause as a multiple of a count's duration
+#: if that is longer: counting many flows must leave time for forwarding updates.
 POLL_INTERVAL: Final = Seconds(0.25)
 POLL_COST_FACTOR: Final = 10
 
 
 def drain_timeout(task: Assignment) -> Seconds:
-    """How long a task's clients are waited for."""
+    """The longest time to wait for a task's clients before it is stopped."""
     return Seconds(defaults.drain_period(task.spec.container) / SECOND)
 
 
 def poll_delay(elapsed: Seconds) -> Seconds:
-    """How long to wait after a look that took so long."""
+    """The pause before the next count of connections, if the last count took ``elapsed``."""
     return Seconds(max(POLL_INTERVAL, POLL_COST_FACTOR * elapsed))
 
 
 def falls_asleep(tables: ForwardingTables, task: Assignment) -> bool:
-    """Whether a task goes because its service was idle: any connection has only just arrived."""
+    """Whether a task stops because its service scales to zero; any connection is then new."""
     service = tables.services.get(task.service_id)
     if service is None or not service.on_demand or task.desired is not TaskState.REMOVE:
         return False
@@ -76,7 +75,7 @@ def falls_asleep(tables: ForwardingTables, task: Assignment) -> bool:
 
 
 def has_other_backends(tables: ForwardingTables, task: Assignment) -> bool:
-    """Whether clients that leave a task find another one; if not, waiting makes it worse."""
+    """Whether a task's service has another reachable task for its clients to move to."""
     ready = {peer.number for peer in tables.peers.values() if peer.reach is Reachability.READY}
     return task.service_id in tables.services and any(
         other.service_id == task.service_id

@@ -1,7 +1,7 @@
 """Probes the other nodes over the data path, and keeps new connections away from silent ones.
 
 Managers detect failed nodes (docs/design/manager.md), but not a path that a firewall has closed,
-and they may be away. Existing connections end only when a manager declares a node down.
+and they may be down. Existing connections end only when a manager declares a node down.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Mapping
@@ -31,18 +31,18 @@ ROUND: Final = Seconds(1.0)
 #: Seconds between two rounds with a manager.
 IDLE_ROUND: Final = Seconds(5.0)
 
-#: With more peers than this, that pause grows in proportion: every node asks every other one.
+#: With more peers than this, the pause grows in proportion, since every node probes all others.
 PEERS_PER_IDLE_ROUND: Final = 10
 
-#: Rounds in a row without an answer. Each is a few questions already.
+#: Unanswered rounds in a row that make a peer silent. Each round sends several probes.
 MISSES: Final = 2
 
-#: Answers in a row before a silent peer gets connections again. Each relapse doubles them, up to
-#: the limit; as many answers as that limit make a peer's relapses forgotten.
+#: Answers in a row before a silent peer gets connections again. Each relapse doubles the number, up
+#: to the limit; more answers in a row than the limit reset it.
 ANSWERS: Final = 2
 MAX_ANSWERS: Final = 64
 
-#: Whether each node answered, by its number. None: it did not, but its release may ignore probes.
+#: Whether each node answered, by node number. None: it did not, but its version may ignore probes.
 #: A tunnel beside a node's plain path is judged like a peer of its own: see :func:`tunnel_of`.
 ProbeReplies = Mapping[int, bool | None]
 
@@ -57,7 +57,7 @@ class _PeerState:
     misses: int = 0
     answers: int = 0
     is_silent: bool = False
-    #: Answers that end its present or last silence; 0 without a recent one.
+    #: Answers needed to end its current or last silence; 0 without a recent one.
     needed: int = 0
 
     def record(self, *, answered: bool) -> None:
@@ -71,13 +71,13 @@ class _PeerState:
 
 
 class PeerProbeHistory:
-    """Who answered, round after round. Pure."""
+    """Decides from successive rounds of probes which peers are silent. Pure."""
 
     def __init__(self) -> None:
         self._peers: dict[int, _PeerState] = {}
 
     def record_round(self, replies: ProbeReplies, *, is_partial: bool = False) -> frozenset[int]:
-        """Take in a round; returns who is silent. A whole round forgets peers that it lacks."""
+        """Record a round of probes, and return the silent peers. A full round drops absent ones."""
         if not is_partial:
             self._peers = {n: state for n, state in self._peers.items() if n in replies}
         for number, answered in replies.items():
@@ -91,10 +91,10 @@ class PeerProbeHistory:
 
 
 class PeerMonitor:
-    """Probes in rounds.
+    """Probes the other nodes periodically, and reports the silent ones to ``on_change``.
 
-    ``disconnected_for`` is for how long no manager was there. ``ask`` probes some nodes, or all for
-    None. ``on_change`` takes those that are silent.
+    ``disconnected_for`` returns the time without a manager. ``probe`` probes the given nodes, or
+    all nodes for None.
     """
 
     def __init__(
@@ -131,7 +131,7 @@ class PeerMonitor:
 
 
 def devices_to(tables: ForwardingTables, peers: Collection[PeerRecord]) -> dict[str, list[int]]:
-    """The numbers of these peers by the device that leads to them; none of those without a path."""
+    """Group the numbers of peers by the device that reaches them. Omits peers without a path."""
     own_peer = tables.own_peer
     devices = {PeerPath.PLAIN: DEVICE, PeerPath.TUNNEL: ENCRYPTED_DEVICE}
     by_device: dict[str, list[int]] = {}
@@ -150,7 +150,7 @@ def _is_attached(task: TaskRecord, networks: Collection[str]) -> bool:
 
 
 def separate_tunnels(tables: ForwardingTables) -> set[int]:
-    """The nodes with a plain path whose tasks this one reaches through a tunnel.
+    """The nodes that have a plain path, but whose tasks this node reaches through a tunnel.
 
     Their tasks share an encrypted network with this node, or are published. Other nodes may have
     built no tunnel.
@@ -178,9 +178,9 @@ def separate_tunnels(tables: ForwardingTables) -> set[int]:
 async def probe_peers(
     tables: ForwardingTables, rng: Rng, only: Collection[int] | None = None
 ) -> dict[int, bool | None]:
-    """Whether nodes that are not lost answer by the way that tasks' packets take.
+    """Probe nodes that are not lost over the data path, and return whether each answered.
 
-    One that ignores pings may still answer TCP. One that could not be asked is left out.
+    A node that ignores pings is tried with TCP. A node that could not be probed is left out.
     """
     peers = {
         peer.number: peer

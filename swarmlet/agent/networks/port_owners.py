@@ -1,7 +1,7 @@
 """Finds the container behind each port of this node's bridges.
 
-The container is not asked, because it could take another container's address. The engine knows the
-container's addresses and process, and the kernel knows which namespace a port leads to.
+The container itself is not trusted, because it could claim another container's address. The engine
+reports its addresses and process, and the kernel reports which namespace a port leads to.
 """
 
 import math
@@ -31,40 +31,39 @@ log = structlog.get_logger(__name__)
 
 Json = dict[str, Any]
 
-#: Containers that are inspected at once.
 PARALLEL_INSPECTIONS: Final = 8
 
 _ANY_ADDRESS: Final = "0.0.0.0"  # noqa: S104 - compared, not listened on
 
-#: Seconds between two searches for the owner of a port, at least. A port is there before its
-#: container runs, and the start is announced: searching meanwhile would only slow the engine down.
+#: The least seconds between searches for a port's owner. A port exists before its container runs,
+#: and the start causes an event, so searching meanwhile would only slow the engine down.
 SEARCH_INTERVAL: Final = 1.0
 
 _MAC: Final = re.compile(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}")
 
 
 class PortOwnerResolver:
-    """Asks when a container starts, and while there is a port whose container is not known."""
+    """Identifies the container behind each bridge port, and passes the result to the forwarder."""
 
     def __init__(self, engine: Engine, forwarder: Forwarder, *, rng: Rng) -> None:
         self._engine = engine
         self._forwarder = forwarder
         self._rng = rng
         self._calls = trio.CapacityLimiter(PARALLEL_INSPECTIONS)
-        self._started: set[str] = set()  # containers, since the last look
-        #: Bridges by the engine's identifiers of networks; "" for networks of others.
+        self._started: set[str] = set()  # containers that started since the last round
+        #: Bridge names by the engine's network ID; "" for networks that are not the cluster's.
         self._bridges: dict[str, str] = {}
         self._wake = Wakeup()
 
     async def run(self) -> None:
-        """See to it that all are known, until cancelled."""
+        """Identify the owners of new bridge ports, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_starts)
             nursery.start_soon(self._watch_ports)
             await self._identify_all()
 
     async def _watch_starts(self) -> NoReturn:
-        """The engine tells sooner than the kernel's ports are looked at."""
+        """Follow the engine's start events, which arrive before the forwarder sees a new port."""
         retry = Backoff(rng=self._rng)
         while True:
             try:
@@ -82,7 +81,7 @@ class PortOwnerResolver:
             self._wake.set()
 
     async def _identify_all(self) -> NoReturn:
-        """One that is not found is asked for again: a port may be there before its process is."""
+        """Identify unknown ports, with retries: a port may exist before its process does."""
         retry, attempted, search_at = Backoff(rng=self._rng), frozenset[int](), -math.inf
         while True:
             self._wake.clear()
@@ -108,7 +107,7 @@ class PortOwnerResolver:
         return frozenset(port.number for port in unowned_ports(self._forwarder.ports).values())
 
     async def _identify(self, started: set[str], *, search: bool) -> None:
-        """Identify the containers that started and, with ``search``, all that are not known."""
+        """Identify the containers that started and, with ``search``, all unidentified ones."""
         containers = started | await self._unidentified_containers() if search else started
         with ExitStack() as files:
             namespaces: list[Sandbox] = []
@@ -119,7 +118,7 @@ class PortOwnerResolver:
                 await self._forwarder.set_port_owners(namespaces)
 
     async def _bridges_of(self, *containers: Json) -> Mapping[str, str]:
-        """The bridges of these containers' networks. The engine is asked only about new ones."""
+        """Bridge names by network ID. Queries the engine only if a container has a new network."""
         used = {n: "" for container in containers for n in networks.container_endpoints(container)}
         if not used.keys() <= self._bridges.keys():
             copies = await self._engine.list_local_networks()
@@ -129,7 +128,7 @@ class PortOwnerResolver:
         return self._bridges
 
     async def _unidentified_containers(self) -> set[str]:
-        """Containers of which a port is not known, if there is such a port."""
+        """The IDs of the containers with an address that is not yet matched to a bridge port."""
         if not self._unknown():
             return set()
         containers = await self._engine.containers()
@@ -148,16 +147,16 @@ class PortOwnerResolver:
     async def _open_namespace(
         self, container: str, files: ExitStack, namespaces: list[Sandbox]
     ) -> None:
-        """Open a container's network namespace, if it is sure to be its."""
+        """Open a container's network namespace, and add it to ``namespaces`` if its PID held."""
         async with self._calls:
-            with suppress(SwarmletError):  # it is asked for again
+            with suppress(SwarmletError):  # retried later
                 details = await self._engine.inspect(container)
                 copies = await self._bridges_of(details)
                 process = networks.container_pid(details)
                 if not _port_owners(details, copies) or (namespace := _open(process)) is None:
                     return
                 files.callback(os.close, namespace)
-                # Another process may have had that number by then.
+                # The PID may have been reused meanwhile.
                 rechecked = await self._engine.inspect(container)
                 if networks.container_pid(rechecked) == process:
                     forwarded = (await self._engine.dialect()).forwards_ports
@@ -186,7 +185,7 @@ def _port_mappings(details: Json) -> Iterator[PortMapping]:
 def _port_owners(
     container: Json, copies: Mapping[str, str], mappings: tuple[PortMapping, ...] = ()
 ) -> dict[str, PortOwner]:
-    """What a container was given at the bridges of these networks of the engine."""
+    """A container's IP and MAC address on each of the cluster's bridges, by bridge name."""
     return {
         copies[network]: PortOwner(address, mac, mappings)
         for network, (address, mac) in networks.container_endpoints(container).items()

@@ -26,14 +26,14 @@ R = TypeVar("R", bound=ForwardingRecord)
 
 
 class ForwardingReceiver:
-    """The tables so far. A change counts when its last piece is there."""
+    """Assembles the forwarding tables from updates. An update applies after its last piece."""
 
     def __init__(self, tables: ForwardingTables | None = None) -> None:
         self.tables = tables or ForwardingTables()
         self._pieces: list[ForwardingUpdate] = []
 
     def apply(self, message: ForwardingUpdate) -> bool:
-        """Take in one message; returns whether :attr:`tables` changed."""
+        """Add one piece of an update. Returns whether :attr:`tables` changed."""
         if message.full:
             self._pieces.clear()
         self._pieces.append(message)
@@ -46,7 +46,7 @@ class ForwardingReceiver:
 
 
 def merge_tables(tables: ForwardingTables, pieces: Sequence[ForwardingUpdate]) -> ForwardingTables:
-    """The tables with the changes of these messages."""
+    """Return the forwarding tables with the pieces of one update applied."""
     return replace(
         tables,
         me=pieces[-1].me,
@@ -61,7 +61,7 @@ def merge_tables(tables: ForwardingTables, pieces: Sequence[ForwardingUpdate]) -
 def _merge_table(
     table: dict[str, R], changes: Iterable[tuple[tuple[R, ...], tuple[str, ...]]]
 ) -> dict[str, R]:
-    """One copy for all changes, and none if they do not concern the table."""
+    """Apply changed and removed records to a table, which is copied at most once."""
     new = table
     for changed, removed in changes:
         if new is table:
@@ -74,23 +74,22 @@ def _merge_table(
     return new
 
 
-# --- the file -----------------------------------------------------------------------------------
-# A node that boots without managers forwards by the records that it saved.
+# A node that boots without managers uses the records that it saved.
 
-#: Version of the file's form: its first byte.
+#: The version of the file format, stored in the first byte.
 VERSION: Final = 1
 FILE: Final = "forwarding"
 
 
 class ForwardingFile:
-    """The file, in a directory that is made when it is first needed."""
+    """The file with this node's forwarding records. Its directory is created on first use."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / FILE
         self._write_lock = trio.Lock()
 
     def load(self) -> ForwardingTables:
-        """What was kept; nothing if it is not there or damaged: managers will say it again."""
+        """Read the saved forwarding tables; empty ones if the file is missing or damaged."""
         try:
             raw = self._path.read_bytes()
             if raw[:1] == bytes([VERSION]):
@@ -102,7 +101,7 @@ class ForwardingFile:
         return ForwardingTables()
 
     async def save(self, tables: ForwardingTables) -> None:
-        """Keep this. Raises DiskFailed."""
+        """Write the forwarding tables to disk. Raises DiskFailed."""
         async with self._write_lock:
             if is_large(tables):
                 tables = await compute(partial(with_encoded_tasks, tables), is_long=True)
@@ -110,6 +109,6 @@ class ForwardingFile:
             await trio.to_thread.run_sync(durable.save_private_file, self._path, data)
 
     async def remove(self) -> None:
-        """Keep nothing any more. A write that is under way would bring the file back."""
+        """Delete the file, after any write in progress, which would recreate it."""
         async with self._write_lock:
             self._path.unlink(missing_ok=True)

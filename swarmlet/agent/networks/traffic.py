@@ -20,8 +20,8 @@ from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
-#: Seconds between two samples, and for each node of a large cluster: the leader gets at most 250
-#: reports a second.
+#: Seconds between samples, and the seconds per node in a large cluster, so that the leader gets at
+#: most 250 reports a second.
 SAMPLE_INTERVAL: Final = 2.0
 INTERVAL_PER_NODE: Final = 0.004
 
@@ -33,7 +33,7 @@ LOG_RETRY: Final = 10.0
 
 
 class TrafficMonitor:
-    """Connects the two."""
+    """Samples the kernel's traffic counters of tasks, and reports them to the leader."""
 
     def __init__(self, forwarder: Forwarder, session: AgentSession) -> None:
         self._forwarder = forwarder
@@ -43,7 +43,7 @@ class TrafficMonitor:
         #: The addresses of each metered task that serves here.
         self._tasks: dict[str, tuple[str, ...]] = {}
         self._meters: dict[str, TaskMeter] = {}
-        #: By service: the first client that waits, and when the last one has given up.
+        #: By service: the first waiting client, and the time at which the last one times out.
         self._waiting: dict[str, tuple[str, float]] = {}
         self._has_work = Wakeup()
         self._needs_log = trio.Event()
@@ -51,7 +51,7 @@ class TrafficMonitor:
         self._cannot_wake = False
 
     def set_plan(self, plan: ServicePlan, node_count: int) -> None:
-        """Follow what the kernel holds now."""
+        """Update the metered tasks and sleeping services from the plan that the kernel now has."""
         before, self._plan = self._plan, plan
         self._interval = max(SAMPLE_INTERVAL, INTERVAL_PER_NODE * node_count)
         if plan.metered is not before.metered:
@@ -65,7 +65,7 @@ class TrafficMonitor:
             self._report(changed=True)
 
     async def run(self) -> None:
-        """Report until cancelled."""
+        """Sample and report traffic, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_clients)
             while True:
@@ -86,7 +86,7 @@ class TrafficMonitor:
         self._session.report_traffic(report, changed=changed)
 
     async def _try_sample(self) -> bool:
-        """Return whether figures changed. After a failure there are none, so nothing sleeps."""
+        """Sample, and return whether figures changed. A failure drops all, so nothing sleeps."""
         metered_before = set(self._meters)
         try:
             changed, self._failure = await self._sample(self._tasks), ""
@@ -152,7 +152,7 @@ class TrafficMonitor:
             self._has_work.set()
 
     def _expire_clients(self) -> bool:
-        """Forget clients that have a task now or gave up; return whether there were any."""
+        """Drop waiting clients that are served or timed out. Returns whether there were any."""
         expired = [
             service
             for service, (_, deadline) in self._waiting.items()

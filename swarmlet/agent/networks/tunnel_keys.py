@@ -1,6 +1,6 @@
 """This node's keys for encrypted networks: it generates, stores and rotates them.
 
-The private ones are in one file that only its owner may read; only public ones are told to others.
+The private keys are in one file that only its owner may read. Only public keys leave the node.
 """
 
 import base64
@@ -31,14 +31,14 @@ log = structlog.get_logger(__name__)
 
 FILE: Final = "tunnel-keys.json"
 
-#: Between two looks: at the tunnels while a key is replaced, else at the clock, or whether what was
-#: missing to encrypt was installed.
+#: Seconds between checks: of the handshakes during a rotation; otherwise of the key's age, or of
+#: whether the host now supports encryption.
 ROTATION_POLL: Final = Seconds(5.0)
 IDLE_POLL: Final = Seconds(60.0)
 
 
 class TunnelKeyManager:
-    """Holds the keys; ``changed`` is called when what others must know of them has."""
+    """Stores and rotates this node's WireGuard keys. Calls ``changed`` when public keys change."""
 
     def __init__(
         self,
@@ -59,12 +59,12 @@ class TunnelKeyManager:
         self._last_error = ""
         self._stopped = False
         self._tables = tables
-        #: Why the key is not replaced although that is overdue, or "".
+        #: Why an overdue rotation is blocked, or "".
         self.problem = ""
 
     @property
     def public(self) -> TunnelKeys | None:
-        """What others must know; None while this node cannot encrypt."""
+        """The public keys for other nodes; None while this node cannot encrypt."""
         ring = self._ring
         if ring is None:
             return None
@@ -72,7 +72,7 @@ class TunnelKeyManager:
         return TunnelKeys(lanes=(first, second), lane=ring.lane)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Hand out keys and replace them, until cancelled or the node leaves."""
+        """Load or create the keys and rotate them, until cancelled or the node leaves."""
         await self._try_start()
         task_status.started()
         while True:
@@ -89,7 +89,7 @@ class TunnelKeyManager:
                 log.warning("tunnel-keys-not-rotated", reason=exc.message)
 
     async def rotate_if_due(self) -> None:
-        """Take the next step if it is time. Raises DiskFailed, or TunnelFailed."""
+        """Take the next step of the key rotation if it is due. Raises DiskFailed, TunnelFailed."""
         ring, now = self._ring, self._clock()
         assert ring is not None
         handshakes = await self._forwarder.handshakes()
@@ -122,7 +122,7 @@ class TunnelKeyManager:
         await self._use(ring)
 
     def discard_keys(self) -> None:
-        """Throw the keys away: the node leaves."""
+        """Delete the keys and stop rotating them, when the node leaves."""
         self._stopped, self._ring = True, None
         self._file.unlink(missing_ok=True)
 
@@ -142,7 +142,7 @@ class TunnelKeyManager:
         return TunnelKeyring(lanes=(new_key(), ""), since=self._clock())
 
     def _load(self) -> TunnelKeyring | None:
-        """What was kept; a file that cannot be read is as good as none: keys are soon replaced."""
+        """Read the saved keys; None if the file is missing or damaged, which means new keys."""
         try:
             ring = msgspec.json.decode(self._file.read_bytes(), type=TunnelKeyring)
             if ring.lane in {0, 1} and ring.lanes[ring.lane]:
@@ -156,14 +156,14 @@ class TunnelKeyManager:
         return None
 
     async def _use(self, ring: TunnelKeyring) -> None:
-        """Keep the keys, then use them, then tell of them; not once they are forgotten.
+        """Save the keys, apply them to the tunnels and announce them, unless they are discarded.
 
         Raises DiskFailed.
         """
         await trio.to_thread.run_sync(
             durable.save_private_file, self._file, msgspec.json.encode(ring)
         )
-        if self._stopped:  # forgotten meanwhile
+        if self._stopped:  # discarded meanwhile
             self._file.unlink(missing_ok=True)
             return
         self._ring = ring
@@ -174,16 +174,15 @@ class TunnelKeyManager:
         self._changed()
 
 
-# --- key pairs ----------------------------------------------------------------------------------
-# Keys of tunnels (Curve25519), as WireGuard spells them: base64 of the raw bytes.
+# Curve25519 keys in WireGuard's format: base64 of the raw bytes.
 
 
 def new_key() -> str:
-    """A fresh private key."""
+    """Generate a WireGuard private key."""
     return base64.b64encode(X25519PrivateKey.generate().private_bytes_raw()).decode()
 
 
 def public_key(private: str) -> str:
-    """The public key of a private one. Raises ValueError where that is none."""
+    """Derive the public key from a private key. Raises ValueError for an invalid key."""
     key = X25519PrivateKey.from_private_bytes(base64.b64decode(private, validate=True))
     return base64.b64encode(key.public_key().public_bytes_raw()).decode()

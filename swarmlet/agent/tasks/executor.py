@@ -44,25 +44,25 @@ Json = Any
 
 
 class TaskNetworks(Protocol):
-    """The node's networks, as its worker needs them."""
+    """The network operations that the worker needs to start and stop tasks."""
 
     async def prepare(self, task: Assignment) -> list[Endpoint]:
-        """Bring up the networks of a task on this node; its places in them, the first one first.
+        """Set up a task's networks on this node, and return its endpoints in the task's order.
 
-        Raises EngineError for what repeating will not change, EngineUnavailable for the rest.
+        Raises EngineError for a permanent failure, EngineUnavailable for a temporary one.
         """
         ...
 
     def set_halted(self, task_ids: frozenset[str]) -> None:
-        """These tasks have no process: refuse what is sent to them."""
+        """Set the tasks that have no process, so that connections to them are refused."""
         ...
 
     async def wait_ready(self) -> None:
-        """Return once the kernel forwards by all that was said so far. Raises EngineUnavailable."""
+        """Wait until the kernel has all forwarding updates so far. Raises EngineUnavailable."""
         ...
 
     async def drain_connections(self, task: Assignment) -> None:
-        """Return when the clients of a task that is to stop went elsewhere, or cannot."""
+        """Wait until the clients of a stopping task have moved to other tasks, if they can."""
         ...
 
 
@@ -72,11 +72,11 @@ class TaskImages(Protocol):
     address: str
 
     async def pull(self, source: ImageSource, task_id: str) -> None:
-        """Have the engine pull an image from there. Raises SwarmletError."""
+        """Make the engine pull an image from the image store. Raises SwarmletError."""
         ...
 
 
-#: Starts the store if need be. Raises SwarmletError.
+#: Returns the image store, and starts it if needed. Raises SwarmletError.
 OpenImages = Callable[[], Awaitable[TaskImages]]
 
 
@@ -84,7 +84,7 @@ OpenImages = Callable[[], Awaitable[TaskImages]]
 
 
 class TaskExecutor:
-    """Acts on a unit's container, and lets the unit learn what came of it."""
+    """Pulls, creates, starts, stops or removes a task's container, and records the result."""
 
     def __init__(  # noqa: PLR0913 - the worker wires it once
         self,
@@ -113,13 +113,13 @@ class TaskExecutor:
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
 
     def awaits_payloads(self, handle: TaskHandle) -> bool:
-        """Whether a task needs something that only managers have, and none has spoken yet."""
+        """Whether a task needs secrets or configs that no manager has sent since the start."""
         return self._payloads.awaits_payloads(handle.task)
 
     async def execute(self, handle: TaskHandle, action: TaskAction) -> None:
-        """Do one thing. Raises EngineUnavailable, or an EngineError that a later try may not get.
+        """Run one lifecycle action. Raises EngineUnavailable, or an EngineError worth a retry.
 
-        A refusal that repeating will not change is noted on the unit instead.
+        A permanent failure is recorded on the handle instead.
         """
         handle.acting = True
         try:
@@ -165,7 +165,7 @@ class TaskExecutor:
                 handle.pulling = None
 
     async def _pull_with_newest_login(self, handle: TaskHandle) -> None:
-        """The login may be renewed while the pull waits for its turn."""
+        """Pull a task's image; retry if its registry login was renewed during a failed pull."""
         while True:
             task = handle.task
             try:
@@ -178,7 +178,7 @@ class TaskExecutor:
         async with self._creates:
             if unsupported := convert.too_new(handle.task, parse_version(self._engine.api_version)):
                 raise PreparationFailed(unsupported)
-            self._record_incarnation(handle)  # so that it is on disk when the container is made
+            self._record_incarnation(handle)  # early, so that it is on disk by the start
             task = await self._templates.expand(handle.task)
             await require_volumes(self._engine, task, self._protected_volumes)
             endpoints = await self._networks.prepare(task)
@@ -194,25 +194,26 @@ class TaskExecutor:
         handle.observe(remark=await self._volume_warnings(task, container_id))
 
     async def _volume_warnings(self, task: Assignment, container_id: str) -> str:
-        """What a user should know of the volumes of a task."""
+        """Warnings for the user about a task's volumes, joined into one line."""
         remarks = [await volume_mismatch_warning(self._engine, task.spec.container.mounts)]
         if task.volumes:
             remarks += hidden_data_warnings(await self._engine.inspect(container_id), task.volumes)
         return "; ".join(filter(None, remarks))
 
     def _record_incarnation(self, handle: TaskHandle) -> None:
-        """Note under which engine a container is about to run: one that dies with it says no more.
+        """Record the engine incarnation under which a task's container is about to run.
 
-        (:mod:`swarmlet.agent.core.lifecycle`.)
+        This identifies containers that die with their engine
+        (:mod:`swarmlet.agent.core.lifecycle`).
         """
         if handle.seen_in != self._watcher.incarnation:
             handle.seen_in = self._watcher.incarnation
             self._persister.mark_dirty()
 
     async def _start(self, handle: TaskHandle) -> None:
-        """Start a container in all of its networks: a daemon may have died after the create.
+        """Start a container, after restoring its missing networks, secrets and configs.
 
-        And with its files: a host that went down has lost them, and bridges that we made.
+        The daemon may have died right after the create, and a reboot removes files and bridges.
         """
         await self._payloads.prepare(handle.task, self._templates.for_task)
         if len(handle.task.attachments) > 1 or not (await self._engine.dialect()).makes_bridges:
@@ -225,8 +226,8 @@ class TaskExecutor:
         await self._engine.start(handle.container_ref)
 
     async def _stop(self, handle: TaskHandle) -> None:
-        # Not under the limit: a stop waits for the grace period, not for the engine.
-        has_spec = handle.task.spec.container_spec is not None  # else a stranger: the engine knows
+        # No call limit here: a stop mostly waits for the grace period.
+        has_spec = handle.task.spec.container_spec is not None  # an orphan has none
         grace = convert.stop_seconds(handle.task.spec) if has_spec else None
         if has_spec and _needs_draining(handle):
             with trio.CancelScope() as scope:
@@ -245,7 +246,7 @@ class TaskExecutor:
         action: TaskAction,
         exc: EngineError | PreparationFailed | NotFound,
     ) -> None:
-        """Judge an answer that repeating will not change."""
+        """Record an engine's refusal of an action on the handle, or raise it for a retry."""
         no_image = isinstance(exc, NotFound) and "no such image" in exc.message.lower()
         if action is TaskAction.CREATE and no_image and not handle.pulled:
             handle.observe(image_missing=True)
@@ -260,14 +261,14 @@ class TaskExecutor:
         elif isinstance(exc, NotFound):
             self._watcher.observe(handle, None)
         else:
-            raise exc  # a stop or a removal that the engine cannot do now: again, later
+            raise exc  # a failed stop or removal is retried later
 
     async def _adopt_by_name(self, handle: TaskHandle, conflict: EngineError) -> None:
-        """The name is taken: by this task, when a create was cut off before its answer came."""
+        """Resolve a name conflict: adopt the container if an interrupted create left it."""
         try:
             container = convert.parse_container(await self._engine.inspect(handle.task.name))
         except NotFound:
-            return  # it went away meanwhile: create again
+            return  # it was removed meanwhile: create again
         if container.task_id == handle.task.task_id:
             self._watcher.observe(handle, container)
         else:
@@ -277,7 +278,7 @@ class TaskExecutor:
 
 
 def _needs_draining(handle: TaskHandle) -> bool:
-    """Whether a manager took a task out of service; one that failed has nothing to answer with."""
+    """Whether to drain a task's connections: a manager stops it, and it has not failed."""
     stop_requested = handle.task.desired > TaskState.RUNNING and not handle.gone
     return stop_requested and not handle.known.state(handle.task).ended
 
@@ -286,14 +287,14 @@ def _needs_draining(handle: TaskHandle) -> bool:
 
 
 class TemplateContextProvider:
-    """Asks the engine about the machine, once, when a first template needs it."""
+    """Provides the values for a task's templates. Queries the engine once, on first use."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._node: NodeDescription | None = None
 
     async def for_task(self, task: Assignment) -> TemplateContext:
-        """The facts of a task. Raises EngineUnavailable or EngineError."""
+        """The values for a task's templates. Raises EngineUnavailable or EngineError."""
         if self._node is None:
             self._node = await describe_node(self._engine)
         return TemplateContext(
@@ -321,15 +322,14 @@ class TemplateContextProvider:
         return replace(task, spec=replace(task.spec, container_spec=container))
 
 
-# --- image pulls --------------------------------------------------------------------------------
-# Pulls of images: few at once, and each image once, however many tasks wait for it.
+# Each image is pulled once, however many tasks wait for it.
 
-#: Pulls wait for the network: two at once fill it.
+#: Two parallel pulls usually saturate the network.
 PARALLEL_PULLS: Final = 2
 
 
 class ImagePuller:
-    """The pulls of one engine."""
+    """Pulls the images of tasks from the image store or a registry, a few at a time."""
 
     def __init__(self, engine: Engine, images: OpenImages | None) -> None:
         self._engine = engine
@@ -338,7 +338,7 @@ class ImagePuller:
         self._locks: dict[str, trio.Lock] = {}
 
     async def fetch(self, task: Assignment) -> None:
-        """Return when a task's image is here. Raises EngineError with what the registry said."""
+        """Pull a task's image unless it is present. Raises EngineError if the pull fails."""
         image = task.spec.container.image
         async with self._locks.setdefault(image, trio.Lock()), self._limit:
             if await self._is_present(await self.engine_name(task)):
@@ -347,7 +347,7 @@ class ImagePuller:
                 await self._pull(image, task)
 
     async def engine_name(self, task: Assignment) -> str:
-        """The name by which the engine knows a task's image, or will. Raises PreparationFailed."""
+        """The name of a task's image in the local engine. Raises PreparationFailed."""
         image, source = task.spec.container.image, task.image_source
         if not source or not self._images or (source.cached and await self._is_present(image)):
             return image
@@ -359,7 +359,7 @@ class ImagePuller:
             raise PreparationFailed(f"the image store does not start: {exc.message}") from exc
 
     async def _pull_from_store(self, task: Assignment) -> bool:
-        """False if the engine shall ask the image's registry."""
+        """Pull from the cluster's image store. Returns False if the registry must be used."""
         image, source = task.spec.container.image, task.image_source
         if not source or not self._images:
             return False
@@ -382,7 +382,7 @@ class ImagePuller:
         except (EngineError, NotFound) as exc:
             log.info("pull-failed", image=image, task=task.task_id, reason=exc.message)
             if not await self._is_present(image):
-                # What a user asked for is not there; why the registry could not help comes second.
+                # Name the missing image first, then the registry's error.
                 raise EngineError(f"No such image: {image}: {exc.message}", status=404) from exc
 
     async def _is_present(self, image: str) -> bool:
@@ -393,18 +393,17 @@ class ImagePuller:
         return True
 
 
-# --- volumes ------------------------------------------------------------------------------------
-# Whether volumes that exist on this node are what a task's spec says.
+# Checks that the existing volumes of this node match a task's spec.
 #
-# An engine uses a volume that exists as it is, whatever the options of the mount. So after a stack
-# file has named another server, nodes that have the volume go on with the old one.
+# An engine uses an existing volume as it is, whatever the options of the mount. So if a stack file
+# changes a volume's server, nodes that have the volume keep using the old server.
 
-#: Seconds for an engine, or the plugin that it asks, to say what volumes are. No task waits longer.
+#: Timeout in seconds for inspecting a task's volumes, which may call a volume plugin.
 VOLUME_INSPECT_TIMEOUT: Final = 2.0
 
 
 async def require_volumes(engine: Engine, task: Assignment, protected: Collection[str]) -> None:
-    """Raise PreparationFailed if a task would start on other data than the cluster has for it."""
+    """Raise PreparationFailed if a task's managed volume is missing, unreadable or outdated."""
     for name in (mount.source for mount in task.spec.container.mounts):
         stamp = task.volumes.get(name, 0)
         if not stamp and name not in protected:
@@ -426,13 +425,13 @@ async def require_volumes(engine: Engine, task: Assignment, protected: Collectio
 
 
 async def volume_mismatch_warning(engine: Engine, mounts: Iterable[Mount]) -> str:
-    """What differs, in a user's words; "" if nothing does, or if the engine does not say."""
+    """Name the existing volumes whose options differ from those of their mounts, or return ""."""
     warnings = []
     with trio.move_on_after(VOLUME_INSPECT_TIMEOUT):
         for mount in filter(_has_volume_options, mounts):
             try:
                 volume = await engine.volume(mount.source)
-            except SwarmletError:  # there is none yet, or the start itself will tell
+            except SwarmletError:  # it does not exist yet, or the start will fail too
                 continue
             if different := mismatched_options(mount, volume):
                 names = ", ".join(different)
@@ -443,17 +442,16 @@ async def volume_mismatch_warning(engine: Engine, mounts: Iterable[Mount]) -> st
 
 
 def _has_volume_options(mount: Mount) -> bool:
-    """Whether a mount says how its volume is made."""
+    """Whether a mount of a named volume determines the volume's driver options."""
     options = mount.volume_options
     is_named = mount.type == "volume" and mount.source
     return bool(is_named and options and (options.driver_config or STACK_LABEL in options.labels))
 
 
 def mismatched_options(mount: Mount, volume: Json) -> list[str]:
-    """The names of options that a volume has not as the mount wants it. Values may be secret.
+    """The names of the options in which a volume differs from its mount. Values may be secret.
 
-    A mount that asks for none takes any volume, unless that is of its own stack: there the file
-    says all.
+    A mount without options accepts any volume, except one that its own stack created.
     """
     options = mount.volume_options or VolumeOptions()
     stack = options.labels.get(STACK_LABEL)
@@ -470,11 +468,11 @@ def mismatched_options(mount: Mount, volume: Json) -> list[str]:
 
 
 def _driver(name: str) -> str:
-    """A driver's name in full: the engine adds what is left out."""
+    """Normalise a volume driver's name: drop ``:latest``, and default to ``local``."""
     return name.removesuffix(":latest") or "local"
 
 
 def _value(options: Mapping[str, str], name: str) -> object:
-    """An option's value; those of mount(8) have no order."""
+    """A volume option's value for comparison; the order of mount(8) options is ignored."""
     value = options.get(name, "")
     return frozenset(value.split(",")) if name == "o" else value

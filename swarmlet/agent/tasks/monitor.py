@@ -37,10 +37,10 @@ log = structlog.get_logger(__name__)
 
 # --- containers ---------------------------------------------------------------------------------
 
-#: What supervisors need to know; other events (exec, attach, rename...) never leave the engine.
+#: The container events that supervisors need. The engine filters out all others.
 ACTIONS: Final = ("die", "oom", "health_status", "start", "destroy")
 
-#: Seconds for an engine to begin its stream of events; it has begun before anything happened.
+#: Timeout in seconds for opening the engine's event stream.
 OPEN_TIMEOUT: Final = 30.0
 
 #: Seconds in which a supervisor has usually inspected its container.
@@ -48,14 +48,14 @@ INSPECT_TIME: Final = 0.2
 
 
 class EngineWatcher:
-    """Tells the units what their containers do.
+    """Keeps the task handles up to date with the states of their containers.
 
-    ``calls`` bounds the calls of a look at all; ``changed`` is called when something is to be kept
-    on disk, ``halted`` when a unit lost its process or has one again, ``resynced`` at the end of
-    each look at all. ``secret_values`` are kept out of what is reported of health checks.
+    ``calls`` limits the parallel calls of a resync. Callbacks: ``changed`` when a handle must be
+    saved, ``halted`` when a task loses or regains its process, ``resynced`` after each resync.
+    ``secret_values`` are masked in the reports of health checks.
     """
 
-    def __init__(  # noqa: PLR0913 - what it stands on, and whom it tells by name
+    def __init__(  # noqa: PLR0913 - dependencies and callbacks
         self,
         engine: Engine,
         handles: TaskHandles,
@@ -78,7 +78,7 @@ class EngineWatcher:
         self._halted = halted
         self._on_resync = resynced
         self._incarnation = Incarnation(name="", started_at=convert.parse_instant(""))
-        self._ready = Wakeup()  # the event stream is up and the units know their containers
+        self._ready = Wakeup()  # set while the event stream is open and the handles are in sync
         self._engine_monitor = EngineMonitor(engine, missed=self._on_missed_ping)
         self._health_checker = HealthChecker(
             engine, self._health_changed, clock=clock, was_paused=was_paused
@@ -87,27 +87,27 @@ class EngineWatcher:
         self._secret_values = secret_values
         self._check_scope = trio.CancelScope()
         self._engine_runs_checks = True
-        self._stream = trio.CancelScope()  # of the present try to hold a stream of events
+        self._stream = trio.CancelScope()  # of the current attempt to read the event stream
         self._nursery: trio.Nursery | None = None
-        self._generation = 0  # counts resynchronisations: what was learnt across one is void
+        self._generation = 0  # counts resyncs: an inspection that spans one is discarded
 
     async def wait_ready(self) -> None:
-        """Wait until the units know their containers."""
+        """Wait until the task handles are in sync with the engine's containers."""
         await self._ready.wait()
 
     @property
     def incarnation(self) -> str:
-        """The name of the engine's present life."""
+        """The name of the engine's current run; it changes with each restart."""
         return self._incarnation.name
 
     def downtime(self) -> Seconds:
-        """For how long the engine is of no use; 0 while it is."""
+        """Seconds for which the engine has been unavailable; 0 while it works."""
         return self._engine_monitor.downtime()
 
     # --- one container --------------------------------------------------------------------------
 
     async def inspect(self, handle: TaskHandle) -> None:
-        """Inspect a unit's container."""
+        """Inspect a task's container, and update its handle."""
         generation = self._generation
         handle.stale = False
         container: Container | None
@@ -116,13 +116,13 @@ class EngineWatcher:
         except NotFound:
             container = None
         if generation != self._generation or not self._ready.is_set():
-            handle.stale = True  # the engine was replaced meanwhile: whose doing is it?
+            handle.stale = True  # the engine may have restarted meanwhile
             return
         if container is None or container.task_id == handle.task.task_id:
             self.observe(handle, container)
 
     def observe(self, handle: TaskHandle, container: Container | None) -> None:
-        """Take over what the engine showed of a unit's container; None: there is none."""
+        """Update a task's handle with the state of its container; None if it has none."""
         container = self._health_checker.with_health(container) if container else None
         if container and healthcheck.is_unhealthy_from_pause(container, self._was_paused):
             container = replace(container, health="starting" if container.running else "")
@@ -155,7 +155,7 @@ class EngineWatcher:
     # --- its process ----------------------------------------------------------------------------
 
     def mark_starting(self, handle: TaskHandle) -> bool:
-        """Its container is about to get a process; returns whether it had lost one."""
+        """Clear a task's halted flag before its container starts. Returns whether it was set."""
         return self._set_halted(handle, halted=False)
 
     def _track_process(self, handle: TaskHandle, container: Container | None) -> None:
@@ -164,7 +164,7 @@ class EngineWatcher:
         if not container.running:
             self._set_halted(handle, halted=True)
         elif not handle.stale and container.pid != handle.ended_pid:
-            # Else it may have ended since the engine was asked, or the engine does not know yet.
+            # Otherwise the process may have ended, and the engine's answer be outdated.
             self._set_halted(handle, halted=False)
             self._watch_process(handle, container)
 
@@ -185,20 +185,20 @@ class EngineWatcher:
                     self._nursery.start_soon(self._check_when_due, handle, container)
 
     async def _await_exit(self, handle: TaskHandle, container: Container) -> None:
-        """Nothing follows for the task: why it ended only the engine can tell."""
+        """Mark a task as halted when its process exits. Only the engine reports the cause."""
         if await wait_process_exit(container.pid, container.id):
             handle.ended_pid = container.pid
             if handle.known.container is not None and handle.known.container.pid == container.pid:
                 self._set_halted(handle, halted=True)
 
     async def _check_when_due(self, handle: TaskHandle, container: Container) -> None:
-        """Have the engine check a container's health as long as it has this process."""
+        """Trigger the engine's health checks of a container until its process ends."""
         await check_when_due(
             self._engine, container, runs=partial(_has_same_process, handle, container)
         )
 
     async def _follow_checks(self, handle: TaskHandle, container: Container) -> None:
-        """Inspect a container after each of its health checks as long as it has this process."""
+        """Inspect a container after each of its health checks until its process ends."""
         while handle.known.container is not None and _has_same_process(handle, container):
             wait = check_report.seconds_to_next_result(handle.known.container, self._clock())
             await trio.sleep(wait)
@@ -208,7 +208,7 @@ class EngineWatcher:
     # --- all containers -------------------------------------------------------------------------
 
     async def follow_events(self) -> None:
-        """Read the stream of events, for good; after each break look at everything anew."""
+        """Follow the engine's events until cancelled, and resync after each interruption."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             nursery.start_soon(self._engine_monitor.watch)
@@ -243,9 +243,9 @@ class EngineWatcher:
                 self._on_event(event)
 
     def _on_missed_ping(self) -> None:
-        """The engine gave no sign of life: what its stream says no more must be looked up.
+        """Close the event stream after a failed ping, so that the containers are listed again.
 
-        A look at everything that is under way goes on: its calls have time-outs of their own.
+        A resync in progress continues: its calls have their own timeouts.
         """
         if self._ready.is_set():
             self._stream.cancel()
@@ -253,21 +253,21 @@ class EngineWatcher:
     def _on_event(self, event: ContainerEvent) -> None:
         handle = self._handles.get(event.attributes.get(convert.TASK_LABEL, ""))
         if handle is None:
-            return  # a stranger
+            return  # not an assigned task
         container = handle.known.container
         if container is not None and container.id != event.container_id:
             return
         runs = container is not None and container.running
         if event.action == "start" and (handle.acting or runs):
-            return  # the echo of our own call
+            return  # caused by our own call
         handle.stale = True
         if event.action == "die":
-            # Now: an engine that stops takes no more questions.
+            # Do not wait for an inspection: a stopping engine answers no requests.
             self._set_halted(handle, halted=True)
         handle.wake()
 
     async def _resync(self) -> None:
-        """Learn which containers there are, and who ended those that ended."""
+        """List and inspect all task containers, and find those that died with host or engine."""
         incarnation = await self._engine.incarnation()
         self._engine_runs_checks = await self._engine.checks_health()
         entries = await self._engine.containers(labels=[convert.TASK_LABEL])
@@ -286,7 +286,7 @@ class EngineWatcher:
         self._start_missing_checks(containers.values())
 
     def _start_missing_checks(self, containers: Iterable[Container]) -> None:
-        """Have the agent run the health checks that the engine does not (:mod:`.prober`)."""
+        """Start running the health checks that the engine does not run (:mod:`.prober`)."""
         self._check_scope.cancel()
         self._check_scope = trio.CancelScope()
         api = parse_version(self._engine.api_version)
@@ -304,7 +304,7 @@ class EngineWatcher:
             handle.wake()
 
     async def _inspect(self, container_ids: list[str]) -> dict[str, Container]:
-        """The containers that are still there, by task."""
+        """Inspect containers in parallel, and return those that still exist by task ID."""
         containers: dict[str, Container] = {}
         failures: list[EngineUnavailable] = []
 
@@ -327,7 +327,7 @@ class EngineWatcher:
         return containers
 
     def _classify_exits(self, containers: dict[str, Container]) -> None:
-        """Note which tasks went down with the host or the engine, and for no fault of their own."""
+        """Mark the tasks whose containers ended because the host or the engine went down."""
         exits = [
             ContainerExit(
                 task_id=handle.task.task_id,
@@ -347,7 +347,7 @@ class EngineWatcher:
 
 
 def _has_same_process(handle: TaskHandle, container: Container) -> bool:
-    """Whether a unit's container still has the process that it had then."""
+    """Whether a task's container still runs the same process as in ``container``."""
     current = handle.known.container
     return current is not None and current.running and current.pid == container.pid
 
@@ -355,58 +355,58 @@ def _has_same_process(handle: TaskHandle, container: Container) -> bool:
 # --- engine health ------------------------------------------------------------------------------
 # The engine is probed every few seconds.
 #
-# Its stream of events says nothing of that: a process that hangs keeps its connections open, and
-# takes new ones. So each question comes over a new connection, and only an answer counts.
+# An open event stream proves nothing: a hung process keeps its connections and accepts new ones. So
+# each ping uses a new connection, and only a response counts.
 
-#: Seconds between two questions. One costs 0.4 ms here and as much in the engine; by so much later,
-#: at most, is a node down whose engine hangs.
+#: Seconds between pings, and so the longest delay in noticing a hung engine. A ping costs 0.4 ms
+#: here and as much in the engine.
 PROBE_EVERY: Final = 5.0
 
-#: Seconds for an answer. ``/_ping`` waits for no disk and no container, only for its turn on a
-#: processor: an engine that was given a twentieth of one, and four containers to start with it,
-#: took up to 0.5 s. One that needs ten seconds for this starts nothing in time either.
+#: Timeout in seconds for a ping. ``/_ping`` needs only CPU time: an engine that was limited to 5 %
+#: of a CPU and was starting four containers took up to 0.5 s. An engine that needs ten seconds
+#: cannot start tasks in time either.
 PROBE_TIMEOUT: Final = 10.0
 
-#: Seconds between two questions to an engine that is away: most are only restarted.
+#: Seconds between pings to an unavailable engine, which is usually just restarting.
 PROBE_AGAIN: Final = 1.0
 
 
 class EngineMonitor:
-    """For how long an engine is away.
+    """Pings the engine, and tracks how long it has been unavailable.
 
-    ``missed`` is called at each question without an answer.
+    ``missed`` is called after each unanswered ping.
     """
 
     def __init__(self, engine: Engine, *, missed: Callable[[], None]) -> None:
         self._engine = engine
         self._on_missed = missed
-        self._silent_since: float | None = None  # no sign of life since then
-        # it lives, but shows no containers since then
+        self._silent_since: float | None = None  # answers no pings since then
+        # Answers pings, but cannot list its containers since then.
         self._listing_failed_since: float | None = None
         self._check_requested = Wakeup()
 
     def downtime(self) -> Seconds:
-        """For how long the engine is of no use; 0 while it is."""
+        """Seconds for which the engine has been unavailable; 0 while it works."""
         now = trio.current_time()
         since = [s for s in (self._silent_since, self._listing_failed_since) if s is not None]
         return Seconds(now - min(since, default=now))
 
     def mark_suspect(self) -> None:
-        """A connection to the engine broke: it counts as silent until it answers, asked at once."""
+        """After a broken connection, count the engine as unresponsive and ping it at once."""
         self._mark_unresponsive(trio.current_time())
         self._check_requested.set()
 
     def record_failure(self, started_at: float) -> None:
-        """A look at all containers, begun at that time, failed."""
+        """Record that a listing of all containers, begun at ``started_at``, failed."""
         if self._silent_since is None and self._listing_failed_since is None:
             self._listing_failed_since = started_at
 
     def record_success(self) -> None:
-        """A look at all containers succeeded."""
+        """Record that a listing of all containers succeeded."""
         self._silent_since = self._listing_failed_since = None
 
     async def watch(self) -> NoReturn:
-        """Ask, for good."""
+        """Ping the engine periodically until cancelled."""
         self._mark_unresponsive(trio.current_time())  # until it has answered once
         while True:
             if await self._answers():
@@ -426,9 +426,9 @@ class EngineMonitor:
                 self._mark_unresponsive(trio.current_time())
                 return False
             except (EngineError, NotFound):
-                pass  # whatever it says: it lives
+                pass  # an error response also proves that it runs
             return True
-        # Not since the question was asked: this process may have stood still meanwhile.
+        # Count back from now, not from the request: this process may have been suspended.
         self._mark_unresponsive(trio.current_time() - PROBE_TIMEOUT)
         return False
 
@@ -442,9 +442,9 @@ class EngineMonitor:
 
 
 async def wait_process_exit(pid: int, container_id: str) -> bool:
-    """Wait for the end of a container's process; False at once where it cannot be waited for.
+    """Wait for a container's process to exit. Returns False at once if it cannot be watched.
 
-    The number that an engine gives means nothing in another namespace, and may be in use again.
+    The engine's PID may be from another PID namespace, or have been reused.
     """
     try:
         process = os.pidfd_open(pid)

@@ -15,14 +15,14 @@ from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, WallClock
 
-#: Seconds between two looks whether a check has ended: the first, and the longest.
+#: Seconds between polls for a check's exit code: the first pause, and the longest.
 FIRST_POLL: Final = Seconds(0.02)
 LONGEST_POLL: Final = Seconds(1.0)
 
-#: What an engine answers of a container that is paused, or about to end: no check can say more.
+#: The engine's HTTP status for a container that is paused or stopping.
 _CONFLICT: Final = 409
 
-#: Bytes of a check's output that are kept, as engines do; and of the header of each of its frames.
+#: Bytes of a check's output that are kept, as engines do, and bytes of a frame header.
 _KEPT_BYTES: Final = 4096
 _FRAME_HEADER: Final = 8
 
@@ -30,9 +30,9 @@ log = structlog.get_logger(__name__)
 
 
 async def check_when_due(engine: Engine, container: Container, *, runs: Callable[[], bool]) -> None:
-    """Have an engine check a container whenever it is time, as long as that runs.
+    """Trigger a container's health check at its interval, while ``runs`` returns true.
 
-    For one that leaves the time to somebody else.
+    This is for engines that do not schedule health checks themselves.
     """
     assert container.check is not None
     timeout = Seconds(container.check.timeout / SECOND)
@@ -45,7 +45,7 @@ async def check_when_due(engine: Engine, container: Container, *, runs: Callable
 
 
 class HealthChecker:
-    """Knows the health of the containers that it checks. ``changed`` is told of whom it changed."""
+    """Runs health checks by exec. Calls ``changed`` when a container's health changes."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class HealthChecker:
         self._probes: dict[str, _CheckedContainer] = {}
 
     def with_health(self, container: Container) -> Container:
-        """A container that the engine showed, with the health that it really has."""
+        """The container with its health from the agent's own checks, if there are any."""
         probe = self._probes.get(container.id)
         if probe is None or not probe.is_same(container):
             return container
@@ -71,7 +71,7 @@ class HealthChecker:
         )
 
     async def run(self, containers: Iterable[Container]) -> None:
-        """Check these until they end or are started anew, and no others any more."""
+        """Check exactly these containers, until they end or restart."""
         before = self._probes
         self._probes = {}
         for container in containers:
@@ -94,9 +94,9 @@ class HealthChecker:
     async def _check(self, probe: "_CheckedContainer") -> None:
         container, check = probe.container, probe.container.check
         assert check is not None
-        running: str | None = None  # a check that did not end in time, and may still run
+        running: str | None = None  # the exec ID of a check that timed out and may still run
         began_at = self._clock()
-        with suppress(NotFound):  # it is gone
+        with suppress(NotFound):  # the container was removed
             while True:
                 await trio.sleep(check.interval / SECOND)
                 if running is None:
@@ -121,7 +121,7 @@ class HealthChecker:
     async def _run(
         self, container: str, check: HealthCheck, running: str | None
     ) -> tuple[int, str, str | None]:
-        """The exit code and the output of a check; and if it runs on, its identifier."""
+        """Run one check. Returns its exit code, its output, and its exec ID if it still runs."""
         timeout, timed_out = check.timeout / SECOND, check.timeout_message
         if running is not None:
             with trio.move_on_after(timeout):
@@ -137,7 +137,7 @@ class HealthChecker:
         except EngineError as exc:
             if exc.status == _CONFLICT:
                 raise
-            # It cannot begin at all: a failure (moby, daemon/health.go).
+            # A check that cannot start has failed (moby, daemon/health.go).
             return NO_EXIT, exc.message, None
         return NO_EXIT, timed_out, exec_id
 
@@ -166,5 +166,5 @@ class _CheckedContainer:
         self.result = container.last_check
 
     def is_same(self, other: Container) -> bool:
-        """Whether this is the same process still."""
+        """Whether ``other`` still runs the same process as the checked container."""
         return other.running and other.started_at == self.container.started_at

@@ -1,16 +1,16 @@
-"""Secrets and configs on this node: their data from managers, as files in memory for containers.
+"""Provides the secrets and configs from managers to containers, as files in memory.
 
-Nothing of it reaches a disk. Data is kept in memory while managers say so; files are on a tmpfs,
-where a daemon that restarts finds them. A file is written once for all tasks that want it with the
-same owner and mode, and each task has a link of its own to it::
+Nothing is written to disk. The data stays in memory until managers withdraw it; the files are on a
+tmpfs, so they survive a restart of the daemon. Tasks that use a file with the same owner and mode
+share it through hard links::
 
     shared/IDENTIFIER.UID.GID.MODE     removed with the last link to it
     TASK/IDENTIFIER.UID.GID.MODE       mounted into the task's container
 
-What is made from a template is the task's alone, and not shared.
+A file that is rendered from a template is not shared.
 
-A container keeps what is mounted into it, whatever becomes of the links: they go as soon as no
-container of the task will be started any more.
+A container keeps its mounted files without the links, so the links are removed as soon as the task
+can no longer start a container.
 """
 
 import os
@@ -41,26 +41,26 @@ _SHARED: Final = "shared"
 
 
 class FileMount(msgspec.Struct, frozen=True):
-    """A file of this host, and where a container sees it."""
+    """A bind mount of a secret or config: its path on the host and in the container."""
 
     source: str
     target: str
 
 
 class PayloadStore:
-    """The data, and the files below ``directory``, which is made when a task first needs one."""
+    """Holds the data of secrets and configs, and writes their files below ``directory``."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._shared_dir = directory / _SHARED
         self._data: dict[str, bytes] = {}
         self._templates: set[str] = set()
-        self._has_payloads = False  # managers said what this node may have
+        self._has_payloads = False  # a full assignment has listed this node's payloads
 
     # --- data -----------------------------------------------------------------------------------
 
     def update(self, payloads: Payloads) -> None:
-        """Managers gave data, or say that some is needed no more."""
+        """Add the secrets and configs that a manager sent, and drop those that it withdrew."""
         self._data |= payloads.data
         self._templates |= {*payloads.templates}
         for ident in payloads.gone:
@@ -73,19 +73,19 @@ class PayloadStore:
         return store
 
     def retain(self, idents: Collection[str]) -> None:
-        """These are all that this node may have."""
+        """Drop the data of all secrets and configs except ``idents``."""
         self._data = {ident: data for ident, data in self._data.items() if ident in idents}
         self._has_payloads = True
 
     def awaits_payloads(self, task: Assignment) -> bool:
-        """Whether managers have yet to say what a task needs: after a boot there is nothing here.
+        """Whether a task must wait for managers to send its secrets or configs, as after a boot.
 
-        Once they have, what is missing then is gone for good.
+        Data that is still missing after the first full assignment will never arrive.
         """
         return not self._has_payloads and bool(self._missing_files(task))
 
     def secret_values(self, task: Assignment) -> list[str] | None:
-        """The secrets of a task as its container reads them; None if one is not here."""
+        """The contents of a task's secret files; None if a file is missing."""
         values: list[str] = []
         for file in files_of(task.spec.container):
             if file.kind == "secret":
@@ -100,9 +100,9 @@ class PayloadStore:
     async def prepare(
         self, task: Assignment, context_of: Callable[[Assignment], Awaitable[TemplateContext]]
     ) -> list[FileMount]:
-        """Make the files of a task that are not there yet.
+        """Write a task's missing secret and config files, and return the mounts of all.
 
-        Raises PreparationFailed, and what ``facts_of`` raises, which templates need.
+        Raises PreparationFailed, and the errors of ``context_of``, which is called for templates.
         """
         files = files_of(task.spec.container)
         if not files:
@@ -136,7 +136,7 @@ class PayloadStore:
             task_dir.rmdir()
 
     def prune(self, task_ids: Iterable[str]) -> None:
-        """Remove what belongs to none of these tasks: a daemon was cut off between two steps."""
+        """Remove the files of all tasks except these; a crash may have left some behind."""
         retained = {*task_ids, _SHARED}
         with suppress(FileNotFoundError):
             for entry in list(self._directory.iterdir()):
@@ -146,12 +146,12 @@ class PayloadStore:
                 self._unshare(file)
 
     async def clear(self) -> None:
-        """Forget everything: this node is in no cluster any more."""
+        """Delete all data and files, when this node leaves its cluster."""
         self._data, self._templates, self._has_payloads = {}, set(), False
         await remove_tmpfs(self._directory)
 
     def _missing_files(self, task: Assignment) -> list[ContainerFile]:
-        """The files of a task that are not there and cannot be made."""
+        """The files of a task that do not exist and whose data is not in memory."""
         return [
             file
             for file in files_of(task.spec.container)
@@ -176,7 +176,7 @@ class PayloadStore:
         link.hardlink_to(shared)
 
     def _render(self, task: Assignment, file: ContainerFile, context: TemplateContext) -> bytes:
-        """A template, filled in. Raises PreparationFailed."""
+        """Render a templated secret or config. Raises PreparationFailed."""
         try:
             template = Template(_text(self._data[file.ident]), LOOKUPS)
             rendered = template.render(
@@ -188,7 +188,7 @@ class PayloadStore:
         return rendered.encode(errors="surrogateescape")
 
     def _lookups(self, container: ContainerSpec) -> dict[str, TemplateLookup]:
-        """What a template can ask for: variables, and the task's other files, as they are."""
+        """The template functions ``env``, ``secret`` and ``config``, which give raw values."""
         split = (entry.partition("=") for entry in reversed(container.env))
         variables = {name: value for name, _, value in split}
         secrets = {
@@ -207,7 +207,7 @@ class PayloadStore:
         return _text(self._data[ident]) if ident in self._data else None
 
     def _write(self, path: Path, file: ContainerFile, data: bytes) -> None:
-        """Whole or not at all, and nobody else's for a moment."""
+        """Write a file atomically; it is never readable by the wrong user."""
         temporary = self._shared_dir / "half"
         temporary.unlink(missing_ok=True)
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -224,12 +224,11 @@ class PayloadStore:
 
 
 def _text(data: bytes) -> str:
-    """Data as a template sees it; bytes that are no text pass through it."""
+    """Decode data for a template; invalid UTF-8 survives the round trip."""
     return data.decode(errors="surrogateescape")
 
 
-# --- tmpfs --------------------------------------------------------------------------------------
-# A directory whose files are in memory only: on a tmpfs that is there, or one that is mounted.
+# A directory whose files are only in memory. A tmpfs is mounted unless it is already on one.
 
 #: File systems that have no disk.
 _IN_MEMORY: Final = frozenset({"tmpfs", "ramfs"})
@@ -238,7 +237,7 @@ _MOUNT: Final = ("mount", "-t", "tmpfs", "-o", "nodev,nosuid,noexec,mode=0700", 
 
 
 def is_in_memory(path: Path) -> bool:
-    """Whether what is written at a path, which is there, reaches no disk."""
+    """Whether an existing path is on a file system in memory (tmpfs or ramfs)."""
     device = path.stat().st_dev
     device_number = f"{os.major(device)}:{os.minor(device)}"
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
@@ -249,7 +248,7 @@ def is_in_memory(path: Path) -> bool:
 
 
 async def ensure_tmpfs(directory: Path) -> None:
-    """Make the directory, for root only, if it is not there. Raises PreparationFailed."""
+    """Create a root-only directory on a tmpfs, mounted if needed. Raises PreparationFailed."""
     try:
         if not _ensure_memory_dir(directory):
             await trio.run_process([*_MOUNT, str(directory)], capture_stderr=True)
@@ -267,7 +266,7 @@ def _ensure_memory_dir(directory: Path) -> bool:
 
 
 async def remove_tmpfs(directory: Path) -> None:
-    """Remove the directory and what is in it; what a container sees of it stays with that."""
+    """Remove a directory and its tmpfs. Containers keep the files that they have mounted."""
     if _clear(directory):
         await trio.run_process(
             ["umount", "-l", str(directory)], check=False, capture_stderr=True, capture_stdout=True
@@ -276,7 +275,7 @@ async def remove_tmpfs(directory: Path) -> None:
 
 
 def _clear(directory: Path) -> bool:
-    """Remove what can be; whether a mount is left, which :func:`ensure_tmpfs` made."""
+    """Remove as much of a directory as possible, and return whether a mount point is left."""
     shutil.rmtree(directory, ignore_errors=True)
     with suppress(FileNotFoundError):
         return directory.is_mount()

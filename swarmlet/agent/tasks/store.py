@@ -1,4 +1,4 @@
-"""The tasks of this node, in memory and on disk, so that it runs them if it boots alone."""
+"""The tasks of this node, in memory and on disk, so that it can run them without managers."""
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -25,19 +25,18 @@ from swarmlet.runtime.wakeup import Wakeup
 log = structlog.get_logger(__name__)
 
 
-# --- the files ----------------------------------------------------------------------------------
-# One file, replaced whole: a version byte and msgpack. Logins for registries are left out: no disk
-# has them in plain, and a node that boots has its images. The file is a cache of what managers
-# know, so a damaged one costs little: it is set aside, with a warning.
+# One file, replaced atomically: a version byte and msgpack. Registry logins are left out, so that
+# they are never on disk in plain text; a rebooted node has its images anyway. The file only caches
+# the managers' state, so a damaged one is set aside with a warning.
 
-#: Raised when a change needs a migration; new fields with defaults do not.
+#: Increase this when a change needs a migration; new fields with defaults need none.
 VERSION: Final = 1
 
 FILE: Final = "assignments.msgpack"
 
 
 class StoredTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One task. ``seen_in``: the engine's incarnation under which its container last ran."""
+    """A task on disk. ``seen_in`` is the engine incarnation under which its container last ran."""
 
     task: Assignment
     status: TaskStatus | None = None
@@ -49,20 +48,20 @@ _DECODER: Final = msgspec.msgpack.Decoder(list[StoredTask])
 
 
 class TaskStorage:
-    """The file in ``directory``. Both methods block: call them in a thread."""
+    """The file of this node's tasks. Both methods block: call them in a thread."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / FILE
 
     def load(self) -> list[StoredTask]:
-        """Read what was saved; nothing when there is no file, or none that can be read."""
+        """Read the saved tasks; none if the file is missing or damaged."""
         try:
             return _decode(self.path.read_bytes())
         except FileNotFoundError:
             return []
         except (OSError, ValueError, msgspec.MsgspecError) as exc:
             damaged_path = self.path.with_suffix(".damaged")
-            with suppress(OSError):  # what the disk says at the next write, if it takes nothing
+            with suppress(OSError):  # the next write reports a broken disk
                 self.path.replace(damaged_path)
             log.warning(
                 "assignments-damaged",
@@ -94,15 +93,15 @@ def _decode(raw: bytes) -> list[StoredTask]:
 
 
 class TaskHandle:
-    """One task: what is known of it, and its supervisor's alarm clock."""
+    """The mutable state of one task on this node, and the wake-up of its supervisor."""
 
     def __init__(self, task: Assignment, observed: ObservedTask, *, seen_in: str = "") -> None:
         self.task = task
         self.known = observed
         self.seen_in = seen_in  # the engine's incarnation under which its container last ran
         self.gone = False
-        self.stale = False  # the engine hinted at a change of the container: inspect it
-        self.halted = False  # its container had a process and has none
+        self.stale = False  # the container may have changed: inspect it
+        self.halted = False  # the container's process has ended
         self.check_report = CheckReport()
         self.ended_pid = 0  # the last process that was seen to end
         self.watched_pid = 0
@@ -110,54 +109,54 @@ class TaskHandle:
         self.supervised = False
         self.wakeup = Wakeup()
         self.pulling: trio.CancelScope | None = None
-        #: The wait for its clients to leave, if it has to stop.
+        #: Cancels the draining of its connections before a stop.
         self.draining: trio.CancelScope | None = None
-        self.pulled = False  # a second "no such image" is final: it is of another platform
+        self.pulled = False  # a second "no such image" is final: wrong platform
 
     def wake(self) -> None:
-        """Let its supervisor look again."""
+        """Wake the task's supervisor."""
         self.wakeup.set()
 
     def observe(self, **changes: object) -> None:
-        """Change what is known of it."""
+        """Update fields of the task's observed state."""
         self.known = msgspec.structs.replace(self.known, **changes)
 
     @property
     def slot(self) -> tuple[str, int]:
-        """The slot it fills on this node: of a global service, 0."""
+        """The task's service ID and slot number; the number is 0 for a global service."""
         return (self.task.service_id, self.task.slot)
 
     @property
     def is_stopping(self) -> bool:
-        """Whether it must stop and may still run."""
+        """Whether the task must stop and its container still runs."""
         container = self.known.container
         return self.task.desired > TaskState.RUNNING and container is not None and container.running
 
     @property
     def is_leaving_volumes(self) -> bool:
-        """Whether it must stop, and has a process or is just getting one."""
+        """Whether the task must stop but may still use its volumes: it runs or is starting."""
         container = self.known.container
         is_unwanted = self.task.desired > TaskState.RUNNING or self.known.state(self.task).ended
         return is_unwanted and container is not None and (container.running or self.acting)
 
     @property
     def container_ref(self) -> str:
-        """What the engine finds its container by: the identifier, or until that is known a name."""
+        """The container's ID, or its name while the ID is unknown."""
         container = self.known.container
         return container.id if container else self.task.name
 
 
 class TaskHandles:
-    """All tasks of a node by identifier, ended and dismissed ones included."""
+    """All tasks of a node by ID, including ended and unassigned ones."""
 
     def __init__(self) -> None:
         self._by_id: dict[str, TaskHandle] = {}
         self._by_slot: dict[tuple[str, int], set[TaskHandle]] = {}
-        #: Units whose containers are ours by label, of tasks that nobody named yet.
+        #: Containers with a task label whose tasks have not been assigned to this node.
         self.orphans: dict[str, TaskHandle] = {}
 
     def __iter__(self) -> Iterator[TaskHandle]:
-        """Those that were named; what comes or goes meanwhile does no harm."""
+        """Iterate over a copy of the handles, without orphans."""
         return iter(list(self._by_id.values()))
 
     def __len__(self) -> int:
@@ -167,20 +166,20 @@ class TaskHandles:
         return task_id in self._by_id
 
     def get(self, task_id: str) -> TaskHandle | None:
-        """The unit of a task that was named."""
+        """The handle of a task; None for an unknown task or an orphan."""
         return self._by_id.get(task_id)
 
     def ids(self) -> set[str]:
-        """Identifiers of the tasks that were named."""
+        """The IDs of all tasks, without orphans."""
         return set(self._by_id)
 
     def add(self, handle: TaskHandle) -> None:
-        """Take in a task that was named."""
+        """Add a task's handle."""
         self._by_id[handle.task.task_id] = handle
         self._by_slot.setdefault(handle.slot, set()).add(handle)
 
     def remove(self, handle: TaskHandle) -> None:
-        """A task is gone and left nothing behind."""
+        """Remove the handle of a task that is unassigned and cleaned up."""
         del self._by_id[handle.task.task_id]
         others = self._by_slot[handle.slot]
         others.discard(handle)
@@ -188,9 +187,9 @@ class TaskHandles:
             del self._by_slot[handle.slot]
 
     def register_container(self, task_id: str, origin: tuple[str, str, str]) -> None:
-        """Note a container of a task; one that nobody named so far is a stranger's.
+        """Record a task's container as an orphan if the task is unknown.
 
-        ``origin`` is the service's identifier, its name, and a slot or a node.
+        ``origin`` is the service's ID, its name, and a slot number or node ID.
         """
         if task_id in self._by_id or task_id in self.orphans:
             return
@@ -208,16 +207,16 @@ class TaskHandles:
         self.orphans[task_id] = TaskHandle(task, ObservedTask())
 
     def slot_busy(self, handle: TaskHandle) -> bool:
-        """Whether another task must stop first: of its slot, or with its resources or volumes.
+        """Whether a task with the same slot, generic resources or volumes must stop first.
 
-        Managers give a resource away while it is in use only when the node was lost to them.
+        Managers reassign a resource that is in use only after they lost contact with the node.
         """
         return any(other.is_stopping for other in self._conflicting(handle)) or any(
             other.is_leaving_volumes for other in self._sharing_volumes(handle)
         )
 
     def wake_slot(self, handle: TaskHandle) -> None:
-        """Let those look again that may have waited for a task to stop."""
+        """Wake the supervisors of all tasks that may be waiting for this task to stop."""
         for other in self._conflicting(handle):
             other.wake()
         if handle.task.spec.container_spec is None or handle.task.spec.container.mounts:
@@ -243,37 +242,36 @@ class TaskHandles:
                 yield other
 
     def halted(self) -> frozenset[str]:
-        """Tasks that have no process any more, or not now."""
+        """The IDs of the tasks whose process has ended."""
         return frozenset(task_id for task_id, handle in self._by_id.items() if handle.halted)
 
     def to_stored(self) -> list[StoredTask]:
-        """What is to be on disk."""
+        """The records to save for all tasks."""
         return [
             StoredTask(task=handle.task, status=handle.known.status, seen_in=handle.seen_in)
             for handle in self._by_id.values()
         ]
 
 
-# --- when to save -------------------------------------------------------------------------------
-# What changes is written soon. A container starts only when its task is on disk: after a power cut
-# in the next moment, a node that boots alone must know of it.
+# Changes are saved soon. A container starts only after its task is on disk, so that a node that
+# boots without managers after a power cut has a record of it.
 
-#: A burst of changes (a full assignment, 50 tasks that start) becomes a few writes of the file.
+#: Seconds between writes, so that a burst of changes causes only a few.
 SAVE_EVERY: Final = Seconds(0.25)
 
-#: Seconds that a start waits for a disk: a task that runs is worth more than the memory of it.
+#: Seconds that a start waits for the write: running the task matters more than saving it.
 PERSIST_TIMEOUT: Final = Seconds(2.0)
 
 
 class _PersistedState(NamedTuple):
-    """What of a task must be on disk before its container starts."""
+    """The fields of a task that must be on disk before its container starts."""
 
     desired: TaskState
     seen_in: str
 
 
 class TaskPersister:
-    """Writes what ``get_records`` returns soon after it changed."""
+    """Saves the tasks from ``get_records`` to disk soon after each change."""
 
     def __init__(self, storage: TaskStorage, get_records: Callable[[], list[StoredTask]]) -> None:
         self._storage = storage
@@ -284,17 +282,17 @@ class TaskPersister:
         self._on_disk: dict[str, _PersistedState] = {}
 
     async def load(self) -> list[StoredTask]:
-        """Read what was there when this node stopped."""
+        """Read the tasks that the previous run of the daemon saved."""
         return await trio.to_thread.run_sync(self._storage.load)
 
     def mark_dirty(self) -> None:
-        """Something is to be written."""
+        """Schedule a write of the tasks."""
         self._dirty.set()
 
     async def wait_persisted(self, handle: TaskHandle) -> None:
-        """Return once a task is on disk as it is now, or when that takes too long or fails.
+        """Wait until a task's current state is on disk; give up after a timeout or a failure.
 
-        What many wait for is written at once.
+        One write serves all waiters.
         """
         expected = _PersistedState(handle.task.desired, handle.seen_in)
         if self._holds(handle, expected):
@@ -302,7 +300,7 @@ class TaskPersister:
         self._dirty.set()
         self._flush_requested.set()
         with trio.move_on_after(PERSIST_TIMEOUT):
-            for _ in range(2):  # the write that is under way may have begun before
+            for _ in range(2):  # the write in progress may predate the change
                 await self._write_attempted.wait()
                 if self._holds(handle, expected):
                     return
@@ -312,7 +310,7 @@ class TaskPersister:
         return self._on_disk.get(handle.task.task_id) == expected
 
     async def run(self) -> NoReturn:
-        """Write until cancelled; what changes last is the caller's to :meth:`save`."""
+        """Save changes until cancelled. The caller must then :meth:`save` the last changes."""
         while True:
             await self._dirty.wait()
             saved = await self.save()
@@ -320,14 +318,14 @@ class TaskPersister:
                 await self._flush_requested.wait()
 
     async def save(self) -> bool:
-        """Write now. False if the disk did not take it, and it is still to be written."""
+        """Write the tasks now. Returns False if the write failed and is still pending."""
         self._dirty.clear()
         self._flush_requested.clear()
         records, saved = self._get_records(), False
         try:
             await trio.to_thread.run_sync(self._storage.save, records)
         except DiskFailed as exc:
-            # Running tasks matter more than the memory of them.
+            # Running the tasks matters more than saving them.
             log.warning("assignments-not-saved", reason=exc.message)
             self._dirty.set()
         else:

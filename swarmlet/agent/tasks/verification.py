@@ -18,17 +18,18 @@ from swarmlet.model.volume_requests import VERIFY_LABEL
 from swarmlet.rpc.volumes import VerifyBackup
 from swarmlet.runtime.clock import SECOND
 
-#: Seconds that a service has at least to come up, between two tries, and for the command.
+#: In seconds: the least time for a service to start, the pause between tries, the command's
+#: timeout.
 START_TIME: Final = 60.0
 _RETRY: Final = 1.0
 COMMAND_TIMEOUT: Final = 3600.0
 
 
 def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
-    """The spec with ``volumes`` in place of its own, and with no way to change anything else.
+    """A container spec that mounts ``volumes`` instead of its own, and can change nothing else.
 
-    It loses its labels, and with them its devices and privileges. Other volumes are empty, and of
-    the host it keeps only what it reads.
+    It loses its labels, and with them its devices and privileges. Other volumes are empty, and only
+    read-only bind mounts are kept.
     """
     mounts: list[Mount] = []
     for mount in spec.mounts:
@@ -45,7 +46,7 @@ def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
 
 
 class VerificationRunner:
-    """Runs one container for each verification."""
+    """Verifies a restored backup by running the service on it, in an isolated container."""
 
     def __init__(self, engine: Engine, puller: ImagePuller, files: PayloadStore) -> None:
         self._engine = engine
@@ -54,9 +55,9 @@ class VerificationRunner:
         self._templates = TemplateContextProvider(engine)
 
     async def run(self, request: VerifyBackup, volumes: Mapping[str, str]) -> str:
-        """Returns what the service has passed. Raises SwarmletError.
+        """Start the container, and describe the checks that it passed. Raises SwarmletError.
 
-        The container stays, and goes with the ``volumes``.
+        The container is removed later, together with the ``volumes``.
         """
         await self._puller.fetch(request.task)
         name = f"swarmlet-verify-{request.trial.attempt}"
@@ -104,7 +105,7 @@ class VerificationRunner:
         retry_for: float,
         run_limit: float,
     ) -> None:
-        """Repeat a command until it passes, for ``patience`` seconds. Raises FailedPrecondition."""
+        """Retry a command for ``retry_for`` seconds until it passes. Raises FailedPrecondition."""
         deadline = trio.current_time() + retry_for
         while True:
             status, outcome = None, f"did not end within {run_limit:g} s"

@@ -1,7 +1,7 @@
 """The worker takes over tasks from managers and from disk, and runs a supervisor for each.
 
 :mod:`swarmlet.agent.core.lifecycle` decides the next step of a task and :mod:`.executor` carries it
-out. :mod:`.monitor` observes the engine, :mod:`.store` holds what is known of each task, and
+out. :mod:`.monitor` observes the engine, :mod:`.store` holds the state of each task, and
 :mod:`.secrets` provides its secrets and configs.
 """
 
@@ -39,33 +39,33 @@ log = structlog.get_logger(__name__)
 
 # --- worker -------------------------------------------------------------------------------------
 
-#: How long a node that starts waits for a manager before it runs its tasks from disk; and how much
-#: longer for a leader that is there: it may say that this machine is a copy of a node.
+#: Seconds that a starting node waits for a manager before it runs its tasks from disk, and the
+#: extra wait for a reachable leader, which may find that this machine is a clone of another node.
 ALONE_AFTER: Final = Seconds(5.0)
 LEADER_TIMEOUT: Final = Seconds(25.0)
 LEADER_POLL: Final = 0.1
 
-#: Seconds between two looks whether the last container is gone when a node leaves.
+#: Seconds between polls for the removal of the last container when a node leaves.
 IDLE_CHECK: Final = 0.05
 
-#: Creating and starting are bound by the processors of runc and by the disk; a few more calls than
-#: processors keep both busy, many more only make each slower (and delay a stop).
+#: Parallel engine calls. Creating and starting are limited by CPU and disk: a few more calls than
+#: CPUs keep both busy, while many more only slow each call and delay stops.
 PARALLEL: Final = (os.cpu_count() or 1) * 2 + 2
 
-#: Said of a task whose process ended, before it is known why.
+#: The status message of a task whose process has ended, until the cause is known.
 HALTED: Final = "its container ended"
 
 StatusCallback = Callable[[str, TaskStatus], None]
 
 
 class Worker:
-    """The tasks of this node on its engine.
+    """Runs the tasks that are assigned to this node on its engine.
 
-    ``report`` is called at each change of a task's status, on the event loop; it must not block.
-    ``engine_back`` is called when the engine has shown its containers, also after each break.
+    ``report`` is called on the event loop at each change of a task's status; it must not block.
+    ``engine_back`` is called after each resync with the engine, including the first.
     """
 
-    def __init__(  # noqa: PLR0913 - what it stands on, and two settings by name
+    def __init__(  # noqa: PLR0913 - dependencies and settings
         self,
         engine: Engine,
         storage: TaskStorage,
@@ -90,8 +90,8 @@ class Worker:
         self._awaits_leader = awaits_leader
         self._on_engine_recovered = engine_back
         self._assignment_timeout = alone_after
-        self._assignments_received = trio.Event()  # a manager named all tasks since the start
-        self._containers_listed = trio.Event()  # the engine showed its containers since the start
+        self._assignments_received = trio.Event()  # by the first full assignment
+        self._containers_listed = trio.Event()  # by the first resync
         self._nursery: trio.Nursery | None = None
         self._handles = TaskHandles()
         self._persister = TaskPersister(storage, self._handles.to_stored)
@@ -128,9 +128,9 @@ class Worker:
         )
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run tasks until cancelled, which touches no container.
+        """Run the tasks until cancelled; cancelling leaves their containers running.
 
-        Started once the tasks on disk are known.
+        Reports that it has started once the saved tasks are loaded.
         """
         for record in await self._persister.load():
             self._restore(record)
@@ -151,18 +151,18 @@ class Worker:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 2):
                 await self._persister.save()
 
-    # --- what is known --------------------------------------------------------------------------
+    # --- queries --------------------------------------------------------------------------------
 
     def engine_downtime(self) -> Seconds:
-        """For how long the engine is of no use; 0 while it is."""
+        """Seconds for which the engine has been unavailable; 0 while it works."""
         return self._watcher.downtime()
 
     async def wait_idle(self) -> None:
-        """Wait until no task is left, dismissed ones included: their containers are removed.
+        """Wait until all tasks, including unassigned ones, and their containers are removed.
 
-        A worker that does not run has nothing to wait for: nobody would remove anything.
+        Returns at once if the worker is not running, since nothing would be removed.
         """
-        # A node does this once in its life, when it leaves: no event is kept for it.
+        # Polling is enough: this happens only once, when the node leaves.
         while self._handles and self._nursery is not None:  # noqa: ASYNC110
             await trio.sleep(IDLE_CHECK)
 
@@ -175,11 +175,11 @@ class Worker:
         }
 
     def tasks(self) -> dict[str, Assignment]:
-        """The tasks that this node has, ended ones too."""
+        """The tasks that are assigned to this node, including ended ones."""
         return {handle.task.task_id: handle.task for handle in self._handles if not handle.gone}
 
     async def alive(self) -> tuple[str, ...]:
-        """The tasks that have a process, as soon as the engine has shown its containers once."""
+        """The IDs of the tasks that have a process. Waits for the first resync with the engine."""
         await self._containers_listed.wait()
         halted = self._handles.halted()
         return tuple(task.task_id for task, _ in self.running() if task.task_id not in halted)
@@ -195,17 +195,17 @@ class Worker:
 
     @property
     def busy(self) -> bool:
-        """Whether tasks that are gone still have something to remove."""
+        """Whether containers of unassigned or unknown tasks still have to be removed."""
         return any(handle.gone for handle in self._handles) or bool(self._handles.orphans)
 
-    # --- who names the tasks --------------------------------------------------------------------
+    # --- assignments ----------------------------------------------------------------------------
 
     def update_payloads(self, payloads: Payloads) -> None:
-        """Take over data that tasks need which are assigned next."""
+        """Store the secrets and configs that the next assignments need."""
         self._payload_store.update(payloads)
 
     def assign(self, assignments: Assignments) -> None:
-        """Take over what a manager wants of this node."""
+        """Apply a full or incremental list of assignments from a manager."""
         for task in assignments.tasks:
             self._apply_assignment(task)
         removed = set(assignments.gone)
@@ -223,7 +223,7 @@ class Worker:
         self._persister.mark_dirty()
 
     def _restore(self, record: StoredTask) -> None:
-        """Take over what was on disk; a manager may have spoken before."""
+        """Restore a task from disk. An assignment that has already arrived takes precedence."""
         handle = self._handles.get(record.task.task_id)
         if handle is not None:
             handle.observe(status=record.status)
@@ -240,12 +240,12 @@ class Worker:
             handle = self._handles.orphans.pop(task.task_id, None) or TaskHandle(
                 task, ObservedTask()
             )
-            handle.task = task  # a stranger's slot was read from its labels: now it is known
+            handle.task = task  # an orphan's slot was only read from its labels
             self._handles.add(handle)
         handle.task = task
         handle.gone = False
         if task.desired > TaskState.RUNNING and handle.pulling is not None:
-            handle.pulling.cancel()  # nobody wants the image any more
+            handle.pulling.cancel()  # the image is no longer needed
         if not _may_start(handle):
             self._payload_store.release(task.task_id)
         self._supervise_soon(handle)
@@ -255,7 +255,7 @@ class Worker:
         self._apply_assignment(msgspec.structs.replace(handle.task, desired=TaskState.REMOVE))
         handle.gone = True
         if handle.draining is not None:
-            handle.draining.cancel()  # its record is gone: nobody knows others to go to any more
+            handle.draining.cancel()  # without its forwarding record, no other backend is known
 
     def _on_resync(self) -> None:
         self._containers_listed.set()
@@ -264,7 +264,7 @@ class Worker:
             self._adopt_orphans()
 
     def _adopt_orphans(self, assigned_ids: Collection[str] = ()) -> None:
-        """Containers of tasks that a full assignment does not name: stop and remove them."""
+        """Stop and remove the containers of tasks that are not in the full assignment."""
         for task_id, handle in list(self._handles.orphans.items()):
             if task_id in assigned_ids:
                 continue
@@ -302,7 +302,7 @@ class Worker:
             handle.supervised = False
 
     def _on_halted(self, handle: TaskHandle) -> None:
-        """A task lost its process, or has one again. When it serves again, its supervisor says."""
+        """Update forwarding when a task loses or regains its process, and report a loss."""
         self._networks.set_halted(self._handles.halted())
         status = handle.known.status
         if status is None or status.state is not TaskState.RUNNING or status.halted:
@@ -321,7 +321,7 @@ class Worker:
 
 
 def _may_start(handle: TaskHandle) -> bool:
-    """Whether a container of a task may be started, for the first time or again."""
+    """Whether a task's container may still be started or restarted."""
     return handle.task.desired <= TaskState.RUNNING and not handle.known.state(handle.task).ended
 
 
@@ -330,7 +330,7 @@ def _may_start(handle: TaskHandle) -> bool:
 
 
 class TaskSupervisor:
-    """Runs one loop a task. ``publish`` takes each status that is news."""
+    """Runs the lifecycle loop of each task, and passes each new status to ``publish``."""
 
     def __init__(
         self,
@@ -349,19 +349,19 @@ class TaskSupervisor:
         self._clock = clock
         self._rng = rng
         self._warned_incarnation = ""
-        self._released = False  # a manager spoke, or none did for long enough
+        self._released = False  # a manager has sent assignments, or the wait timed out
 
     def release(self) -> None:
-        """Let new containers begin."""
+        """End the hold after the daemon's start: allow containers to be created and started."""
         self._released = True
         for handle in self._handles:
             handle.observe(hold=False)
             handle.wake()
 
     async def supervise(self, handle: TaskHandle) -> None:
-        """Keep one task going, whatever happens to it: the one place that catches everything.
+        """Run one task's lifecycle, and retry after any error.
 
-        Returns when a task that is gone has left nothing behind.
+        Returns when the task is unassigned and its container is removed.
         """
         retry, last_error = Backoff(rng=self._rng), ""
         while not (handle.gone and lifecycle.is_cleaned_up(handle.task, handle.known)):
@@ -377,7 +377,7 @@ class TaskSupervisor:
                 handle.stale = True
                 await retry.wait()
             except EngineError as exc:
-                # A stop or a removal that it cannot do now: a process may hang in the kernel.
+                # A stop or a removal failed: a process may hang in the kernel.
                 if exc.message != last_error:
                     log.warning("engine-refused", task=handle.task.task_id, reason=exc.message)
                 last_error, handle.stale = exc.message, True
@@ -388,14 +388,14 @@ class TaskSupervisor:
                 await retry.wait()
 
     def _warn_once(self, exc: EngineUnavailable) -> None:
-        """Say once in an engine's life what only somebody else can put right."""
+        """Log missing firewall rules once per engine incarnation; an operator must fix them."""
         incarnation = self._watcher.incarnation
         if isinstance(exc, EngineRulesGone) and self._warned_incarnation != incarnation:
             self._warned_incarnation = incarnation
             log.error("engine-firewall-rules-missing", reason=exc.message, advice=exc.advice)
 
     async def _advance(self, handle: TaskHandle) -> bool:
-        """Make one step. Returns whether anything was done (else: wait for news)."""
+        """Run one lifecycle step of a task. Returns False if there was nothing to do."""
         if handle.stale:
             await self._watcher.inspect(handle)
             return True
