@@ -12,8 +12,7 @@ def take_batch(view: StoreView, backlog: ChangeSet, limit: int) -> ChangeSet:
     part.cluster, backlog.cluster = backlog.cluster, False
     part.networks, backlog.networks = backlog.networks, set()
     part.containers, backlog.containers = backlog.containers, set()
-    part.stacks, backlog.stacks = backlog.stacks, set()
-    part.volumes, backlog.volumes = backlog.volumes, set()
+    part.keys, backlog.keys = backlog.keys, part.keys
     part.tasks.update(backlog.tasks.popitem() for _ in range(min(limit, len(backlog.tasks))))
     budget = limit - len(part.tasks)
     for source, target, tasks_of in (

@@ -7,11 +7,13 @@ A member that meets a newer format stops instead of guessing. So none is written
 read it (:mod:`.formats`, docs/checklists/replicated-command.md).
 """
 
-from typing import Final
+from functools import reduce
+from operator import or_
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from swarmlet.errors import Damaged
+from swarmlet.errors import Damaged, OutOfSequence
 from swarmlet.model.deployments import Deployment, DeploymentState
 from swarmlet.model.job_runs import JobRun, ScheduleCursor
 from swarmlet.model.lineage import Epoch
@@ -42,7 +44,7 @@ from swarmlet.state import formats
 FORMAT: Final = formats.V0_3
 
 
-class Command(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+class Command(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=True):
     """Base of all replicated commands.
 
     ``expect`` is the version of the object that the decision was made on: 0 means that it must not
@@ -50,20 +52,20 @@ class Command(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults
     """
 
 
-class PutCluster(Command, frozen=True, kw_only=True, gc=False, tag="PutCluster"):
+class PutCluster(Command, frozen=True, kw_only=True):
     """Create or replace the cluster object."""
 
     cluster: Cluster
     expect: int
 
 
-class BeginEpoch(Command, frozen=True, kw_only=True, gc=False, tag="BeginEpoch"):
+class BeginEpoch(Command, frozen=True, kw_only=True):
     """Name a leadership (:mod:`swarmlet.model.lineage`). Only its own leader proposes it."""
 
     epoch: Epoch
 
 
-class PutNode(Command, frozen=True, kw_only=True, gc=False, tag="PutNode"):
+class PutNode(Command, frozen=True, kw_only=True):
     """Create a node or replace what operators decide about it (spec, role, manager address)."""
 
     node: Node
@@ -80,20 +82,20 @@ class NodeChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     manager_addr: str | None = None
 
 
-class ChangeNodes(Command, frozen=True, kw_only=True, gc=False, tag="ChangeNodes"):
+class ChangeNodes(Command, frozen=True, kw_only=True):
     """Record what the leader observed of nodes. A node that is gone is skipped."""
 
     changes: tuple[NodeChange, ...]
 
 
-class DeleteNode(Command, frozen=True, kw_only=True, gc=False, tag="DeleteNode"):
+class DeleteNode(Command, frozen=True, kw_only=True):
     """Forget a node; its tasks are ORPHANED."""
 
     id: str
     expect: int
 
 
-class PutService(Command, frozen=True, kw_only=True, gc=False, tag="PutService"):
+class PutService(Command, frozen=True, kw_only=True):
     """Create a service or replace its spec. Its name must be free.
 
     With an author the change is remembered. A log from before authors were named leaves no trace:
@@ -111,7 +113,7 @@ class PutService(Command, frozen=True, kw_only=True, gc=False, tag="PutService")
     keeps_execution: bool = False
 
 
-class SetUpdateStatus(Command, frozen=True, kw_only=True, gc=False, tag="SetUpdateStatus"):
+class SetUpdateStatus(Command, frozen=True, kw_only=True):
     """Record where an update stands; refused when the service changed meanwhile."""
 
     id: str
@@ -119,7 +121,7 @@ class SetUpdateStatus(Command, frozen=True, kw_only=True, gc=False, tag="SetUpda
     update_status: UpdateStatus
 
 
-class ScaleService(Command, frozen=True, kw_only=True, gc=False, tag="ScaleService"):
+class ScaleService(Command, frozen=True, kw_only=True):
     """Record a decision of the autoscaler (format 6); refused when the service changed meanwhile.
 
     It is no update: the previous spec and the version that clients see stay, and it is no revision.
@@ -131,7 +133,7 @@ class ScaleService(Command, frozen=True, kw_only=True, gc=False, tag="ScaleServi
     status: ScalingStatus
 
 
-class DeleteService(Command, frozen=True, kw_only=True, gc=False, tag="DeleteService"):
+class DeleteService(Command, frozen=True, kw_only=True):
     """Remove a service; its tasks are asked to go, by the reaper if they are many."""
 
     id: str
@@ -143,7 +145,7 @@ formats.SINCE[PutService] = {"deployment": formats.V0_3, "keeps_execution": form
 formats.SINCE[DeleteService] = {"author": formats.V0_3, "deployment": formats.V0_3}
 
 
-class BeginDeployment(Command, frozen=True, kw_only=True, gc=False, tag="BeginDeployment"):
+class BeginDeployment(Command, frozen=True, kw_only=True):
     """Add a version to the history of a stack, and end the one before it. Since format 7.
 
     ``expect`` is the version of the newest deployment; None accepts any.
@@ -154,7 +156,7 @@ class BeginDeployment(Command, frozen=True, kw_only=True, gc=False, tag="BeginDe
     expect: int | None = None
 
 
-class SetDeploymentState(Command, frozen=True, kw_only=True, gc=False, tag="SetDeploymentState"):
+class SetDeploymentState(Command, frozen=True, kw_only=True):
     """Record how far the newest deployment of a stack is. The failure of an atomic one is final.
 
     A success that changed nothing after another success leaves the history.
@@ -167,14 +169,14 @@ class SetDeploymentState(Command, frozen=True, kw_only=True, gc=False, tag="SetD
     expect: int | None = None
 
 
-class DeleteDeployments(Command, frozen=True, kw_only=True, gc=False, tag="DeleteDeployments"):
+class DeleteDeployments(Command, frozen=True, kw_only=True):
     """Forget the history of a stack. ``expect``: see :class:`BeginDeployment`."""
 
     stack: str
     expect: int | None = None
 
 
-class PutNetwork(Command, frozen=True, kw_only=True, gc=False, tag="PutNetwork"):
+class PutNetwork(Command, frozen=True, kw_only=True):
     """Create a network. Its name must be free.
 
     Without a subnet it gets the first free one of the cluster's pools that overlaps none of
@@ -185,33 +187,33 @@ class PutNetwork(Command, frozen=True, kw_only=True, gc=False, tag="PutNetwork")
     avoid: tuple[str, ...] = ()
 
 
-class DeleteNetwork(Command, frozen=True, kw_only=True, gc=False, tag="DeleteNetwork"):
+class DeleteNetwork(Command, frozen=True, kw_only=True):
     """Remove a network that nobody uses."""
 
     id: str
 
 
-class PutSecret(Command, frozen=True, kw_only=True, gc=False, tag="PutSecret"):
+class PutSecret(Command, frozen=True, kw_only=True):
     """Create a secret, whose name must be free, or change its labels: its data never changes."""
 
     secret: Secret
     expect: int
 
 
-class DeleteSecret(Command, frozen=True, kw_only=True, gc=False, tag="DeleteSecret"):
+class DeleteSecret(Command, frozen=True, kw_only=True):
     """Remove a secret that no service names."""
 
     id: str
 
 
-class PutConfig(Command, frozen=True, kw_only=True, gc=False, tag="PutConfig"):
+class PutConfig(Command, frozen=True, kw_only=True):
     """Create a config, or change its labels; see :class:`PutSecret`."""
 
     config: Config
     expect: int
 
 
-class DeleteConfig(Command, frozen=True, kw_only=True, gc=False, tag="DeleteConfig"):
+class DeleteConfig(Command, frozen=True, kw_only=True):
     """Remove a config that no service names."""
 
     id: str
@@ -227,7 +229,7 @@ class NewTask(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults
     not_before: Instant = Instant(0)
 
 
-class CreateTasks(Command, frozen=True, kw_only=True, gc=False, tag="CreateTasks"):
+class CreateTasks(Command, frozen=True, kw_only=True):
     """Create tasks of one service; refused as a whole when its template is not ``spec_version``.
 
     During a release, that may also be the stable version.
@@ -243,7 +245,7 @@ class CreateTasks(Command, frozen=True, kw_only=True, gc=False, tag="CreateTasks
 formats.SINCE[CreateTasks] = {"run": formats.V0_2}  # that module cannot import this one
 
 
-class UpdateSchedule(Command, frozen=True, kw_only=True, gc=False, tag="UpdateSchedule"):
+class UpdateSchedule(Command, frozen=True, kw_only=True):
     """Set the cursor of a scheduled job, and add or replace runs. Without a cursor, forget all.
 
     ``expect`` is the version of its :class:`~swarmlet.model.job_runs.ScheduleStatus`.
@@ -269,7 +271,7 @@ class TaskChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     late_at: Instant | None = None
 
 
-class ChangeTasks(Command, frozen=True, kw_only=True, gc=False, tag="ChangeTasks"):
+class ChangeTasks(Command, frozen=True, kw_only=True):
     """Record decisions about tasks: placements, desired states, why one is pending."""
 
     changes: tuple[TaskChange, ...]
@@ -284,7 +286,7 @@ class TaskAnnotation(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     usage: Resources | None = None
 
 
-class AnnotateTasks(Command, frozen=True, kw_only=True, gc=False, tag="AnnotateTasks"):
+class AnnotateTasks(Command, frozen=True, kw_only=True):
     """Record evictions, nominations and usage. Since format 6.
 
     An eviction is skipped unless it has the revision of the stored one. Its message becomes an
@@ -301,20 +303,20 @@ class TaskReport(msgspec.Struct, frozen=True, gc=False):
     status: TaskStatus
 
 
-class ReportTasks(Command, frozen=True, kw_only=True, gc=False, tag="ReportTasks"):
+class ReportTasks(Command, frozen=True, kw_only=True):
     """Statuses from one node; a report about a task of another node is skipped."""
 
     node_id: str
     reports: tuple[TaskReport, ...]
 
 
-class DeleteTasks(Command, frozen=True, kw_only=True, gc=False, tag="DeleteTasks"):
+class DeleteTasks(Command, frozen=True, kw_only=True):
     """Forget tasks that ended or whose node is gone."""
 
     ids: tuple[str, ...]
 
 
-class AttachContainer(Command, frozen=True, kw_only=True, gc=False, tag="AttachContainer"):
+class AttachContainer(Command, frozen=True, kw_only=True):
     """Give a plain container places in attachable networks, beside those that it has.
 
     An attachment may name its address. A command that is repeated changes nothing; one that comes
@@ -324,7 +326,7 @@ class AttachContainer(Command, frozen=True, kw_only=True, gc=False, tag="AttachC
     container: AttachedContainer
 
 
-class DetachContainers(Command, frozen=True, kw_only=True, gc=False, tag="DetachContainers"):
+class DetachContainers(Command, frozen=True, kw_only=True):
     """Take containers of a node out of one network, or of all ("").
 
     One that is left without a network is forgotten; one of another node is skipped.
@@ -344,7 +346,7 @@ class ContainerReport(msgspec.Struct, frozen=True, gc=False):
     running: bool
 
 
-class ReportContainers(Command, frozen=True, kw_only=True, gc=False, tag="ReportContainers"):
+class ReportContainers(Command, frozen=True, kw_only=True):
     """Observations from one node; one about a container of another node is skipped.
 
     A late one is put right by the node, which compares what it said with what it is told.
@@ -354,7 +356,7 @@ class ReportContainers(Command, frozen=True, kw_only=True, gc=False, tag="Report
     reports: tuple[ContainerReport, ...]
 
 
-class PutImage(Command, frozen=True, kw_only=True, gc=False, tag="PutImage"):
+class PutImage(Command, frozen=True, kw_only=True):
     """Add an image, or add tags and holders to it. The last push of a tag wins.
 
     A cached image takes no tag from one that was pushed.
@@ -374,20 +376,20 @@ class ImageChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
     unused_for: int | None = None
 
 
-class ChangeImages(Command, frozen=True, kw_only=True, gc=False, tag="ChangeImages"):
+class ChangeImages(Command, frozen=True, kw_only=True):
     """Record changes of images. An image that is gone is skipped."""
 
     changes: tuple[ImageChange, ...]
 
 
-class DeleteImages(Command, frozen=True, kw_only=True, gc=False, tag="DeleteImages"):
+class DeleteImages(Command, frozen=True, kw_only=True):
     """Forget images, except those that were pushed or deployed after the index ``decided_at``."""
 
     ids: tuple[str, ...]
     decided_at: int
 
 
-class ReplaceVolumeGroups(Command, frozen=True, kw_only=True, gc=False, tag="ReplaceVolumeGroups"):
+class ReplaceVolumeGroups(Command, frozen=True, kw_only=True):
     """Replace the groups in ``expect`` (versions by identifier); other names must be free.
 
     The services that use the volumes get the ``event``.
@@ -399,39 +401,10 @@ class ReplaceVolumeGroups(Command, frozen=True, kw_only=True, gc=False, tag="Rep
     warning: bool = False
 
 
-AnyCommand = (
-    PutCluster
-    | BeginEpoch
-    | PutNode
-    | ChangeNodes
-    | DeleteNode
-    | PutService
-    | SetUpdateStatus
-    | ScaleService
-    | DeleteService
-    | BeginDeployment
-    | SetDeploymentState
-    | DeleteDeployments
-    | PutNetwork
-    | DeleteNetwork
-    | PutSecret
-    | DeleteSecret
-    | PutConfig
-    | DeleteConfig
-    | PutImage
-    | ChangeImages
-    | DeleteImages
-    | ReplaceVolumeGroups
-    | CreateTasks
-    | UpdateSchedule
-    | ChangeTasks
-    | AnnotateTasks
-    | ReportTasks
-    | DeleteTasks
-    | AttachContainer
-    | DetachContainers
-    | ReportContainers
-)
+if TYPE_CHECKING:
+    AnyCommand = Command
+else:  # decoding needs the union of all commands above
+    AnyCommand = reduce(or_, Command.__subclasses__())
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -451,6 +424,9 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 #: One outcome a command, in order: None for done.
 Outcome = Refusal | None
+
+#: The refusal of a command that was decided on an outdated state.
+STALE: Final = Refusal(OutOfSequence.code, OutOfSequence().message)
 
 _batch_decoder: Final = msgspec.msgpack.Decoder(Batch)
 _outcome_decoder: Final = msgspec.msgpack.Decoder(tuple[Outcome, ...])

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.errors import FailedPrecondition, OutOfSequence
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model.deployments import (
     DEFAULT_TIMEOUT,
     Deployment,
@@ -24,6 +24,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import (
+    STALE,
     BeginDeployment,
     DeleteDeployments,
     DeleteService,
@@ -32,7 +33,7 @@ from swarmlet.state.commands import (
     Refusal,
     SetDeploymentState,
 )
-from swarmlet.state.store import Store, StoreView
+from swarmlet.state.store import Store, StoreView, applies
 
 #: Versions that are kept of each stack, and bytes of their specs. The last two always stay.
 KEPT: Final = 20
@@ -43,7 +44,6 @@ MAX_ENTRIES: Final = 100
 #: Unannounced writes of one client process are one deployment if they follow within this time.
 SAME_DEPLOYMENT: Final = 30 * SECOND
 
-_STALE: Final = Refusal(OutOfSequence.code, OutOfSequence().message)
 _UNFINISHED_UPDATES: Final = frozenset({UpdateState.UPDATING, UpdateState.PAUSED})
 
 
@@ -81,25 +81,25 @@ def is_removed(view: StoreView, stack: str) -> bool:
 # --- commands -----------------------------------------------------------------------------------
 
 
-def begin(store: Store, command: BeginDeployment, now: Instant) -> Outcome:
-    """See :class:`swarmlet.state.commands.BeginDeployment`."""
+@applies
+def _begin(store: Store, command: BeginDeployment, now: Instant) -> Outcome:
     last = latest(store, command.stack)
     if store.effective_format < formats.V0_3:
         return Refusal(FailedPrecondition.code, f"deployments need format {formats.V0_3}")
     if command.expect not in {None, last.version if last else 0}:
-        return _STALE
+        return STALE
     existed = any(stack_services(store, command.stack))
     _append(store, command.stack, command.deployment, now, existed=existed)
     return None
 
 
-def set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outcome:
-    """See :class:`swarmlet.state.commands.SetDeploymentState`."""
+@applies
+def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outcome:
     last = latest(store, command.stack)
     if last is None or last.id != command.id or command.expect not in {None, last.version}:
-        return _STALE
+        return STALE
     if last.needs_rollback:
-        return _STALE
+        return STALE
     ended_at = Instant(0) if command.state.is_open else now
     new = replace(last, state=command.state, message=command.message, ended_at=ended_at)
     earlier = store.deployments[command.stack][:-1]
@@ -113,11 +113,11 @@ def set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outcom
     return None
 
 
-def delete(store: Store, command: DeleteDeployments, _now: Instant) -> Outcome:
-    """See :class:`swarmlet.state.commands.DeleteDeployments`."""
+@applies
+def _delete(store: Store, command: DeleteDeployments, _now: Instant) -> Outcome:
     last = latest(store, command.stack)
     if command.expect not in {None, last.version if last else 0}:
-        return _STALE
+        return STALE
     _put(store, command.stack, ())
     return None
 
@@ -163,10 +163,9 @@ def _replace_latest(store: Store, stack: str, new: Deployment) -> None:
 
 def _put(store: Store, stack: str, history: tuple[Deployment, ...]) -> None:
     if history:
-        store.deployments[stack] = history
+        store.put(store.deployments, stack, history)
     else:
-        store.deployments.pop(stack, None)
-    store.change.stacks.add(stack)
+        store.delete(store.deployments, stack)
 
 
 # --- writes of services -------------------------------------------------------------------------

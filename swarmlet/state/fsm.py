@@ -5,15 +5,13 @@ decodes; what does not fit is refused with a reason, and changes nothing. Every 
 the same log holds the same bytes (tests/property).
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, Final, TypeVar
 
-import msgspec
 from msgspec.structs import replace
 
-from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, OutOfSequence
+from swarmlet.errors import AlreadyExists, InvalidInput, NotFound
 from swarmlet.model.defaults import runs_again
-from swarmlet.model.lineage import EPOCHS_KEPT
 from swarmlet.model.objects import (
     AttachedContainer,
     Config,
@@ -31,9 +29,11 @@ from swarmlet.model.specs import Resources, TaskSpec
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import (
     allocator,
+    commands,
     deployments,
     formats,
     history,
+    images,  # noqa: F401 - registers its apply functions
     ingress,
     placement,
     schedules,
@@ -41,53 +41,14 @@ from swarmlet.state import (
     volumes,
 )
 from swarmlet.state import attachments as state_attachments
-from swarmlet.state.commands import (
-    AnnotateTasks,
-    AnyCommand,
-    AttachContainer,
-    Batch,
-    BeginDeployment,
-    BeginEpoch,
-    ChangeImages,
-    ChangeNodes,
-    ChangeTasks,
-    CreateTasks,
-    DeleteConfig,
-    DeleteDeployments,
-    DeleteImages,
-    DeleteNetwork,
-    DeleteNode,
-    DeleteSecret,
-    DeleteService,
-    DeleteTasks,
-    DetachContainers,
-    NewTask,
-    Outcome,
-    PutCluster,
-    PutConfig,
-    PutImage,
-    PutNetwork,
-    PutNode,
-    PutSecret,
-    PutService,
-    Refusal,
-    ReplaceVolumeGroups,
-    ReportContainers,
-    ReportTasks,
-    ScaleService,
-    SetDeploymentState,
-    SetUpdateStatus,
-    TaskChange,
-    UpdateSchedule,
-)
+from swarmlet.state.commands import STALE, Batch, NewTask, Outcome, Refusal, TaskChange
 from swarmlet.state.placement import JobSlots
-from swarmlet.state.store import Store
+from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 from swarmlet.state.tables import NamedTable
 
 _N = TypeVar("_N", Secret, Config)
 _O = TypeVar("_O", Task, AttachedContainer)
 
-_STALE: Final = Refusal(OutOfSequence.code, OutOfSequence().message)
 
 #: If a removed service has more tasks, the reaper asks them to go, in batches. Part of format 6.
 REMOVED_AT_ONCE: Final = 500
@@ -102,14 +63,12 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
     if batch.format > store.format:  # features of services may have waited for it
         store.change.services.update(service.id for service in store.services())
     store.format = max(store.format, batch.format)
-    outcomes = [_HANDLERS[type(command)](store, command, batch.at) for command in batch.commands]
+    outcomes = [APPLY_FUNCTIONS[type(c)](store, c, batch.at) for c in batch.commands]
     store.effective_format = store.format
     return outcomes
 
 
-def _metadata(
-    store: Store, new: msgspec.Struct, old: StoreObject | None, now: Instant
-) -> dict[str, Any]:
+def _metadata(store: Store, old: StoreObject | None, now: Instant) -> dict[str, Any]:
     """Fields that every write sets."""
     created = now if old is None else old.created_at
     return {"version": store.index, "created_at": created, "updated_at": now}
@@ -119,32 +78,36 @@ def _fits(old: StoreObject | None, expect: int) -> bool:
     return (0 if old is None else old.version) == expect
 
 
-def _put_cluster(store: Store, command: PutCluster, now: Instant) -> Outcome:
+@applies
+def _put_cluster(store: Store, command: commands.PutCluster, now: Instant) -> Outcome:
     old = store.cluster
     if not _fits(old, command.expect):
-        return _STALE
-    store.put_cluster(replace(command.cluster, **_metadata(store, command.cluster, old, now)))
+        return STALE
+    store.put_cluster(replace(command.cluster, **_metadata(store, old, now)))
     return None
 
 
-def _begin_epoch(store: Store, command: BeginEpoch, _now: Instant) -> Outcome:
+@applies
+def _begin_epoch(store: Store, command: commands.BeginEpoch, _now: Instant) -> Outcome:
     if store.effective_format < formats.V0_3:
         return Refusal(InvalidInput.code, f"epochs need format {formats.V0_3}")
-    store.epochs = (*store.epochs, command.epoch)[-EPOCHS_KEPT:]
+    store.add_epoch(command.epoch)
     return None
 
 
-def _put_node(store: Store, command: PutNode, now: Instant) -> Outcome:
+@applies
+def _put_node(store: Store, command: commands.PutNode, now: Instant) -> Outcome:
     old = store.node(command.node.id)
     if not _fits(old, command.expect):
-        return _STALE
-    fields = _metadata(store, command.node, old, now)
+        return STALE
+    fields = _metadata(store, old, now)
     fields["number"] = old.number if old is not None else allocator.free_node_number(store)
     store.put_node(replace(command.node, **fields))
     return None
 
 
-def _change_nodes(store: Store, command: ChangeNodes, now: Instant) -> Outcome:
+@applies
+def _change_nodes(store: Store, command: commands.ChangeNodes, now: Instant) -> None:
     for change in command.changes:
         old = store.node(change.id)
         if old is None:
@@ -156,15 +119,15 @@ def _change_nodes(store: Store, command: ChangeNodes, now: Instant) -> Outcome:
         }
         if fields:  # a version that grows for nothing would fail an operator's update
             store.put_node(replace(old, **fields, version=store.index, updated_at=now))
-    return None
 
 
-def _delete_node(store: Store, command: DeleteNode, now: Instant) -> Outcome:
+@applies
+def _delete_node(store: Store, command: commands.DeleteNode, now: Instant) -> Outcome:
     old = store.node(command.id)
     if old is None:
         return Refusal(NotFound.code, f"node {command.id} not found")
     if not _fits(old, command.expect):
-        return _STALE
+        return STALE
     store.delete_node(command.id)
     orphaned = TaskStatus(state=TaskState.ORPHANED, at=now, message="its node was removed")
     for task in _replay_order(store, store.tasks_on_node(command.id)):
@@ -187,11 +150,12 @@ def _replay_order(store: Store, objects: Iterable[_O]) -> list[_O]:
     )
 
 
-def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
+@applies
+def _put_service(store: Store, command: commands.PutService, now: Instant) -> Outcome:
     new = command.service
     old = store.service(new.id)
     if not _fits(old, command.expect):
-        return _STALE
+        return STALE
     renamed = old is None or old.spec.name != new.spec.name
     name_taken = (
         store.service_names.conflict(new.spec.name, store.effective_format) if renamed else ""
@@ -208,7 +172,7 @@ def _put_service(store: Store, command: PutService, now: Instant) -> Outcome:
     endpoint = allocator.allocate_endpoint(store, new, old)
     if isinstance(endpoint, Refusal):
         return endpoint
-    fields = _metadata(store, new, old, now)
+    fields = _metadata(store, old, now)
     fields["attachments"], fields["ports"] = endpoint
     fields["spec_version"] = fields["written"] = store.index
     if old is not None and (
@@ -282,20 +246,22 @@ def _starts_update(old: Service, new: Service) -> bool:
     return before is None or (before.state, before.started_at) != (after.state, after.started_at)
 
 
-def _set_update_status(store: Store, command: SetUpdateStatus, now: Instant) -> Outcome:
+@applies
+def _set_update_status(store: Store, command: commands.SetUpdateStatus, now: Instant) -> Outcome:
     old = store.service(command.id)
     if old is None or not _fits(old, command.expect):
-        return _STALE
+        return STALE
     new = replace(old, update_status=command.update_status, version=store.index, updated_at=now)
     store.put_service(new)
     _announce_release(store, old, new)
     return None
 
 
-def _scale_service(store: Store, command: ScaleService, now: Instant) -> Outcome:
+@applies
+def _scale_service(store: Store, command: commands.ScaleService, now: Instant) -> Outcome:
     old, status = store.service(command.id), command.status
     if old is None or not _fits(old, command.expect) or old.spec.is_global or old.spec.is_job:
-        return _STALE
+        return STALE
     spec = old.spec.with_replicas(command.replicas)
     new = replace(old, spec=spec, scaling=status, version=store.index, updated_at=now)
     store.put_service(new)
@@ -308,7 +274,8 @@ def _scale_service(store: Store, command: ScaleService, now: Instant) -> Outcome
     return None
 
 
-def _delete_service(store: Store, command: DeleteService, now: Instant) -> Outcome:
+@applies
+def _delete_service(store: Store, command: commands.DeleteService, now: Instant) -> Outcome:
     old = store.service(command.id)
     if old is None:
         return Refusal(NotFound.code, f"service {command.id} not found")
@@ -318,7 +285,7 @@ def _delete_service(store: Store, command: DeleteService, now: Instant) -> Outco
     deployments.record_write(store, command, old, None)
     tasks = store.tasks_of_service(command.id)
     if store.effective_format >= formats.V0_2 and tasks:
-        store.tombstones[command.id] = old.spec.labels
+        store.put(store.tombstones, command.id, old.spec.labels)
         if len(tasks) > REMOVED_AT_ONCE:
             return None
     for task in list(tasks):
@@ -326,16 +293,17 @@ def _delete_service(store: Store, command: DeleteService, now: Instant) -> Outco
     return None
 
 
-def _put_network(store: Store, command: PutNetwork, now: Instant) -> Outcome:
+@applies
+def _put_network(store: Store, command: commands.PutNetwork, now: Instant) -> Outcome:
     network = allocator.allocate_network(store, command.network, command.avoid)
     if isinstance(network, Refusal):
         return network
-    store.put_network(replace(network, **_metadata(store, network, None, now)))
+    store.put_network(replace(network, **_metadata(store, None, now)))
     return None
 
 
-def _delete_network(store: Store, command: DeleteNetwork, now: Instant) -> Outcome:
-    del now
+@applies
+def _delete_network(store: Store, command: commands.DeleteNetwork, _now: Instant) -> Outcome:
     network_ids = ingress.removed_together(store, command.id)
     for network_id in network_ids:
         refusal = allocator.network_in_use(store, network_id)
@@ -346,11 +314,13 @@ def _delete_network(store: Store, command: DeleteNetwork, now: Instant) -> Outco
     return None
 
 
-def _put_secret(store: Store, command: PutSecret, now: Instant) -> Outcome:
+@applies
+def _put_secret(store: Store, command: commands.PutSecret, now: Instant) -> Outcome:
     return _put_named(store, "secret", store.secrets, command.secret, command.expect, now)
 
 
-def _put_config(store: Store, command: PutConfig, now: Instant) -> Outcome:
+@applies
+def _put_config(store: Store, command: commands.PutConfig, now: Instant) -> Outcome:
     return _put_named(store, "config", store.configs, command.config, command.expect, now)
 
 
@@ -360,7 +330,7 @@ def _put_named(
     """Of one that is there only the labels change."""
     old = table.get(new.id)
     if not _fits(old, expect):
-        return _STALE
+        return STALE
     name_taken = table.names.conflict(new.spec.name, store.effective_format) if old is None else ""
     if name_taken:
         return Refusal(
@@ -369,17 +339,19 @@ def _put_named(
         )
     if old is not None:
         new = replace(old, spec=replace(old.spec, labels=new.spec.labels))
-    table.put(replace(new, **_metadata(store, new, old, now)))
+    new = replace(new, **_metadata(store, old, now))
+    table.put(new)
+    store.record_write(old, new)
     return None
 
 
-def _delete_secret(store: Store, command: DeleteSecret, now: Instant) -> Outcome:
-    del now
+@applies
+def _delete_secret(store: Store, command: commands.DeleteSecret, _now: Instant) -> Outcome:
     return _delete_named(store, "secret", store.secrets, command.id)
 
 
-def _delete_config(store: Store, command: DeleteConfig, now: Instant) -> Outcome:
-    del now
+@applies
+def _delete_config(store: Store, command: commands.DeleteConfig, _now: Instant) -> Outcome:
     return _delete_named(store, "config", store.configs, command.id)
 
 
@@ -396,15 +368,17 @@ def _delete_named(store: Store, kind: str, table: NamedTable[_N], ident: str) ->
             f"the following {services}: {', '.join(users)}",
         )
     table.delete(ident)
+    store.record_write(stored, None)
     return None
 
 
-def _create_tasks(store: Store, command: CreateTasks, now: Instant) -> Outcome:
+@applies
+def _create_tasks(store: Store, command: commands.CreateTasks, now: Instant) -> Outcome:
     service = store.service(command.service_id)
     if service is not None and service.spec_version != command.spec_version:
         service = service.fallback or service.stable
     if service is None or service.spec_version != command.spec_version:
-        return _STALE
+        return STALE
     spec = service.spec.template  # one object for all tasks
     slots = JobSlots(store, service) if service.spec.is_job else None
     for new in command.tasks:
@@ -445,12 +419,12 @@ def _task_of(store: Store, service: Service, spec: TaskSpec, new: NewTask, now: 
     )
 
 
-def _change_tasks(store: Store, command: ChangeTasks, now: Instant) -> Outcome:
+@applies
+def _change_tasks(store: Store, command: commands.ChangeTasks, now: Instant) -> None:
     for change in command.changes:
         task = store.task(change.id)
         if task is not None:
             _set(store, task, now, **_applicable_fields(store, task, change))
-    return None
 
 
 def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str, Any]:
@@ -488,9 +462,10 @@ def _may_place(store: Store, task: Task, node_id: str) -> bool:
     return task.node_id in {"", node_id} and task.is_active and store.node(node_id) is not None
 
 
-def _annotate_tasks(store: Store, command: AnnotateTasks, now: Instant) -> Outcome:
+@applies
+def _annotate_tasks(store: Store, command: commands.AnnotateTasks, now: Instant) -> Outcome:
     if store.effective_format < formats.V0_2:
-        return _STALE
+        return STALE
     for note in command.annotations:
         task = store.task(note.id)
         if task is None:
@@ -515,7 +490,8 @@ def _announce_eviction(store: Store, task: Task, eviction: Eviction) -> None:
         store.announce(service, eviction.reason.value, eviction.message, warning=warning)
 
 
-def _report_tasks(store: Store, command: ReportTasks, now: Instant) -> Outcome:
+@applies
+def _report_tasks(store: Store, command: commands.ReportTasks, now: Instant) -> None:
     for report in command.reports:
         task = store.task(report.id)
         if task is None or task.node_id != command.node_id:
@@ -524,30 +500,30 @@ def _report_tasks(store: Store, command: ReportTasks, now: Instant) -> Outcome:
         status = _forward(task.status, replace(report.status, at=min(report.status.at, now)))
         in_time = status != task.status and task.late_at > now
         _set(store, task, now, status=status, late_at=Instant(0) if in_time else task.late_at)
-    return None
 
 
-def _delete_tasks(store: Store, command: DeleteTasks, now: Instant) -> Outcome:
-    del now
+@applies
+def _delete_tasks(store: Store, command: commands.DeleteTasks, _now: Instant) -> None:
     for task_id in command.ids:
         if store.task(task_id) is not None:
             store.delete_task(task_id)
-    return None
 
 
-def _attach_container(store: Store, command: AttachContainer, now: Instant) -> Outcome:
+@applies
+def _attach_container(store: Store, command: commands.AttachContainer, now: Instant) -> Outcome:
     new = command.container
     old = store.container(new.id)
     attachments = state_attachments.allocate_attachments(store, new, old)
     if isinstance(attachments, Refusal):
         return attachments
     if old is None or attachments != old.attachments:
-        fields = _metadata(store, new, old, now)
+        fields = _metadata(store, old, now)
         store.put_container(replace(old or new, attachments=attachments, **fields))
     return None
 
 
-def _detach_containers(store: Store, command: DetachContainers, now: Instant) -> Outcome:
+@applies
+def _detach_containers(store: Store, command: commands.DetachContainers, now: Instant) -> None:
     for ident in command.ids:
         old = store.container(ident)
         if old is None or old.node_id != command.node_id:
@@ -561,10 +537,10 @@ def _detach_containers(store: Store, command: DetachContainers, now: Instant) ->
             store.put_container(
                 replace(old, attachments=remaining, version=store.index, updated_at=now)
             )
-    return None
 
 
-def _report_containers(store: Store, command: ReportContainers, now: Instant) -> Outcome:
+@applies
+def _report_containers(store: Store, command: commands.ReportContainers, now: Instant) -> None:
     for report in command.reports:
         old = store.container(report.id)
         if old is None or old.node_id != command.node_id:
@@ -574,7 +550,6 @@ def _report_containers(store: Store, command: ReportContainers, now: Instant) ->
         )
         if new != old:
             store.put_container(replace(new, version=store.index, updated_at=now))
-    return None
 
 
 def _forward(old: TaskStatus, new: TaskStatus) -> TaskStatus:
@@ -612,38 +587,3 @@ def _finalize(task: Task, now: Instant) -> Task:
     if task.status.state is TaskState.RUNNING and not task.running_at:
         return replace(task, running_at=now)
     return task
-
-
-_HANDLERS: Final[dict[type[AnyCommand], Callable[[Store, Any, Instant], Outcome]]] = {
-    PutCluster: _put_cluster,
-    BeginEpoch: _begin_epoch,
-    PutNode: _put_node,
-    ChangeNodes: _change_nodes,
-    DeleteNode: _delete_node,
-    PutService: _put_service,
-    SetUpdateStatus: _set_update_status,
-    ScaleService: _scale_service,
-    DeleteService: _delete_service,
-    BeginDeployment: deployments.begin,
-    SetDeploymentState: deployments.set_state,
-    DeleteDeployments: deployments.delete,
-    PutNetwork: _put_network,
-    DeleteNetwork: _delete_network,
-    PutSecret: _put_secret,
-    DeleteSecret: _delete_secret,
-    PutConfig: _put_config,
-    DeleteConfig: _delete_config,
-    PutImage: lambda store, command, now: store.images.apply_put(command.image, store.index, now),
-    ChangeImages: lambda store, command, _: store.images.apply_changes(command, store.index),
-    DeleteImages: lambda store, command, _: store.images.apply_delete(command, store.services()),
-    ReplaceVolumeGroups: volumes.replace_groups,
-    CreateTasks: _create_tasks,
-    UpdateSchedule: schedules.update_schedule,
-    ChangeTasks: _change_tasks,
-    AnnotateTasks: _annotate_tasks,
-    ReportTasks: _report_tasks,
-    DeleteTasks: _delete_tasks,
-    AttachContainer: _attach_container,
-    DetachContainers: _detach_containers,
-    ReportContainers: _report_containers,
-}

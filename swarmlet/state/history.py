@@ -35,7 +35,7 @@ def record_revision(
         reason=reason,
         before=b"" if old is None else _encoder.encode(old.spec),
     )
-    store.put_history(new.id, _trim((*store.history(new.id), revision)))
+    store.put(store.histories, new.id, _trim((*store.history(new.id), revision)))
 
 
 def pin_replicas(store: Store, service: Service) -> None:
@@ -43,7 +43,7 @@ def pin_replicas(store: Store, service: Service) -> None:
     revisions = store.history(service.id)
     if revisions and revisions[-1].replicas is None:
         last = replace(revisions[-1], replicas=service.spec.replicas)
-        store.put_history(service.id, (*revisions[:-1], last))
+        store.put(store.histories, service.id, (*revisions[:-1], last))
 
 
 def _trim(revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:

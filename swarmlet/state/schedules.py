@@ -4,25 +4,25 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.errors import OutOfSequence
 from swarmlet.model.job_runs import RUNS_KEPT, RunState, ScheduleStatus
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
-from swarmlet.state.commands import Outcome, Refusal, UpdateSchedule
-from swarmlet.state.store import Store, StoreView
+from swarmlet.state.commands import STALE, Outcome, UpdateSchedule
+from swarmlet.state.store import Store, StoreView, applies
 
 _WARNINGS: Final = frozenset({RunState.FAILED, RunState.SKIPPED, RunState.MISSED})
 
 
-def update_schedule(store: Store, command: UpdateSchedule, _now: Instant) -> Outcome:
-    """See :class:`UpdateSchedule`."""
+@applies
+def _update_schedule(store: Store, command: UpdateSchedule, _now: Instant) -> Outcome:
     service = store.service(command.service_id)
     old = store.schedule(command.service_id) or ScheduleStatus()
     if service is None or old.version != command.expect or store.effective_format < formats.V0_2:
-        return Refusal(OutOfSequence.code, OutOfSequence().message)
+        return STALE
+    store.change.services.add(service.id)
     if command.cursor is None:
-        store.put_schedule(service.id, None)
+        store.delete(store.schedules, service.id)
         return None
     if command.cursor.suspended != old.cursor.suspended:
         store.announce(service, "schedule", "suspended" if command.cursor.suspended else "resumed")
@@ -36,7 +36,7 @@ def update_schedule(store: Store, command: UpdateSchedule, _now: Instant) -> Out
     status = ScheduleStatus(
         version=store.index, cursor=command.cursor, runs=tuple(runs.values()), totals=totals
     )
-    store.put_schedule(service.id, _trim(status))
+    store.put(store.schedules, service.id, _trim(status))
     return None
 
 

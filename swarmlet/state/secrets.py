@@ -8,7 +8,7 @@ from swarmlet.model.objects import Config, Secret, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import Refusal
 from swarmlet.state.store import StoreView
-from swarmlet.state.tables import TableView
+from swarmlet.state.tables import NamedTable
 
 #: A reference: an identifier, and the name that it stands for.
 FileReference = tuple[str, str]
@@ -52,7 +52,7 @@ def missing_references(view: StoreView, new: Service, old: Service | None) -> Re
     it misses its tasks say.
     """
     before = [] if old is None else [old.spec, *filter(None, [old.previous_spec])]
-    tables: dict[str, TableView[Secret] | TableView[Config]] = {
+    tables: dict[str, NamedTable[Secret] | NamedTable[Config]] = {
         "secret": view.secrets,
         "config": view.configs,
     }
@@ -68,7 +68,7 @@ def missing_references(view: StoreView, new: Service, old: Service | None) -> Re
     return None
 
 
-def _exists(table: TableView[Secret] | TableView[Config], ident: str, name: str) -> bool:
+def _exists(table: NamedTable[Secret] | NamedTable[Config], ident: str, name: str) -> bool:
     stored = table.get(ident)
     return stored is not None and stored.spec.name == name
 

@@ -5,43 +5,25 @@ import heapq
 import sys
 from collections.abc import Callable, Iterator
 from operator import attrgetter
-from typing import Final, Generic, TypeVar
+from typing import Final, cast
 
 import msgpack
 import msgspec
 from msgspec.structs import replace
 
 from swarmlet.errors import Damaged
-from swarmlet.model.deployments import Deployment
-from swarmlet.model.job_runs import ScheduleStatus
-from swarmlet.model.lineage import Epoch
-from swarmlet.model.objects import (
-    AttachedContainer,
-    Cluster,
-    Config,
-    Network,
-    Node,
-    Revision,
-    Secret,
-    Service,
-    StoredImage,
-    Task,
-)
-from swarmlet.model.specs import Labels
-from swarmlet.model.volumes import VolumeGroup
+from swarmlet.model.objects import AttachedContainer, Cluster, Network, Node, Service, Task
 from swarmlet.runtime.checkpoints import checkpoint
 from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT
 from swarmlet.state.ipam import PoolSnapshot
 from swarmlet.state.store import Store
 
-_T = TypeVar("_T")
 
+class _CoreTables(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The start of a snapshot: the objects that share indexes and address pools in the store.
 
-class Snapshot(msgspec.Struct, Generic[_T], frozen=True, array_like=True, gc=False):
-    """Everything that is replicated. ``format`` is the highest of the log so far.
-
-    So whoever could read the log can read it, and knows in what the cluster writes.
+    ``format`` is the highest in the log so far, so any manager that can read the log can read this.
     """
 
     format: int
@@ -49,35 +31,24 @@ class Snapshot(msgspec.Struct, Generic[_T], frozen=True, array_like=True, gc=Fal
     cluster: Cluster | None
     nodes: list[Node]
     services: list[Service]
-    tasks: list[_T]
-    networks: list[Network] = msgspec.field(default_factory=list[Network])
-    rested: list[PoolSnapshot] = msgspec.field(default_factory=list[PoolSnapshot])
-    containers: list[AttachedContainer] = msgspec.field(default_factory=list[AttachedContainer])
-    secrets: list[Secret] = msgspec.field(default_factory=list[Secret])
-    configs: list[Config] = msgspec.field(default_factory=list[Config])
-    histories: dict[str, tuple[Revision, ...]] = msgspec.field(
-        default_factory=dict[str, tuple[Revision, ...]]
-    )
-    tombstones: dict[str, Labels] = msgspec.field(default_factory=dict[str, Labels])
-    images: list[StoredImage] = msgspec.field(default_factory=list[StoredImage])
-    schedules: dict[str, ScheduleStatus] = {}
-    volumes: list[VolumeGroup] = msgspec.field(default_factory=list[VolumeGroup])
-    epochs: list[Epoch] = msgspec.field(default_factory=list[Epoch])
-    deployments: dict[str, tuple[Deployment, ...]] = {}
+    #: Decoded one by one: each task comes with a copy of its spec, which is dropped at once.
+    tasks: list[msgspec.Raw]
+    networks: list[Network] = []
+    rested: list[PoolSnapshot] = []
+    containers: list[AttachedContainer] = []
 
 
-#: Tables that are not in the first release: the format that each came with.
-TABLES_SINCE: Final = {
-    "tombstones": formats.V0_2,
-    "images": formats.V0_2,
-    "schedules": formats.V0_2,
-    "volumes": formats.V0_2,
-    "epochs": formats.V0_3,
-    "deployments": formats.V0_3,
-}
+#: A whole snapshot: the core tables, then the declared ones, which are empty if they are missing.
+Snapshot: Final = cast(
+    "type[_CoreTables]",
+    msgspec.defstruct(
+        "Snapshot",
+        [(table.name, table.snapshot_type, table.ordered()) for table in Store().tables],
+        bases=(_CoreTables,),
+    ),
+)
 
-#: Tasks are decoded one by one: each comes with a copy of its spec, which is dropped at once.
-_decoder: Final = msgspec.msgpack.Decoder(Snapshot[msgspec.Raw])
+_decoder: Final = msgspec.msgpack.Decoder(Snapshot)
 _task_decoder: Final = msgspec.msgpack.Decoder(Task)
 
 #: Objects that are encoded at once, and tasks that are sorted at once: no other thread runs then.
@@ -86,11 +57,11 @@ _SORT_RUN: Final = 1_000
 
 
 def snapshot_store(store: Store) -> Callable[[], bytes]:
-    """Copy the tables (objects are immutable); the result encodes them, in any thread."""
-    snapshot = _from_store(store)
+    """Copy the tables now, and return a function that encodes the copy in any thread."""
+    copy = _copy_tables(store)
 
     def encode() -> bytes:
-        tables = _tables(snapshot)
+        tables = copy()
         chunks = [_header(tables)]
         for table in tables:
             chunks.append(_header(table))
@@ -109,11 +80,11 @@ def digest(store: Store) -> Callable[[], bytes]:
     It is the same on all managers that have applied the same log. An empty table counts for
     nothing: a later release may have more of them.
     """
-    snapshot = _from_store(store)
+    copy = _copy_tables(store)
 
     def compute() -> bytes:
         checksum = hashlib.sha256()
-        for table in _tables(snapshot):
+        for table in copy():
             for piece in _pieces(table):
                 checksum.update(msgspec.msgpack.encode(piece))
         return checksum.digest()
@@ -121,20 +92,27 @@ def digest(store: Store) -> Callable[[], bytes]:
     return compute
 
 
-def _tables(snapshot: Snapshot[Task]) -> list[object]:
-    """The fields that the format of a snapshot has, with the tasks sorted."""
+def _copy_tables(store: Store) -> Callable[[], list[object]]:
+    """Copy the tables of the store's format. The result sorts the tasks and returns all tables."""
+    nodes, services, tasks, networks = store.core_tables()
+    before = [store.format, store.index, store.cluster, nodes, services]
+    after = [networks, store.snapshot_pools(), store.attached_containers()]
+    declared = [table.ordered() for table in store.tables if table.since <= store.format]
+    return lambda: [*before, _sort_tasks(tasks), *after, *declared]
+
+
+def _sort_tasks(tasks: list[Task]) -> list[Task]:
     by_id = attrgetter("id")
     runs: list[list[Task]] = []
-    for start in range(0, len(snapshot.tasks), _SORT_RUN):
-        runs.append(sorted(snapshot.tasks[start : start + _SORT_RUN], key=by_id))
+    for start in range(0, len(tasks), _SORT_RUN):
+        runs.append(sorted(tasks[start : start + _SORT_RUN], key=by_id))
         checkpoint()
-    tasks: list[Task] = []
+    merged: list[Task] = []
     for task in heapq.merge(*runs, key=by_id):
-        tasks.append(task)
-        if len(tasks) % _PIECE == 0:
+        merged.append(task)
+        if len(merged) % _PIECE == 0:
             checkpoint()
-    tables = msgspec.structs.asdict(replace(snapshot, tasks=tasks))
-    return [table for name, table in tables.items() if TABLES_SINCE.get(name, 0) <= snapshot.format]
+    return merged
 
 
 def _pieces(table: object) -> Iterator[object]:
@@ -157,27 +135,7 @@ def _header(value: object) -> bytes:
     return bytes(pack(len(value)))
 
 
-def _from_store(store: Store) -> Snapshot[Task]:
-    return Snapshot(
-        store.format,
-        store.index,
-        store.cluster,
-        *store.tables(),
-        store.snapshot_pools(),
-        store.attached_containers(),
-        store.secrets.ordered(),
-        store.configs.ordered(),
-        store.histories(),
-        dict(sorted(store.tombstones.items())),
-        store.images.ordered(),
-        schedules=dict(sorted(store.schedules.items())),
-        volumes=store.volumes.ordered(),
-        epochs=list(store.epochs),
-        deployments=dict(sorted(store.deployments.items())),
-    )
-
-
-def _decode(data: bytes) -> tuple[Snapshot[msgspec.Raw], list[Task]]:
+def _decode(data: bytes) -> tuple[_CoreTables, list[Task]]:
     try:
         snapshot = _decoder.decode(data)
         tasks = list(_deduplicate(map(_task_decoder.decode, snapshot.tasks)))
@@ -222,20 +180,10 @@ def restore_store(data: bytes) -> Store:
     store.restore_pools(snapshot.rested)
     for node in snapshot.nodes:
         store.put_node(node)
-    for secret in snapshot.secrets:
-        store.secrets.put(secret)
-    for config in snapshot.configs:
-        store.configs.put(config)
-    for image in snapshot.images:
-        store.images.put(image)
     for service in snapshot.services:
         store.put_service(service)
-    store.restore_histories(snapshot.histories)
-    store.schedules.update(snapshot.schedules)
-    store.deployments.update(snapshot.deployments)
-    store.epochs = tuple(snapshot.epochs)
-    store.tombstones.update(snapshot.tombstones)
-    store.replace_volumes((), snapshot.volumes)
+    for table in store.tables:
+        table.restore(getattr(snapshot, table.name))
     for task in tasks:
         store.put_task(task)
     for container in snapshot.containers:

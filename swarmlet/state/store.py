@@ -6,15 +6,16 @@ until its reader's next ``await``. Cost grows with the change: every look-up tha
 an index here, kept up to date by the two methods that write each table.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
-from typing import Final, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from swarmlet.model.deployments import Deployment
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.job_runs import ScheduleStatus
-from swarmlet.model.lineage import Epoch
+from swarmlet.model.lineage import EPOCHS_KEPT, Epoch
 from swarmlet.model.objects import (
     AttachedContainer,
     Cluster,
@@ -33,11 +34,19 @@ from swarmlet.model.specs import Labels, PortConfig
 from swarmlet.model.volumes import VolumeGroup
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, tables
-from swarmlet.state.images import ImageTable
+from swarmlet.state.commands import Command, Outcome
 from swarmlet.state.ipam import AddressPool, PoolSnapshot
-from swarmlet.state.tables import NamedTable, NameIndex, TableView
-from swarmlet.state.volume_table import VolumeTable
+from swarmlet.state.tables import (
+    ImageTable,
+    KeyedTable,
+    NamedTable,
+    NameIndex,
+    SequenceTable,
+    Table,
+    VolumeTable,
+)
 
+_C = TypeVar("_C", bound=Command)
 _I = TypeVar("_I")
 _K = TypeVar("_K")
 _V = TypeVar("_V")
@@ -68,232 +77,10 @@ class ServiceNotice(NamedTuple):
     warning: bool
 
 
-class StoreView(Protocol):
-    """The read-only face of the store. Do not keep it across an ``await``."""
-
-    @property
-    def index(self) -> int:
-        """Raft index of the last applied entry."""
-        ...
-
-    @property
-    def format(self) -> int:
-        """The highest format of the entries so far: the one that the cluster writes."""
-        ...
-
-    @property
-    def epochs(self) -> tuple[Epoch, ...]:
-        """The latest leaderships, the oldest first."""
-        ...
-
-    @property
-    def effective_format(self) -> int:
-        """The format whose rules count: of the entry that is applied, else of the next one."""
-        ...
-
-    @property
-    def cluster(self) -> Cluster | None:
-        """The cluster object; None before the first entry of a new cluster."""
-        ...
-
-    def last_edit_index(self, ident: str) -> int:
-        """The index at which a person last changed the cluster or a node; 0: there is none.
-
-        It is only remembered: after a snapshot it is the version that the object has there.
-        """
-        ...
-
-    def node(self, node_id: str) -> Node | None:
-        """The node of that identifier."""
-        ...
-
-    def nodes(self) -> Collection[Node]:
-        """All nodes."""
-        ...
-
-    def down_nodes(self) -> AbstractSet[str]:
-        """Identifiers of the nodes that are down."""
-        ...
-
-    def manager_addrs(self) -> Mapping[str, str]:
-        """The addresses of managers, by node."""
-        ...
-
-    def tunnel_key_owners(self, key: str) -> Collection[str]:
-        """Identifiers of the nodes that have announced this public key."""
-        ...
-
-    def service(self, service_id: str) -> Service | None:
-        """The service of that identifier."""
-        ...
-
-    def service_by_name(self, name: str) -> Service | None:
-        """The service of that name."""
-        ...
-
-    def services(self) -> Iterable[Service]:
-        """All services."""
-        ...
-
-    def global_services(self) -> Iterable[Service]:
-        """Services that want one task on each node."""
-        ...
-
-    def history(self, service_id: str) -> tuple[Revision, ...]:
-        """The latest changes of a service's spec, the oldest first; see state.history."""
-        ...
-
-    def schedule(self, service_id: str) -> ScheduleStatus | None:
-        """The cursor and the runs of a scheduled job."""
-        ...
-
-    def cronjob_tool(self) -> Service | None:
-        """A service that runs swarm-cronjob, if there is one."""
-        ...
-
-    def removed_labels(self, service_id: str) -> Labels | None:
-        """The labels of a removed service, while it has tasks. Format 5 keeps none."""
-        ...
-
-    def network(self, network_id: str) -> Network | None:
-        """The network of that identifier."""
-        ...
-
-    def network_by_name(self, name: str) -> Network | None:
-        """The network of that name."""
-        ...
-
-    def networks(self) -> Iterable[Network]:
-        """All networks."""
-        ...
-
-    def ingress_networks(self) -> Iterable[Network]:
-        """The networks of published ports, the oldest first."""
-        ...
-
-    def ingress_with_capacity(self, now: Instant) -> Network | None:
-        """The first of them that has a free address."""
-        ...
-
-    def services_in(self, network_id: str) -> Iterable[Service]:
-        """Services whose tasks join a network."""
-        ...
-
-    def address_owners(self, network_id: str) -> dict[str, str]:
-        """Who has which address of a network: identifiers of services, tasks and containers."""
-        ...
-
-    def address_holders(self, network_id: str) -> Collection[str]:
-        """The same identifiers without their addresses, at no cost."""
-        ...
-
-    def allocated_addresses(self, network_id: str) -> int:
-        """How many addresses of a network somebody has."""
-        ...
-
-    def free_addresses(self, network_id: str, now: Instant) -> int:
-        """How many addresses of a network could be given now."""
-        ...
-
-    def container(self, ident: str) -> AttachedContainer | None:
-        """The attached container of that identifier."""
-        ...
-
-    def containers_on_node(self, node_id: str) -> Iterable[AttachedContainer]:
-        """The attached containers of a node."""
-        ...
-
-    def publisher(self, key: PortKey) -> Service | None:
-        """The service that has a published port on all nodes."""
-        ...
-
-    @property
-    def secrets(self) -> TableView[Secret]:
-        """All secrets."""
-        ...
-
-    @property
-    def configs(self) -> TableView[Config]:
-        """All configs."""
-        ...
-
-    @property
-    def deployments(self) -> Mapping[str, tuple[Deployment, ...]]:
-        """The versions of each stack, the oldest first."""
-        ...
-
-    @property
-    def images(self) -> ImageTable:
-        """The catalog of the image store."""
-        ...
-
-    @property
-    def volumes(self) -> VolumeTable:
-        """The local volumes that tasks stay with."""
-        ...
-
-    def task(self, task_id: str) -> Task | None:
-        """The task of that identifier."""
-        ...
-
-    def task_by_container(self, container: str) -> Task | None:
-        """The task whose container's identifier begins so; at least :data:`SHORT_ID` long."""
-        ...
-
-    def tasks(self) -> Iterable[Task]:
-        """All tasks."""
-        ...
-
-    def tasks_of_service(self, service_id: str) -> Collection[Task]:
-        """Tasks of a service, ended ones included; also of a service that was removed."""
-        ...
-
-    def active_tasks(self, service_id: str) -> Collection[Task]:
-        """Those tasks of a service that fill its slots, see :attr:`Task.is_active`."""
-        ...
-
-    def stopping_tasks(self, service_id: str) -> Collection[Task]:
-        """Tasks of a service that are not wanted and have not ended yet."""
-        ...
-
-    def steady_slots(self, service_id: str) -> Mapping[SlotKey, Task]:
-        """Slots whose only living task is wanted, runs and reports no error; with that task."""
-        ...
-
-    def unsteady_slots(self, service_id: str) -> Collection[SlotKey]:
-        """All other slots of a service that have tasks."""
-        ...
-
-    def tasks_on_node(self, node_id: str) -> Collection[Task]:
-        """Tasks assigned to a node, ended ones included."""
-        ...
-
-    def tasks_in_slot(self, key: SlotKey) -> Collection[Task]:
-        """All attempts at one slot, see :attr:`Task.slot_key`."""
-        ...
-
-    def unassigned(self) -> Iterable[Task]:
-        """Tasks that wait for the scheduler."""
-        ...
-
-    def open_evictions(self) -> Mapping[str, Mapping[str, Task]]:
-        """Tasks with an open eviction, by service and identifier."""
-        ...
-
-
 class ChangeSet:
-    """What one applied entry touched: identifiers, by table. Watchers accumulate these."""
+    """The keys that applied entries have written, by table. Watchers accumulate these."""
 
-    __slots__ = (
-        "cluster",
-        "containers",
-        "networks",
-        "nodes",
-        "services",
-        "stacks",
-        "tasks",
-        "volumes",
-    )
+    __slots__ = ("cluster", "containers", "keys", "networks", "nodes", "services", "tasks")
 
     def __init__(self) -> None:
         self.cluster = False
@@ -301,62 +88,69 @@ class ChangeSet:
         self.networks: set[str] = set()
         self.nodes: set[str] = set()
         self.services: set[str] = set()
-        self.stacks: set[str] = set()
-        self.volumes: set[str] = set()
         self.tasks: dict[str, Task] = {}  # the task as it is after the change, or was when deleted
+        #: The written keys of the declared tables, by the name of the table.
+        self.keys: defaultdict[str, set[str]] = defaultdict(set)
+
+    def of(self, table: Table) -> set[str]:
+        """The written keys of a declared table."""
+        return self.keys[table.name]
+
+    @property
+    def volumes(self) -> set[str]:
+        """The names of the volumes whose groups were written."""
+        return self.keys["volumes"]
 
     def merge(self, other: "ChangeSet") -> None:
-        """Add what another entry touched."""
+        """Add the keys of another change set."""
         self.cluster |= other.cluster
         self.containers |= other.containers
         self.networks |= other.networks
         self.nodes |= other.nodes
         self.services |= other.services
-        self.stacks |= other.stacks
         self.tasks |= other.tasks
-        self.volumes |= other.volumes
+        for name, keys in other.keys.items():
+            self.keys[name] |= keys
 
     def __bool__(self) -> bool:
-        return any(getattr(self, table) for table in self.__slots__)
+        core = self.tasks or self.services or self.nodes or self.networks or self.containers
+        return bool(core) or self.cluster or any(self.keys.values())
 
 
-def task_batches(tasks: Iterable[Task]) -> Iterator[list[Task]]:
-    """Copy tasks now, for a scan in short steps between which the state may change."""
-    copy = list(tasks)
-    return (copy[start : start + SCAN_BATCH] for start in range(0, len(copy), SCAN_BATCH))
-
-
-def full_change_set(view: StoreView) -> ChangeSet:
-    """Where a loop begins: a change that touches all but the tasks, too many for one step."""
-    change = ChangeSet()
-    change.cluster = True
-    change.networks.update(network.id for network in view.networks())
-    for node in view.nodes():
-        change.nodes.add(node.id)
-        change.containers.update(container.id for container in view.containers_on_node(node.id))
-    change.services.update(service.id for service in view.services())
-    change.stacks.update(view.deployments)
-    change.volumes.update(group.id for group in view.volumes.ordered())
-    return change
-
-
-class Store:
-    """The tables. Only :mod:`swarmlet.state.fsm` and snapshots call the writing methods."""
+class StoreView:
+    """The state and all its reading methods. Do not keep a view across an ``await``."""
 
     def __init__(self) -> None:  # noqa: PLR0915 - a line for each table and index
+        # The declared tables, in the order in which a snapshot stores them: a new one comes last.
+        self.secrets = NamedTable(Secret)
+        self.configs = NamedTable(Config)
+        #: The latest changes of each service's spec (:mod:`.history`).
+        self.histories = KeyedTable(tuple[Revision, ...], since=formats.FIRST, watched=False)
+        #: The labels of each removed service that still has tasks.
+        self.tombstones = KeyedTable(Labels, since=formats.V0_2, watched=False)
+        self.images = ImageTable(since=formats.V0_2)
+        #: The status of each scheduled job. A write counts as a change of the service.
+        self.schedules = KeyedTable(ScheduleStatus, since=formats.V0_2, watched=False)
+        self.volumes = VolumeTable(since=formats.V0_2)
+        self._epochs = SequenceTable(Epoch, since=formats.V0_3)
+        #: The deployments of each stack, the oldest first.
+        self.deployments = KeyedTable(tuple[Deployment, ...], since=formats.V0_3)
+
+        self.tables: Final[list[Table]] = []
+        for name, table in vars(self).items():
+            if isinstance(table, Table):
+                table.name = name.removeprefix("_")
+                self.tables.append(table)
+
+        #: The Raft index of the last applied entry.
         self.index = 0
+        #: The highest format of the applied entries, which is the one that the cluster writes.
         self.format = formats.FIRST
-        #: Time of the entry that is applied; what is given back rests from then on.
-        self.at = Instant(0)
+        #: The format whose rules apply: that of the entry being applied, else of the next entry.
         self.effective_format = formats.FIRST
+        #: None before the first entry of a new cluster.
         self.cluster: Cluster | None = None
         self._edit_indexes: dict[str, int] = {}
-        self.secrets: NamedTable[Secret] = NamedTable(self._record_write)
-        self.configs: NamedTable[Config] = NamedTable(self._record_write)
-        self.epochs: tuple[Epoch, ...] = ()
-        self.deployments: dict[str, tuple[Deployment, ...]] = {}
-        self.images = ImageTable()
-        self.volumes = VolumeTable()
         self._networks: dict[str, Network] = {}
         self.network_names = NameIndex()
         self._pools: dict[str, AddressPool] = {}
@@ -372,10 +166,6 @@ class Store:
         self._manager_addrs: dict[str, str] = {}
         self._nodes_by_key: dict[str, dict[str, None]] = {}
         self._services: dict[str, Service] = {}
-        #: Labels of removed services; an entry goes with the last task of its service.
-        self.tombstones: dict[str, Labels] = {}
-        self._histories: dict[str, tuple[Revision, ...]] = {}
-        self.schedules: dict[str, ScheduleStatus] = {}
         self._cronjob_tools: set[str] = set()
         self._tasks: dict[str, Task] = {}
         self.service_names = NameIndex()
@@ -391,173 +181,206 @@ class Store:
         self._unassigned: dict[str, Task] = {}
         #: By the beginnings of containers' identifiers.
         self._tasks_by_container: dict[str, dict[str, Task]] = {}
-        self.change = ChangeSet()
-        self._written: list[ObjectChange] = []
-        self._notices: list[ServiceNotice] = []
+
+    @property
+    def epochs(self) -> tuple[Epoch, ...]:
+        """The latest leaderships, the oldest first."""
+        return self._epochs.values
 
     def last_edit_index(self, ident: str) -> int:
-        """See :class:`StoreView`."""
+        """The index at which a person last changed the cluster or a node; 0: there is none.
+
+        It is only remembered: after a snapshot it is the version that the object has there.
+        """
         return self._edit_indexes.get(ident, 0)
 
     def node(self, node_id: str) -> Node | None:
-        """See :class:`StoreView`."""
+        """The node of that identifier."""
         return self._nodes.get(node_id)
 
     def nodes(self) -> Collection[Node]:
-        """See :class:`StoreView`."""
+        """All nodes."""
         return self._nodes.values()
 
     def down_nodes(self) -> AbstractSet[str]:
-        """See :class:`StoreView`."""
+        """Identifiers of the nodes that are down."""
         return self._down
 
     def manager_addrs(self) -> Mapping[str, str]:
-        """See :class:`StoreView`."""
+        """The addresses of managers, by node."""
         return self._manager_addrs
 
     def tunnel_key_owners(self, key: str) -> Collection[str]:
-        """See :class:`StoreView`."""
+        """Identifiers of the nodes that have announced this public key."""
         return self._nodes_by_key.get(key, ())
 
     def service(self, service_id: str) -> Service | None:
-        """See :class:`StoreView`."""
+        """The service of that identifier."""
         return self._services.get(service_id)
 
     def service_by_name(self, name: str) -> Service | None:
-        """See :class:`StoreView`."""
+        """The service of that name."""
         service_id = self.service_names.owner(name)
         return None if service_id is None else self._services[service_id]
 
     def services(self) -> Iterable[Service]:
-        """See :class:`StoreView`."""
+        """All services."""
         return self._services.values()
 
     def global_services(self) -> Iterable[Service]:
-        """See :class:`StoreView`."""
+        """Services that want one task on each node."""
         return self._globals.values()
 
     def history(self, service_id: str) -> tuple[Revision, ...]:
-        """See :class:`StoreView`."""
-        return self._histories.get(service_id, ())
+        """The latest changes of a service's spec, the oldest first; see state.history."""
+        return self.histories.rows.get(service_id, ())
 
     def schedule(self, service_id: str) -> ScheduleStatus | None:
-        """See :class:`StoreView`."""
-        return self.schedules.get(service_id)
+        """The cursor and the runs of a scheduled job."""
+        return self.schedules.rows.get(service_id)
 
     def cronjob_tool(self) -> Service | None:
-        """See :class:`StoreView`."""
+        """A service that runs swarm-cronjob, if there is one."""
         return self._services[min(self._cronjob_tools)] if self._cronjob_tools else None
 
     def removed_labels(self, service_id: str) -> Labels | None:
-        """See :class:`StoreView`."""
-        return self.tombstones.get(service_id)
+        """The labels of a removed service, while it has tasks. Format 5 keeps none."""
+        return self.tombstones.rows.get(service_id)
 
     def network(self, network_id: str) -> Network | None:
-        """See :class:`StoreView`."""
+        """The network of that identifier."""
         return self._networks.get(network_id)
 
     def network_by_name(self, name: str) -> Network | None:
-        """See :class:`StoreView`."""
+        """The network of that name."""
         network_id = self.network_names.owner(name)
         return None if network_id is None else self._networks[network_id]
 
     def networks(self) -> Iterable[Network]:
-        """See :class:`StoreView`."""
+        """All networks."""
         return self._networks.values()
 
     def ingress_networks(self) -> Iterable[Network]:
-        """See :class:`StoreView`."""
+        """The networks of published ports, the oldest first."""
         return (network for network, _ in self._ingress)
 
     def ingress_with_capacity(self, now: Instant) -> Network | None:
-        """See :class:`StoreView`."""
+        """The first of them that has a free address."""
         return next((net for net, pool in self._ingress if pool.unowned and pool.free(now)), None)
 
     def services_in(self, network_id: str) -> Iterable[Service]:
-        """See :class:`StoreView`."""
+        """Services whose tasks join a network."""
         return self._members.get(network_id, {}).values()
 
     def address_owners(self, network_id: str) -> dict[str, str]:
-        """See :class:`StoreView`."""
+        """Who has which address of a network: identifiers of services, tasks and containers."""
         pool = self._pools.get(network_id)
         return {} if pool is None else pool.owners
 
     def address_holders(self, network_id: str) -> Collection[str]:
-        """See :class:`StoreView`."""
+        """The same identifiers without their addresses, at no cost."""
         pool = self._pools.get(network_id)
         return () if pool is None else pool.holders
 
     def allocated_addresses(self, network_id: str) -> int:
-        """See :class:`StoreView`."""
+        """How many addresses of a network somebody has."""
         pool = self._pools.get(network_id)
         return 0 if pool is None else pool.allocated
 
     def free_addresses(self, network_id: str, now: Instant) -> int:
-        """See :class:`StoreView`."""
+        """How many addresses of a network could be given now."""
         pool = self._pools.get(network_id)
         return 0 if pool is None else pool.free(now)
 
     def container(self, ident: str) -> AttachedContainer | None:
-        """See :class:`StoreView`."""
+        """The attached container of that identifier."""
         return self._containers.get(ident)
 
     def containers_on_node(self, node_id: str) -> Iterable[AttachedContainer]:
-        """See :class:`StoreView`."""
+        """The attached containers of a node."""
         return self._containers_by_node.get(node_id, {}).values()
 
     def publisher(self, key: PortKey) -> Service | None:
-        """See :class:`StoreView`."""
+        """The service that has a published port on all nodes."""
         service_id = self._published.get(key)
         return None if service_id is None else self._services[service_id]
 
     def task(self, task_id: str) -> Task | None:
-        """See :class:`StoreView`."""
+        """The task of that identifier."""
         return self._tasks.get(task_id)
 
     def task_by_container(self, container: str) -> Task | None:
-        """See :class:`StoreView`."""
+        """The task whose container's identifier begins so; at least :data:`SHORT_ID` long."""
         tasks = self._tasks_by_container.get(container[:SHORT_ID], _NONE).values()
         return next((task for task in tasks if task.container_id.startswith(container)), None)
 
     def tasks(self) -> Iterable[Task]:
-        """See :class:`StoreView`."""
+        """All tasks."""
         return self._tasks.values()
 
     def tasks_of_service(self, service_id: str) -> Collection[Task]:
-        """See :class:`StoreView`."""
+        """Tasks of a service, ended ones included; also of a service that was removed."""
         return self._tasks_by_service.get(service_id, _NONE).values()
 
     def active_tasks(self, service_id: str) -> Collection[Task]:
-        """See :class:`StoreView`."""
+        """Those tasks of a service that fill its slots, see :attr:`Task.is_active`."""
         return self._wanted_tasks.get(service_id, _NONE).values()
 
     def stopping_tasks(self, service_id: str) -> Collection[Task]:
-        """See :class:`StoreView`."""
+        """Tasks of a service that are not wanted and have not ended yet."""
         return self._stopping.get(service_id, _NONE).values()
 
     def open_evictions(self) -> Mapping[str, Mapping[str, Task]]:
-        """See :class:`StoreView`."""
+        """Tasks with an open eviction, by service and identifier."""
         return self._evictions
 
     def steady_slots(self, service_id: str) -> Mapping[SlotKey, Task]:
-        """See :class:`StoreView`."""
+        """Slots whose only living task is wanted, runs and reports no error; with that task."""
         return self._steady.get(service_id, {})
 
     def unsteady_slots(self, service_id: str) -> Collection[SlotKey]:
-        """See :class:`StoreView`."""
+        """All other slots of a service that have tasks."""
         return self._unsteady.get(service_id, {})
 
     def tasks_on_node(self, node_id: str) -> Collection[Task]:
-        """See :class:`StoreView`."""
+        """Tasks assigned to a node, ended ones included."""
         return self._tasks_by_node.get(node_id, _NONE).values()
 
     def tasks_in_slot(self, key: SlotKey) -> Collection[Task]:
-        """See :class:`StoreView`."""
+        """All attempts at one slot, see :attr:`Task.slot_key`."""
         return self._tasks_by_slot.get(key, _NONE).values()
 
     def unassigned(self) -> Iterable[Task]:
-        """See :class:`StoreView`."""
+        """Tasks that wait for the scheduler."""
         return self._unassigned.values()
+
+
+class Store(StoreView):
+    """The state with its writing methods, which only ``apply`` and snapshots call."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        #: The time of the entry being applied. The quarantine of a released address starts then.
+        self.at = Instant(0)
+        self.change = ChangeSet()
+        self._written: list[ObjectChange] = []
+        self._notices: list[ServiceNotice] = []
+
+    def put(self, table: KeyedTable[_V], key: str, value: _V) -> None:
+        """Insert or replace a row of a keyed table."""
+        table.rows[key] = value
+        if table.watched:
+            self.change.of(table).add(key)
+
+    def delete(self, table: KeyedTable[_V], key: str) -> None:
+        """Remove a row of a keyed table, if it exists."""
+        table.rows.pop(key, None)
+        if table.watched:
+            self.change.of(table).add(key)
+
+    def add_epoch(self, epoch: Epoch) -> None:
+        """Record a new leadership, and drop the oldest beyond :data:`EPOCHS_KEPT`."""
+        self._epochs.values = (*self.epochs, epoch)[-EPOCHS_KEPT:]
 
     def put_cluster(self, cluster: Cluster) -> None:
         """Replace the cluster object."""
@@ -569,7 +392,7 @@ class Store:
     def put_node(self, node: Node) -> None:
         """Insert or replace a node."""
         old = self._nodes.get(node.id)
-        self._record_write(old, node)
+        self.record_write(old, node)
         if tables.is_edit(old, node):
             self._edit_indexes[node.id] = node.version
         self._nodes[node.id] = node
@@ -587,7 +410,7 @@ class Store:
     def delete_node(self, node_id: str) -> None:
         """Remove a node; its tasks stay."""
         self._unindex_node(self._nodes[node_id])
-        self._record_write(self._nodes.pop(node_id), None)
+        self.record_write(self._nodes.pop(node_id), None)
         self._edit_indexes.pop(node_id, None)
         self.change.nodes.add(node_id)
 
@@ -600,7 +423,7 @@ class Store:
 
     def put_network(self, network: Network) -> None:
         """Insert a network. Its range of addresses never changes."""
-        self._record_write(None, network)
+        self.record_write(None, network)
         self._networks[network.id] = network
         self.network_names.reserve(network.spec.name, network.id)
         reserved = (network.gateway, *network.spec.addresses.auxiliary_addresses.values())
@@ -613,7 +436,7 @@ class Store:
     def delete_network(self, network_id: str) -> None:
         """Remove a network that nobody uses."""
         old = self._networks.pop(network_id)
-        self._record_write(old, None)
+        self.record_write(old, None)
         self.network_names.release(old.spec.name)
         del self._pools[network_id]
         self._ingress = [entry for entry in self._ingress if entry[0] is not old]
@@ -659,7 +482,7 @@ class Store:
     def put_service(self, service: Service) -> None:
         """Insert or replace a service."""
         old = self._services.get(service.id)
-        self._record_write(old, service)
+        self.record_write(old, service)
         if old is not None:
             self.service_names.release(old.spec.name)
             self._unindex_service(old, retained=service.attachments)
@@ -683,24 +506,13 @@ class Store:
             labelled = (s.id for s in self.services() if CRONJOB_ENABLE.name in s.spec.labels)
             self.change.services.update(labelled)
 
-    def put_schedule(self, service_id: str, status: ScheduleStatus | None) -> None:
-        """Replace or remove the status of a scheduled job."""
-        self.schedules.pop(service_id, None)
-        if status is not None:
-            self.schedules[service_id] = status
-        self.change.services.add(service_id)
-
-    def put_history(self, service_id: str, revisions: tuple[Revision, ...]) -> None:
-        """Replace what is remembered of a service, as long as that is there."""
-        self._histories[service_id] = revisions
-
     def delete_service(self, service_id: str) -> None:
         """Remove a service with its history; its tasks stay."""
         old = self._services.pop(service_id)
-        self._histories.pop(service_id, None)
-        self.schedules.pop(service_id, None)
+        self.delete(self.histories, service_id)
+        self.delete(self.schedules, service_id)
         self._index_cronjob_tool(service_id, is_tool=False)
-        self._record_write(old, None)
+        self.record_write(old, None)
         self.service_names.release(old.spec.name)
         self._unindex_service(old)
         self._globals.pop(service_id, None)
@@ -756,7 +568,7 @@ class Store:
         self.volumes.remove_task(old)
         self._index_slot(old.slot_key)
         if old.service_id not in self._tasks_by_service:
-            self.tombstones.pop(old.service_id, None)
+            self.delete(self.tombstones, old.service_id)
         if not old.status.state.ended:
             self.release_addresses(task_id, old.attachments)
         self.change.tasks[task_id] = old
@@ -793,7 +605,8 @@ class Store:
         change, self.change = self.change, ChangeSet()
         return change
 
-    def _record_write(self, old: EventSubject | None, new: EventSubject | None) -> None:
+    def record_write(self, old: EventSubject | None, new: EventSubject | None) -> None:
+        """Queue the event of an object that is created, updated or removed."""
         self._written.append((old, new))
 
     def take_written(self) -> list[ObjectChange]:
@@ -838,19 +651,11 @@ class Store:
         elif tasks:
             self._unsteady.setdefault(service_id, {})[key] = None
 
-    def histories(self) -> dict[str, tuple[Revision, ...]]:
-        """What is remembered of all services, in the snapshot's order."""
-        return {k: self._histories[k] for k in sorted(self._histories)}
-
-    def restore_histories(self, histories: Mapping[str, tuple[Revision, ...]]) -> None:
-        """Take over what a snapshot kept of changes."""
-        self._histories.update(histories)
-
     def attached_containers(self) -> list[AttachedContainer]:
         """All attached containers, in the snapshot's order."""
         return [self._containers[k] for k in sorted(self._containers)]
 
-    def tables(self) -> tuple[list[Node], list[Service], list[Task], list[Network]]:
+    def core_tables(self) -> tuple[list[Node], list[Service], list[Task], list[Network]]:
         """Shallow copies of the tables, sorted but for the tasks, which may be too many."""
         return (
             [self._nodes[k] for k in sorted(self._nodes)],
@@ -858,6 +663,38 @@ class Store:
             list(self._tasks.values()),
             [self._networks[k] for k in sorted(self._networks)],
         )
+
+
+_Apply: TypeAlias = Callable[[Store, _C, Instant], Outcome]
+
+#: The function that applies each type of command.
+APPLY_FUNCTIONS: Final[dict[type[Command], _Apply[Any]]] = {}
+
+
+def applies(function: _Apply[_C]) -> _Apply[_C]:
+    """Register the function that applies a command: the type of its parameter ``command``."""
+    APPLY_FUNCTIONS[function.__annotations__["command"]] = function
+    return function
+
+
+def task_batches(tasks: Iterable[Task]) -> Iterator[list[Task]]:
+    """Copy tasks now, for a scan in short steps between which the state may change."""
+    copy = list(tasks)
+    return (copy[start : start + SCAN_BATCH] for start in range(0, len(copy), SCAN_BATCH))
+
+
+def full_change_set(view: StoreView) -> ChangeSet:
+    """Where a loop begins: a change that touches all but the tasks, too many for one step."""
+    change = ChangeSet()
+    change.cluster = True
+    change.networks.update(network.id for network in view.networks())
+    for node in view.nodes():
+        change.nodes.add(node.id)
+        change.containers.update(container.id for container in view.containers_on_node(node.id))
+    change.services.update(service.id for service in view.services())
+    for table in view.tables:
+        change.of(table).update(table.watched_keys())
+    return change
 
 
 def ingress_ports(ports: tuple[PortConfig, ...]) -> list[PortKey]:

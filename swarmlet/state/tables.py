@@ -1,133 +1,324 @@
-"""Parts of the store: tables of named objects, and which changes count as edits by users."""
+"""The kinds of tables that the store declares, and which changes count as edits by users."""
 
-from collections.abc import Callable, Iterable
-from typing import Generic, Protocol, TypeVar
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from types import GenericAlias
+from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from swarmlet.model.objects import Cluster, Config, Node, Secret
+from swarmlet.model.images import ImageReference
+from swarmlet.model.objects import Cluster, Config, Node, Secret, StoredImage, Task
+from swarmlet.model.volumes import VolumeGroup, task_volumes
 from swarmlet.state import formats
 
+_V = TypeVar("_V")
 _S = TypeVar("_S", Secret, Config)
-_C_co = TypeVar("_C_co", Secret, Config, covariant=True)
 
 
-# --- tables -------------------------------------------------------------------------------------
+class Table(ABC):
+    """A table that saves and restores itself. Only ``apply`` and snapshots write to it.
+
+    ``snapshot_type`` is the type of its contents in a snapshot; formats before ``since`` omit them.
+    """
+
+    #: The name of the store's attribute that holds the table; the store sets it.
+    name = ""
+
+    def __init__(self, snapshot_type: GenericAlias, since: int) -> None:
+        self.snapshot_type: Final = snapshot_type
+        self.since: Final = since
+
+    @abstractmethod
+    def ordered(self) -> list[Any] | dict[str, Any]:
+        """A copy of the contents for a snapshot, in the same order on all managers."""
+
+    @abstractmethod
+    def restore(self, contents: Any) -> None:  # noqa: ANN401 - of the snapshot type
+        """Fill an empty table with the result of :meth:`ordered`."""
+
+    def watched_keys(self) -> Iterable[str]:
+        """The keys that a full change set contains; none if changes of the table wake no loop."""
+        return ()
+
+
+class KeyedTable(Table, Mapping[str, _V]):
+    """Immutable values by key: a read-only mapping, written with ``Store.put`` and ``delete``.
+
+    If it is ``watched``, the written keys appear in change sets and wake the leader's loops.
+    """
+
+    def __init__(self, value_type: type[_V], *, since: int, watched: bool = True) -> None:
+        super().__init__(GenericAlias(dict, (str, value_type)), since)
+        self.watched: Final = watched
+        self.rows: Final[dict[str, _V]] = {}
+
+    def __getitem__(self, key: str) -> _V:
+        return self.rows[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.rows)
+
+    def __len__(self) -> int:
+        return len(self.rows)
+
+    def ordered(self) -> dict[str, _V]:
+        """A copy of the table, sorted by key."""
+        return {key: self.rows[key] for key in sorted(self.rows)}
+
+    def restore(self, contents: Mapping[str, _V]) -> None:
+        """Insert the rows of a snapshot."""
+        self.rows.update(contents)
+
+    def watched_keys(self) -> Iterable[str]:
+        """All keys, if the table is watched."""
+        return self.rows if self.watched else ()
+
+
+class SequenceTable(Table, Generic[_V]):
+    """Immutable values in a fixed order."""
+
+    def __init__(self, value_type: type[_V], *, since: int) -> None:
+        super().__init__(GenericAlias(list, value_type), since)
+        self.values: tuple[_V, ...] = ()
+
+    def ordered(self) -> list[_V]:
+        """A copy of the values."""
+        return list(self.values)
+
+    def restore(self, contents: Iterable[_V]) -> None:
+        """Take the values of a snapshot."""
+        self.values = tuple(contents)
 
 
 class NameIndex(msgspec.Struct):
-    """Who has which name. DNS knows no letter case, so names that differ in nothing else are taken.
+    """The identifiers of objects by name. Names that differ only in case conflict, as in DNS.
 
-    Up to format 5 they were not: what is there since then keeps its name.
+    Format 5 allowed such names, and objects from that time keep them.
     """
 
-    owners: dict[str, str] = msgspec.field(default_factory=dict[str, str])
-    alike: dict[str, set[str]] = msgspec.field(default_factory=dict[str, set[str]])
+    owners: dict[str, str] = {}
+    spellings: dict[str, set[str]] = {}
 
     def owner(self, name: str) -> str | None:
-        """The identifier of the object of exactly that name."""
+        """The identifier of the object with exactly this name."""
         return self.owners.get(name)
 
     def conflict(self, name: str, level: int) -> str:
-        """The name that keeps a new object from having this one in a format; "" if it is free."""
+        """The existing name that conflicts with ``name`` in format ``level``, or ""."""
         if name in self.owners:
             return name
-        return min(self.alike.get(name.lower(), ()), default="") if level >= formats.V0_2 else ""
+        spellings = self.spellings.get(name.lower(), ()) if level >= formats.V0_2 else ()
+        return min(spellings, default="")
 
     def reserve(self, name: str, ident: str) -> None:
-        """Note whose name it is."""
+        """Record the owner of a name."""
         self.owners[name] = ident
-        self.alike.setdefault(name.lower(), set()).add(name)
+        self.spellings.setdefault(name.lower(), set()).add(name)
 
     def release(self, name: str) -> None:
-        """Nobody has the name any more."""
+        """Make a name available again."""
         del self.owners[name]
-        variants = self.alike[name.lower()]
-        variants.discard(name)
-        if not variants:
-            del self.alike[name.lower()]
+        _discard(self.spellings, name.lower(), name)
 
 
-class TableView(Protocol[_C_co]):
-    """The read-only face of a table."""
+class NamedTable(Table, Generic[_S]):
+    """Secrets or configs, by identifier and by name."""
 
-    def get(self, ident: str) -> _C_co | None:
-        """The object of that identifier."""
-        ...
-
-    def by_name(self, name: str) -> _C_co | None:
-        """The object of that name."""
-        ...
-
-    def all(self) -> Iterable[_C_co]:
-        """All objects."""
-        ...
-
-
-class NamedTable(Generic[_S]):
-    """The table. Only :mod:`swarmlet.state.fsm` and snapshots write to it.
-
-    ``on_write`` is told of each object as it was and as it is; None: not there.
-    """
-
-    def __init__(self, on_write: Callable[[_S | None, _S | None], None]) -> None:
-        self._on_write: Callable[[_S | None, _S | None], None] = on_write
+    def __init__(self, value_type: type[_S]) -> None:
+        super().__init__(GenericAlias(list, value_type), formats.FIRST)
         self._objects: dict[str, _S] = {}
         self.names = NameIndex()
 
     def get(self, ident: str) -> _S | None:
-        """See :class:`TableView`."""
+        """The object with this identifier."""
         return self._objects.get(ident)
 
     def by_name(self, name: str) -> _S | None:
-        """See :class:`TableView`."""
+        """The object with this name."""
         ident = self.names.owner(name)
         return None if ident is None else self._objects[ident]
 
     def all(self) -> Iterable[_S]:
-        """See :class:`TableView`."""
+        """All objects of the table."""
         return self._objects.values()
 
     def put(self, new: _S) -> None:
-        """Insert or replace an object; it keeps its name."""
-        self._on_write(self._objects.get(new.id), new)
+        """Insert or replace an object. Its name must not change."""
         self._objects[new.id] = new
         self.names.reserve(new.spec.name, new.id)
 
     def delete(self, ident: str) -> None:
         """Remove an object."""
-        old = self._objects.pop(ident)
-        self.names.release(old.spec.name)
-        self._on_write(old, None)
+        self.names.release(self._objects.pop(ident).spec.name)
 
     def ordered(self) -> list[_S]:
-        """All objects, in the snapshot's order."""
+        """All objects, sorted by identifier."""
         return [self._objects[k] for k in sorted(self._objects)]
+
+    def restore(self, contents: Iterable[_S]) -> None:
+        """Insert the objects of a snapshot."""
+        for stored in contents:
+            self.put(stored)
+
+
+class ImageTable(Table):
+    """The catalog of the image store: images by repository and digest, and by tag."""
+
+    def __init__(self, *, since: int) -> None:
+        super().__init__(GenericAlias(list, StoredImage), since)
+        self._repositories: dict[str, dict[str, StoredImage]] = {}
+        self.tags: dict[tuple[str, str], StoredImage] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._repositories)
+
+    def count(self) -> int:
+        """The number of images."""
+        return sum(map(len, self._repositories.values()))
+
+    def ordered(self) -> list[StoredImage]:
+        """All images, sorted by identifier."""
+        images = [image for group in self._repositories.values() for image in group.values()]
+        return sorted(images, key=lambda image: image.id)
+
+    def restore(self, contents: Iterable[StoredImage]) -> None:
+        """Insert the images of a snapshot."""
+        for image in contents:
+            self.put(image)
+
+    def in_repository(self, repository: str) -> Collection[StoredImage]:
+        """The images of one repository."""
+        return self._repositories.get(repository, {}).values()
+
+    def get(self, image_id: str) -> StoredImage | None:
+        """The image with this identifier (``repository@digest``)."""
+        repository, _, digest = image_id.partition("@")
+        return self.find(repository, digest)
+
+    def find(self, repository: str, reference: str) -> StoredImage | None:
+        """The image of a repository with this tag or digest."""
+        tagged = self.tags.get((repository, reference))
+        return tagged or self._repositories.get(repository, {}).get(reference)
+
+    def resolve(self, image: str) -> StoredImage | None:
+        """The stored image for the image reference in a spec."""
+        reference = ImageReference.parse(image)
+        return self.find(reference.repository, reference.digest or reference.tag)
+
+    def put(self, image: StoredImage) -> None:
+        """Insert or replace an image. No other image may have its tags."""
+        if old := self.get(image.id):
+            self.remove(old)
+        self._repositories.setdefault(image.repository, {})[image.digest] = image
+        self.tags.update(((image.repository, tag), image) for tag in image.tags)
+
+    def remove(self, image: StoredImage) -> None:
+        """Remove a stored image and its tags."""
+        for tag in image.tags:
+            del self.tags[image.repository, tag]
+        del self._repositories[image.repository][image.digest]
+        if not self._repositories[image.repository]:
+            del self._repositories[image.repository]
+
+
+class VolumeTable(Table):
+    """Volume groups by the names of their volumes, and the tasks that mount each volume."""
+
+    def __init__(self, *, since: int) -> None:
+        super().__init__(GenericAlias(list, VolumeGroup), since)
+        self._groups: dict[str, VolumeGroup] = {}
+        self._related: dict[str, set[str]] = {}
+        self._tasks: dict[str, set[str]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._groups)
+
+    def get(self, name: str) -> VolumeGroup | None:
+        """The group of a volume."""
+        return self._groups.get(name)
+
+    def ordered(self) -> list[VolumeGroup]:
+        """All groups, sorted by identifier."""
+        return [group for name, group in sorted(self._groups.items()) if name == group.id]
+
+    def restore(self, contents: Iterable[VolumeGroup]) -> None:
+        """Insert the groups of a snapshot."""
+        for group in contents:
+            self.add(group)
+
+    def watched_keys(self) -> Iterable[str]:
+        """The identifiers of all groups."""
+        return (group.id for group in self._groups.values())
+
+    def related(self, ident: str) -> Collection[str]:
+        """Identifiers of the groups that refer to a node, a service or a backup repository."""
+        return self._related.get(ident, ())
+
+    def task_ids(self, name: str) -> Collection[str]:
+        """Identifiers of all tasks, also ended ones, that mount a volume with or without group."""
+        return self._tasks.get(name, ())
+
+    def add(self, group: VolumeGroup) -> None:
+        """Insert a group. Its volumes must be in no other group."""
+        self._groups.update(dict.fromkeys(group.names, group))
+        for ident in _references(group):
+            self._related.setdefault(ident, set()).add(group.id)
+
+    def remove(self, group: VolumeGroup) -> None:
+        """Remove a stored group."""
+        for name in group.names:
+            del self._groups[name]
+        for ident in set(_references(group)):
+            _discard(self._related, ident, group.id)
+
+    def add_task(self, task: Task) -> None:
+        """Index a new task by the volumes that it mounts."""
+        for name in task_volumes(task):
+            self._tasks.setdefault(name, set()).add(task.id)
+
+    def remove_task(self, task: Task) -> None:
+        """Remove a task from the index of mounted volumes."""
+        for name in task_volumes(task):
+            _discard(self._tasks, name, task.id)
+
+
+def _references(group: VolumeGroup) -> Iterator[str]:
+    yield group.primary
+    yield from (service_id for service_id, _ in group.owners)
+    yield from (copy.node_id for copy in group.copies)
+    yield from (stale.node_id for stale in group.stale)
+    for op in filter(None, (group.requested, *group.operations)):
+        yield from (op.target, op.repository) if op.repository else (op.target,)
+
+
+def _discard(index: dict[str, set[str]], key: str, ident: str) -> None:
+    index[key].discard(ident)
+    if not index[key]:
+        del index[key]
 
 
 # --- edits --------------------------------------------------------------------------------------
-# What people decide about the cluster and its nodes, as opposed to what managers note there.
-#
-# Versions grow with both. But a change that somebody asks for conflicts only with other people's
-# changes, never with a note.
+# An edit is a user's change of the cluster or of a node, as opposed to a status set by managers.
+# Both raise the version, but a user's update conflicts only with another edit.
 
 
 def is_edit(old: Node | Cluster | None, new: Node | Cluster) -> bool:
-    """Whether it takes a person to make ``new`` of ``old``."""
+    """Whether the change from ``old`` to ``new`` was made by a user."""
     if isinstance(old, Cluster) and isinstance(new, Cluster):
-        return _choices(old) != _choices(new) or _are_tokens_rotated(old, new)
+        return _user_settings(old) != _user_settings(new) or _are_tokens_rotated(old, new)
     return old is None or old.spec != new.spec
 
 
-def _choices(cluster: Cluster) -> object:
-    """What people decide about the cluster.
+def _user_settings(cluster: Cluster) -> object:
+    """The fields of the cluster that users set.
 
-    A rotation of the CA goes on by itself: only its end is somebody's choice. Clients of the API
-    are objects of their own to people.
+    A CA rotation proceeds automatically, so only its target counts. API clients do not count:
+    users see them as separate objects.
     """
     return cluster.spec, cluster.unlock_key, (cluster.next_ca or cluster.root_ca).cert
 
 
 def _are_tokens_rotated(old: Cluster, new: Cluster) -> bool:
-    """Another CA brings other tokens: nobody asked for those."""
+    """Whether a user rotated the join tokens. They also change with the CA, which is no edit."""
     return old.tokens != new.tokens and old.root_ca == new.root_ca

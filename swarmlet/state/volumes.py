@@ -7,16 +7,15 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.errors import OutOfSequence
 from swarmlet.model import volume_labels
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import VolumeGroup, slot_volumes, task_volumes
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
-from swarmlet.state.commands import Outcome, Refusal, ReplaceVolumeGroups
+from swarmlet.state.commands import STALE, Outcome, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
-from swarmlet.state.store import Store, StoreView
+from swarmlet.state.store import Store, StoreView, applies
 
 
 class VolumeAffinity(NamedTuple):
@@ -189,9 +188,8 @@ def _takes_used_repository(
     return store.effective_format >= formats.V0_3 and any(repository_user(store, r) for r in taken)
 
 
-def replace_groups(store: Store, command: ReplaceVolumeGroups, now: Instant) -> Outcome:
-    """Apply the command."""
-    del now
+@applies
+def _replace_groups(store: Store, command: ReplaceVolumeGroups, _now: Instant) -> Outcome:
     old = [group for group in map(store.volumes.get, command.expect) if group]
     names = [name for group in command.groups for name in group.names]
     if (
@@ -201,7 +199,7 @@ def replace_groups(store: Store, command: ReplaceVolumeGroups, now: Instant) -> 
         or any(store.volumes.get(name) not in (None, *old) for name in names)
         or _takes_used_repository(store, old, command.groups)
     ):
-        return Refusal(OutOfSequence.code, OutOfSequence().message)
+        return STALE
     store.replace_volumes(old, [replace(group, version=store.index) for group in command.groups])
     if command.event:
         owners = {service_id for group in command.groups for service_id, _ in group.owners}

@@ -41,7 +41,8 @@ def test_each_new_field_says_with_which_format_it_came(level):
     """Without that, old managers would skip what new ones store: see formats.SINCE."""
     known = replicated_structs()
     known["Rested"] = known["PoolSnapshot"]  # its name in format 5
+    tables = {table.name: table.since for table in Store().tables}
     for name, fields in recorded(level)["fields"].items():
-        since = {**SINCE, snapshot.Snapshot: snapshot.TABLES_SINCE}.get(known[name], {})
+        since = {**SINCE, snapshot.Snapshot: tables}.get(known[name], {})
         newer = {field for field, came_with in since.items() if came_with > level}
         assert set(fields) | newer == set(known[name].__struct_fields__), name

@@ -36,7 +36,7 @@ _INDEXES = (
     "_members",
     "_published",
     "_containers_by_node",
-    "_histories",
+    "histories",
 )
 
 
@@ -51,7 +51,7 @@ def replay(log: Log, store: Store | None = None) -> tuple[Store, list[bytes]]:
 
 
 def objects(store: Store) -> dict[tuple[type[StoreObject], str], StoreObject]:
-    found: list[StoreObject] = [one for table in store.tables() for one in table]
+    found: list[StoreObject] = [one for table in store.core_tables() for one in table]
     found += [*store.attached_containers(), *store.secrets.all(), *store.configs.all()]
     if store.cluster:
         found.append(store.cluster)
@@ -93,7 +93,7 @@ def test_a_snapshot_brings_back_tables_and_indexes(log):
 @given_shared(logs)
 def test_histories_are_of_services_that_are_there(log):
     store, _ = replay(log)
-    assert store.histories().keys() <= {service.id for service in store.services()}
+    assert store.histories.keys() <= {service.id for service in store.services()}
 
 
 @given_shared(logs)

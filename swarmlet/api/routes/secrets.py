@@ -26,7 +26,7 @@ from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.state.commands import AnyCommand, DeleteConfig, DeleteSecret, PutConfig, PutSecret
 from swarmlet.state.lookup import find_config, find_secret
 from swarmlet.state.store import StoreView
-from swarmlet.state.tables import TableView
+from swarmlet.state.tables import NamedTable
 
 _F = TypeVar("_F", Secret, Config)
 
@@ -51,14 +51,14 @@ class FileObjectRoutes(Generic[_F]):
         self,
         *,
         find: Callable[[StoreView, str], _F],
-        table: Callable[[StoreView], TableView[_F]],
+        table: Callable[[StoreView], NamedTable[_F]],
         decode: Callable[[Json, str], _F],
         problems: Callable[[_F], list[FieldProblem]],
         put: Callable[[_F, int], AnyCommand],
         delete: Callable[[str], AnyCommand],
     ) -> None:
         self._find: Callable[[StoreView, str], _F] = find
-        self._table: Callable[[StoreView], TableView[_F]] = table
+        self._table: Callable[[StoreView], NamedTable[_F]] = table
         self._read: Callable[[Json, str], _F] = decode
         self._problems: Callable[[_F], list[FieldProblem]] = problems
         self._put: Callable[[_F, int], AnyCommand] = put

@@ -35,7 +35,7 @@ from swarmlet.state import allocator
 from swarmlet.state.commands import AnyCommand, DeleteService, PutService
 from swarmlet.state.placement import has_completed
 from swarmlet.state.store import StoreView
-from swarmlet.state.tables import TableView
+from swarmlet.state.tables import NamedTable
 
 _T = TypeVar("_T")
 
@@ -217,7 +217,7 @@ def _with_adjustments(
 def _with_present_files(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
     """A secret or config that was removed and created again under its name has a new identifier."""
 
-    def present_id(table: TableView[Secret] | TableView[Config], ident: str, name: str) -> str:
+    def present_id(table: NamedTable[Secret] | NamedTable[Config], ident: str, name: str) -> str:
         found = table.get(ident) or table.by_name(name)
         return found.id if found else ident
 

@@ -78,9 +78,9 @@ class DeploymentSupervisor:
         self._timers: dict[str, _Timers] = {}
 
     @staticmethod
-    def dirty(_view: StoreView, change: ChangeSet) -> set[str]:
+    def dirty(view: StoreView, change: ChangeSet) -> set[str]:
         """The stacks whose history changed."""
-        return set(change.stacks)
+        return set(change.of(view.deployments))
 
     def decide(
         self,

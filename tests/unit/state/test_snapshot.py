@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 from swarmlet.consensus.core.entries import pack, pack_with_blob
-from swarmlet.model.objects import Task
 from swarmlet.security import sealed
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import DeleteService
@@ -22,9 +21,7 @@ def world():
 
 def test_pieces_make_the_bytes_of_the_whole(world, monkeypatch):
     data = snapshot.snapshot_store(world.store)()
-    assert (
-        msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=snapshot.Snapshot[Task])) == data
-    )
+    assert msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=snapshot.Snapshot)) == data
     monkeypatch.setattr(snapshot, "_SORT_RUN", 7)
     for task in reversed(world.wanted()):
         world.store.delete_task(task.id)
