@@ -11,11 +11,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.model.allowed_clients import allowed_ranges
+from swarmlet.model.basic_labels import STICKY, WEIGHT
 from swarmlet.model.encryption import Encryption, encryption_of
 from swarmlet.model.forwarding import (
-    MAX_WEIGHT,
-    STICKY_LABEL,
-    WEIGHT_LABEL,
     ForwardingRecord,
     NetworkRecord,
     PeerRecord,
@@ -110,7 +108,7 @@ def service_record(service: Service) -> ServiceRecord | None:
         name=service.spec.name,
         attachments=service.attachments,
         ports=ports,
-        sticky=service.spec.labels.get(STICKY_LABEL) == "client-ip",
+        sticky=STICKY.read(service.spec.labels) == "client-ip",
         metered=bool(service.release or (scaling and scaling.needs_traffic)),
         on_demand=scaling is not None and scaling.sleeps and is_load_balanced(service.spec),
         release=service.release.canary_version if service.release else 0,
@@ -216,8 +214,7 @@ def is_stopping(task: Task) -> bool:
 
 
 def _weight(task: Task) -> int:
-    text = task.spec.container.labels.get(WEIGHT_LABEL, "1")
-    return min(int(text), MAX_WEIGHT) if text.isascii() and text.isdigit() else 1
+    return WEIGHT.get(task.spec.container.labels, 1)
 
 
 def networks_on(view: StoreView, node_id: str) -> frozenset[str]:

@@ -9,6 +9,7 @@ from swarmlet.control.measured_use import expected_usage
 from swarmlet.control.policies import find_partner
 from swarmlet.control.restart import newest_attempt
 from swarmlet.model import placement
+from swarmlet.model.labels import Place
 from swarmlet.model.objects import EvictionReason, Service
 from swarmlet.model.sizes import format_bytes
 from swarmlet.state import formats
@@ -24,8 +25,8 @@ def policy_notes(view: StoreView, service: Service) -> Iterator[str]:
     settings = [
         f"{label.name.removeprefix(placement.PREFIX)} "
         + (own[label.name] if label.name in own else f"{cluster[label.name]} (cluster)")
-        for label in placement.GROUP.labels
-        if label.name in own or (label.name in cluster and label in placement.CLUSTER_LABELS)
+        for label in placement.GROUP.on(Place.SERVICE)
+        if label.name in own or (label.name in cluster and Place.CLUSTER in label.places)
     ]
     if not settings:
         return

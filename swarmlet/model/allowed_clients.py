@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from swarmlet.model.labels import LabelGroup, ServiceLabel
+from swarmlet.model.labels import Label, LabelGroup
 from swarmlet.model.sizes import quote_input
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def _parse_range(text: str) -> AddressRange:
     return written.network
 
 
-ALLOW: Final = ServiceLabel(
+ALLOW: Final = Label(
     "swarmlet.publish.allow",
     _parse,
     "--publish-allow",

@@ -7,7 +7,8 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.forwarding import DEFAULT_DRAIN, DRAIN_LABEL, MAX_DRAIN
+from swarmlet.model import basic_labels
+from swarmlet.model.basic_labels import DEFAULT_DRAIN, DRAIN, ON_CHANGE, RERUN
 from swarmlet.model.proxies import is_behind_proxy
 from swarmlet.model.specs import (
     ClusterSpec,
@@ -57,14 +58,6 @@ NODES_PER_HEARTBEAT: Final = 200
 
 #: The size of a cluster counts in whole steps, because every agent is told when it changes.
 SIZE_STEP: Final = 100
-
-SUSPECT_LABEL: Final = "swarmlet.failure.suspect-after"
-DOWN_LABEL: Final = "swarmlet.failure.down-after"
-
-#: Service label of a job: when an update runs it again. The first word is the default.
-RERUN_LABEL: Final = "swarmlet.job.rerun"
-ALWAYS: Final = "always"
-ON_CHANGE: Final = "on-change"
 
 #: Guard against a hot loop where the policy has no delay: of any six starts of a slot, the last is
 #: at least so long after the first. The first five are never slowed, and no start waits longer.
@@ -126,9 +119,7 @@ def rollback_config(spec: ServiceSpec) -> UpdateConfig | None:
 
 def drain_period(container: ContainerSpec) -> Nanos:
     """How long the clients of a task that is to stop are waited for."""
-    text = container.labels.get(DRAIN_LABEL, "")
-    seconds = int(text) if text.isascii() and text.isdigit() else DEFAULT_DRAIN
-    return Nanos(min(seconds, MAX_DRAIN) * SECOND)
+    return Nanos(DRAIN.get(container.labels, DEFAULT_DRAIN) * SECOND)
 
 
 def progress_timeout(template: TaskSpec) -> Nanos:
@@ -153,7 +144,7 @@ def runs_again(old: ServiceSpec, new: ServiceSpec) -> bool:
 
     Then only a change does that counts for its tasks; labels of the service do not.
     """
-    if new.labels.get(RERUN_LABEL) != ON_CHANGE:
+    if RERUN.read(new.labels) != ON_CHANGE:
         return True
     return _task_fields(old) != _task_fields(new)
 
@@ -197,16 +188,10 @@ def failure_timeouts(cluster: ClusterSpec, nodes: int = 0) -> tuple[Nanos, Nanos
     """
     beat = heartbeat_period(cluster, nodes)
     scale = beat / HEARTBEAT
-    suspect = _seconds(cluster.labels.get(SUSPECT_LABEL), default=Nanos(int(SUSPECT_AFTER * scale)))
-    down = _seconds(cluster.labels.get(DOWN_LABEL), default=Nanos(int(DOWN_AFTER * scale)))
-    suspect = Nanos(max(suspect, int(MIN_SILENT_PERIODS * beat)))
-    return suspect, max(suspect, down)
-
-
-def _seconds(text: str | None, *, default: Nanos) -> Nanos:
-    if text is None:
-        return default
-    return Nanos(int(float(text) * SECOND))  # validated when the label was set
+    suspect = basic_labels.SUSPECT_AFTER.get(cluster.labels, int(SUSPECT_AFTER * scale))
+    down = basic_labels.DOWN_AFTER.get(cluster.labels, int(DOWN_AFTER * scale))
+    suspect = max(suspect, int(MIN_SILENT_PERIODS * beat))
+    return Nanos(suspect), Nanos(max(suspect, down))
 
 
 def normalize_spec(spec: ServiceSpec) -> ServiceSpec:

@@ -4,7 +4,7 @@ import enum
 from collections.abc import Mapping
 from typing import Final
 
-from swarmlet.model.labels import ServiceLabel, one_of
+from swarmlet.model.labels import Label, LabelGroup, Place, one_of
 
 
 class Encryption(enum.IntEnum):
@@ -28,12 +28,14 @@ _TEXTS: Final = ("false", "receive", "send", "true")
 #: The first format of the log that records what nodes can do with tunnels.
 FORMAT: Final = 7
 
-LABEL: Final = ServiceLabel(
+LABEL: Final = Label(
     "swarmlet.network.encrypt",
     lambda text: Encryption(_TEXTS.index(one_of(*_TEXTS)(text))),
     "--encrypt",
     help="Encrypt all traffic between nodes, with WireGuard.",
+    places=(Place.CLUSTER,),
 )
+GROUP: Final = LabelGroup((LABEL,))
 
 
 def encryption_of(labels: Mapping[str, str]) -> Encryption:

@@ -5,28 +5,13 @@ and then only those that change. What a node does with them is :mod:`swarmlet.ne
 """
 
 import enum
-from typing import Final
 
 import msgspec
 
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
-from swarmlet.model.publish_addresses import ADDRESS_LABEL, ANY_IPV6, RELAY_TARGET
+from swarmlet.model.publish_addresses import ANY_IPV6, RELAY_TARGET
 from swarmlet.model.tunnels import TunnelKeys
-
-#: Service labels of swarmlet's own.
-STICKY_LABEL: Final = "swarmlet.lb.sticky"
-PUBLISH_ADDRESS_LABEL: Final = ADDRESS_LABEL
-
-#: Container label of a template: the share of new connections that each of its tasks gets.
-WEIGHT_LABEL: Final = "swarmlet.lb.weight"
-MAX_WEIGHT: Final = 1000
-
-#: Container label of a template: seconds that a task which is to stop waits for clients that still
-#: use connections of before, when others can serve them.
-DRAIN_LABEL: Final = "swarmlet.lb.drain"
-DEFAULT_DRAIN: Final = 15
-MAX_DRAIN: Final = 3600
 
 
 class ForwardingRecord(

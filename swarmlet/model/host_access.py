@@ -1,23 +1,15 @@
-"""What a task may do to its host: options of ``docker run`` that Swarm's API has no field for.
+"""A task's access to its host: the options of ``docker run`` that Swarm's API has no field for.
 
-Labels stand for them, of a service or of its containers (docs/stack-files.md). The container's own
-label wins; what of them changes replaces the tasks (:attr:`ServiceSpec.template`).
+They are labels of a service or of its containers (docs/stack-files.md). The container's label wins.
+A change of one replaces the tasks (:attr:`ServiceSpec.template`).
 """
 
 import re
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import Mapping
+from typing import Final, NamedTuple
 
+from swarmlet.model.labels import Label, LabelGroup, Place
 from swarmlet.model.sizes import parse_size, quote_input
-
-PRIVILEGED: Final = "swarmlet.privileged"
-DEVICES: Final = "swarmlet.devices"
-SHM_SIZE: Final = "swarmlet.shm-size"
-SECURITY: Final = "swarmlet.security-opt"
-GPUS: Final = "swarmlet.gpus"
-
-#: Label of the cluster: whether services may ask for what gives power over a host.
-ALLOWED: Final = "swarmlet.allow-privileged"
 
 ALL_GPUS: Final = -1
 
@@ -51,8 +43,13 @@ class HostAccess(NamedTuple):
     def privileged_labels(self) -> list[str]:
         """The labels that ask for power over the host."""
         unsafe_options = set(self.security) - _HARMLESS
-        requested = {PRIVILEGED: self.privileged, DEVICES: self.devices, SECURITY: unsafe_options}
-        return [label for label, value in (requested | {GPUS: self.gpus}).items() if value]
+        requested = {
+            PRIVILEGED.name: self.privileged,
+            DEVICES.name: self.devices,
+            SECURITY.name: unsafe_options,
+            GPUS.name: self.gpus,
+        }
+        return [name for name, value in requested.items() if value]
 
 
 def _parse_bool(text: str) -> bool:
@@ -61,14 +58,15 @@ def _parse_bool(text: str) -> bool:
     return text == "true"
 
 
-def is_allowed(labels: Mapping[str, str]) -> bool:
-    """Whether the labels of a cluster let services have power over hosts."""
-    return labels.get(ALLOWED) == "true"
+def _parse_permission(text: str) -> bool:
+    if text not in {"true", "false"}:
+        raise ValueError("true or false is needed")
+    return text == "true"
 
 
 def _devices(text: str) -> tuple[Device, ...]:
     devices = []
-    for part in _parts(text):
+    for part in map(str.strip, text.split(",")):
         fits = _DEVICE.fullmatch(part)
         if fits is None:
             raise ValueError(
@@ -113,45 +111,51 @@ def _gpus(text: str) -> int:
     return int(text)
 
 
-def _parts(text: str) -> list[str]:
-    return [part.strip() for part in text.split(",")]
+_PLACES: Final = (Place.SERVICE, Place.CONTAINER)
+
+PRIVILEGED: Final = Label(
+    "swarmlet.privileged", _parse_bool, "--privileged", "",
+    "Give the containers all privileges on the host.", _PLACES,
+)  # fmt: skip
+DEVICES: Final = Label(
+    "swarmlet.devices", _devices, "--device", "PATH[:PATH[:rwm]]",
+    "Host device; an update replaces all.", _PLACES,
+)  # fmt: skip
+SHM_SIZE: Final = Label(
+    "swarmlet.shm-size", _shm_size, "--shm-size", "SIZE", "Size of /dev/shm.", _PLACES
+)
+SECURITY: Final = Label(
+    "swarmlet.security-opt", _security, "--security-opt", "OPTION",
+    "Option such as no-new-privileges.", _PLACES,
+)  # fmt: skip
+GPUS: Final = Label(
+    "swarmlet.gpus", _gpus, "--gpus", "all|N", "GPUs of the host for each task.", _PLACES
+)
+ALLOWED: Final = Label(
+    "swarmlet.allow-privileged", _parse_permission, "--allow-privileged", "",
+    "Allow services to use devices, GPUs and privileged containers.", (Place.CLUSTER,),
+)  # fmt: skip
+
+GROUP: Final = LabelGroup((PRIVILEGED, DEVICES, SHM_SIZE, SECURITY, GPUS, ALLOWED))
+_NAMES: Final = tuple(label.name for label in GROUP.on(Place.CONTAINER))
 
 
-_READERS: Final[Mapping[str, tuple[str, Callable[[str], Any]]]] = {
-    PRIVILEGED: ("privileged", _parse_bool),
-    DEVICES: ("devices", _devices),
-    SHM_SIZE: ("shm_size", _shm_size),
-    SECURITY: ("security", _security),
-    GPUS: ("gpus", _gpus),
-}
+def is_allowed(labels: Mapping[str, str]) -> bool:
+    """Whether a cluster with these labels allows privileged access to hosts."""
+    return ALLOWED.get(labels, default=False)
 
 
 def select_labels(labels: Mapping[str, str]) -> dict[str, str]:
-    """Those labels that are about this."""
-    return {label: labels[label] for label in _READERS if label in labels}
-
-
-def validate_label(label: str, text: str) -> str:
-    """The value of a label as it is. Raises ValueError when it cannot be read."""
-    _READERS[label][1](text)
-    return text
-
-
-def problems(labels: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Each label that cannot be read, and why."""
-    for label, text in select_labels(labels).items():
-        try:
-            validate_label(label, text)
-        except ValueError as exc:
-            yield label, str(exc)
+    """Only the labels that concern host access."""
+    return {name: labels[name] for name in _NAMES if name in labels}
 
 
 def parse_host_access(labels: Mapping[str, str]) -> HostAccess:
-    """What the labels ask for. What cannot be read was never accepted, and grants nothing."""
-    invalid = dict(problems(labels))
-    fields: dict[str, Any] = {
-        _READERS[label][0]: _READERS[label][1](text)
-        for label, text in select_labels(labels).items()
-        if label not in invalid
-    }
-    return HostAccess(**fields)
+    """The access that these labels request. A malformed label grants nothing."""
+    return HostAccess(
+        privileged=PRIVILEGED.get(labels, default=False),
+        devices=DEVICES.get(labels, ()),
+        shm_size=SHM_SIZE.get(labels, 0),
+        security=SECURITY.get(labels, ()),
+        gpus=GPUS.get(labels, 0),
+    )

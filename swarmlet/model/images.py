@@ -2,9 +2,9 @@
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from swarmlet.model.labels import ServiceLabel
+from swarmlet.model.labels import Label, LabelGroup, Place
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration
 from swarmlet.model.sizes import quote_input
@@ -125,35 +125,39 @@ def _parse_registries(text: str) -> dict[str, str]:
     return urls
 
 
-_COPIES: Final = ServiceLabel(
+_COPIES: Final = Label(
     "swarmlet.images.copies",
     _parse_copies,
     "--image-copies",
     "N",
     "Number of nodes that hold each image of the cluster's store (default 2).",
+    places=(Place.CLUSTER,),
 )
-_KEEP: Final = ServiceLabel(
+_KEEP: Final = Label(
     "swarmlet.images.keep",
     _parse_keep,
     "--image-keep",
     "TIME",
     "Time for which the store keeps an image that no service needs (default 24h).",
+    places=(Place.CLUSTER,),
 )
-_CACHE: Final = ServiceLabel(
+_CACHE: Final = Label(
     "swarmlet.images.cache",
     _parse_registries,
     "--image-cache",
     "REGISTRIES",
     "Registries whose public images nodes get from each other, such as docker.io,ghcr.io.",
+    places=(Place.CLUSTER,),
 )
-_WORKER_PUSH: Final = ServiceLabel(
+_WORKER_PUSH: Final = Label(
     "swarmlet.images.worker-push",
     parse_bool,
     "--image-worker-push",
     "true|false",
     "Let workers accept pushes too. A worker can then replace the image of any tag.",
+    places=(Place.CLUSTER,),
 )
-CLUSTER_LABELS: Final[tuple[ServiceLabel[Any], ...]] = (_COPIES, _KEEP, _CACHE, _WORKER_PUSH)
+GROUP: Final = LabelGroup((_COPIES, _KEEP, _CACHE, _WORKER_PUSH))
 
 
 def read_settings(labels: Mapping[str, str]) -> ImageSettings:

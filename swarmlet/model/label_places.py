@@ -1,75 +1,17 @@
-"""Where each label of swarmlet has an effect, and the warnings for misspelt or misplaced ones."""
+"""Warnings for swarmlet's labels that are misspelt or set on the wrong kind of object."""
 
-import enum
 import re
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
-from swarmlet.model import (
-    defaults,
-    encryption,
-    forwarding,
-    host_access,
-    images,
-    placement,
-    publish_addresses,
-    scaling,
-    service_labels,
-    volume_requests,
-)
+from swarmlet.model import scaling, volume_requests
+from swarmlet.model.labels import Place
+from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.proxies import traefik_labels
-from swarmlet.model.service_labels import PREFIX
+from swarmlet.model.service_labels import PREFIX, SETTINGS
 
 if TYPE_CHECKING:
     from swarmlet.model.specs import ServiceSpec
-
-
-class Place(enum.Enum):
-    """What has labels. The value is for messages."""
-
-    SERVICE = "services"
-    CONTAINER = "containers"
-    PLAIN_CONTAINER = "containers outside services"
-    CLUSTER = "the cluster"
-    NODE = "nodes"
-    NETWORK = "networks"
-    VOLUME = "volumes"
-    SECRET = "secrets"  # noqa: S105 - no password
-    CONFIG = "configs"
-    IMAGE = "images"
-
-
-_HOST_ACCESS: Final = (
-    host_access.PRIVILEGED,
-    host_access.DEVICES,
-    host_access.GPUS,
-    host_access.SECURITY,
-    host_access.SHM_SIZE,
-)
-
-#: The labels that users set.
-SETTINGS: Final = {
-    Place.SERVICE: frozenset(
-        {
-            *service_labels.LABELS,
-            *_HOST_ACCESS,
-            forwarding.STICKY_LABEL,
-            forwarding.PUBLISH_ADDRESS_LABEL,
-            publish_addresses.OVERRIDE_LABEL,
-            defaults.RERUN_LABEL,
-        }
-    ),
-    Place.CONTAINER: frozenset({*_HOST_ACCESS, forwarding.WEIGHT_LABEL, forwarding.DRAIN_LABEL}),
-    Place.CLUSTER: frozenset(
-        {
-            *(label.name for label in (*placement.CLUSTER_LABELS, *images.CLUSTER_LABELS)),
-            encryption.LABEL.name,
-            host_access.ALLOWED,
-            defaults.SUSPECT_LABEL,
-            defaults.DOWN_LABEL,
-        }
-    ),
-}
 
 #: The labels that swarmlet writes. They come back from clients that copy or update an object.
 WRITTEN: Final = {
@@ -86,8 +28,8 @@ WRITTEN: Final = {
         volume_requests.RESTORE_ID_LABEL,
         volume_requests.VERIFY_LABEL,
     },
-    Place.SECRET: {"swarmlet.version-of"},
-    Place.CONFIG: {"swarmlet.version-of"},
+    Place.SECRET: {VERSION_LABEL},
+    Place.CONFIG: {VERSION_LABEL},
 }
 
 _HOW_TO_SET: Final = {
@@ -152,9 +94,9 @@ def describe(names: Iterable[str], place: Place) -> list[str]:
 
 def is_ignored(name: str, place: Place) -> bool:
     """Whether a label is meant for swarmlet, in whatever spelling, and has no effect here."""
-    if name in SETTINGS.get(place, ()) or name in WRITTEN.get(place, ()):
+    if name in SETTINGS[place] or name in WRITTEN.get(place, ()):
         return False
-    if name in service_labels.LABELS:
+    if how_to_set(name):
         return True
     parts = _PARTS.match(name.casefold())
     if parts is None:
@@ -174,14 +116,12 @@ def explain(name: str, place: Place, *, with_hint: bool = True) -> str:
     if not similar:
         return "swarmlet has no such label"
     message = f"swarmlet has no such label; did you mean {similar}?"
-    return (
-        message if similar in SETTINGS.get(place, ()) else f"{message} If so, {how_to_set(similar)}"
-    )
+    return message if similar in SETTINGS[place] else f"{message} If so, {how_to_set(similar)}"
 
 
 def how_to_set(name: str) -> str:
     """Where a label belongs, as advice; "" if swarmlet does not read it."""
-    return next((_HOW_TO_SET[place] for place, names in SETTINGS.items() if name in names), "")
+    return next((advice for place, advice in _HOW_TO_SET.items() if name in SETTINGS[place]), "")
 
 
 def similar_label(setting: str) -> str:

@@ -1,9 +1,10 @@
-"""How a feature declares its service labels. :mod:`.service_labels` lists all of them.
+"""How a feature declares its labels. :mod:`.service_labels` lists all of them.
 
 The command line imports the declarations at its start. So a module that declares labels imports
 msgspec and :mod:`.specs` only for type checking.
 """
 
+import enum
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
@@ -14,12 +15,27 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
-#: Finds what is wrong with a spec: pairs of a label's name and a message.
+#: A check of a whole spec. It yields pairs of a label's name and a message.
 SpecCheck = Callable[["ServiceSpec"], Iterable[tuple[str, str]]]
 
 
-class ServiceLabel(NamedTuple, Generic[_T]):
-    """A label, and its option of ``service create`` and ``service update`` ("" for none).
+class Place(enum.Enum):
+    """A kind of object that has labels. The value is its name in messages."""
+
+    SERVICE = "services"
+    CONTAINER = "containers"
+    PLAIN_CONTAINER = "containers outside services"
+    CLUSTER = "the cluster"
+    NODE = "nodes"
+    NETWORK = "networks"
+    VOLUME = "volumes"
+    SECRET = "secrets"  # noqa: S105 - no password
+    CONFIG = "configs"
+    IMAGE = "images"
+
+
+class Label(NamedTuple, Generic[_T]):
+    """A label that users set: its name, its parser and its command-line option ("" for none).
 
     ``parse`` raises ValueError with a message for the user. An option without a ``metavar`` is a
     switch with a ``--no-`` form.
@@ -30,6 +46,10 @@ class ServiceLabel(NamedTuple, Generic[_T]):
     flag: str = ""
     metavar: str = ""
     help: str = ""
+    #: Where the label has an effect: on a service, on its containers, on the cluster.
+    places: tuple[Place, ...] = (Place.SERVICE,)
+    #: Mixing up a service and its containers is an error for this label, not only a warning.
+    strict: bool = False
 
     def read(self, labels: Mapping[str, str]) -> _T | None:
         """The value; None if it is absent or malformed (an older release stores any text)."""
@@ -42,6 +62,11 @@ class ServiceLabel(NamedTuple, Generic[_T]):
         """The value, or ``default`` if it is absent or malformed."""
         value = self.read(labels)
         return default if value is None else value
+
+    def validated(self, text: str) -> str:
+        """Return ``text`` unchanged. Raises ValueError if it is no valid value."""
+        self.parse(text)
+        return text
 
     def problem(self, labels: Mapping[str, str]) -> str:
         """Why the value is malformed; "" if it is valid or absent."""
@@ -56,14 +81,18 @@ class ServiceLabel(NamedTuple, Generic[_T]):
 class LabelGroup(NamedTuple):
     """The labels of one feature, and its checks of the whole spec.
 
-    The checks run if the service has one of the labels or ``applies`` says so, and none of the
-    labels is malformed.
+    The checks run if the service or its containers have one of the labels, or ``applies`` returns
+    true. They are skipped while one of the labels is malformed.
     """
 
-    labels: tuple[ServiceLabel[Any], ...]
+    labels: tuple[Label[Any], ...]
     problems: SpecCheck = lambda _: ()
     warnings: SpecCheck = lambda _: ()
     applies: Callable[["ServiceSpec"], bool] = lambda _: False
+
+    def on(self, place: Place) -> list[Label[Any]]:
+        """The labels of the group that have an effect at ``place``."""
+        return [label for label in self.labels if place in label.places]
 
 
 def one_of(*words: str) -> Callable[[str], str]:

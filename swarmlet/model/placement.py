@@ -2,9 +2,9 @@
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
+from swarmlet.model.labels import Label, LabelGroup, Place, one_of
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import parse_bool, parse_duration
 from swarmlet.model.sizes import quote_input
@@ -62,30 +62,36 @@ def _parse_delay(text: str) -> int | None:
     return None if text == "off" else parse_duration(text)
 
 
-def _services_label(key: str, help_: str) -> ServiceLabel[tuple[str, ...]]:
-    return ServiceLabel(PREFIX + key, _parse_services, f"--{key}", "SERVICES", help_)
+def _services_label(key: str, help_: str) -> Label[tuple[str, ...]]:
+    return Label(PREFIX + key, _parse_services, f"--{key}", "SERVICES", help_)
 
 
-STRATEGY: Final = ServiceLabel(
+#: The cluster's label is the default for its services.
+_WITH_DEFAULT: Final = (Place.SERVICE, Place.CLUSTER)
+
+STRATEGY: Final = Label(
     "swarmlet.placement.strategy",
     one_of("spread", "pack"),
     "--placement-strategy",
     "spread|pack",
     "Use as many nodes as possible, or as few.",
+    places=_WITH_DEFAULT,
 )
-PREFER: Final = ServiceLabel(
+PREFER: Final = Label(
     "swarmlet.placement.prefer",
     _parse_preferences,
     "--prefer-nodes",
     "CONSTRAINTS",
     "Nodes to fill first, in order, separated by commas; or none.",
+    places=_WITH_DEFAULT,
 )
-RESOURCES: Final = ServiceLabel(
+RESOURCES: Final = Label(
     "swarmlet.placement.resources",
     one_of("reserved", "measured"),
     "--placement-resources",
     "reserved|measured",
     "Place tasks by their reservations, or also by what they use.",
+    places=_WITH_DEFAULT,
 )
 AFFINITY: Final = _services_label("affinity", "Run only on nodes that run these services.")
 ANTI_AFFINITY: Final = _services_label("anti-affinity", "Never share a node with these services.")
@@ -93,34 +99,28 @@ SOFT_AFFINITY: Final = _services_label("soft-affinity", "Prefer nodes that run t
 SOFT_ANTI_AFFINITY: Final = _services_label(
     "soft-anti-affinity", "Avoid nodes that run these services."
 )
-PRIORITY: Final = ServiceLabel(
+PRIORITY: Final = Label(
     "swarmlet.placement.priority",
     _parse_priority,
     "--priority",
     "N",
     "If no node has room, stop tasks of a lower priority (default 0).",
 )
-REBALANCE: Final = ServiceLabel(
+REBALANCE: Final = Label(
     "swarmlet.placement.rebalance",
     parse_bool,
     "--rebalance",
     help="Let a rebalance move the tasks.",
 )
-REBALANCE_AFTER: Final = ServiceLabel(
+REBALANCE_AFTER: Final = Label(
     "swarmlet.placement.rebalance-after",
     _parse_delay,
     "--rebalance-after",
     "TIME|off",
     "Rebalance so long after a node becomes available.",
+    places=(Place.CLUSTER,),
 )
 
-#: Labels of the cluster. The first three are defaults for its services.
-CLUSTER_LABELS: Final[tuple[ServiceLabel[Any], ...]] = (
-    STRATEGY,
-    PREFER,
-    RESOURCES,
-    REBALANCE_AFTER,
-)
 AFFINITY_LABELS: Final = (AFFINITY, ANTI_AFFINITY, SOFT_AFFINITY, SOFT_ANTI_AFFINITY)
 
 
@@ -165,16 +165,6 @@ def full_names(spec: "ServiceSpec", name: str) -> tuple[str, ...]:
     return (f"{stack}_{name}", name) if stack else (name,)
 
 
-def cluster_label_problems(labels: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """The malformed labels of a cluster, each with the reason."""
-    for label in CLUSTER_LABELS:
-        if label.name in labels:
-            try:
-                label.parse(labels[label.name])
-            except ValueError as exc:
-                yield label.name, str(exc)
-
-
 def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     policy = placement_policy(spec.labels, {})
     for label in (AFFINITY, SOFT_AFFINITY):
@@ -192,5 +182,7 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
 
 
 GROUP: Final = LabelGroup(
-    (STRATEGY, PREFER, RESOURCES, *AFFINITY_LABELS, PRIORITY, REBALANCE), _problems, _warnings
+    (STRATEGY, PREFER, RESOURCES, *AFFINITY_LABELS, PRIORITY, REBALANCE, REBALANCE_AFTER),
+    _problems,
+    _warnings,
 )

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from swarmlet.errors import Unavailable
-from swarmlet.model.labels import LabelGroup, ServiceLabel
+from swarmlet.model.labels import Label, LabelGroup
 
 if TYPE_CHECKING:
     from swarmlet.model.specs import ServiceSpec
@@ -61,7 +61,7 @@ def parse_query(text: str) -> str:
     return text.strip()
 
 
-PROMETHEUS: Final = ServiceLabel(
+PROMETHEUS: Final = Label(
     "swarmlet.prometheus", parse_server, "--prometheus", "URL", "Prometheus server for queries."
 )
 

@@ -8,7 +8,8 @@ from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swarmlet.model import release, scaling
-from swarmlet.model.labels import LabelGroup, ServiceLabel
+from swarmlet.model.basic_labels import STICKY, WEIGHT
+from swarmlet.model.labels import Label, LabelGroup
 from swarmlet.model.quantities import NANOS, format_duration, parse_bool, parse_duration
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ def _parse_delay(text: str) -> int:
     return delay
 
 
-SHUTDOWN_DELAY: Final = ServiceLabel(
+SHUTDOWN_DELAY: Final = Label(
     "swarmlet.lb.shutdown-delay",
     _parse_delay,
     "--shutdown-delay",
@@ -122,8 +123,6 @@ def _task_address_warnings(
     spec: "ServiceSpec", traefik: TraefikLabels
 ) -> Iterator[tuple[str, str]]:
     """Traefik picks the tasks itself, so nothing works that the load balancer does."""
-    from swarmlet.model.forwarding import STICKY_LABEL, WEIGHT_LABEL  # noqa: PLC0415 - msgspec
-
     way_out = f"set the label {traefik.lbswarm}=true"
     if _is_dnsrr(spec):
         way_out += " and endpoint mode vip"
@@ -138,10 +137,10 @@ def _task_address_warnings(
             release.STEPS.name,
             f"{bypass}, so a new task gets as many as an old one in every step; {way_out}",
         )
-    if WEIGHT_LABEL in spec.task_template.container.labels:
-        yield WEIGHT_LABEL, f"{bypass}, whatever their weights; {way_out}"
-    if STICKY_LABEL in spec.labels and not traefik.find(part=_STICKY):
-        yield STICKY_LABEL, f"{bypass}, so its clients do not stick; set the label {_COOKIE}"
+    if WEIGHT.name in spec.task_template.container.labels:
+        yield WEIGHT.name, f"{bypass}, whatever their weights; {way_out}"
+    if STICKY.name in spec.labels and not traefik.find(part=_STICKY):
+        yield STICKY.name, f"{bypass}, so its clients do not stick; set the label {_COOKIE}"
 
 
 _STICKY: Final = ".loadbalancer.sticky"
@@ -150,8 +149,6 @@ _COOKIE: Final = f"traefik.http.services.NAME{_STICKY}.cookie=true"
 
 def _vip_warnings(spec: "ServiceSpec", traefik: TraefikLabels) -> Iterator[tuple[str, str]]:
     """Traefik knows one server, and the load balancer knows one client."""
-    from swarmlet.model.forwarding import STICKY_LABEL  # noqa: PLC0415 - msgspec
-
     way_out = f"remove the label {traefik.lbswarm}"
     if _is_dnsrr(spec):
         yield (
@@ -161,9 +158,9 @@ def _vip_warnings(spec: "ServiceSpec", traefik: TraefikLabels) -> Iterator[tuple
                 f"use mode vip, or {way_out}"
             ),
         )
-    if STICKY_LABEL in spec.labels:
+    if STICKY.name in spec.labels:
         yield (
-            STICKY_LABEL,
+            STICKY.name,
             (
                 "all requests come from Traefik's address, so one task gets them all; "
                 f"{way_out}, and set {_COOKIE}"

@@ -4,7 +4,7 @@ import ipaddress
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
+from swarmlet.model.labels import Label, LabelGroup, one_of
 
 if TYPE_CHECKING:
     from swarmlet.model.specs import ServiceSpec
@@ -15,21 +15,8 @@ ANY_IPV6: Final = "::"
 #: The loopback address at which the relay for IPv6 clients connects to a node's published ports.
 RELAY_TARGET: Final = "127.0.6.4"
 
-ADDRESS_LABEL: Final = "swarmlet.publish.address"
-
-#: The first format of commands whose managers understand an IPv6 address in that label.
+#: The first format of commands whose managers understand an IPv6 address in :data:`ADDRESS`.
 IPV6_FORMAT: Final = 7
-
-#: Service label: its published ports are meant to come before programs of hosts, ssh included.
-OVERRIDE_LABEL: Final = "swarmlet.publish.override"
-
-IPV6: Final = ServiceLabel(
-    "swarmlet.publish.ipv6",
-    one_of("true", "false"),
-    "--publish-ipv6",
-    "true|false",
-    "Whether the published ports serve IPv6 clients (default: true).",
-)
 
 
 class PublishAddresses(NamedTuple):
@@ -40,6 +27,7 @@ class PublishAddresses(NamedTuple):
 
 
 EVERYWHERE: Final = PublishAddresses()
+_NOWHERE: Final = PublishAddresses("", "")
 
 
 def parse_addresses(text: str) -> PublishAddresses:
@@ -60,27 +48,49 @@ def parse_addresses(text: str) -> PublishAddresses:
     return PublishAddresses(by_version.get(4, ""), by_version.get(6, ""))
 
 
+def _parse_address_label(text: str) -> PublishAddresses:
+    try:
+        return parse_addresses(text)
+    except ValueError as exc:
+        raise ValueError(f'"{text}": {exc}') from None
+
+
+def _parse_override(text: str) -> bool:
+    if text != "true":
+        raise ValueError('the value must be "true"; remove the label if you do not want it')
+    return True
+
+
+ADDRESS: Final = Label("swarmlet.publish.address", _parse_address_label, strict=True)
+#: Lets the published ports take precedence over programs of the hosts, ssh included.
+OVERRIDE: Final = Label("swarmlet.publish.override", _parse_override, strict=True)
+IPV6: Final = Label(
+    "swarmlet.publish.ipv6",
+    one_of("true", "false"),
+    "--publish-ipv6",
+    "true|false",
+    "Whether the published ports serve IPv6 clients (default: true).",
+)
+
+
 def publish_addresses(labels: Mapping[str, str]) -> PublishAddresses:
     """Where a service with these labels publishes; nowhere if its address is malformed."""
-    try:
-        found = parse_addresses(labels[ADDRESS_LABEL]) if ADDRESS_LABEL in labels else EVERYWHERE
-    except ValueError:
-        return PublishAddresses("", "")
+    addresses = ADDRESS.get(labels, _NOWHERE) if ADDRESS.name in labels else EVERYWHERE
     # The relay would keep a program of the host that starts later from listening on IPv6.
-    default = "false" if OVERRIDE_LABEL in labels and ADDRESS_LABEL not in labels else "true"
-    return found._replace(ipv6="") if labels.get(IPV6.name, default) != "true" else found
+    default = "false" if OVERRIDE.name in labels and ADDRESS.name not in labels else "true"
+    return addresses if labels.get(IPV6.name, default) == "true" else addresses._replace(ipv6="")
 
 
 def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
-    is_wanted, addresses = spec.labels[IPV6.name] == "true", spec.labels.get(ADDRESS_LABEL)
-    if addresses is not None and is_wanted != (":" in addresses):
+    is_wanted, addresses = IPV6.read(spec.labels) == "true", spec.labels.get(ADDRESS.name)
+    if IPV6.name in spec.labels and addresses is not None and is_wanted != (":" in addresses):
         names = "no" if is_wanted else "an"
-        yield IPV6.name, f"{ADDRESS_LABEL} names {names} IPv6 address; remove one of the two labels"
+        yield IPV6.name, f"{ADDRESS.name} names {names} IPv6 address; remove one of the two labels"
 
 
 def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
-    if any(port.publish_mode == "host" for port in spec.ports):
+    if IPV6.name in spec.labels and any(port.publish_mode == "host" for port in spec.ports):
         yield IPV6.name, "has no effect on ports in mode host, which the engine opens"
 
 
-GROUP: Final = LabelGroup((IPV6,), problems=_problems, warnings=_warnings)
+GROUP: Final = LabelGroup((ADDRESS, OVERRIDE, IPV6), problems=_problems, warnings=_warnings)

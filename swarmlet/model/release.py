@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
+from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.prometheus import PROMETHEUS, parse_query
 from swarmlet.model.quantities import NANOS, parse_duration, parse_percent, quote_input
 from swarmlet.model.volume_labels import POLICY, is_local_volume, is_managed, is_opted_out
@@ -70,28 +70,28 @@ def _parse_number(text: str) -> float:
     return number
 
 
-STEPS: Final = ServiceLabel(
+STEPS: Final = Label(
     "swarmlet.update.steps",
     parse_steps,
     "--update-steps",
     "STEPS",
     "Shares of traffic for a new version, such as 10%:5m,50%:manual,100%.",
 )
-MAX_ERRORS: Final = ServiceLabel(
+MAX_ERRORS: Final = Label(
     "swarmlet.update.max-errors",
     parse_percent,
     "--update-max-errors",
     "PERCENT",
     "Refused or reset connections that a new version may have beyond the old one's (5%).",
 )
-QUERY: Final = ServiceLabel(
+QUERY: Final = Label(
     "swarmlet.update.query",
     parse_query,
     "--update-query",
     "PROMQL",
     "Query that judges a new version; {{new}} and {{old}} match the tasks.",
 )
-QUERY_MAX: Final = ServiceLabel(
+QUERY_MAX: Final = Label(
     "swarmlet.update.query-max",
     _parse_number,
     "--update-query-max",
@@ -99,7 +99,7 @@ QUERY_MAX: Final = ServiceLabel(
     "Highest result of --update-query that passes.",
 )
 #: An order that comes with one update. It is never stored.
-PROMOTE: Final = ServiceLabel("swarmlet.update.promote", one_of("next", "full"))
+PROMOTE: Final = Label("swarmlet.update.promote", one_of("next", "full"))
 
 
 def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:

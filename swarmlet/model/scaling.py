@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
-from swarmlet.model.labels import LabelGroup, ServiceLabel
+from swarmlet.model.labels import Label, LabelGroup
 from swarmlet.model.prometheus import PROMETHEUS, PrometheusServer, parse_query
 from swarmlet.model.quantities import (
     NANOS,
@@ -142,8 +142,8 @@ def _limits(text: str) -> tuple[ScalingLimit, ...]:
 _T = TypeVar("_T")
 
 
-def _label(name: str, parse: Callable[[str], _T], metavar: str, text: str) -> ServiceLabel[_T]:
-    return ServiceLabel(name, parse, name.replace("swarmlet.scale.", "--scale-"), metavar, text)
+def _label(name: str, parse: Callable[[str], _T], metavar: str, text: str) -> Label[_T]:
+    return Label(name, parse, name.replace("swarmlet.scale.", "--scale-"), metavar, text)
 
 
 MIN: Final = _label(
@@ -206,7 +206,7 @@ IDLE: Final = _label(
 )
 PAUSED: Final = _label("swarmlet.scale.paused", parse_bool, "", "Measure, but do not autoscale.")
 
-_LABELS: Final[tuple[ServiceLabel[Any], ...]] = (
+_LABELS: Final[tuple[Label[Any], ...]] = (
     MIN, MAX, CPU, MEMORY, CONNECTIONS, RATE, QUERY, QUERY_TARGET, TOLERANCE, INTERVAL, WARMUP,
     UP_WINDOW, DOWN_WINDOW, UP_LIMIT, DOWN_LIMIT, HOLD, IDLE, PAUSED,
 )  # fmt: skip

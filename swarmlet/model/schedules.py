@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swarmlet.model.cron import CronSchedule, parse_cron, parse_zone, step_warning
-from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
+from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration
 
 if TYPE_CHECKING:
@@ -17,23 +17,23 @@ MAX_TASKS: Final = 1_000
 #: Retries of a task with the restart condition on-failure and no limit. A run must end.
 DEFAULT_RETRIES: Final = 3
 
-SCHEDULE: Final = ServiceLabel(
+SCHEDULE: Final = Label(
     "swarmlet.schedule", parse_cron, "--schedule", "CRON",
     "Run the job at these times, such as '30 2 * * *' or @hourly.",
 )  # fmt: skip
-ZONE: Final = ServiceLabel(
+ZONE: Final = Label(
     "swarmlet.schedule.zone", parse_zone, "--schedule-zone", "ZONE",
     "Time zone of the schedule, such as Europe/Berlin (default: UTC).",
 )  # fmt: skip
-MISSED: Final = ServiceLabel(
+MISSED: Final = Label(
     "swarmlet.schedule.missed", one_of("skip", "catch-up"), "--schedule-missed", "WORD",
     "Runs missed in an outage: skip (default), or catch-up once.",
 )  # fmt: skip
-OVERLAP: Final = ServiceLabel(
+OVERLAP: Final = Label(
     "swarmlet.schedule.overlap", one_of("skip", "replace", "allow"), "--schedule-overlap", "WORD",
     "If the last run has not ended: skip (default), replace, or allow two.",
 )  # fmt: skip
-SUSPEND: Final = ServiceLabel(
+SUSPEND: Final = Label(
     "swarmlet.schedule.suspend", parse_bool, "--schedule-suspend", "", "Start no scheduled runs."
 )
 
@@ -46,7 +46,7 @@ def _parse_timeout(text: str) -> int:
     return nanos
 
 
-TIMEOUT: Final = ServiceLabel(
+TIMEOUT: Final = Label(
     "swarmlet.schedule.timeout", _parse_timeout, "--schedule-timeout", "TIME",
     "Stop a run after this time, and count it as failed (default: no limit).",
 )  # fmt: skip
@@ -60,12 +60,12 @@ def _parse_replicas(text: str) -> int:
     return count
 
 
-CRONJOB_ENABLE: Final = ServiceLabel("swarm.cronjob.enable", parse_bool)
-CRONJOB_REPLICAS: Final = ServiceLabel("swarm.cronjob.replicas", _parse_replicas)
-_CRONJOB_SCHEDULE: Final = ServiceLabel("swarm.cronjob.schedule", parse_cron)
-_SKIP_RUNNING: Final = ServiceLabel("swarm.cronjob.skip-running", parse_bool)
-_REGISTRY_AUTH: Final = ServiceLabel("swarm.cronjob.registry-auth", parse_bool)
-_QUERY_REGISTRY: Final = ServiceLabel("swarm.cronjob.query-registry", parse_bool)
+CRONJOB_ENABLE: Final = Label("swarm.cronjob.enable", parse_bool)
+CRONJOB_REPLICAS: Final = Label("swarm.cronjob.replicas", _parse_replicas)
+_CRONJOB_SCHEDULE: Final = Label("swarm.cronjob.schedule", parse_cron)
+_SKIP_RUNNING: Final = Label("swarm.cronjob.skip-running", parse_bool)
+_REGISTRY_AUTH: Final = Label("swarm.cronjob.registry-auth", parse_bool)
+_QUERY_REGISTRY: Final = Label("swarm.cronjob.query-registry", parse_bool)
 
 
 class SchedulePolicy(NamedTuple):
@@ -184,5 +184,5 @@ def cronjob_warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
 
 
 GROUP: Final = LabelGroup(
-    (SCHEDULE, *_OPTIONS, ServiceLabel(CRONJOB_ENABLE.name, str)), _problems, _warnings
+    (SCHEDULE, *_OPTIONS, Label(CRONJOB_ENABLE.name, str)), _problems, _warnings
 )

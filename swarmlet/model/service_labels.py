@@ -1,14 +1,18 @@
-"""The table of the service labels that switch on swarmlet's own features.
+"""The table of all labels that users set on services, their containers and the cluster.
 
-Validation at the API, ``deploy.x-swarmlet`` and the options of ``service create`` and
-``service update`` follow from it.
+Validation, spelling suggestions, the keys of ``deploy.x-swarmlet`` and the options of
+``service create``, ``service update`` and ``update`` are derived from it.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Final
 
 from swarmlet.model import (
     allowed_clients,
+    basic_labels,
+    encryption,
+    host_access,
+    images,
     placement,
     prometheus,
     proxies,
@@ -18,7 +22,7 @@ from swarmlet.model import (
     schedules,
     volume_labels,
 )
-from swarmlet.model.labels import LabelGroup
+from swarmlet.model.labels import LabelGroup, Place
 
 if TYPE_CHECKING:
     from swarmlet.model.specs import ServiceSpec
@@ -26,7 +30,10 @@ if TYPE_CHECKING:
 PREFIX: Final = "swarmlet."
 
 GROUPS: Final[tuple[LabelGroup, ...]] = (
-    # One line for each feature.
+    # One line for each feature, in the order of their options in --help.
+    basic_labels.GROUP,
+    host_access.GROUP,
+    encryption.GROUP,
     volume_labels.GROUP,
     schedules.GROUP,
     prometheus.GROUP,
@@ -36,33 +43,44 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     proxies.GROUP,
     publish_addresses.GROUP,
     allowed_clients.GROUP,
+    images.GROUP,
 )
 
-LABELS: Final = {label.name: label for group in GROUPS for label in group.labels}
+#: The labels that have an effect at each place, by name.
+SETTINGS: Final = {
+    place: {label.name: label for group in GROUPS for label in group.on(place)} for place in Place
+}
+LABELS: Final = SETTINGS[Place.SERVICE]
 
 
 def problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
-    """The labels for which a spec is refused, each with the reason."""
-    for group in _groups_in_use(spec):
-        yield from list(_malformed(group, spec)) or group.problems(spec)
+    """The malformed labels of a service and the failed checks of its spec, as (label, reason)."""
+    yield from malformed(spec.labels, Place.SERVICE).items()
+    for group in _groups_to_check(spec):
+        yield from group.problems(spec)
 
 
 def warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
-    """The known labels that do not have the expected effect, each with the reason."""
-    for group in _groups_in_use(spec):
-        if not any(_malformed(group, spec)):
-            yield from group.warnings(spec)
+    """The known labels that do not have the expected effect, as (label, reason)."""
+    for group in _groups_to_check(spec):
+        yield from group.warnings(spec)
 
 
-def _groups_in_use(spec: "ServiceSpec") -> Iterator[LabelGroup]:
-    return (
-        group
-        for group in GROUPS
-        if any(label.name in spec.labels for label in group.labels) or group.applies(spec)
-    )
+def malformed(labels: Mapping[str, str], place: Place) -> dict[str, str]:
+    """The parse error of each malformed label of one object, by the label's name."""
+    present = (label for name, label in SETTINGS[place].items() if name in labels)
+    return {label.name: reason for label in present if (reason := label.problem(labels))}
 
 
-def _malformed(group: LabelGroup, spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
-    for label in group.labels:
-        if reason := label.problem(spec.labels):
-            yield label.name, reason
+def _groups_to_check(spec: "ServiceSpec") -> Iterator[LabelGroup]:
+    """The groups that a service uses, except those with a malformed label."""
+    present: set[str] = set()
+    invalid: set[str] = set()
+    container = spec.task_template.container
+    for place, labels in ((Place.SERVICE, spec.labels), (Place.CONTAINER, container.labels)):
+        present.update(name for name in SETTINGS[place] if name in labels)
+        invalid.update(malformed(labels, place))
+    for group in GROUPS:
+        names = {label.name for label in group.labels}
+        if (names & present or group.applies(spec)) and not names & invalid:
+            yield group

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from swarmlet.model.cron import CronSchedule, parse_cron
-from swarmlet.model.labels import LabelGroup, ServiceLabel, one_of
+from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.quantities import parse_bool, parse_count, parse_duration
 from swarmlet.model.retention import parse_retention
 
@@ -91,93 +91,93 @@ def is_archive(repository: str) -> bool:
     return repository.startswith("/") and repository.endswith(".tar")
 
 
-POLICY: Final = ServiceLabel(
+POLICY: Final = Label(
     "swarmlet.volumes.policy",
     one_of("stay", "move", "none"),
     "--volume-policy",
     "POLICY",
     "Keep tasks with their local volumes (stay), also move these in a drain (move), or not (none).",
 )
-COPIES: Final = ServiceLabel(
+COPIES: Final = Label(
     "swarmlet.volumes.copies",
     _parse_copies,
     "--volume-copies",
     "N",
     "Keep the data of local volumes on so many nodes.",
 )
-EVERY: Final = ServiceLabel(
+EVERY: Final = Label(
     "swarmlet.volumes.every",
     _parse_period,
     "--volume-copy-every",
     "DURATION",
     "Refresh the copies so often (default 10m).",
 )
-FAILOVER_AFTER: Final = ServiceLabel(
+FAILOVER_AFTER: Final = Label(
     "swarmlet.volumes.failover-after",
     _parse_period,
     "--volume-failover-after",
     "DURATION",
     "Start from a copy when the node has been down for so long (default 5m).",
 )
-MAX_AGE: Final = ServiceLabel(
+MAX_AGE: Final = Label(
     "swarmlet.volumes.max-age",
     _parse_period,
     "--volume-max-age",
     "DURATION",
     "Start from a copy only if it lacks at most so much (default: three rounds and 30s).",
 )
-MAX_PAUSE: Final = ServiceLabel(
+MAX_PAUSE: Final = Label(
     "swarmlet.volumes.max-pause",
     _parse_period,
     "--volume-max-pause",
     "DURATION",
     "Give up a copy or a backup that pauses tasks for longer (default 1m).",
 )
-REPOSITORY: Final = ServiceLabel(
+REPOSITORY: Final = Label(
     "swarmlet.backup.to",
     parse_repository,
     "--backup-to",
     "PLACE",
     "Back up local volumes to this folder or s3: address.",
 )
-SCHEDULE: Final = ServiceLabel(
+SCHEDULE: Final = Label(
     "swarmlet.backup.schedule", parse_cron, "--backup-schedule", "CRON", "Back up at these times."
 )
-SECRET: Final = ServiceLabel(
+SECRET: Final = Label(
     "swarmlet.backup.secret",
     str,
     "--backup-secret",
     "SECRET",
     "The secret with RESTIC_PASSWORD and the keys of the store.",
 )
-COMMAND: Final = ServiceLabel(
+COMMAND: Final = Label(
     "swarmlet.backup.command",
     str,
     "--backup-command",
     "COMMAND",
     "Run this shell command in a task before each backup.",
 )
-PAUSE: Final = ServiceLabel(
+PAUSE: Final = Label(
     "swarmlet.backup.pause",
     parse_bool,
     "--backup-pause",
     help="Pause tasks at the end of a backup (default).",
 )
-KEEP: Final = ServiceLabel(
+KEEP: Final = Label(
     "swarmlet.backup.keep",
     parse_retention,
     "--backup-keep",
     "N",
     "Keep only the last N backups, or one for each day, week and month: 7d,4w,12m.",
 )
-VERIFY: Final = ServiceLabel(
+VERIFY: Final = Label(
     "swarmlet.backup.verify",
     _parse_verify,
     "--backup-verify",
     "WHEN",
     "Start the service on its latest backup: after each (true), or by a cron expression.",
 )
-VERIFY_COMMAND: Final = ServiceLabel(
+VERIFY_COMMAND: Final = Label(
     "swarmlet.backup.verify-command",
     str,
     "--backup-verify-command",

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from swarmlet.model.images import ImageReference
-from swarmlet.model.label_places import Place
+from swarmlet.model.labels import Place
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.quantities import parse_bool
 from swarmlet.stack.dockerfile import used_images

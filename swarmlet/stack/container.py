@@ -100,14 +100,12 @@ class ContainerConverter:
 
     def _host_access(self) -> dict[str, str]:
         """What has no field in the API."""
-        labels = {host_access.PRIVILEGED: ["true"] if self._reader.flag("privileged") else []}
+        labels = {host_access.PRIVILEGED.name: ["true"] if self._reader.flag("privileged") else []}
         for key, label in _LABELLED:
             if self._reader.text(key) != "0":  # the engine's default size
-                labels[label] = self._reader.parse_strings(
-                    key, partial(host_access.validate_label, label)
-                )
-        labels[host_access.DEVICES] = self._reader.parse_items("devices", convert_device)
-        labels[host_access.GPUS] = convert_gpus(self._reader)
+                labels[label.name] = self._reader.parse_strings(key, label.validated)
+        labels[host_access.DEVICES.name] = self._reader.parse_items("devices", convert_device)
+        labels[host_access.GPUS.name] = convert_gpus(self._reader)
         return {label: ",".join(texts) for label, texts in labels.items() if texts}
 
     def _entrypoint(self) -> list[str]:
@@ -210,7 +208,7 @@ def convert_device(node: YamlNode) -> str | None:
         return None
     fields = standard_fields(node)
     parts = [fields[key].text for key in ("source", "target", "permissions") if key in fields]
-    return host_access.validate_label(host_access.DEVICES, ":".join(parts) if fields else node.text)
+    return host_access.DEVICES.validated(":".join(parts) if fields else node.text)
 
 
 def _source(node: YamlNode) -> YamlNode:
@@ -238,7 +236,7 @@ def _number(node: YamlNode, reader: FieldReader, *, gpu_implied: bool) -> str:
     Raises ValueError. ``gpu_implied``: it is for GPUs without saying so.
     """
     if not isinstance(node.value, dict):
-        return host_access.validate_label(host_access.GPUS, node.text)
+        return host_access.GPUS.validated(node.text)
     fields = standard_fields(node)
     capabilities = (
         [capability.text for capability in fields["capabilities"].items]
@@ -258,7 +256,7 @@ def _number(node: YamlNode, reader: FieldReader, *, gpu_implied: bool) -> str:
         reader.findings.warn(fields["capabilities"].mark, reader.path, message)
     id_count = _count_named(ids, reader) if ids else ""
     count = fields["count"].text if "count" in fields else id_count
-    return "all" if count in _ALL else host_access.validate_label(host_access.GPUS, count)
+    return "all" if count in _ALL else host_access.GPUS.validated(count)
 
 
 def _count_named(ids: list[YamlNode], section: FieldReader) -> str:

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.model import label_places
-from swarmlet.model.label_places import SETTINGS, Place
-from swarmlet.model.service_labels import PREFIX
+from swarmlet.model.labels import Place
+from swarmlet.model.service_labels import PREFIX, SETTINGS
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping
 from swarmlet.stack.problems import Diagnostics, SourceLocation, format_path

@@ -4,7 +4,8 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from swarmlet.model import label_places
-from swarmlet.model.label_places import Place
+from swarmlet.model.labels import Place
+from swarmlet.model.service_labels import LABELS
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping
 from swarmlet.stack.problems import SourceFile, SourceLocation
@@ -58,7 +59,7 @@ def check_labels(
     marks = _written(owner).keys
     for name, mark in marks.items():
         if name not in checked and label_places.is_ignored(name, place):
-            with_hint = owner.findings.can_compare(len(label_places.SETTINGS[Place.SERVICE]))
+            with_hint = owner.findings.can_compare(len(LABELS))
             message = label_places.explain(name, place, with_hint=with_hint)
             owner.findings.warn(mark, f"{owner.path_of('labels')}.{name}", message)
     return marks

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 
-from swarmlet.model.publish_addresses import ADDRESS_LABEL, ANY_IPV4, IPV6, parse_addresses
+from swarmlet.model.publish_addresses import ADDRESS, ANY_IPV4, IPV6, parse_addresses
 from swarmlet.stack.spec_parts import Json, PortBinding
 
 
@@ -42,7 +42,7 @@ def address_labels(bindings: Sequence[PortBinding]) -> tuple[dict[str, str], str
     text = ",".join(sorted(named, key=lambda address: ":" in address))
     is_engines = ":" in text and any(map(_is_host_mode, bindings))
     if choices == {frozenset(named)} and _is_valid(text) and not is_engines:
-        return {ADDRESS_LABEL: text}, ""
+        return {ADDRESS.name: text}, ""
     return fallback, (
         f"all are published at every address, not only at {', '.join(named)}: "
         "all ports of a service share one IPv4 address and one IPv6 address, or name none"
@@ -54,10 +54,10 @@ def labels_before_ipv6(labels: Mapping[str, str], written: Mapping[str, str]) ->
 
     ``written`` are those of the file. An address there stays: the cluster says if it is refused.
     """
-    others = {name: value for name, value in labels.items() if name != ADDRESS_LABEL}
-    ipv4 = parse_addresses(labels[ADDRESS_LABEL]).ipv4
-    address = written.get(ADDRESS_LABEL, "" if ipv4 == ANY_IPV4 else ipv4)
-    return others | ({ADDRESS_LABEL: address} if address else {IPV6.name: "false"})
+    others = {name: value for name, value in labels.items() if name != ADDRESS.name}
+    ipv4 = parse_addresses(labels[ADDRESS.name]).ipv4
+    address = written.get(ADDRESS.name, "" if ipv4 == ANY_IPV4 else ipv4)
+    return others | ({ADDRESS.name: address} if address else {IPV6.name: "false"})
 
 
 def _is_host_mode(binding: PortBinding) -> bool:

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from swarmlet.model import quantities
 from swarmlet.model.naming import IMAGE_LABEL
-from swarmlet.model.publish_addresses import ADDRESS_LABEL
+from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.stack import values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.extensions import convert_extensions
@@ -73,7 +73,7 @@ class ServiceConverter:
             "TaskTemplate": template,
             "Mode": self._mode(policy, completes=completes),
         }
-        if ":" in address.get(ADDRESS_LABEL, ""):
+        if ":" in address.get(ADDRESS.name, ""):
             self.labels_before_ipv6 = labels_before_ipv6(spec["Labels"], written)
         if self._reader.text("restart") == "no" and "restart_policy" not in self._deploy:
             self._warn_of_restarts(spec["Mode"])

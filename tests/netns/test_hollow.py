@@ -4,7 +4,7 @@ import pytest
 from scripts.benchmarks.hollow import scenarios
 from scripts.benchmarks.hollow.cluster import HollowCluster
 from swarmlet.client.api import encode_filters
-from swarmlet.model.defaults import DOWN_LABEL
+from swarmlet.model.basic_labels import DOWN_AFTER
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
@@ -19,7 +19,7 @@ def running_tasks(cluster: HollowCluster) -> set[str]:
 def test_tasks_are_replaced_by_an_update_and_survive_the_leader():
     with HollowCluster.up() as cluster:
         swarm = cluster.api.get("/swarm")
-        patient = swarm["Spec"] | {"Labels": {DOWN_LABEL: "6"}}  # for a busy test machine
+        patient = swarm["Spec"] | {"Labels": {DOWN_AFTER.name: "6"}}  # for a busy test machine
         cluster.api.post("/swarm/update", patient, {"version": str(swarm["Version"]["Index"])})
         figures = [*scenarios.join(cluster, SIZE), *scenarios.start(cluster, SIZE, overlay=True)]
         started = running_tasks(cluster)

@@ -3,7 +3,7 @@
 import random
 
 import pytest
-from swarmlet.model.forwarding import STICKY_LABEL
+from swarmlet.model.basic_labels import STICKY
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability, RestartPolicy, UpdateConfig
 
@@ -69,7 +69,7 @@ def test_a_release_keeps_within_its_step_and_ends_with_one_version(seed):
     world = Disturbed(
         f"10%:{FIRST_STEP}s,50%:manual,100%",
         replicas=rng.choice([None, 1, 1, 2, 4]),
-        labels=rng.choice([{}, {}, {STICKY_LABEL: "client-ip"}]),
+        labels=rng.choice([{}, {}, {STICKY.name: "client-ip"}]),
         restart=RestartPolicy(delay=0),
         update=UpdateConfig(parallelism=1, order=rng.choice(["stop-first", "start-first"])),
         cpus=rng.choice([0, 4]),

@@ -31,6 +31,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model import label_places
 from swarmlet.model.forwarding import Attachment, NetworkRecord
+from swarmlet.model.labels import Place
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import AttachedContainer, Network, Task
 
@@ -119,7 +120,7 @@ async def create_container(call: ApiCall) -> ApiResponse | None:
         raise InvalidInput(reason)
     warnings = attachments.ignored_features(body, engine_version, call.version)
     if isinstance(labels := attachments.get_field(body, "Labels"), dict):
-        warnings += label_places.describe(labels, label_places.Place.PLAIN_CONTAINER)
+        warnings += label_places.describe(labels, Place.PLAIN_CONTAINER)
     network_names = attachments.requested_networks(body)
     resolved = {
         name: await _overlay(call, name)

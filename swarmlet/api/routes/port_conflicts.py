@@ -11,7 +11,7 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.listeners import HostListeners, PortConflict, find_conflicts
 from swarmlet.model.objects import Service
-from swarmlet.model.publish_addresses import ANY_IPV4, OVERRIDE_LABEL, publish_addresses
+from swarmlet.model.publish_addresses import ANY_IPV4, OVERRIDE, publish_addresses
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.state.allocator import FIRST_PORT, LAST_PORT
 from swarmlet.state.store import PortKey, StoreView, ingress_ports
@@ -57,7 +57,7 @@ def _newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
 def _warn_or_refuse(
     spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
 ) -> list[str]:
-    port_conflicts = [] if OVERRIDE_LABEL in spec.labels else _conflicts(spec, ports, hosts)
+    port_conflicts = [] if OVERRIDE.name in spec.labels else _conflicts(spec, ports, hosts)
     for conflict in port_conflicts:
         if conflict.is_ssh:
             raise _refusal(conflict)
@@ -71,14 +71,14 @@ def _refusal(conflict: PortConflict) -> FailedPrecondition:
         "there): if a "
         "service publishes it, no node can be reached by ssh on this port",
         advice="publish another port; to publish this one all the same, add the service label "
-        f"{OVERRIDE_LABEL}=true",
+        f"{OVERRIDE.name}=true",
     )
 
 
 async def list_port_conflicts(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/port-conflicts``: of all services, as it is now."""
     view = await fresh_view(call)
-    services = [s for s in view.services() if s.ports and OVERRIDE_LABEL not in s.spec.labels]
+    services = [s for s in view.services() if s.ports and OVERRIDE.name not in s.spec.labels]
     hosts = await _hosts(call.backend) if any(ingress_ports(s.ports) for s in services) else []
     return await streaming.respond_json(
         call, json_stream.json_array(_list_entries(services, hosts))

@@ -38,7 +38,7 @@ from swarmlet.model import constraints, host_access, label_places, service_label
 from swarmlet.model.ids import generate_name
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.objects import Author, Service
-from swarmlet.model.publish_addresses import ADDRESS_LABEL, IPV6_FORMAT
+from swarmlet.model.publish_addresses import ADDRESS, IPV6_FORMAT
 from swarmlet.model.scaling import scaling_policy
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate.specs import (
@@ -294,8 +294,8 @@ def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
     """Raise FailedPrecondition for what managers of an older release would leave out."""
     schedules.require_supported(view, spec)
     names = formats.dropped_fields(spec, view.format)
-    if view.format < IPV6_FORMAT and ":" in spec.labels.get(ADDRESS_LABEL, ""):
-        names.append(f"an IPv6 address in {ADDRESS_LABEL}")
+    if view.format < IPV6_FORMAT and ":" in spec.labels.get(ADDRESS.name, ""):
+        names.append(f"an IPv6 address in {ADDRESS.name}")
     if names:
         raise FailedPrecondition(
             f"{', '.join(names)}: a manager with an older release of swarmlet cannot store this",

@@ -23,7 +23,7 @@ from swarmlet.api.http.http1 import HttpStatistics
 from swarmlet.engine.core.versions import ApiVersion, EngineVersions, format_version
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound, Unavailable
 from swarmlet.model import label_places
-from swarmlet.model.label_places import Place
+from swarmlet.model.labels import Place
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics
 from swarmlet.obs.metrics import CONTENT_TYPE, MetricSample, MetricsRegistry

@@ -10,7 +10,10 @@ from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue, UsageError
-from swarmlet.model import encryption, host_access, images, placement, quantities
+from swarmlet.model import encryption, quantities
+from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
+from swarmlet.model.labels import Place
+from swarmlet.model.service_labels import SETTINGS
 
 Json = Any
 
@@ -46,12 +49,6 @@ CERT_EXPIRY: Final = click.option(
 @click.option(
     "--down-after", metavar="TIME", help="Time without heartbeats after which a node is down."
 )
-@click.option(
-    "--allow-privileged/--no-allow-privileged",
-    default=None,
-    help="Allow services to use devices, GPUs and privileged containers.",
-)
-@click.option("--encrypt/--no-encrypt", default=None, help=encryption.LABEL.help)
 @pass_app
 def update(
     app: App,
@@ -60,7 +57,6 @@ def update(
     *,
     autolock: bool | None,
     no_autolock: bool,
-    allow_privileged: bool | None,
     encrypt: bool | None,
     **given: str | None,
 ) -> None:
@@ -72,16 +68,13 @@ def update(
         from swarmlet.cli.cluster.encryption import set_encryption
 
         set_encryption(app, enabled=encrypt)
-    if not changes and not labels and {task_history_limit, autolock, allow_privileged} == {None}:
+    if not changes and not labels and {task_history_limit, autolock} == {None}:
         if encrypt is not None:
             return
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     swarm = app.client.get("/swarm")
     spec = swarm["Spec"]
     _set_history_limit(spec, task_history_limit)
-    if allow_privileged is not None:
-        word = "true" if allow_privileged else "false"
-        spec["Labels"] = (spec.get("Labels") or {}) | {host_access.ALLOWED: word}
     if labels:
         merged = (spec.get("Labels") or {}) | labels
         spec["Labels"] = {name: text for name, text in merged.items() if text or name not in labels}
@@ -98,17 +91,26 @@ def update(
 
 
 _LABEL_OPTIONS: Final = {
-    click.Option([label.flag], metavar=label.metavar, help=label.help): label
-    for label in (*placement.CLUSTER_LABELS, *images.CLUSTER_LABELS)
+    click.Option(
+        [label.flag if label.metavar else f"{label.flag}/--no-{label.flag.strip('-')}"],
+        metavar=label.metavar or None,
+        default=None,
+        help=label.help,
+    ): label
+    for label in SETTINGS[Place.CLUSTER].values()
+    if label.flag
 }
 update.params += _LABEL_OPTIONS
 
 
-def _take_labels(given: dict[str, str | None]) -> dict[str, str]:
+def _take_labels(given: dict[str, Any]) -> dict[str, str]:
     """Take the options out that are labels of the cluster. An empty value removes its label."""
     labels = {}
     for option, label in _LABEL_OPTIONS.items():
-        if (text := given.pop(str(option.name))) is not None:
+        if label is encryption.LABEL:  # changed in stages, by set_encryption
+            continue
+        value = given.pop(str(option.name))
+        if (text := str(value).lower() if isinstance(value, bool) else value) is not None:
             labels[label.name] = text
         try:
             if text:
@@ -119,10 +121,8 @@ def _take_labels(given: dict[str, str | None]) -> dict[str, str]:
 
 
 def _warn_of_times(app: App, spec: Json) -> None:
-    from swarmlet.model import defaults
-
     labels = spec.get("Labels") or {}
-    suspect, down = (labels.get(label) for label in (defaults.SUSPECT_LABEL, defaults.DOWN_LABEL))
+    suspect, down = labels.get(SUSPECT_AFTER.name), labels.get(DOWN_AFTER.name)
     if suspect and down and float(down) < float(suspect):
         app.warn(f"--down-after is shorter than --suspect-after: {suspect}s is used for both")
 
@@ -150,8 +150,6 @@ def _set_history_limit(spec: Json, limit: int | None) -> None:
 
 
 def _set(spec: Json, key: str, value: int) -> None:
-    from swarmlet.model import defaults  # dear, and the other commands here do without
-
     seconds = f"{value / quantities.NANOS:g}"
     match key:
         case "dispatcher_heartbeat":
@@ -159,6 +157,6 @@ def _set(spec: Json, key: str, value: int) -> None:
         case "cert_expiry":
             spec.setdefault("CAConfig", {})["NodeCertExpiry"] = value
         case "suspect_after":
-            spec["Labels"] = (spec.get("Labels") or {}) | {defaults.SUSPECT_LABEL: seconds}
+            spec["Labels"] = (spec.get("Labels") or {}) | {SUSPECT_AFTER.name: seconds}
         case _:
-            spec["Labels"] = (spec.get("Labels") or {}) | {defaults.DOWN_LABEL: seconds}
+            spec["Labels"] = (spec.get("Labels") or {}) | {DOWN_AFTER.name: seconds}

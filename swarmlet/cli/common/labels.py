@@ -3,6 +3,7 @@
 from collections.abc import Collection
 
 from swarmlet.cli.app import App
+from swarmlet.model.labels import Place
 
 
 def warn_of_ignored_labels(app: App, names: Collection[str], noun: str) -> None:
@@ -11,5 +12,5 @@ def warn_of_ignored_labels(app: App, names: Collection[str], noun: str) -> None:
         return
     from swarmlet.model import label_places
 
-    for warning in label_places.describe(names, label_places.Place[noun.upper()]):
+    for warning in label_places.describe(names, Place[noun.upper()]):
         app.warn(warning)

@@ -8,7 +8,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.model import scaling
-from swarmlet.model.publish_addresses import ADDRESS_LABEL
+from swarmlet.model.publish_addresses import ADDRESS
 
 Json = Any
 
@@ -111,7 +111,7 @@ def _format_autoscaling(labels: Mapping[str, str]) -> str:
 
 def limited_addresses(service: Json) -> list[str]:
     """The addresses that a service keeps its ports to, IPv6 in brackets; none for all."""
-    text = (service["Spec"].get("Labels") or {}).get(ADDRESS_LABEL) or ""
+    text = (service["Spec"].get("Labels") or {}).get(ADDRESS.name) or ""
     words = [word.strip(" []") for word in text.split(",") if word]
     return [f"[{word}]" if ":" in word else word for word in words]
 

@@ -32,10 +32,7 @@ COLUMNS: Final = (
 
 
 @click.command(
-    params=[
-        flags.label_option(label.flag, label.metavar, label.help)
-        for label in (*scaling.GROUP.labels, PROMETHEUS)
-    ],
+    params=[flags.label_option(label) for label in (*scaling.GROUP.labels, PROMETHEUS)],
     epilog=example(
         "swarmlet service autoscale --dry-run web",
         "swarmlet service autoscale --dry-run --scale-max 10 --scale-cpu 0.5 web",

@@ -13,12 +13,12 @@ from swarmlet.cli.service.flags import (
     LABELS,
     MANY,
     SCALARS,
-    SERVICE_LABELS,
     SWITCHES,
     RepeatedFlag,
     param_name,
 )
 from swarmlet.model import quantities
+from swarmlet.model.labels import Label, Place
 
 Json = Any
 FlagValues = Mapping[str, Any]
@@ -150,7 +150,6 @@ def _apply(spec: Json, options: FlagValues) -> None:
         if switch is not None:
             _ensure_path(spec, path[:-1])[path[-1]] = switch
     _apply_labels(spec, options)
-    _apply_service_labels(spec, options)
     for name in options.get("env_file") or ():
         _add(spec, MANY[0], _env_file(name))
     for list_flag in MANY:
@@ -165,27 +164,27 @@ def _apply(spec: Json, options: FlagValues) -> None:
 
 
 def _apply_labels(spec: Json, options: FlagValues) -> None:
-    """Options that are labels of the containers; several values are one, with commas."""
-    for flag, label, _, _ in LABELS:
-        value = options.get(param_name(flag))
-        if value in (None, ()):
-            continue
-        text = ",".join(value) if isinstance(value, tuple) else "true" if value else ""
-        for path in (("Labels",), (*CONTAINER, "Labels")):  # it may be given on either
-            _ensure_path(spec, path).pop(label, None)
-        if text:
-            _ensure_path(spec, (*CONTAINER, "Labels"))[label] = text
+    for label in LABELS:
+        if (value := options.get(param_name(label.flag))) not in (None, ()):
+            is_on_containers = Place.CONTAINER in label.places
+            (_set_container_label if is_on_containers else _set_service_label)(spec, label, value)
 
 
-def _apply_service_labels(spec: Json, options: FlagValues) -> None:
-    for label in SERVICE_LABELS:
-        value = options.get(param_name(label.flag))
-        text = str(value).lower() if isinstance(value, bool) else value
-        if text:
-            _read(label.flag, label.parse, text)
-            _ensure_path(spec, ("Labels",))[label.name] = text
-        elif text is not None:
-            _ensure_path(spec, ("Labels",)).pop(label.name, None)
+def _set_container_label(spec: Json, label: Label[Any], value: Json) -> None:
+    """Set or remove a label of the containers. Repeated options are joined with commas."""
+    text = ",".join(value) if isinstance(value, tuple) else "true" if value else ""
+    for path in (("Labels",), (*CONTAINER, "Labels")):  # it may be given on either
+        _ensure_path(spec, path).pop(label.name, None)
+    if text:
+        _ensure_path(spec, (*CONTAINER, "Labels"))[label.name] = text
+
+
+def _set_service_label(spec: Json, label: Label[Any], value: Json) -> None:
+    if text := str(value).lower() if isinstance(value, bool) else value:
+        _read(label.flag, label.parse, text)
+        _ensure_path(spec, ("Labels",))[label.name] = text
+    else:
+        _ensure_path(spec, ("Labels",)).pop(label.name, None)
 
 
 def _disable_healthcheck(spec: Json, options: FlagValues) -> None:

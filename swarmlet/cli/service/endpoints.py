@@ -9,6 +9,7 @@ from swarmlet.cli.common import services
 from swarmlet.cli.common.options import FORMAT, SERVICE
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.client.api import encode_filters
+from swarmlet.model.basic_labels import WEIGHT
 
 Json = Any
 
@@ -22,7 +23,6 @@ COLUMNS: Final = (
     Column("CONNECTIONS", "Connections"),
 )
 
-_WEIGHT: Final = "swarmlet.lb.weight"
 #: Networks of which the API has only the identifier are shown by its beginning.
 _SHORT_ID: Final = 12
 #: From here on a task's state does not change any more, and it has no address.
@@ -98,7 +98,7 @@ def _task_rows(
             f"{service}.{slot}" + (" (canary)" if task["ID"] in canaries else ""),
             host,
             "node down" if is_lost else _serving_state(state, str(task.get("DesiredState", ""))),
-            str(labels.get(_WEIGHT, "1")),
+            str(labels.get(WEIGHT.name, "1")),
             str(counts.get(str(task["ID"]), "?")),
         )
         for attachment in task.get("NetworksAttachments") or ()

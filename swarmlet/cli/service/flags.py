@@ -12,7 +12,8 @@ import click
 
 from swarmlet.cli.common import values
 from swarmlet.cli.common.options import FILE, NETWORK, SERVICE, ObjectNameType, OpenChoiceType
-from swarmlet.model import host_access, quantities, service_labels
+from swarmlet.model import quantities, service_labels
+from swarmlet.model.labels import Label, Place
 from swarmlet.stack import references
 
 Json = Any
@@ -193,18 +194,13 @@ MANY: Final = (
         "Additional line in /etc/hosts.", rm=values.host),
 )  # fmt: skip
 
-#: Options that are labels of the containers (docs/stack-files.md), since the API has no field for
-#: them: flag, label, form of the value (none for a switch), help. An empty value takes one away.
-LABELS: Final = (
-    ("--privileged", host_access.PRIVILEGED, "", "Give the containers all privileges on the host."),
-    ("--device", host_access.DEVICES, "PATH[:PATH[:rwm]]", "Host device; an update replaces all."),
-    ("--shm-size", host_access.SHM_SIZE, "SIZE", "Size of /dev/shm."),
-    ("--security-opt", host_access.SECURITY, "OPTION", "Option such as no-new-privileges."),
-    ("--gpus", host_access.GPUS, "all|N", "GPUs of the host for each task."),
+#: The labels that have an option. An empty value removes the label.
+LABELS: Final = tuple(
+    label
+    for group in service_labels.GROUPS
+    for label in group.labels
+    if label.flag and label.places != (Place.CLUSTER,)
 )
-
-#: Options that are labels of the service. An empty value removes the label.
-SERVICE_LABELS: Final = tuple(label for label in service_labels.LABELS.values() if label.flag)
 
 #: What the values of some options stand for.
 _KINDS: Final = {
@@ -248,18 +244,16 @@ def _scalar_options() -> list[click.Option]:
         )
         for flag, _, help_ in SWITCHES
     ]
-    options += [
-        label_option(flag, metavar, help_, multiple=bool(metavar))
-        for flag, _, metavar, help_ in LABELS
-    ]
-    options += [label_option(label.flag, label.metavar, label.help) for label in SERVICE_LABELS]
+    options += map(label_option, LABELS)
     return [*options, *_common_options()]
 
 
-def label_option(flag: str, metavar: str, help_: str, *, multiple: bool = False) -> click.Option:
-    """The option that sets a label. Without a ``metavar`` it is a switch."""
+def label_option(label: Label[Any]) -> click.Option:
+    """The option that sets a label: a switch without a ``metavar``; repeatable for containers."""
+    flag, metavar = label.flag, label.metavar or None
     names = [flag if metavar else f"{flag}/--no-{flag.strip('-')}", param_name(flag)]
-    return click.Option(names, metavar=metavar or None, help=help_, multiple=multiple, default=None)
+    multiple = bool(metavar) and Place.CONTAINER in label.places
+    return click.Option(names, metavar=metavar, help=label.help, multiple=multiple, default=None)
 
 
 def _common_options() -> list[click.Option]:

@@ -9,7 +9,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.service.edit import image_of
-from swarmlet.model.defaults import ON_CHANGE, RERUN_LABEL
+from swarmlet.model.basic_labels import ON_CHANGE, RERUN
 from swarmlet.model.mount_changes import changed_volume_warnings
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.scaling import CURRENT_LABEL, replica_range
@@ -178,7 +178,7 @@ def runs_again(spec: Json) -> bool:
     """Whether the service is a job that any update runs again, even with the same spec."""
     mode, labels = spec.get("Mode") or {}, spec.get("Labels") or {}
     is_job = mode.get("ReplicatedJob") is not None or mode.get("GlobalJob") is not None
-    return is_job and not has_schedule(labels) and labels.get(RERUN_LABEL) != ON_CHANGE
+    return is_job and not has_schedule(labels) and labels.get(RERUN.name) != ON_CHANGE
 
 
 def replaces_tasks(before: Json, after: Json) -> bool:

@@ -24,7 +24,7 @@ from swarmlet.cli.stack.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stack.deployment import RecordedDeployment, has_older_manager
 from swarmlet.client.api import quote_segment
 from swarmlet.model import host_access
-from swarmlet.model.publish_addresses import ADDRESS_LABEL
+from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.references import FileObjectKind
 
@@ -175,7 +175,7 @@ def _without_ipv6_address(app: App, spec: Json, older: Mapping[str, dict[str, st
     if (labels := older.get(spec["Name"])) is None:
         return spec
     app.warn(
-        f"service {spec['Name']} is published at {labels.get(ADDRESS_LABEL, 'every IPv4 address')}"
+        f"service {spec['Name']} is published at {labels.get(ADDRESS.name, 'every IPv4 address')}"
         ": a manager with an older release of swarmlet cannot publish ports at an IPv6 address; "
         "upgrade all managers, then deploy again"
     )

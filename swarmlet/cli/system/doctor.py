@@ -41,7 +41,7 @@ from swarmlet.host.core.checks import CHECKS, OK, PROBLEM, WARNING, CheckContext
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.model.objects import STATE_DIFFERS
-from swarmlet.model.publish_addresses import OVERRIDE_LABEL
+from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.runtime import systemd
 from swarmlet.runtime.clock import wall_clock
 from swarmlet.runtime.plain_text import one_line
@@ -237,7 +237,7 @@ def _published_ports(app: App) -> Iterator[CheckResult]:
         fix = (
             f"choose another port for service {conflict['Service']}, or for the program; "
             f"if the service should keep it: swarmlet service update --label-add "
-            f"{OVERRIDE_LABEL}=true {conflict['Service']}"
+            f"{OVERRIDE.name}=true {conflict['Service']}"
         )
         yield CheckResult("cluster", _PORTS, checks.WARNING, conflict["Conflict"], fix)
 

@@ -1,35 +1,24 @@
-"""Validates the networks, published ports and load balancing labels of a service."""
+"""Validates the networks and published ports of a service."""
 
-from itertools import chain
-from typing import Final
-
-from swarmlet.model.forwarding import (
-    DRAIN_LABEL,
-    MAX_DRAIN,
-    MAX_WEIGHT,
-    PUBLISH_ADDRESS_LABEL,
-    STICKY_LABEL,
-    WEIGHT_LABEL,
-)
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.problems import FieldProblem, FieldProblems, problem_if
-from swarmlet.model.publish_addresses import OVERRIDE_LABEL, parse_addresses
+from swarmlet.model.problems import FieldProblems, problem_if
+from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import EndpointSpec, NetworkAttachment, PortConfig, ServiceSpec
-
-#: Where a label has an effect that was found on the container.
-ON_THE_SERVICE: Final = "belongs on the service (--label, deploy.labels in a stack file)"
-
-#: What a service's new connections may stick to.
-_STICKY: Final = ("client-ip",)
 
 
 def endpoint_problems(spec: ServiceSpec) -> FieldProblems:
-    """Everything that is wrong with a service's networks, ports and labels about them."""
+    """Everything that is wrong with a service's networks and ports."""
     yield from _networks("Networks", spec.networks)
     yield from _networks("TaskTemplate.Networks", spec.task_template.networks)
     if spec.endpoint_spec is not None:
         yield from _ports(spec.endpoint_spec)
-    yield from _labels(spec)
+    address = spec.labels.get(ADDRESS.name)
+    yield from problem_if(
+        address is not None and any(port.publish_mode == "host" for port in spec.ports),
+        "EndpointSpec.Ports",
+        "a port in mode host is open at every address of its node; use mode ingress (the "
+        f"default) to open it only at {address}",
+    )
 
 
 def node_local_problems(spec: ServiceSpec) -> FieldProblems:
@@ -107,68 +96,4 @@ def _port(path: str, port: PortConfig) -> FieldProblems:
         not 0 <= port.published_port <= 65_535,
         f"{path}.PublishedPort",
         f"invalid port {port.published_port}: must be between 0 and 65535",
-    )
-
-
-def _labels(spec: ServiceSpec) -> FieldProblems:
-    return chain(
-        _sticky(spec.labels.get(STICKY_LABEL)),
-        _publish_address(spec.labels.get(PUBLISH_ADDRESS_LABEL), spec.ports),
-        problem_if(
-            spec.labels.get(OVERRIDE_LABEL, "true") != "true",
-            f"Labels.{OVERRIDE_LABEL}",
-            'the value must be "true"; remove the label if you do not want it',
-        ),
-        _integer_label(spec, WEIGHT_LABEL, MAX_WEIGHT),
-        _integer_label(spec, DRAIN_LABEL, MAX_DRAIN),
-        _misplaced_labels(spec),
-    )
-
-
-def _misplaced_labels(spec: ServiceSpec) -> FieldProblems:
-    """Where they stand they would have no effect."""
-    for name in (WEIGHT_LABEL, DRAIN_LABEL):
-        yield from problem_if(
-            name in spec.labels,
-            f"Labels.{name}",
-            "belongs on the container (--container-label, labels in a stack file)",
-        )
-    for name in (STICKY_LABEL, PUBLISH_ADDRESS_LABEL, OVERRIDE_LABEL):
-        yield from problem_if(
-            name in spec.task_template.container.labels,
-            f"TaskTemplate.ContainerSpec.Labels.{name}",
-            ON_THE_SERVICE,
-        )
-
-
-def _sticky(text: str | None) -> FieldProblems:
-    if text is not None and text not in _STICKY:
-        yield FieldProblem(f"Labels.{STICKY_LABEL}", f'"{text}": {" or ".join(_STICKY)} is needed')
-
-
-def _publish_address(text: str | None, ports: tuple[PortConfig, ...]) -> FieldProblems:
-    if text is None:
-        return
-    yield from problem_if(
-        any(port.publish_mode == "host" for port in ports),
-        "EndpointSpec.Ports",
-        "a port in mode host is open at every address of its node; use mode ingress (the "
-        f"default) to open it only at {text}",
-    )
-    try:
-        parse_addresses(text)
-    except ValueError as exc:
-        yield FieldProblem(f"Labels.{PUBLISH_ADDRESS_LABEL}", f'"{text}": {exc}')
-
-
-def _integer_label(spec: ServiceSpec, name: str, maximum: int) -> FieldProblems:
-    """A label of the container that is a number."""
-    text = spec.task_template.container.labels.get(name)
-    if text is None:
-        return
-    is_integer = text.isascii() and text.isdigit() and len(text) <= len(str(maximum))
-    yield from problem_if(
-        not is_integer or int(text) > maximum,
-        f"TaskTemplate.ContainerSpec.Labels.{name}",
-        f'"{text}": a whole number between 0 and {maximum} is needed',
     )

@@ -9,6 +9,7 @@ from itertools import chain, combinations
 from typing import Final
 
 from swarmlet.model import label_places
+from swarmlet.model.labels import Place
 from swarmlet.model.networks import (
     DEFAULT_POOLS,
     DEFAULT_SUBNET_SIZE,
@@ -85,7 +86,7 @@ def network_warnings(spec: NetworkSpec) -> list[str]:
     """Settings that are kept, and have no effect."""
     options = [f"Options.{name}" for name in sorted(spec.options) if name not in {ENCRYPTED, MTU}]
     options += [f"IPAM.Options.{name}" for name in sorted(spec.ipam.options if spec.ipam else ())]
-    of_labels = label_places.describe(spec.labels, label_places.Place.NETWORK)
+    of_labels = label_places.describe(spec.labels, Place.NETWORK)
     return [f"{option} has no effect in swarmlet" for option in options] + of_labels
 
 

@@ -6,20 +6,13 @@ sets is dropped in silence. Placement is checked by the module that evaluates it
 (:mod:`swarmlet.model.constraints`).
 """
 
-import re
 from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
-from swarmlet.model import (
-    defaults,
-    encryption,
-    host_access,
-    images,
-    label_places,
-    placement,
-    service_labels,
-)
+from swarmlet.model import defaults, label_places, service_labels
+from swarmlet.model.basic_labels import RERUN
+from swarmlet.model.labels import Place
 from swarmlet.model.problems import (
     INT64_MAX,
     NOT_YET,
@@ -44,7 +37,7 @@ from swarmlet.model.specs import (
     UpdateConfig,
 )
 from swarmlet.model.validate.container import container_problems, mount_warnings, resource_problems
-from swarmlet.model.validate.endpoint import ON_THE_SERVICE, endpoint_problems, endpoint_warnings
+from swarmlet.model.validate.endpoint import endpoint_problems, endpoint_warnings
 from swarmlet.runtime.clock import SECOND
 
 __all__ = [
@@ -67,20 +60,37 @@ def service_problems(spec: ServiceSpec) -> list[FieldProblem]:
             label_problems("Labels", spec.labels),
             _mode(spec.mode),
             _job(spec),
-            (FieldProblem(f"Labels.{name}", why) for name, why in service_labels.problems(spec)),
+            _labels(spec),
             _template(spec.task_template),
             endpoint_problems(spec),
-            _host_access("Labels", spec.labels),
-            _host_access("TaskTemplate.ContainerSpec.Labels", spec.task_template.container.labels),
             _update("UpdateConfig", spec.update_config, "update"),
             _update("RollbackConfig", spec.rollback_config, "rollback"),
         )
     )
 
 
-def _host_access(path: str, labels: Labels) -> FieldProblems:
-    for label, reason in host_access.problems(labels):
-        yield FieldProblem(f"{path}.{label}", reason)
+def _labels(spec: ServiceSpec) -> FieldProblems:
+    """Problems of swarmlet's own labels on a service and on its containers."""
+    container = spec.task_template.container
+    for name, reason in chain(
+        service_labels.problems(spec), _misplaced(spec.labels, Place.SERVICE)
+    ):
+        yield FieldProblem(f"Labels.{name}", reason)
+    malformed = service_labels.malformed(container.labels, Place.CONTAINER)
+    for name, reason in chain(malformed.items(), _misplaced(container.labels, Place.CONTAINER)):
+        yield FieldProblem(f"TaskTemplate.ContainerSpec.Labels.{name}", reason)
+
+
+def _misplaced(labels: Labels, place: Place) -> Iterator[tuple[str, str]]:
+    """The strict labels that are on a service instead of its containers, or the reverse."""
+    other, advice = (
+        (Place.CONTAINER, "belongs on the container (--container-label, labels in a stack file)")
+        if place is Place.SERVICE
+        else (Place.SERVICE, "belongs on the service (--label, deploy.labels in a stack file)")
+    )
+    for name, label in service_labels.SETTINGS[other].items():
+        if label.strict and name in labels and place not in label.places:
+            yield name, advice
 
 
 def service_change_problems(old: ServiceSpec, new: ServiceSpec) -> list[FieldProblem]:
@@ -121,17 +131,6 @@ def _job(spec: ServiceSpec) -> FieldProblems:
         prefix = "Jobs may not have"
         yield from problem_if(spec.update_config is not None, "", f"{prefix} an update config")
         yield from problem_if(spec.rollback_config is not None, "", f"{prefix} a rollback config")
-    rerun = spec.labels.get(defaults.RERUN_LABEL, defaults.ALWAYS)
-    yield from problem_if(
-        rerun not in {defaults.ALWAYS, defaults.ON_CHANGE},
-        f"Labels.{defaults.RERUN_LABEL}",
-        f'"{rerun}": {defaults.ALWAYS} or {defaults.ON_CHANGE} is needed',
-    )
-    yield from problem_if(
-        defaults.RERUN_LABEL in spec.task_template.container.labels,
-        f"TaskTemplate.ContainerSpec.Labels.{defaults.RERUN_LABEL}",
-        ON_THE_SERVICE,
-    )
 
 
 # --- task template ------------------------------------------------------------------------------
@@ -196,8 +195,8 @@ def service_warnings(spec: ServiceSpec) -> list[str]:
 
 
 def _rerun_warnings(spec: ServiceSpec) -> Iterator[str]:
-    if defaults.RERUN_LABEL in spec.labels and not spec.is_job:
-        yield f"Labels.{defaults.RERUN_LABEL} has no effect: the service is no job"
+    if RERUN.name in spec.labels and not spec.is_job:
+        yield f"Labels.{RERUN.name} has no effect: the service is no job"
 
 
 def _reservation_warnings(spec: ServiceSpec) -> Iterator[str]:
@@ -279,29 +278,9 @@ _HEARTBEAT_MIN: Final = SECOND // 10
 def cluster_problems(spec: ClusterSpec) -> list[FieldProblem]:
     """Everything that is wrong with the cluster's spec."""
     labels = label_problems("Labels", spec.labels)
-    of_features = (
-        FieldProblem(f"Labels.{label.name}", reason)
-        for label in (*images.CLUSTER_LABELS, encryption.LABEL)
-        if (reason := label.problem(spec.labels))
-    )
-    return list(
-        chain(
-            labels, of_features, _allowance(spec), _placement(spec), _times(spec), _authority(spec)
-        )
-    )
-
-
-def _placement(spec: ClusterSpec) -> FieldProblems:
-    for name, reason in placement.cluster_label_problems(spec.labels):
-        yield FieldProblem(f"Labels.{name}", reason)
-
-
-def _allowance(spec: ClusterSpec) -> FieldProblems:
-    yield from problem_if(
-        spec.labels.get(host_access.ALLOWED, "true") not in {"true", "false"},
-        f"Labels.{host_access.ALLOWED}",
-        "true or false is needed",
-    )
+    malformed = service_labels.malformed(spec.labels, Place.CLUSTER)
+    values = (FieldProblem(f"Labels.{name}", reason) for name, reason in malformed.items())
+    return list(chain(labels, values, _times(spec), _authority(spec)))
 
 
 def _times(spec: ClusterSpec) -> FieldProblems:
@@ -311,13 +290,6 @@ def _times(spec: ClusterSpec) -> FieldProblems:
         "Dispatcher.HeartbeatPeriod",
         "heartbeat period must be at least 100ms",
     )
-    for label in (defaults.SUSPECT_LABEL, defaults.DOWN_LABEL):
-        text = spec.labels.get(label)
-        yield from problem_if(
-            text is not None and not re.fullmatch(r"\d{1,6}(\.\d{1,9})?", text),
-            f"Labels.{label}",
-            f'"{text}" is not a number of seconds',
-        )
     yield from integer_problems(
         "Raft",
         spec.raft,

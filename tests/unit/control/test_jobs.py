@@ -2,7 +2,8 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.model.defaults import ALWAYS, ON_CHANGE, RERUN_LABEL, runs_again
+from swarmlet.model.basic_labels import ALWAYS, ON_CHANGE, RERUN
+from swarmlet.model.defaults import runs_again
 from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.model.specs import Availability, NetworkAttachment, Placement, RestartPolicy
 from swarmlet.runtime.clock import SECOND
@@ -182,7 +183,7 @@ def test_a_changed_job_is_carried_out_anew(world, change):
     assert done(world) == ([0, 0, 1] if change == "image" else [0, 0, 1, 2])  # with its history
 
 
-@pytest.mark.parametrize("labels", [{}, {"a": "b"}, {RERUN_LABEL: ALWAYS}])
+@pytest.mark.parametrize("labels", [{}, {"a": "b"}, {RERUN.name: ALWAYS}])
 def test_any_update_carries_a_job_out_anew(world, labels):
     """As in Docker: stacks are deployed again to migrate a database."""
     world.service(a_job(total=2))
@@ -195,7 +196,7 @@ def test_any_update_carries_a_job_out_anew(world, labels):
 
 
 def test_a_job_can_stay_done_until_it_changes(world):
-    once = {RERUN_LABEL: ON_CHANGE}
+    once = {RERUN.name: ON_CHANGE}
     world.service(a_job(total=1, labels=once))
     world.run()
     end_all(world)
@@ -210,7 +211,7 @@ def test_a_job_can_stay_done_until_it_changes(world):
 
 
 def test_another_place_for_the_same_networks_is_no_change_of_a_job():
-    spec, networks = a_job(labels={RERUN_LABEL: ON_CHANGE}).spec, (NetworkAttachment(target="a"),)
+    spec, networks = a_job(labels={RERUN.name: ON_CHANGE}).spec, (NetworkAttachment(target="a"),)
     beside = replace(spec, networks=networks)
     within = replace(spec, task_template=replace(spec.task_template, networks=networks))
     assert not runs_again(beside, within)

@@ -2,6 +2,7 @@
 
 import pytest
 from swarmlet.model import defaults
+from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
 from swarmlet.model.specs import ClusterSpec, DispatcherConfig
 from swarmlet.runtime.clock import SECOND
 
@@ -11,7 +12,7 @@ from swarmlet.runtime.clock import SECOND
 @pytest.mark.parametrize("label", ["", "0.1", "1000"])
 def test_silence_is_never_judged_before_a_beat_could_come(nodes, period, label):
     """However many nodes and whatever the settings: a beat may be late by half."""
-    labels = {defaults.SUSPECT_LABEL: label, defaults.DOWN_LABEL: label} if label else {}
+    labels = {SUSPECT_AFTER.name: label, DOWN_AFTER.name: label} if label else {}
     spec = ClusterSpec(dispatcher=DispatcherConfig(heartbeat_period=period), labels=labels)
     suspect, down = defaults.failure_timeouts(spec, nodes)
     assert suspect >= 1.5 * defaults.heartbeat_period(spec, nodes)

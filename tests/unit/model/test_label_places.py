@@ -1,14 +1,10 @@
 """A label that is meant for swarmlet and has no effect is named, with its spelling or place."""
 
-import re
-from pathlib import Path
-
 import msgspec
 import pytest
-import swarmlet
 from swarmlet.control.service_notes import service_notes
 from swarmlet.model import label_places
-from swarmlet.model.label_places import SETTINGS, WRITTEN, Place
+from swarmlet.model.labels import Place
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.validate.network import network_warnings
@@ -28,6 +24,8 @@ def reason(name, place=Place.SERVICE):
         ("swarmlet.cron", "schedule"),
         ("swarmlet.priority", "placement.priority"),
         ("swarmlet.lb.stiky", "lb.sticky"),
+        ("swarmlet.job.rerum", "job.rerun"),
+        ("swarmlet.scale.maks", "scale.max"),
         ("Swarmlet.Schedule", "schedule"),
         ("SWARMLET_SCALE_MAX", "scale.max"),
         ("swarmlet-schedule", "schedule"),
@@ -74,14 +72,6 @@ def test_a_misplaced_label_gets_its_place(name, place, advice):
 )
 def test_labels_of_others_are_left_alone(name):
     assert reason(name) is None
-
-
-def test_every_label_in_the_source_has_a_place():
-    declaration = re.compile(r'(?:LABEL: Final = |Label\(\s*)"(swarmlet\.[a-z.-]+)"')
-    sources = Path(swarmlet.__file__).parent.rglob("*.py")
-    declared = {name for path in sources for name in declaration.findall(path.read_text())}
-    assert "swarmlet.version-of" in declared
-    assert declared - set().union(*SETTINGS.values(), *WRITTEN.values()) == set()
 
 
 def test_the_api_warns_of_a_service_its_containers_its_volumes_and_a_network():

@@ -1,13 +1,53 @@
 """One entry in the table of labels gives a flag, a key of stack files, and their checks."""
 
+import ast
+import importlib
+import re
+from pathlib import Path
+
 import pytest
+import swarmlet
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.service.edit import update_spec
+from swarmlet.model.label_places import WRITTEN
+from swarmlet.model.labels import Label
+from swarmlet.model.service_labels import PREFIX, SETTINGS
 from swarmlet.stack.problems import StackError
 
 from tests.unit.stack.stacks import stack_of
 
 JOB = "services:\n  a:\n    image: x\n    deploy:\n      mode: global-job\n      "
+
+
+PACKAGE = Path(swarmlet.__file__).parent
+#: Strings of the source that look like labels, and are neither labels nor modules.
+NOT_LABELS = {"swarmlet.sock"}
+
+
+def module_name(path):
+    return ".".join(path.relative_to(PACKAGE.parent).with_suffix("").parts).removesuffix(
+        ".__init__"
+    )
+
+
+def test_every_label_string_in_the_source_is_declared():
+    """Declare a label that users set in a LabelGroup; list one that swarmlet writes in WRITTEN."""
+    paths = list(PACKAGE.rglob("*.py"))
+    nodes = (node for path in paths for node in ast.walk(ast.parse(path.read_text())))
+    strings = {str(node.value) for node in nodes if isinstance(node, ast.Constant)}
+    names = {text for text in strings if re.fullmatch(r"swarmlet(\.[a-z][a-z0-9_-]*)+", text)}
+    assert {"swarmlet.version-of", "swarmlet.lb.sticky"} <= names
+    declared = set().union(*SETTINGS.values(), *WRITTEN.values())
+    assert names - declared - NOT_LABELS - set(map(module_name, paths)) == set()
+
+
+def test_every_label_object_is_in_the_table():
+    """This also finds a label whose name is computed, which no string of the source spells."""
+    modules = map(importlib.import_module, map(module_name, (PACKAGE / "model").glob("*.py")))
+    values = (value for module in modules for value in vars(module).values())
+    names = {v.name for v in values if isinstance(v, Label) and v.name.startswith(PREFIX)}
+    assert "swarmlet.placement.affinity" in names
+    assert names - set().union(*SETTINGS.values()) == set()
 
 
 def test_flags_set_check_and_remove_labels():

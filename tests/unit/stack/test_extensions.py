@@ -1,7 +1,8 @@
 """``x-swarmlet``: the settings of a whole stack, and those that are misspelt or misplaced."""
 
 import pytest
-from swarmlet.model.label_places import SETTINGS, Place
+from swarmlet.model.labels import Place
+from swarmlet.model.service_labels import SETTINGS
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.problems import StackError
 from swarmlet.stack.project import load_project

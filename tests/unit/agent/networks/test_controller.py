@@ -22,8 +22,8 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
 from swarmlet.model import diagnostics
+from swarmlet.model.basic_labels import DRAIN
 from swarmlet.model.forwarding import (
-    DRAIN_LABEL,
     Attachment,
     ForwardingTables,
     NetworkRecord,
@@ -680,7 +680,7 @@ async def test_a_network_that_is_made_during_a_sweep_stays(node):
 
 def stopping(node: Node, *others: TaskRecord, drain: str = "") -> Assignment:
     """A task that is to stop, of a service that has others too."""
-    labels = {DRAIN_LABEL: drain} if drain else {}
+    labels = {DRAIN.name: drain} if drain else {}
     ours = replace(
         task(labels=labels), attachments=(Attachment("net1", "10.9.1.5"),), service_id="web"
     )

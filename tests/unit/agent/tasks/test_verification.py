@@ -14,7 +14,9 @@ def test_it_can_write_only_to_the_restored_volumes_and_to_empty_ones():
         Mount(type="bind", source="/etc/app", target="/d", read_only=True),
         Mount(type="bind", source="/var/run/docker.sock", target="/e", read_only=True),
     )
-    spec = isolated(ContainerSpec(mounts=mounts, labels={PRIVILEGED: "true"}), {"data": "restored"})
+    spec = isolated(
+        ContainerSpec(mounts=mounts, labels={PRIVILEGED.name: "true"}), {"data": "restored"}
+    )
     assert spec.labels == {}
     assert [(m.source, m.target, m.volume_options) for m in spec.mounts] == [
         ("restored", "/a", VolumeOptions(subpath="x")),

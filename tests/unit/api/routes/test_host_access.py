@@ -24,7 +24,7 @@ POWERS = {
 def allow(backend: FakeBackend, word: str = "true") -> None:
     cluster = backend.store.cluster
     assert cluster is not None
-    settings = replace(cluster.spec, labels={host_access.ALLOWED: word})
+    settings = replace(cluster.spec, labels={host_access.ALLOWED.name: word})
     backend.apply(PutCluster(cluster=replace(cluster, spec=settings), expect=cluster.version))
 
 

@@ -4,9 +4,8 @@ from typing import Any
 
 import pytest
 from swarmlet.api.server import Api
-from swarmlet.model.forwarding import PUBLISH_ADDRESS_LABEL
 from swarmlet.model.listeners import Listener
-from swarmlet.model.publish_addresses import OVERRIDE_LABEL
+from swarmlet.model.publish_addresses import ADDRESS, OVERRIDE
 
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import get
@@ -64,7 +63,7 @@ async def test_the_port_of_ssh_is_refused_unless_it_is_meant(api, listening):
     assert "22/tcp is the ssh port of node h2 (sshd listens there)" in reply.message
     assert await get(api, "/services") == []
     assert await create(api, spec(port(22, mode="host"))) == []
-    assert await update(api, spec(port(22), **{OVERRIDE_LABEL: "true"})) == []
+    assert await update(api, spec(port(22), **{OVERRIDE.name: "true"})) == []
     assert await published(api) == [22]
 
 
@@ -94,7 +93,7 @@ async def send_update(api: Api, wanted: Json, query: str = "") -> Json:
 
 
 async def test_a_port_that_leaves_its_one_address_is_checked_again(api, listening):
-    local = {PUBLISH_ADDRESS_LABEL: "127.0.0.1"}
+    local = {ADDRESS.name: "127.0.0.1"}
     await create(api, spec(port(22), port(80, 80), **local))
     reply = await send_update(api, spec(port(22), port(80, 80)))
     assert (reply.status, "ssh port of node h2" in reply.message) == (400, True)
@@ -132,7 +131,7 @@ async def test_the_cluster_chooses_no_port_that_a_program_has(api, listening):
 
 async def test_an_ipv6_address_is_refused_while_a_manager_is_older(api, backend):
     backend.store.format = 6
-    wanted = spec(port(8080), **{PUBLISH_ADDRESS_LABEL: "127.0.0.1,::1"})
+    wanted = spec(port(8080), **{ADDRESS.name: "127.0.0.1,::1"})
     reply = await ask(api, "POST", "/services/create", wanted)
     assert "an IPv6 address in swarmlet.publish.address: a manager with an older" in reply.message
     assert not list(backend.store.services())

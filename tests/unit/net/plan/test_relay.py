@@ -3,7 +3,7 @@
 import pytest
 from swarmlet.control.forwarding import published_at
 from swarmlet.model.forwarding import ForwardingTables, PeerRecord, PublishedPort, ServiceRecord
-from swarmlet.model.publish_addresses import ADDRESS_LABEL, IPV6, OVERRIDE_LABEL, RELAY_TARGET
+from swarmlet.model.publish_addresses import ADDRESS, IPV6, OVERRIDE, RELAY_TARGET
 from swarmlet.net.plan.frontends import build_frontends
 from swarmlet.net.plan.relay import RelayPort, relay_ports, source_address, unlimited_ports
 from swarmlet.net.plan.topology import Topology
@@ -20,15 +20,15 @@ def relayed(service):
     [
         ({}, [""], ["::"]),
         ({IPV6.name: "false"}, [""], []),
-        ({ADDRESS_LABEL: "0.0.0.0"}, [""], []),
-        ({ADDRESS_LABEL: "192.0.2.1"}, ["192.0.2.1"], []),
-        ({ADDRESS_LABEL: "[::1]"}, [RELAY_TARGET], ["::1"]),
-        ({ADDRESS_LABEL: "::"}, [RELAY_TARGET], ["::"]),
-        ({ADDRESS_LABEL: "127.0.0.1,::1"}, ["127.0.0.1", RELAY_TARGET], ["::1"]),
-        ({OVERRIDE_LABEL: "true"}, [""], []),
-        ({OVERRIDE_LABEL: "true", IPV6.name: "true"}, [""], ["::"]),
-        ({OVERRIDE_LABEL: "true", ADDRESS_LABEL: "::1"}, [RELAY_TARGET], ["::1"]),
-        ({ADDRESS_LABEL: "nonsense"}, [RELAY_TARGET], []),
+        ({ADDRESS.name: "0.0.0.0"}, [""], []),
+        ({ADDRESS.name: "192.0.2.1"}, ["192.0.2.1"], []),
+        ({ADDRESS.name: "[::1]"}, [RELAY_TARGET], ["::1"]),
+        ({ADDRESS.name: "::"}, [RELAY_TARGET], ["::"]),
+        ({ADDRESS.name: "127.0.0.1,::1"}, ["127.0.0.1", RELAY_TARGET], ["::1"]),
+        ({OVERRIDE.name: "true"}, [""], []),
+        ({OVERRIDE.name: "true", IPV6.name: "true"}, [""], ["::"]),
+        ({OVERRIDE.name: "true", ADDRESS.name: "::1"}, [RELAY_TARGET], ["::1"]),
+        ({ADDRESS.name: "nonsense"}, [RELAY_TARGET], []),
     ],
 )
 def test_a_port_is_open_at_the_addresses_that_its_labels_name(labels, ipv4, ipv6):
