@@ -1,24 +1,24 @@
 """Docker's templates: the part of Go's text/template that specs, secrets and configs use.
 
-Fields of the task (``{{.Service.Name}}``), text and numbers; functions, pipelines, parentheses;
-``if`` with ``else``; trimming and comments. What else Go has is refused when a template is read,
-with its place. No message quotes the text: it may be a secret's.
+It has fields of the task (``{{.Service.Name}}``), strings and numbers; functions, pipelines and
+parentheses; ``if`` with ``else``; trimming and comments. Parsing rejects Go's other constructs,
+with line and column. No error quotes the template, which may be a secret.
+
+``--format`` of the command line extends :class:`TemplateParser`, so this module imports no library.
 """
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Final, NamedTuple, TypeAlias
+from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 
-import msgspec
-
-#: What a template computes with. A mapping is a service's labels.
+#: A value in a template. A mapping is a service's labels.
 TemplateValue: TypeAlias = str | int | bool | Mapping[str, str]
 
-#: Looks something up by its name; None when it is not there.
+#: Returns a variable, secret or config by name, or None if the task has none.
 TemplateLookup: TypeAlias = Callable[[str], str | None]
 
-#: Fields of a task, but for single labels.
+#: The fields of a task. Each single label is a further field below ``LABELS``.
 LABELS: Final = ".Service.Labels"
 FIELDS: Final = frozenset(
     {
@@ -31,11 +31,11 @@ FIELDS: Final = frozenset(
 #: Functions that only templates of secrets and configs have.
 LOOKUPS: Final = frozenset({"env", "secret", "config"})
 
-#: Characters of a result at most, and of all that one function is given: as many as a config may
-#: have bytes. A template could else be filled in with the same secret any number of times.
+#: The maximum characters of a result, and of the arguments of one function: the size limit of a
+#: config. Without it, a template could repeat a secret any number of times.
 RESULT: Final = 1000 * 1024
 
-#: Levels of parentheses and of ``if``.
+#: The maximum nesting of parentheses and of ``if``.
 _DEPTH: Final = 20
 
 _SPACE: Final = " \t\r\n"
@@ -45,7 +45,7 @@ _TOO_LONG: Final = f"the result is longer than {RESULT} characters"
 
 
 class BadTemplate(ValueError):
-    """A template cannot be read, or cannot be filled in. ``str`` says where and why."""
+    """A template cannot be parsed or rendered. The message has the line, column and reason."""
 
     def __init__(self, text: str, position: int, reason: str) -> None:
         line = text.count("\n", 0, position) + 1
@@ -53,47 +53,45 @@ class BadTemplate(ValueError):
         super().__init__(f"template, line {line}, column {column}: {reason}")
 
 
-class TemplateScope(msgspec.Struct, frozen=True):
-    """What a template is filled in with: each of :data:`FIELDS`, and what functions look up."""
+class TemplateScope(NamedTuple):
+    """The data for rendering: a value for each of :data:`FIELDS`, and the :data:`LOOKUPS`."""
 
     fields: Mapping[str, TemplateValue]
     lookups: Mapping[str, TemplateLookup] = {}
 
 
-class _BadArguments(Exception):
-    """A function cannot take its arguments."""
+class Token(NamedTuple):
+    """A word of an action. ``kind`` is its group in the parser's ``token_pattern``."""
 
-
-class _Token(NamedTuple):
     kind: str
     text: str
     position: int
 
 
-#: A value that depends on the scope.
-_Term: TypeAlias = Callable[[TemplateScope], TemplateValue]
+#: A compiled expression: computes its value from the data that is rendered.
+Term: TypeAlias = Callable[[Any], Any]
 
-#: A piece of the result that depends on the scope, in parts.
-_Piece: TypeAlias = Callable[[TemplateScope], Iterable[str]]
+#: A compiled text, action or ``if`` block: yields its output for the data that is rendered.
+_Piece: TypeAlias = Callable[[Any], Iterable[str]]
 
 
 def is_template(text: str) -> bool:
-    """Whether there is anything to fill in."""
+    """Whether a text contains a template action."""
     return "{{" in text
 
 
 class Template:
-    """A template that was read. Raises BadTemplate for one that cannot be.
+    """A parsed template of a spec, secret or config. Raises BadTemplate for invalid syntax.
 
-    ``lookups`` are those of :data:`LOOKUPS` that it may call.
+    ``lookups`` are the functions of :data:`LOOKUPS` that the template may call.
     """
 
     def __init__(self, text: str, lookups: frozenset[str] = frozenset()) -> None:
         self._text = text
-        self._pieces = _Parser(text, lookups).read()
+        self._pieces = TemplateParser(text, lookups).parse()
 
     def render(self, scope: TemplateScope) -> str:
-        """Raise BadTemplate for what is not there, and for a result that is too long."""
+        """Return the output. Raises BadTemplate for a missing value or too long an output."""
         parts: list[str] = []
         remaining = RESULT
         for part in chain.from_iterable(piece(scope) for piece in self._pieces):
@@ -104,7 +102,7 @@ class Template:
         return "".join(parts)
 
 
-# --- reading ------------------------------------------------------------------------------------
+# --- parsing ------------------------------------------------------------------------------------
 
 _TOKEN: Final = re.compile(
     r"""(?P<space>[ \t\r\n]+)
@@ -122,31 +120,38 @@ _TRIMMED_END: Final = re.compile(r"[ \t\r\n]+-\}\}")
 
 _ESCAPES: Final = {"n": "\n", "t": "\t", "r": "\r", '"': '"', "\\": "\\"}
 
-#: Words of one action: reading takes their square, and each of a pipeline nests in the next.
+#: The maximum tokens of one action: parsing is quadratic in them, and a pipeline nests its calls.
 _TOKENS: Final = 200
 
-_CONTROL: Final = frozenset({"if", "else", "end"})
 
+class TemplateParser:
+    """Compiles a template to closures. A subclass can replace its fields, functions and output."""
 
-class _Parser:
-    def __init__(self, text: str, lookups: frozenset[str]) -> None:
+    token_pattern: ClassVar[re.Pattern[str]] = _TOKEN
+    #: The maximum characters in the arguments of one function.
+    argument_limit: ClassVar[float] = RESULT
+
+    def __init__(self, text: str, lookups: frozenset[str] = frozenset()) -> None:
         self._text = text
         self._lookups = lookups
         self._parts = self._split()
+        self.functions = FUNCTIONS
+        self.show = _show
 
-    def read(self) -> list[_Piece]:
+    def parse(self) -> list[_Piece]:
+        """Return the compiled pieces in order. Raises BadTemplate."""
         pieces, terminator = self._body(0)
         if terminator is not None:
             raise self._error(terminator[0], "there is no if to which this belongs")
         return pieces
 
-    def _error(self, location: _Token | int, reason: str) -> BadTemplate:
+    def _error(self, location: Token | int, reason: str) -> BadTemplate:
         return BadTemplate(
             self._text, location if isinstance(location, int) else location.position, reason
         )
 
-    def _split(self) -> Iterator[str | list[_Token]]:
-        """Text and actions in turn; an action is its tokens."""
+    def _split(self) -> Iterator[str | list[Token]]:
+        """Yield literal texts and actions in turn; an action is a list of tokens."""
         text, position, trim = self._text, 0, False
         while True:
             start = text.find("{{", position)
@@ -161,9 +166,9 @@ class _Parser:
             tokens, position, trim = self._action(start + 2 + trims_before)
             yield tokens
 
-    def _action(self, position: int) -> tuple[list[_Token], int, bool]:
-        """The tokens of an action, where it ends, and whether it trims what follows."""
-        text, tokens, start = self._text, list[_Token](), position
+    def _action(self, position: int) -> tuple[list[Token], int, bool]:
+        """Return an action's tokens, its end position, and whether it trims the text after it."""
+        text, tokens, start = self._text, list[Token](), position
         comment = _COMMENT.match(text, position)
         position = comment.end() if comment else position
         while True:
@@ -171,19 +176,19 @@ class _Parser:
                 return tokens, end.end(), True
             if text.startswith("}}", position):
                 return tokens, position + 2, False
-            match = _TOKEN.match(text, position)
+            match = self.token_pattern.match(text, position)
             if match is None or comment:
                 if position >= len(text):
                     raise self._error(start, "the closing }} is missing")
                 raise self._error(position, "this is not supported in templates")
             if match.lastgroup != "space":
-                tokens.append(_Token(match.lastgroup or "", match[0], position))
+                tokens.append(Token(match.lastgroup or "", match[0], position))
             if len(tokens) > _TOKENS:
                 raise self._error(start, f"more than {_TOKENS} words in one action")
             position = match.end()
 
-    def _body(self, depth: int) -> tuple[list[_Piece], list[_Token] | None]:
-        """Pieces up to the ``else`` or ``end`` that belongs to another action, and that."""
+    def _body(self, depth: int) -> tuple[list[_Piece], list[Token] | None]:
+        """Parse up to the enclosing block's ``else`` or ``end``; also return that action."""
         pieces: list[_Piece] = []
         for part in self._parts:
             if isinstance(part, str):
@@ -196,7 +201,7 @@ class _Parser:
                 pieces.append(self._parse_output(part))
         return pieces, None
 
-    def _condition(self, action: list[_Token], depth: int) -> _Piece:
+    def _condition(self, action: list[Token], depth: int) -> _Piece:
         if depth > _DEPTH:
             raise self._error(action[0], f"more than {_DEPTH} levels of if")
         condition = self._parse_expression(action[1:], action[0])
@@ -213,17 +218,15 @@ class _Parser:
         self._require_no_arguments(terminator)
         return _conditional(condition, then_body, else_body)
 
-    def _require_no_arguments(self, action: list[_Token]) -> None:
+    def _require_no_arguments(self, action: list[Token]) -> None:
         if len(action) > 1:
             raise self._error(action[1], "nothing can follow this")
 
-    def _parse_output(self, action: list[_Token]) -> _Piece:
+    def _parse_output(self, action: list[Token]) -> _Piece:
         term = self._parse_expression(action, action[0])
-        return lambda scope: (_show(term(scope)),)
+        return lambda scope: (self.show(term(scope)),)
 
-    # An action's tokens, as a pipeline of calls.
-
-    def _parse_expression(self, tokens: Sequence[_Token], start: _Token) -> _Term:
+    def _parse_expression(self, tokens: Sequence[Token], start: Token) -> Term:
         if not tokens:
             raise self._error(start, "a value is needed")
         term, rest = self._pipeline(tokens, 0)
@@ -231,9 +234,9 @@ class _Parser:
             raise self._error(rest[0], "this parenthesis was not opened")
         return term
 
-    def _pipeline(self, tokens: Sequence[_Token], depth: int) -> tuple[_Term, Sequence[_Token]]:
-        """A pipeline, and what is left of the tokens from a closing parenthesis on."""
-        piped: _Term | None = None
+    def _pipeline(self, tokens: Sequence[Token], depth: int) -> tuple[Term, Sequence[Token]]:
+        """Parse a pipeline; return it and the remaining tokens, from a closing parenthesis on."""
+        piped: Term | None = None
         while True:
             piped, tokens, last = self._command(tokens, piped, depth)
             if not tokens or tokens[0].text == ")":
@@ -243,10 +246,10 @@ class _Parser:
             tokens = tokens[1:]  # past the |
 
     def _command(
-        self, tokens: Sequence[_Token], piped: _Term | None, depth: int
-    ) -> tuple[_Term, Sequence[_Token], _Token]:
+        self, tokens: Sequence[Token], piped: Term | None, depth: int
+    ) -> tuple[Term, Sequence[Token], Token]:
         head, rest = tokens[0], tokens[1:]
-        arguments: list[_Term] = []
+        arguments: list[Term] = []
         calls = head.kind == "word" and head.text not in {"true", "false"}
         if not calls:
             term, rest = self._operand(tokens, depth)
@@ -258,12 +261,12 @@ class _Parser:
             arguments.append(term)
         if calls:
             all_arguments = arguments if piped is None else [*arguments, piped]
-            return self._call(head, all_arguments), rest, head
+            return self.call(head, all_arguments), rest, head
         if piped is not None:
             raise self._error(head, "only functions accept a piped value")
         return arguments[0], rest, head
 
-    def _operand(self, tokens: Sequence[_Token], depth: int) -> tuple[_Term, Sequence[_Token]]:
+    def _operand(self, tokens: Sequence[Token], depth: int) -> tuple[Term, Sequence[Token]]:
         token, rest = tokens[0], tokens[1:]
         if token.text == "(":
             if depth >= _DEPTH or not rest:
@@ -275,15 +278,13 @@ class _Parser:
                 raise self._error(token, "this parenthesis is not closed")
             return inner, after[1:]
         if token.kind == "field":
-            return self._field(token), rest
-        return _constant(self._literal(token)), rest
+            return self.field(token), rest
+        return Constant(self._literal(token)), rest
 
-    def _literal(self, token: _Token) -> str | int | bool:
+    def _literal(self, token: Token) -> str | int | bool:
         match token.kind:
-            case "text":
-                return self._unquote(token)
-            case "raw":
-                return token.text[1:-1]
+            case "text" | "raw":
+                return self.unquote(token)
             case "number":
                 return int(token.text)
             case "word" if token.text in {"true", "false"}:
@@ -293,7 +294,11 @@ class _Parser:
             case _:
                 raise self._error(token, "a value is needed")
 
-    def _unquote(self, token: _Token) -> str:
+    def unquote(self, token: Token) -> str:
+        """Return the value of a quoted or raw string. Raises BadTemplate for an unknown escape."""
+        if token.kind == "raw":
+            return token.text[1:-1]
+
         def unescape(escape: re.Match[str]) -> str:
             if escape[1] not in _ESCAPES:
                 raise self._error(token, r"only the escapes \n \t \r \" and \\ are supported")
@@ -301,7 +306,8 @@ class _Parser:
 
         return re.sub(r"\\(.)", unescape, token.text[1:-1], flags=re.DOTALL)
 
-    def _field(self, token: _Token) -> _Term:
+    def field(self, token: Token) -> Term:
+        """Compile a field such as ``.Task.Slot``. Raises BadTemplate if tasks have none such."""
         text, name = self._text, token.text
         if name in FIELDS:
             return lambda scope: scope.fields[name]
@@ -319,30 +325,31 @@ class _Parser:
 
         return label_value
 
-    def _call(self, token: _Token, arguments: Sequence[_Term]) -> _Term:
+    def call(self, token: Token, arguments: Sequence[Term]) -> Term:
+        """Compile a function call. Raises BadTemplate for an unknown function."""
         text, name = self._text, token.text
         if name in self._lookups:
             return self._parse_lookup(token, arguments)
-        function = _FUNCTIONS.get(name)
+        function = self.functions.get(name)
         if function is None:
-            function_names = ", ".join(sorted({*_FUNCTIONS, *self._lookups, "if"} - _CONTROL))
+            function_names = ", ".join(sorted({*self.functions, *self._lookups}))
             raise self._error(
                 token, f"there is no such function; the functions here are {function_names} and if"
             )
 
-        def call(scope: TemplateScope) -> TemplateValue:
+        def call(scope: object) -> object:
             values = [argument(scope) for argument in arguments]
-            if sum(len(value) for value in values if isinstance(value, str)) > RESULT:
+            if sum(len(value) for value in values if isinstance(value, str)) > self.argument_limit:
                 raise BadTemplate(text, token.position, _TOO_LONG)
             try:
                 return function(*values)
-            except (_BadArguments, TypeError) as exc:
+            except TypeError as exc:
                 reason = f"{name} cannot take these arguments"
                 raise BadTemplate(text, token.position, reason) from exc
 
         return call
 
-    def _parse_lookup(self, token: _Token, arguments: Sequence[_Term]) -> _Term:
+    def _parse_lookup(self, token: Token, arguments: Sequence[Term]) -> Term:
         text, name = self._text, token.text
         if len(arguments) != 1:
             raise self._error(token, f"{name} takes one argument")
@@ -362,11 +369,18 @@ def _verbatim(text: str) -> _Piece:
     return lambda _: (text,)
 
 
-def _constant(value: str | int | bool) -> _Term:  # noqa: FBT001
-    return lambda _: value
+class Constant:
+    """A compiled literal: a string, a number or a boolean."""
+
+    def __init__(self, value: str | int | bool) -> None:  # noqa: FBT001
+        self.value = value
+
+    def __call__(self, _scope: object) -> str | int | bool:
+        """Return the value."""
+        return self.value
 
 
-def _conditional(condition: _Term, then_body: list[_Piece], else_body: list[_Piece]) -> _Piece:
+def _conditional(condition: Term, then_body: list[_Piece], else_body: list[_Piece]) -> _Piece:
     def render_branch(scope: TemplateScope) -> Iterable[str]:
         pieces = then_body if condition(scope) else else_body
         return chain.from_iterable(piece(scope) for piece in pieces)
@@ -377,13 +391,18 @@ def _conditional(condition: _Term, then_body: list[_Piece], else_body: list[_Pie
 # --- functions ----------------------------------------------------------------------------------
 
 
-def _show(value: TemplateValue) -> str:
-    """A value as Go prints it."""
+# A function raises TypeError for arguments that it cannot take.
+
+
+def _show(value: object) -> str:
+    """Format a value as Go prints it."""
+    if isinstance(value, list):
+        return f"[{' '.join(map(_show, value))}]"
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, Mapping):
-        return f"map[{' '.join(f'{key}:{value[key]}' for key in sorted(value))}]"
-    return str(value)
+        return f"map[{' '.join(f'{key}:{_show(value[key])}' for key in sorted(value))}]"
+    return "<nil>" if value is None else str(value)
 
 
 def _and(first: TemplateValue, *others: TemplateValue) -> TemplateValue:
@@ -414,20 +433,20 @@ def _ne(first: TemplateValue, second: TemplateValue) -> bool:
 
 def _index(mapping: TemplateValue, key: TemplateValue) -> str:
     if not isinstance(mapping, Mapping) or not isinstance(key, str):
-        raise _BadArguments
+        raise TypeError
     return mapping.get(key, "")
 
 
 def _join(separator: TemplateValue, *texts: TemplateValue) -> str:
     if not isinstance(separator, str) or not all(isinstance(text, str) for text in texts):
-        raise _BadArguments
+        raise TypeError
     if len(separator) * len(texts) > RESULT:
-        raise _BadArguments
+        raise TypeError
     return separator.join(str(text) for text in texts)
 
 
 def _print(*values: TemplateValue) -> str:
-    """Go's Sprint: a space between two of which neither is text."""
+    """Go's Sprint: concatenate values, with a space between two that are both not strings."""
     output = ""
     for i, value in enumerate(values):
         needs_space = i > 0 and not isinstance(value, str) and not isinstance(values[i - 1], str)
@@ -436,31 +455,31 @@ def _print(*values: TemplateValue) -> str:
 
 
 def _printf(form: TemplateValue, *values: TemplateValue) -> str:
-    """Go's Sprintf, of which: %s %v %d %%."""
+    """Go's Sprintf, with only the verbs %s, %v, %d and %%."""
     if not isinstance(form, str):
-        raise _BadArguments
+        raise TypeError
     remaining = list(values)
 
     def substitute(verb: re.Match[str]) -> str:
         if verb[0] == "%%":
             return "%"
         if not remaining or (verb[0] == "%s" and not isinstance(remaining[0], str)):
-            raise _BadArguments
+            raise TypeError
         if verb[0] == "%d" and (
             not isinstance(remaining[0], int) or isinstance(remaining[0], bool)
         ):
-            raise _BadArguments
+            raise TypeError
         if verb[0] not in {"%s", "%v", "%d"}:
-            raise _BadArguments
+            raise TypeError
         return _show(remaining.pop(0))
 
     output = re.sub(r"%.?", substitute, form, flags=re.DOTALL)
     if remaining:
-        raise _BadArguments
+        raise TypeError
     return output
 
 
-_FUNCTIONS: Final[dict[str, Callable[..., TemplateValue]]] = {
+FUNCTIONS: Final[Mapping[str, Callable[..., object]]] = {
     "and": _and,
     "or": _or,
     "not": _not,

@@ -21,7 +21,7 @@ def print_object(app: App, value: Json, style: str) -> None:
         return
     from swarmlet.cli.common import template
 
-    app.out(template.parse_template(style).render(value))
+    app.out(template.FormatTemplate(style).render(value))
 
 
 def print_objects(app: App, values: list[Json], style: str) -> None:

@@ -5,7 +5,6 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common import template
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -124,8 +123,10 @@ def _render_template(
     app: App, columns: Sequence[Column], rows: Sequence[TableRow], style: str
 ) -> None:
     r"""``{{.Name}}\t{{.Image}}`` a row; with ``table`` before it, aligned and with titles."""
+    from swarmlet.cli.common import template
+
     aligned = style.startswith("table ")
-    compiled = template.parse_template(style.removeprefix("table ") if aligned else style)
+    compiled = template.FormatTemplate(style.removeprefix("table ") if aligned else style)
     if not aligned:
         for row in rows:
             app.out(compiled.render(row))

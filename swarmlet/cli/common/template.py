@@ -1,143 +1,159 @@
-r"""The part of Go's templates that ``--format`` takes: fields, and a handful of functions.
+r"""``--format`` templates: the language of :mod:`swarmlet.model.templates`, applied to any JSON.
 
-``{{.Name}}``, ``{{.Spec.Labels.zone}}``, ``{{json .Spec}}``, ``{{json .}}``, ``{{upper .Name}}``,
-``{{lower .Name}}``, ``{{join .Args ","}}``, ``{{truncate .Image 12}}``, pipes
-(``{{.Name | upper}}``), and ``\t`` and ``\n``. Anything else is a clear error, never a guess.
+It adds ``{{.}}``, ``\t``, ``\n``, and Docker's ``json``, ``upper``, ``lower`` and ``truncate``.
 """
 
 import json
+import math
 import re
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Final, NamedTuple
 
 from swarmlet.cli.errors import BadValue
+from swarmlet.client.api import Json
+from swarmlet.model.templates import FUNCTIONS, BadTemplate, Constant, TemplateParser, Term, Token
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
-Json = Any
-_ACTION: Final = re.compile(r"\{\{-?\s*(.*?)\s*-?\}\}", re.DOTALL)
-_WORD: Final = re.compile(r'"((?:[^"\\]|\\.)*)"|(\S+)')
-_FIELD: Final = re.compile(r"(\.[A-Za-z_][\w-]*)+|\.")
-_FUNCTIONS: Final = ("json", "join", "upper", "lower", "truncate")
-
-PipelineStep = Callable[[Json], Json]
+#: The separator in ``{{join .Args ,}}``. Unlike Go, swarmlet 0.1 and 0.2 took it without quotes.
+_BARE_SEPARATOR: Final = (
+    r'(\{\{-?\s*join\s+\.[\w.-]*\s+|\|\s*join\s+)(?!["`(\s]|\.\w)([^\s|]+?)(?=\s*(?:-?\}\}|\|))'
+)
 
 
-class HeaderRow(Mapping[str, str]):
-    """Stands in for a row when a template prints its head: unknown fields get their own name."""
+class HeaderRow(dict[str, str]):
+    """The column titles by field. The title of any other field is its name in capitals."""
 
-    def __init__(self, titles: Mapping[str, str]) -> None:
-        self._titles = titles
-
-    def __getitem__(self, field: str) -> str:
-        return self._titles.get(field, field.upper())
-
-    def __iter__(self):  # type: ignore[no-untyped-def]  # noqa: ANN204
-        return iter(self._titles)
-
-    def __len__(self) -> int:
-        return len(self._titles)
+    def __missing__(self, field: str) -> str:
+        return field.upper()
 
 
 class FormatTemplate:
-    """A parsed template: literal texts and actions in turn."""
+    """A parsed ``--format`` template. Raises BadValue for invalid syntax."""
 
-    def __init__(self, parts: list[str | PipelineStep]) -> None:
-        self._parts = parts
+    def __init__(self, source: str) -> None:
+        self._source = source.replace("\\t", "\t").replace("\\n", "\n")
+        if "{{" not in source:
+            raise _format_error(self._source, "it has no {{.Field}}")
+        text = re.sub(_BARE_SEPARATOR, lambda match: match[1] + json.dumps(match[2]), self._source)
+        with self._errors():
+            self._pieces = _FormatParser(text).parse()
 
     def render(self, data: Json) -> str:
-        """The text for one object. The template itself may have colours, its values may not."""
-        parts = (p if isinstance(p, str) else _text(p(data)) for p in self._parts)
-        return console.TrustedText("".join(parts))
+        """Return the text for one object, with control characters only from the template itself."""
+        with self._errors():
+            return console.TrustedText("".join(t for piece in self._pieces for t in piece(data)))
+
+    @contextmanager
+    def _errors(self) -> Generator[None]:
+        try:
+            yield
+        except (BadTemplate, json.JSONDecodeError) as exc:
+            raise _format_error(self._source, str(exc)) from exc
 
 
-def parse_template(source: str) -> FormatTemplate:
-    """Parse a template. Raises BadValue with what is not understood."""
-    source = source.replace("\\t", "\t").replace("\\n", "\n")
-    parts: list[str | PipelineStep] = []
-    position = 0
-    for match in _ACTION.finditer(source):
-        parts.append(source[position : match.start()])
-        parts.append(_action(match[1]))
-        position = match.end()
-    rest = source[position:]
-    if not parts or "{{" in rest:
-        raise _format_error(source, "it has no {{.Field}}" if not parts else "a {{ is not closed")
-    return FormatTemplate([*parts, rest])
+class _FormatParser(TemplateParser):
+    # Adds the lone dot, hyphens in fields, newlines in strings, and {{-.Name-}} (no trimming).
+    token_pattern = re.compile(
+        r"""(?P<space>\s+|(?<=\{\{)-(?!\d)|-(?=\}\})) | (?P<text>"(?:[^"\\]|\\.)*")
+          | (?P<raw>`[^`]*`) | (?P<number>[-+]?[0-9]+(?![\w.])) | (?P<word>[A-Za-z_]\w*)
+          | (?P<field>(?:\.[A-Za-z_](?:\w|-(?!\}\}))*)+|\.) | (?P<mark>[|()])""",
+        re.VERBOSE,
+    )
+    argument_limit = math.inf
 
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.show = partial(_strict, _text)
+        self.functions = {
+            name: function if name in ("and", "or", "not") else partial(_strict, function)
+            for name, function in {**FUNCTIONS, **_FORMAT_FUNCTIONS}.items()
+        }
 
-def _action(source: str) -> PipelineStep:
-    steps = [_step(piece.strip(), first=i == 0) for i, piece in enumerate(source.split("|"))]
-
-    def run(data: Json) -> Json:
-        for step in steps:
-            data = step(data)
-        return data
-
-    return run
-
-
-def _step(source: str, *, first: bool) -> PipelineStep:
-    tokens = [m[2] or json.loads(f'"{m[1]}"') for m in _WORD.finditer(source)]
-    if first and len(tokens) == 1 and _FIELD.fullmatch(tokens[0]):
-        return _field(tokens[0])
-    if not tokens or tokens[0] not in _FUNCTIONS:
-        raise _format_error(
-            source, f"it supports fields such as .Name, and {', '.join(_FUNCTIONS)}"
+    def unquote(self, token: Token) -> str:
+        return (
+            str(json.loads(token.text, strict=False)) if token.kind == "text" else token.text[1:-1]
         )
-    name, *rest = tokens
-    if first:
-        if not rest or not _FIELD.fullmatch(rest[0]):
-            raise _format_error(source, f"{name} needs a field such as .Name")
-        field, call = _field(rest[0]), _function(name, rest[1:], source)
-        return lambda data: call(field(data))
-    return _function(name, rest, source)
+
+    def call(self, token: Token, arguments: Sequence[Term]) -> Term:
+        # Docker's functions take the value first, but a pipeline passes it last. Accept both.
+        is_pair = token.text in ("join", "truncate") and len(arguments) == 2
+        swaps = is_pair and not isinstance(arguments[0], Constant)
+        return super().call(token, arguments[::-1] if swaps else arguments)
+
+    def field(self, token: Token) -> Term:
+        return partial(_get_field, token.text)
 
 
-def _field(path: str) -> PipelineStep:
-    keys = [key for key in path.split(".") if key]
+class _MissingField(NamedTuple):
+    """The value of a field that the API omitted: false in a condition, an error anywhere else."""
 
-    def get(data: Json) -> Json:
-        for key in keys:
-            if not isinstance(data, Mapping):
-                raise _format_error(path, f"there is no field {key}")
-            if key not in data and not isinstance(data, HeaderRow):
-                if data and key[:1].isupper():
-                    raise _format_error(path, f"the fields are {', '.join(sorted(map(str, data)))}")
-                return ""
+    path: str
+    reason: str
+
+    def __bool__(self) -> bool:
+        return False
+
+
+def _strict(function: Callable[..., Json], *values: Json) -> Json:
+    for value in values:
+        if isinstance(value, _MissingField):
+            raise _format_error(*value)
+    return function(*values)
+
+
+def _get_field(path: str, data: Json) -> Json:
+    for key in filter(None, path.split(".")):
+        if not isinstance(data, dict):
+            return _MissingField(path, f"there is no field {key}")
+        if key not in data and not isinstance(data, HeaderRow):
+            if data and key[0].isupper():  # else it is a label, which may be absent
+                return _MissingField(path, f"the fields are {', '.join(sorted(data))}")
+            return ""
+        data = data[key]
+    return data
+
+
+def _index(data: Json, *keys: Json) -> Json:
+    for key in keys:
+        if isinstance(data, dict | None) and isinstance(key, str):
+            data = (data or {}).get(key, "")
+        elif isinstance(data, list) and 0 <= key < len(data):
             data = data[key]
-        return data
+        else:
+            raise TypeError
+    return data
 
-    return get
+
+def _join(separator: str, first: Json, *others: Json) -> str:
+    items = (i for value in (first, *others) for i in (value if type(value) is list else [value]))
+    return str.join(separator, map(_text, items))
 
 
-def _function(name: str, args: list[str], source: str) -> PipelineStep:
-    match name, args:
-        case "json", []:
-            return lambda v: json.dumps(dict(v) if isinstance(v, Mapping) else v)
-        case "upper", []:
-            return lambda v: _text(v).upper()
-        case "lower", []:
-            return lambda v: _text(v).lower()
-        case "join", [separator]:
-            return lambda v: separator.join(map(_text, v)) if isinstance(v, list) else _text(v)
-        case "truncate", [length] if length.isdigit():
-            return lambda v: _text(v)[: int(length)]
-        case _:
-            raise _format_error(source, f"{name} has wrong arguments")
+def _truncate(length: Json, value: Json) -> str:
+    if not str(length).isdecimal():
+        raise TypeError
+    return _text(value)[: int(length)]
 
 
 def _text(value: Json) -> str:
     if isinstance(value, str):
         return "\t".join("\n".join(map(one_line, p.split("\n"))) for p in value.split("\t"))
-    if value is None:
-        return ""
-    return json.dumps(value)
+    return "" if value is None else json.dumps(value)
+
+
+_FORMAT_FUNCTIONS: Final[dict[str, Callable[..., Json]]] = {
+    "index": _index,
+    "join": _join,
+    "json": json.dumps,
+    "lower": lambda value: _text(value).lower(),
+    "truncate": _truncate,
+    "upper": lambda value: _text(value).upper(),
+}
 
 
 def _format_error(source: str, reason: str) -> BadValue:
-    return BadValue(
-        f"--format does not understand {source!r}",
-        why=reason,
-        advice="use table, json, or a template such as '{{.Name}}\\t{{.Image}}'",
-    )
+    advice = "use table, json, or a template such as '{{.Name}}\\t{{.Image}}'"
+    return BadValue(f"--format does not understand {source!r}", why=reason, advice=advice)

@@ -74,7 +74,7 @@ class LiveRegion:
 
 def _follow(app: App, read: Callable[[], object], style: str, options: Mapping[str, Json]) -> None:
     compiled = (
-        None if style.startswith("table") or style == "json" else template.parse_template(style)
+        None if style.startswith("table") or style == "json" else template.FormatTemplate(style)
     )
     quiet = options["quiet"] or app.quiet
     retry = RetryingPoller(app, app.note)

@@ -41,7 +41,7 @@ def events(app: App, since: str, until: str, wanted: FilterValues, style: str) -
         if text:
             params[name] = to_unix_time(f"--{name}", text)
     style = style or app.style
-    compiled = template.parse_template(style) if style not in ("", "table", "json") else None
+    compiled = template.FormatTemplate(style) if style not in ("", "table", "json") else None
     for event in _stream_events(app, params):
         if compiled:
             app.out(compiled.render(event))

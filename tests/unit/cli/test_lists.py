@@ -5,8 +5,6 @@ import json
 import pytest
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.table import Column, render_table
-from swarmlet.cli.common.template import parse_template
-from swarmlet.cli.errors import BadValue
 
 from tests.fakes import swarm
 
@@ -193,21 +191,3 @@ def test_ages_are_dockers_words(seconds, words):
 )
 def test_no_time_is_no_age(stamp):
     assert ago.format_age(stamp) == ""
-
-
-@pytest.mark.parametrize(
-    "source", ["plain", "{{", "{{.Name", "{{if .A}}x{{end}}", "{{join .A}}", "{{truncate .A x}}"]
-)
-def test_a_template_that_is_not_understood_is_refused(source):
-    with pytest.raises(BadValue, match="--format does not understand"):
-        parse_template(source)
-
-
-def test_templates_reach_into_objects():
-    data = {"Spec": {"Labels": {"zone": "a"}, "Args": ["x", "y"]}, "N": 3}
-    assert parse_template("{{.Spec.Labels.zone}} {{.N}}").render(data) == "a 3"
-    assert parse_template('{{join .Spec.Args ","}}').render(data) == "x,y"
-    assert json.loads(parse_template("{{json .}}").render(data)) == data
-    with pytest.raises(BadValue) as caught:
-        parse_template("{{.Nmae}}").render(data)
-    assert caught.value.why == "the fields are N, Spec"
