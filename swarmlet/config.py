@@ -9,7 +9,7 @@ import msgspec
 
 from swarmlet.errors import InvalidInput
 
-#: Where the daemon looks for its settings unless told otherwise.
+#: The default path of the daemon's settings.
 DEFAULT_FILE: Final = Path("/etc/swarmlet/swarmletd.toml")
 
 ENV_PREFIX: Final = "SWARMLET_"
@@ -17,20 +17,20 @@ ENV_PREFIX: Final = "SWARMLET_"
 LOG_FORMATS: Final = ("console", "json")
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 
-#: Settings that are one of a few words. Flags are checked by click, the other sources here.
-_WORDS: Final = {"log_format": LOG_FORMATS, "log_level": LOG_LEVELS}
+#: Settings with a fixed set of values. Flags are checked by click, the other sources here.
+_CHOICES: Final = {"log_format": LOG_FORMATS, "log_level": LOG_LEVELS}
 
 
 class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """How a daemon runs. Paths are absolute.
+    """The settings of the daemon. Paths are absolute.
 
-    ``advertise_addr`` is what ``init`` and ``join`` use when their request names none; "" means the
-    address of the default route. A member that is started with another one changes its address.
-    ``managers`` (``host[:port],…``) are asked when none answers of those that a member knows.
-    ``api_addr`` (``host:port``) is where managers serve the API to clients with a certificate; ""
-    is nowhere. ``api_names`` are names and addresses that lead there beside the host's own, with
-    commas between them. ``metrics_addr`` (``host:port``) is where anybody may read metrics, over
-    plain HTTP; "" is nowhere.
+    ``advertise_addr`` is the default for ``init`` and ``join``; "" means the address of the default
+    route. A member that is started with another value changes its address. ``managers``
+    (``host[:port],…``) are tried when none of the known managers answers. ``api_addr``
+    (``host:port``) is where managers serve the API to clients with a certificate; "" turns that
+    off. ``api_names`` are further names and addresses of that API, separated by commas.
+    ``metrics_addr`` (``host:port``) serves metrics over plain HTTP, without authentication; ""
+    turns that off.
     """
 
     state_dir: str = "/var/lib/swarmlet"
@@ -54,9 +54,9 @@ class LoadedConfig(msgspec.Struct, frozen=True):
 
 
 def load(flags: Mapping[str, str | None], env: Mapping[str, str], file: Path) -> LoadedConfig:
-    """Merge all sources.
+    """Merge the daemon's settings from flags, environment, file and defaults, in that priority.
 
-    Raises InvalidInput for an unknown key or word, or a file that cannot be read.
+    Raises InvalidInput for an unknown key or value, or a file that cannot be read.
     """
     fields = DaemonConfig.__struct_fields__
     values: dict[str, str] = {}
@@ -73,7 +73,7 @@ def load(flags: Mapping[str, str | None], env: Mapping[str, str], file: Path) ->
         for key, value in layer.items():
             values[key] = value
             sources[key] = source
-    for key, choices in _WORDS.items():
+    for key, choices in _CHOICES.items():
         if key in values and values[key] not in choices:
             choice_list = f"{', '.join(choices[:-1])} and {choices[-1]}"
             raise InvalidInput(f"{key} is {values[key]!r}; {choice_list} are known")

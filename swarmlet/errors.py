@@ -1,8 +1,7 @@
 """The closed tree of errors a user can meet.
 
-Each type knows its stable code, the HTTP status the API answers with, the exit status of the CLI
-and, where there is one, the way out. Foreign exceptions are mapped to these once, at the edge
-where they arise.
+Each type has a stable code, an HTTP status for the API, an exit status for the CLI and, where
+possible, advice. Exceptions of libraries are converted to these once, where they arise.
 """
 
 from typing import ClassVar, Final, TypeVar
@@ -25,14 +24,14 @@ AFTER_ROLLBACK: Final = (
     "init --force-new-cluster on the manager with the latest state (what it lacks is lost)"
 )
 
-#: The way out for a manager that others do not get through to.
+#: What to do about a manager that other nodes cannot connect to.
 LET_THROUGH: Final = (
     "open the node's port (2377/tcp by default) to all other nodes, in the machine's firewall "
     "and in all firewalls between the nodes; if the machine has another address now, start its "
     "swarmletd with --advertise-addr"
 )
 
-#: The way out for an engine whose firewall rules somebody removed.
+#: What to do about an engine whose firewall rules were removed.
 ENGINE_RULES_BACK: Final = (
     "sudo systemctl restart docker restores the rules (its containers restart too, unless "
     "live-restore is on)"
@@ -40,10 +39,10 @@ ENGINE_RULES_BACK: Final = (
 
 
 class SwarmletError(Exception):
-    """Something a user can be told: what, and how to go on.
+    """The base of all errors that are shown to users: a message, and advice on what to do.
 
-    ``advice`` is one sentence with the way out, or "" when there is none. ``outcome`` says what a
-    command that failed half-way has left.
+    ``advice`` is one sentence, or "" if there is none. ``outcome`` describes the state that a
+    command left behind when it failed half-way.
     """
 
     outcome: str = ""
@@ -88,7 +87,7 @@ class OutOfSequence(SwarmletError):
 
 
 class FailedPrecondition(SwarmletError):
-    """The cluster's state does not allow it (the last manager, a node that is up, ...)."""
+    """The cluster's state forbids the request, such as removing the last manager."""
 
     code, http_status, exit_status = "precondition", 400, 1
 
@@ -115,7 +114,7 @@ class IdentityInUse(NotAllowed):
 
 
 class NotSupported(SwarmletError):
-    """Known to Docker, not (yet) to swarmlet."""
+    """A feature of Docker that swarmlet does not support."""
 
     code, http_status, exit_status = "not-supported", 501, 16
 
@@ -127,13 +126,13 @@ class Unavailable(SwarmletError):
 
 
 class NotASwarmManager(Unavailable):
-    """A manager's request reached a node that is none (Docker's wording, matched by clients)."""
+    """A request for a manager reached another node. Clients match Docker's wording of this."""
 
     code, exit_status = "not-a-manager", 6
 
 
 class SwarmLocked(NotASwarmManager):
-    """This manager's keys are sealed: it takes no part before an operator unlocks it."""
+    """This manager's keys are sealed, so it cannot work until an operator unlocks it."""
 
     code = "locked"
 
@@ -146,7 +145,7 @@ class SwarmLocked(NotASwarmManager):
 
 
 class NotLocked(SwarmletError):
-    """There is nothing to unlock (Docker's wording and status)."""
+    """An unlock was requested, but the node is not locked (Docker's wording and status)."""
 
     code, http_status = "not-locked", 409
 
@@ -163,7 +162,7 @@ class AlreadyInSwarm(Unavailable):
 class NoQuorum(Unavailable):
     """Too few managers answer to commit anything.
 
-    ``proposed``: a leader may have taken the change before that, and a later one may commit it.
+    ``proposed``: a leader may have received the change, and a later leader may commit it.
     """
 
     code, exit_status = "no-quorum", 5
@@ -200,7 +199,7 @@ class LeaderTimeout(Unavailable):
 
 
 class OlderLeader(Unavailable):
-    """A manager lacks a state of the cluster that this node has obeyed."""
+    """A manager's state is older than assignments that this node has already carried out."""
 
     code = "older-leader"
 
@@ -248,19 +247,19 @@ class EngineError(SwarmletError):
 
 
 class PreparationFailed(SwarmletError):
-    """What a task asks of its node, beside its container, cannot be had there."""
+    """A node cannot provide what a task needs, such as its secrets, volumes or image."""
 
     code = "preparation-failed"
 
 
 class PortTaken(SwarmletError):
-    """A port of this host leads to a service already (the status of Docker's engine)."""
+    """A requested host port is already published by a service (HTTP status as in Docker)."""
 
     code, exit_status = "port-taken", 4
 
 
 class ForwardingFailed(Unavailable):
-    """The kernel, or a program that speaks to it, refused a part of this node's forwarding."""
+    """The kernel or a network tool refused a change to this node's forwarding."""
 
     code = "forwarding-failed"
 
@@ -284,7 +283,7 @@ class Damaged(SwarmletError):
 
 
 class RolledBack(Damaged):
-    """This manager's log and the cluster's do not fit: the manager stops, its daemon continues."""
+    """This manager's log conflicts with the cluster's: the manager stops, its daemon continues."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, advice=AFTER_ROLLBACK)
@@ -296,8 +295,8 @@ class DiskFailed(SwarmletError):
     code = "disk-failed"
 
 
-#: What the state machine refuses with, by code. Managers agree in it; other errors (no quorum, a
-#: lag) one manager may have and the next one not.
+#: The errors of the state machine, by code. All managers return the same ones, unlike errors such
+#: as no quorum or lag, for which another manager is worth trying.
 REFUSALS: Final[dict[str, type[SwarmletError]]] = {
     error.code: error
     for error in (AlreadyExists, FailedPrecondition, InvalidInput, NotAllowed, NotFound)
@@ -305,7 +304,7 @@ REFUSALS: Final[dict[str, type[SwarmletError]]] = {
 
 
 def first_error(group: BaseExceptionGroup[BaseException]) -> SwarmletError | None:
-    """The first of our errors in a group (nurseries raise groups), or None."""
+    """The first SwarmletError in an exception group, such as a nursery's, or None."""
     return first_of(group, SwarmletError)
 
 

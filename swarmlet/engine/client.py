@@ -24,10 +24,10 @@ from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.runtime.clock import Seconds
 
-#: Creating and starting wait for disks and, with many at once, for each other.
+#: Timeout for creates, starts and removals, which wait for disks and for each other.
 CHANGE_TIMEOUT: Final = Seconds(120.0)
 
-#: Silence in a pull. Unpacking a large layer on a slow disk says nothing for minutes.
+#: Read timeout of a pull. Unpacking a large layer on a slow disk sends nothing for minutes.
 PULL_SILENCE: Final = Seconds(600.0)
 
 #: How much longer than the grace period a stop may take: the kill, the clean-up of the mounts.
@@ -35,29 +35,29 @@ STOP_MARGIN: Final = Seconds(60.0)
 
 
 class ContainerEvent(NamedTuple):
-    """Something that happened to a container."""
+    """An engine's event about a container, such as its start or exit."""
 
     action: str
     container_id: str
     attributes: Mapping[str, str]
 
 
-#: Seconds between two looks whether a command in a container has ended.
-_EXEC_CHECK: Final = 0.25
+#: Seconds between polls for the exit code of a command in a container.
+_EXEC_POLL: Final = 0.25
 
 
 class Engine:
-    """The engine behind one unix socket.
+    """A client for the Docker Engine or Podman at one unix socket.
 
-    ``api`` is the socket of this daemon's own API: the same engine as clients meet it there, which
-    removes nothing that the cluster uses.
+    ``api`` is the path of this daemon's own API socket, which proxies to the same engine but
+    refuses to remove objects that the cluster uses.
     """
 
     def __init__(self, socket_path: Path | str, *, api: Path | None = None) -> None:
         self.socket_path = Path(socket_path)
         self.api = api
         self._connect = unix_connector(socket_path)
-        #: For what needs more than the calls below: the API's proxy, and managers of other nodes.
+        #: For requests beyond the calls below: those of the API's proxy, and of remote managers.
         self.http = EngineHttpClient(self._connect)
         self.own_events = OwnEventFilter()
 
@@ -69,25 +69,25 @@ class Engine:
     # --- the engine itself ----------------------------------------------------------------------
 
     async def ping(self) -> None:
-        """Return when the engine answers."""
+        """Ping the engine over a new connection."""
         await self.http.probe(EngineRequest("GET", "/_ping", version=None))
 
     async def version(self) -> Json:
-        """``GET /version``."""
+        """Return the engine's response to ``GET /version``."""
         return await self.http.call(EngineRequest("GET", "/version", version=None))
 
     async def dialect(self) -> EngineDialect:
-        """How it differs from other engines."""
+        """Detect the kind of engine, and return how it differs from Docker."""
         await self.http.versions(READ_TIMEOUT)
         return self.http.dialect
 
     async def info(self) -> Json:
-        """``GET /info``."""
+        """Return the engine's response to ``GET /info``, in Docker's form."""
         info = await self.http.call(EngineRequest("GET", "/info"))
         return self.http.dialect.normalize_info(info)
 
     async def incarnation(self) -> Incarnation:
-        """Which life of the engine this is; see :mod:`swarmlet.engine.incarnation`."""
+        """Identify the engine's current run; see :mod:`swarmlet.engine.incarnation`."""
         if not (await self.dialect()).holds_containers:
             return await trio.to_thread.run_sync(incarnation.host_incarnation)
         stream = await self._connect()
@@ -104,7 +104,7 @@ class Engine:
         return await self.http.call(EngineRequest("GET", f"/images/{_name(name)}/json"))
 
     async def pull(self, name: str, *, auth: str = "", plain_http: bool = False) -> str:
-        """Pull an image; returns its digest (``sha256:…``) as the registry named it, "" if not.
+        """Pull an image, and return the digest (``sha256:…``) that the engine reports, or "".
 
         A failure in the middle is an EngineError. ``plain_http``: the registry is on loopback.
         """
@@ -125,7 +125,7 @@ class Engine:
         return digest
 
     async def untagged_digests(self) -> list[str]:
-        """The names with digests of images that have no tag in the same repository.
+        """The ``name@digest`` references of images that have no tag in the same repository.
 
         The containerd image store lists a digest for each tag, and removes the tag with it.
         """
@@ -136,7 +136,7 @@ class Engine:
         return names
 
     async def remove_image(self, name: str) -> None:
-        """Remove a name, and its image if that has no other. One in use is an EngineError."""
+        """Remove an image name; the image goes with its last. Raises EngineError if in use."""
         path = f"/images/{_name(name)}"
         await self.http.call(EngineRequest("DELETE", path, read_timeout=CHANGE_TIMEOUT))
 
@@ -145,7 +145,7 @@ class Engine:
     async def containers(self, *, labels: Sequence[str] = (), networks: Sequence[str] = ()) -> Json:
         """List all containers, running or not, that have all these labels.
 
-        Of ``networks`` (names or identifiers) each one is in some, unless there are none.
+        If ``networks`` (names or IDs) are given, a container must be in at least one of them.
         """
         filters = {"label": list(labels)} | ({"network": list(networks)} if networks else {})
         query = {"all": "1", "filters": json.dumps(filters)}
@@ -153,7 +153,7 @@ class Engine:
 
     async def create(self, name: str, body: Mapping[str, Json]) -> str:
         """Create a container; returns its identifier."""
-        answer = await self.http.call(
+        response = await self.http.call(
             EngineRequest(
                 "POST",
                 "/containers/create",
@@ -162,10 +162,10 @@ class Engine:
                 read_timeout=CHANGE_TIMEOUT,
             )
         )
-        return str(answer["Id"])
+        return str(response["Id"])
 
     async def start(self, container: str) -> None:
-        """Start a container. One that runs already is fine."""
+        """Start a container; does nothing if it already runs."""
         await self.http.call(
             EngineRequest("POST", f"/containers/{container}/start", read_timeout=CHANGE_TIMEOUT)
         )
@@ -176,16 +176,16 @@ class Engine:
         return self.http.dialect.normalize_container(details)
 
     async def stats(self, container: str) -> Json:
-        """What a container has used since its start. Raises NotFound."""
+        """One sample of a container's cumulative usage statistics. Raises NotFound."""
         query = {"stream": "false", "one-shot": "true"}
         request = EngineRequest("GET", f"/containers/{container}/stats", query=query)
         response = await self.http.call(request)
-        if not response or "cpu_stats" not in response:  # Podman says 200 before it looks
+        if not response or "cpu_stats" not in response:  # Podman sends 200 before it checks
             raise NotFound(f"container {container} has ended")
         return response
 
     async def checks_health(self) -> bool:
-        """Whether it checks the health of containers when it is time; else it must be asked to."""
+        """Whether the engine schedules health checks itself; if not, the agent triggers them."""
         dialect = await self.dialect()
         if dialect.times_checks:
             return True
@@ -193,7 +193,7 @@ class Engine:
         return on_systemd and dialect.supports_systemd(await self.info())
 
     async def check_health(self, container: str, *, within: Seconds) -> None:
-        """Have it check the health of a container now; what comes of that is an event."""
+        """Make the engine run a container's health check now. The result arrives as an event."""
         request = (await self.dialect()).check_health(container)
         await self.http.probe(request._replace(read_timeout=Seconds(within + STOP_MARGIN)))
 
@@ -218,73 +218,73 @@ class Engine:
         )
 
     async def remove_volume(self, name: str) -> None:
-        """Remove a volume with its data. One that is gone is fine."""
+        """Remove a volume with its data; does nothing if it does not exist."""
         with contextlib.suppress(NotFound):
-            await self.volume(name)  # else Podman removes one whose name begins like this
+            await self.volume(name)  # else Podman removes a volume with this name prefix
             await self.http.call(EngineRequest("DELETE", f"/volumes/{name}", read_timeout=FOREVER))
 
     async def stop(self, container: str, *, grace: Seconds | None = None, signal: str = "") -> None:
         """Send the stop signal, and SIGKILL after ``grace``; returns when the container ended.
 
-        Without a grace the container's own counts, which may be long: then there is no time-out.
+        Without ``grace`` the container's own stop timeout applies, and the call has no timeout.
         ``signal`` replaces the container's own stop signal; engines before API 1.42 ignore it.
         """
         query = {} if grace is None else {"t": str(_ceil_seconds(grace))}
         if signal:
             query["signal"] = signal
-        silence = FOREVER if grace is None else Seconds(grace + STOP_MARGIN)
+        timeout = FOREVER if grace is None else Seconds(grace + STOP_MARGIN)
         await self.http.call(
             EngineRequest(
-                "POST", f"/containers/{container}/stop", query=query, read_timeout=silence
+                "POST", f"/containers/{container}/stop", query=query, read_timeout=timeout
             )
         )
 
     async def execute(self, container: str, command: Sequence[str]) -> str:
-        """Begin a command in a container, as its own user; returns the command's identifier."""
-        ident = await self.create_exec(container, command)
-        await self.http.call(EngineRequest("POST", f"/exec/{ident}/start", body={"Detach": True}))
-        return ident
+        """Start a detached command in a container, and return its exec ID."""
+        exec_id = await self.create_exec(container, command)
+        await self.http.call(EngineRequest("POST", f"/exec/{exec_id}/start", body={"Detach": True}))
+        return exec_id
 
     async def create_exec(
         self, container: str, command: Sequence[str], *, attach: bool = False
     ) -> str:
-        """Prepare such a command; with ``attach`` for :meth:`start_attached`."""
+        """Create an exec in a container, and return its ID. ``attach`` captures its output."""
         body = {"Cmd": list(command), "AttachStdout": attach, "AttachStderr": attach}
         with self.own_events.creating_exec(container, command):
-            answer = await self.http.call(
+            response = await self.http.call(
                 EngineRequest("POST", f"/containers/{container}/exec", body=body)
             )
-            ident = str(answer["Id"])
-            self.own_events.record_exec(ident)
-        return ident
+            exec_id = str(response["Id"])
+            self.own_events.record_exec(exec_id)
+        return exec_id
 
     def start_attached(
-        self, ident: str
+        self, exec_id: str
     ) -> contextlib.AbstractAsyncContextManager[AsyncIterator[bytes]]:
-        """Begin a command; its output comes in the frames of the engine's multiplexed stream."""
-        request = EngineRequest("POST", f"/exec/{ident}/start", body={"Detach": False})
+        """Start an exec, and stream its output in the engine's multiplexed frames."""
+        request = EngineRequest("POST", f"/exec/{exec_id}/start", body={"Detach": False})
         return self.http.stream_bytes(request)
 
-    async def inspect_exec(self, ident: str) -> Json:
+    async def inspect_exec(self, exec_id: str) -> Json:
         """Inspect a command in a container. Raises NotFound."""
-        return await self.http.call(EngineRequest("GET", f"/exec/{ident}/json"))
+        return await self.http.call(EngineRequest("GET", f"/exec/{exec_id}/json"))
 
-    async def exit_code(self, ident: str) -> int | None:
-        """How a command ended; None while it runs."""
-        details = await self.inspect_exec(ident)
+    async def exit_code(self, exec_id: str) -> int | None:
+        """The exit code of an exec; None while it runs."""
+        details = await self.inspect_exec(exec_id)
         return None if details["Running"] else int(details["ExitCode"])
 
-    async def wait_exit_code(self, ident: str, seconds: float) -> int | None:
-        """How a command ended; None if it still runs after so many seconds."""
+    async def wait_exit_code(self, exec_id: str, seconds: float) -> int | None:
+        """Wait for the exit code of an exec; None if it still runs after ``seconds``."""
         with trio.move_on_after(seconds):
             while True:
-                await trio.sleep(_EXEC_CHECK)
-                if (status := await self.exit_code(ident)) is not None:
+                await trio.sleep(_EXEC_POLL)
+                if (status := await self.exit_code(exec_id)) is not None:
                     return status
         return None
 
     async def remove(self, container: str) -> None:
-        """Remove a container and its anonymous volumes, by force. One that is gone is fine."""
+        """Remove a container and its anonymous volumes by force, if it exists."""
         with contextlib.suppress(NotFound):
             await self.http.call(
                 EngineRequest(
@@ -298,7 +298,7 @@ class Engine:
     # --- networks -------------------------------------------------------------------------------
 
     async def list_local_networks(self) -> Json:
-        """List the copies of the cluster's networks."""
+        """List the engine's local copies of the cluster's networks."""
         dialect = await self.dialect()
         entries = await self.http.call(dialect.list_networks(NETWORK_LABEL))
         networks = [dialect.normalize_network(entry) for entry in entries]
@@ -309,25 +309,25 @@ class Engine:
         return networks
 
     async def create_local_network(self, record: NetworkRecord, *, bridge: str, mtu: int) -> str:
-        """Create such a copy; returns its identifier. One of that name is an EngineError (409)."""
+        """Create a cluster network's local copy, and return its ID. A taken name gives 409."""
         dialect = await self.dialect()
         api = (await self.http.versions()).newest
         request = dialect.create_network(network_body(record, bridge=bridge, mtu=mtu, api=api))
         with self.own_events.creating_network(record.name):
-            answer = await self.http.call(request._replace(read_timeout=CHANGE_TIMEOUT))
-            network_id = str(answer.get("Id") or answer["id"])
+            response = await self.http.call(request._replace(read_timeout=CHANGE_TIMEOUT))
+            network_id = str(response.get("Id") or response["id"])
             self.own_events.record_network(network_id, record.id)
         return network_id
 
     async def remove_network(self, network: str) -> None:
-        """Remove a network. One that is gone is fine; one that has containers is an EngineError."""
+        """Remove a network if it exists. Raises EngineError if containers use it."""
         with contextlib.suppress(NotFound):
             await self.http.call(
                 EngineRequest("DELETE", f"/networks/{network}", read_timeout=CHANGE_TIMEOUT)
             )
 
     async def connect(self, network: str, container: str, address: str) -> None:
-        """Give a container a place in a further network."""
+        """Connect a container to a further network, at a given address."""
         body = {
             "Container": container,
             "EndpointConfig": {"IPAMConfig": {"IPv4Address": address}},
@@ -339,7 +339,7 @@ class Engine:
         )
 
     async def disconnect(self, network: str, container: str) -> None:
-        """Take a container out of a network, by force. One that is not in it is fine."""
+        """Disconnect a container from a network by force; ignores a missing one."""
         body = {"Container": container, "Force": True}
         with contextlib.suppress(NotFound):
             await self.http.probe(
@@ -357,10 +357,10 @@ class Engine:
     async def events(
         self, *, labels: Sequence[str] = (), actions: Sequence[str] = ()
     ) -> AsyncIterator[AsyncIterator[ContainerEvent]]:
-        """Stream events of containers. Nothing that happens after entering is missed.
+        """Stream container events. No event after entering the context is missed.
 
-        Their containers have all ``labels``, with any value.
-        Iteration ends by EngineUnavailable when the engine goes away.
+        Only containers that have all ``labels``, with any value, are included. The iteration raises
+        EngineUnavailable when the engine goes away.
         """
         dialect = await self.dialect()
         event_names = dialect.events
@@ -383,10 +383,10 @@ class Engine:
 
 
 async def _events(
-    messages: AsyncIterator[Json], words: Mapping[str, str], labels: Sequence[str]
+    messages: AsyncIterator[Json], event_names: Mapping[str, str], labels: Sequence[str]
 ) -> AsyncGenerator[ContainerEvent, None]:
-    """``words`` are the engine's own for Docker's."""
-    actions = {engine_action: action for action, engine_action in words.items()}
+    """Parse and filter container events. ``event_names`` maps Docker's actions to the engine's."""
+    actions = {engine_action: action for action, engine_action in event_names.items()}
     async for message in messages:
         actor = message.get("Actor") or {}
         action = str(message.get("Action", ""))
@@ -407,7 +407,7 @@ def _name(image: str) -> str:
 
 
 def _image_and_tag(name: str) -> tuple[str, str]:
-    """Split as ``/images/create`` wants it: the tag apart (else all tags come), a digest not."""
+    """Split an image name for ``/images/create``, which pulls all tags unless it gets one."""
     if "@" in name:
         return name, ""
     head, colon, tag = name.rpartition(":")
@@ -421,5 +421,5 @@ def _auth(auth: str) -> dict[str, str]:
 
 
 def _ceil_seconds(grace: Seconds) -> int:
-    """Round up: the engine counts whole seconds, and a grace must never become none."""
+    """Round a grace period up to the engine's whole seconds, so that it never becomes 0."""
     return int(-(-grace // 1))

@@ -1,9 +1,9 @@
 """One connection to an engine: for one request, or spliced to a client's after an upgrade.
 
-The API's proxy must see more than a client library shows: bytes after an upgrade, half-closed
-connections, trailers, raw streams that follow a 200. So this speaks h11: to the local engine on its
-unix socket (a connect there costs less than the book-keeping of a pool), to another node's through
-its daemon.
+The API's proxy needs more than a client library exposes: bytes after an upgrade, half-closed
+connections, trailers, raw streams after a 200. So this uses h11 directly: with the local engine on
+its unix socket (where a connect costs less than a pool), and with another node's through its
+daemon.
 """
 
 import enum
@@ -24,24 +24,24 @@ from swarmlet.runtime.clock import Seconds
 #: Bytes taken from a socket at once: the size of a pipe's buffer, past which nothing gets faster.
 CHUNK: Final = 65_536
 
-#: As the longest silence: none is a reason to give up.
+#: A timeout that never expires.
 FOREVER: Final = Seconds(float("inf"))
 
-#: Largest header of an engine's answer. Container stats of an archive travel in one header.
+#: Largest head of an engine's response. The file stat of an archive is sent in one header.
 _HEADER_BYTES: Final = 1024 * 1024
 
 RawHeaders = list[tuple[bytes, bytes]]
 
 
 class PushbackStream(trio.abc.HalfCloseableStream):
-    """A stream whose first bytes were read already, by the parser of the HTTP head before it."""
+    """A stream that first returns the bytes that an HTTP parser has read beyond the head."""
 
     def __init__(self, stream: trio.abc.HalfCloseableStream, first: bytes) -> None:
         self._stream = stream
         self._first = first
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        """See trio.abc.ReceiveStream."""
+        """Receive the pushed-back bytes first, then those of the stream."""
         if not self._first:
             return await self._stream.receive_some(max_bytes)
         await trio.lowlevel.checkpoint()
@@ -50,26 +50,26 @@ class PushbackStream(trio.abc.HalfCloseableStream):
         return data
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """See trio.abc.SendStream."""
+        """Send all of ``data`` on the wrapped stream."""
         await self._stream.send_all(data)
 
     async def wait_send_all_might_not_block(self) -> None:
-        """See trio.abc.SendStream."""
+        """Wait until sending might not block."""
         await self._stream.wait_send_all_might_not_block()
 
     async def send_eof(self) -> None:
-        """See trio.abc.HalfCloseableStream."""
+        """Close the sending direction of the wrapped stream."""
         await self._stream.send_eof()
 
     async def aclose(self) -> None:
-        """See trio.abc.AsyncResource."""
+        """Close the wrapped stream."""
         await self._stream.aclose()
 
 
 class EngineConnection:
     """One connection to the engine, for one request.
 
-    ``on_headers`` gets the headers of its answer.
+    ``on_headers`` is called with the headers of the response.
     """
 
     def __init__(
@@ -81,7 +81,7 @@ class EngineConnection:
         self._call = ""
 
     async def send(self, event: h11.Event) -> None:
-        """Send a part of the request."""
+        """Send one h11 event of the request to the engine."""
         if isinstance(event, h11.Request):
             path = event.target.partition(b"?")[0]
             self._call = f"{event.method.decode()} {path.decode('latin-1')}"
@@ -90,18 +90,18 @@ class EngineConnection:
             if data:
                 await self._stream.send_all(data)
 
-    async def next_event(self, silence: Seconds = FOREVER) -> h11.Event:
-        """The next part of the answer: response heads, data, end of message.
+    async def next_event(self, read_timeout: Seconds = FOREVER) -> h11.Event:
+        """The next h11 event of the engine's response: a head, data, or the end.
 
-        Raises EngineUnavailable, also after ``silence``.
+        Raises EngineUnavailable, also after ``read_timeout`` seconds without data.
         """
         while True:
             with self._errors():
                 event = self._http.next_event()
                 if event is h11.NEED_DATA:
-                    self._http.receive_data(await self._receive(silence))
+                    self._http.receive_data(await self._receive(read_timeout))
                     continue
-            if event is h11.PAUSED:  # bytes after the answer: the caller takes them with raw()
+            if event is h11.PAUSED:  # bytes after the response: the caller takes them with raw()
                 raise EngineUnavailable("the Docker Engine sent bytes after its answer")
             if isinstance(event, h11.ConnectionClosed):
                 raise EngineUnavailable("the Docker Engine closed the connection without an answer")
@@ -109,30 +109,30 @@ class EngineConnection:
                 self._on_headers(list(event.headers))
             return event  # type: ignore[return-value]  # both sentinels were handled
 
-    async def _receive(self, silence: Seconds) -> bytes:
-        with trio.move_on_after(silence):
+    async def _receive(self, read_timeout: Seconds) -> bytes:
+        with trio.move_on_after(read_timeout):
             return bytes(await self._stream.receive_some(CHUNK))
         raise EngineUnavailable(f"the Docker Engine did not answer in time ({self._call})")
 
-    async def read_response(self, silence: Seconds = FOREVER) -> h11.Response:
-        """The head of the answer."""
-        while not isinstance(event := await self.next_event(silence), h11.Response):
+    async def read_response(self, read_timeout: Seconds = FOREVER) -> h11.Response:
+        """Read the head of the engine's response, skipping interim responses."""
+        while not isinstance(event := await self.next_event(read_timeout), h11.Response):
             pass
         return event
 
-    async def iter_body(self, silence: Seconds = FOREVER) -> AsyncGenerator[bytes, None]:
-        """The body of the answer, after its head."""
-        while not isinstance(event := await self.next_event(silence), h11.EndOfMessage):
+    async def iter_body(self, read_timeout: Seconds = FOREVER) -> AsyncGenerator[bytes, None]:
+        """Yield the chunks of the response's body, after its head was read."""
+        while not isinstance(event := await self.next_event(read_timeout), h11.EndOfMessage):
             if isinstance(event, h11.Data):
                 yield bytes(event.data)
 
     async def send_eof(self) -> None:
-        """End our direction: to the engine, its client has gone."""
+        """Close the sending direction, which the engine takes for a disconnect."""
         with self._errors():
             await self._stream.send_eof()
 
     def raw(self) -> PushbackStream:
-        """The connection below, with what has arrived after the answer's head."""
+        """The raw stream to the engine, beginning with the bytes after the response's head."""
         return PushbackStream(self._stream, bytes(self._http.trailing_data[0]))
 
     async def aclose(self) -> None:
@@ -158,7 +158,7 @@ Connector = Callable[[], Awaitable[trio.abc.HalfCloseableStream]]
 
 
 def unix_connector(path: str | Path) -> Callable[[], Awaitable[trio.SocketStream]]:
-    """How to connect to the engine that listens on a unix socket."""
+    """Return a function that connects to the engine at a unix socket."""
 
     async def connect() -> trio.SocketStream:
         try:
@@ -179,13 +179,13 @@ def unix_connector(path: str | Path) -> Callable[[], Awaitable[trio.SocketStream
 
 Stream = trio.abc.HalfCloseableStream
 
-#: Seconds for a client to end its side after the engine has ended its own: the client has all
-#: output by then, so only one that forgot its connection takes longer.
+#: Seconds for a client to close after the engine has. The client has all output by then, so only a
+#: leaked connection takes longer.
 _HALF_OPEN_SECONDS: Final = 10.0
 
 
 class _CopyResult(enum.Enum):
-    """Why no more is copied in one direction."""
+    """Why copying ended in one direction."""
 
     ENDED = enum.auto()
     SOURCE_BROKE = enum.auto()
@@ -193,10 +193,10 @@ class _CopyResult(enum.Enum):
 
 
 async def splice(client: Stream, engine: Stream) -> None:
-    """Copy both ways until both sides have ended, or one is broken.
+    """Copy bytes between a client and an engine until both have closed, or one breaks.
 
-    A connection that breaks is no end of what is sent over it, and not passed on as one: the caller
-    closes both. An engine that takes no more input may have output still.
+    A broken connection is not passed on as an EOF: the caller closes both. An engine that reads no
+    more input may still send output.
     """
     async with trio.open_nursery() as nursery:
 
@@ -214,7 +214,7 @@ async def splice(client: Stream, engine: Stream) -> None:
 
 
 async def _copy(source: Stream, target: Stream) -> _CopyResult:
-    """Copy to the end, and pass it on."""
+    """Copy one stream to another until EOF, and pass the EOF on."""
     while True:
         try:
             data = await source.receive_some(CHUNK)

@@ -1,7 +1,7 @@
-"""HTTP to one Docker Engine, in an API version that it speaks, also after it was replaced.
+"""An HTTP client for one engine. It negotiates the API version, also after an upgrade.
 
-Foreign exceptions end here: a caller meets :class:`EngineUnavailable` (no answer; trying again may
-help), :class:`NotFound` (404) and :class:`EngineError` (the engine refused, in its own words).
+Callers get only :class:`EngineUnavailable` (no response; a retry may help), :class:`NotFound` (404)
+and :class:`EngineError` (the engine refused, with its own message).
 """
 
 import re
@@ -39,18 +39,18 @@ from swarmlet.runtime.clock import Seconds
 #: Seconds for an engine to answer a ping: it needs a millisecond, unless it hangs.
 _PING_SECONDS: Final = Seconds(2.0)
 
-#: Seconds for an answer to a small question. ``/info`` of an engine with thousands of containers
-#: takes two or three.
-_ANSWER_SECONDS: Final = 10.0
+#: Timeout in seconds for a small request. ``/info`` takes two or three with thousands of
+#: containers.
+_RESPONSE_SECONDS: Final = 10.0
 
 #: Largest answer that is read into memory: a list of some 64,000 containers with many labels.
-_ANSWER_BYTES: Final = 256 * 1024 * 1024
+_RESPONSE_BYTES: Final = 256 * 1024 * 1024
 
-#: What is shown of an error that is not in JSON: engines say one sentence.
+#: Bytes that are shown of an error that is not JSON.
 _MAX_ERROR_BYTES: Final = 1000
 
-#: What iptables says, and an engine passes on, when the engine's own chains are not there: to a
-#: rule in one of them, and (by nf_tables, legacy) to a rule that leads to one.
+#: The errors of iptables, passed on by the engine, when the engine's own chains are missing: for a
+#: rule in such a chain, and (nf_tables, legacy) for a rule that jumps to one.
 _MISSING_CHAIN: Final = re.compile(
     r"No chain/target/match by that name"
     r"|Chain 'DOCKER[\w-]*' does not exist"
@@ -59,7 +59,7 @@ _MISSING_CHAIN: Final = re.compile(
 
 
 class EngineResponse(msgspec.Struct, frozen=True):
-    """A whole answer of the engine."""
+    """A complete response of the engine: status, headers and body."""
 
     status: int
     headers: RawHeaders
@@ -71,31 +71,31 @@ class EngineResponse(msgspec.Struct, frozen=True):
 
 
 class EngineHttpClient:
-    """The way to an engine.
+    """An HTTP client for a node's engine.
 
-    Each answer of an engine names the engine's release. When another one answers, what was known of
-    its versions is asked again.
+    It caches the engine's API versions, and fetches them again when the headers of a response show
+    another version of the engine.
     """
 
     def __init__(self, connect: Connector) -> None:
         self._connect = connect
         self._versions: EngineVersions | None = None
-        self._versions_current = False  # what it speaks: false again after it was replaced
+        self._versions_current = False  # false again after the engine was replaced
         self._release: RawHeaders = []
         self._versions_lock = trio.Lock()
 
     # --- connections ----------------------------------------------------------------------------
 
     async def open(self) -> EngineConnection:
-        """Connect, for one request. Raises EngineUnavailable."""
+        """Open an HTTP connection to the engine, for one request. Raises EngineUnavailable."""
         return EngineConnection(await self.connect(), self._track_release)
 
     async def connect(self) -> trio.abc.HalfCloseableStream:
-        """Connect. Raises EngineUnavailable."""
+        """Open a raw stream to the engine. Raises EngineUnavailable."""
         try:
             return await self._connect()
         except EngineUnavailable:
-            self._versions_current = False  # whatever answers next may be another version
+            self._versions_current = False  # the engine may return as another version
             raise
 
     def _track_release(self, headers: RawHeaders) -> None:
@@ -113,13 +113,13 @@ class EngineHttpClient:
 
     @property
     def dialect(self) -> EngineDialect:
-        """How the engine that answered last differs from others."""
+        """The dialect of the engine that sent the last response."""
         return dialect.detect_dialect(dict(self._release).get(b"server", b"").decode("latin-1"))
 
     async def versions(self, within: Seconds = _PING_SECONDS) -> EngineVersions:
-        """What the engine speaks; asked once for each release of it that answers.
+        """The API versions that the engine supports, cached until the engine is replaced.
 
-        Raises EngineUnavailable if it does not answer at all ``within`` these seconds.
+        Raises EngineUnavailable if it does not answer a ping ``within`` these seconds.
         """
         if self._versions is None or not self._versions_current:
             async with self._versions_lock:
@@ -133,8 +133,8 @@ class EngineHttpClient:
         if oldest := self.dialect.oldest_api:
             newest = parse_version(ping.header(b"api-version"))
             return EngineVersions(oldest=oldest, newest=newest)
-        answer = await self.request("GET", "/version", seconds=_ANSWER_SECONDS)
-        reported = msgspec.json.decode(answer.body, type=_Version)
+        response = await self.request("GET", "/version", seconds=_RESPONSE_SECONDS)
+        reported = msgspec.json.decode(response.body, type=_Version)
         newest = parse_version(reported.ApiVersion)
         if newest < OLDEST_API:
             raise EngineError(
@@ -152,40 +152,43 @@ class EngineHttpClient:
     # --- calls that answer JSON -----------------------------------------------------------------
 
     async def call(self, request: EngineRequest) -> Json:
-        """Return the answer, None for an empty one."""
-        async with self._open_response(request) as tunnel:
-            raw = await _read_body(tunnel, request.read_timeout)
+        """Send a request, and return the decoded JSON response; None for an empty one."""
+        async with self._open_response(request) as connection:
+            raw = await _read_body(connection, request.read_timeout)
         return _json_of(raw) if raw.strip() else None
 
     async def probe(self, request: EngineRequest) -> None:
-        """Return when the engine has begun to answer, whatever it says."""
+        """Send a request and check its status, without reading the body of a success."""
         async with self._open_response(request):
             pass
 
     @asynccontextmanager
     async def stream_objects(self, request: EngineRequest) -> AsyncIterator[AsyncIterator[Json]]:
-        """The objects of an answer that goes on; it has begun once this is entered."""
+        """Stream the JSON objects of a response. Entering waits for the response's head."""
         async with (
-            self._open_response(request) as tunnel,
-            aclosing(_objects(tunnel, request.read_timeout)) as objects,
+            self._open_response(request) as connection,
+            aclosing(_objects(connection, request.read_timeout)) as objects,
         ):
             yield objects
 
     @asynccontextmanager
     async def stream_bytes(self, request: EngineRequest) -> AsyncIterator[AsyncIterator[bytes]]:
-        """The pieces of an answer, however long it is silent once it has begun."""
-        async with self._open_response(request) as tunnel, aclosing(tunnel.iter_body()) as pieces:
-            yield pieces
+        """Stream the chunks of a response's body, without a timeout after its head."""
+        async with (
+            self._open_response(request) as connection,
+            aclosing(connection.iter_body()) as chunks,
+        ):
+            yield chunks
 
     # --- calls for others: the API's clients, managers of other nodes ---------------------------
 
     async def get(self, target: str, version: ApiVersion | None = None) -> EngineResponse:
-        """GET a small answer, from an engine that answers at all.
+        """GET a small response, after a ping that detects a hung engine quickly.
 
         Raises EngineUnavailable, or EngineError for a status >= 400.
         """
         await self.request("GET", "/_ping", seconds=_PING_SECONDS)
-        return await self.request("GET", target, seconds=_ANSWER_SECONDS, version=version)
+        return await self.request("GET", target, seconds=_RESPONSE_SECONDS, version=version)
 
     async def request(
         self,
@@ -196,16 +199,16 @@ class EngineHttpClient:
         body: bytes = b"",
         version: ApiVersion | None = None,
     ) -> EngineResponse:
-        """Ask, with JSON or nothing. Raises EngineUnavailable, or EngineError (status >= 400)."""
+        """Send a request with a timeout. Raises EngineUnavailable, or EngineError (>= 400)."""
         request = EngineRequest(
             method, target, body=msgspec.Raw(body) if body else None, version=version
         )
         with trio.move_on_after(seconds):
-            tunnel, head = await self._begin(request._replace(read_timeout=FOREVER))
+            connection, head = await self._begin(request._replace(read_timeout=FOREVER))
             try:
-                raw = await _read_body(tunnel, FOREVER)
+                raw = await _read_body(connection, FOREVER)
             finally:
-                await tunnel.aclose()
+                await connection.aclose()
             if head.status_code >= 400:
                 raise EngineError(_message(head.status_code, raw), status=head.status_code)
             return EngineResponse(head.status_code, list(head.headers), raw)
@@ -213,40 +216,40 @@ class EngineHttpClient:
 
     @asynccontextmanager
     async def stream(self, target: str) -> AsyncIterator[AsyncIterator[bytes]]:
-        """GET an answer piece by piece, for as long as it goes on; it has begun inside.
+        """GET a response as a stream of chunks. Entering waits for the response's head.
 
         Raises EngineUnavailable, also when it breaks off; NotFound, or EngineError.
         """
         request = EngineRequest("GET", target, read_timeout=FOREVER, version=None)
-        async with self.stream_bytes(request) as pieces:
-            yield pieces
+        async with self.stream_bytes(request) as chunks:
+            yield chunks
 
     # --- one request ----------------------------------------------------------------------------
 
     @asynccontextmanager
     async def _open_response(self, request: EngineRequest) -> AsyncIterator[EngineConnection]:
-        """The engine has accepted this, and begun to answer. Raises its refusal."""
-        tunnel, head = await self._begin(request)
+        """Send a request, and yield the connection after the head. An error status raises."""
+        connection, head = await self._begin(request)
         try:
             if head.status_code >= 400:
-                raise _refusal(head.status_code, await _read_body(tunnel, request.read_timeout))
-            yield tunnel
+                raise _refusal(head.status_code, await _read_body(connection, request.read_timeout))
+            yield connection
         finally:
-            await tunnel.aclose()
+            await connection.aclose()
 
     async def _begin(self, request: EngineRequest) -> tuple[EngineConnection, h11.Response]:
-        """Ask; return when an answer has begun.
+        """Send a request, and return the connection and the head of the response.
 
-        An engine that was replaced may refuse the version of its predecessor. It has done nothing
-        then, and is asked again.
+        An engine that was replaced may refuse its predecessor's API version. It has done nothing
+        then, so the request is sent again.
         """
-        tunnel, head = await self._try(request)
+        connection, head = await self._send_once(request)
         if head.status_code == 400 and request.version is not None and not self._versions_current:
-            await tunnel.aclose()
-            tunnel, head = await self._try(request)
-        return tunnel, head
+            await connection.aclose()
+            connection, head = await self._send_once(request)
+        return connection, head
 
-    async def _try(self, request: EngineRequest) -> tuple[EngineConnection, h11.Response]:
+    async def _send_once(self, request: EngineRequest) -> tuple[EngineConnection, h11.Response]:
         target = request.path + (f"?{urlencode(request.query)}" if request.query else "")
         if request.version is not None:
             versions = await self.versions(request.read_timeout)
@@ -257,17 +260,17 @@ class EngineHttpClient:
             headers["Content-Length"] = str(len(content))
         if content:
             headers["Content-Type"] = "application/json"
-        tunnel = await self.open()
+        connection = await self.open()
         try:
-            await tunnel.send(
+            await connection.send(
                 h11.Request(method=request.method, target=target, headers=list(headers.items()))
             )
             if content:
-                await tunnel.send(h11.Data(data=content))
-            await tunnel.send(h11.EndOfMessage())
-            return tunnel, await tunnel.read_response(request.read_timeout)
+                await connection.send(h11.Data(data=content))
+            await connection.send(h11.EndOfMessage())
+            return connection, await connection.read_response(request.read_timeout)
         except BaseException:
-            await tunnel.aclose()
+            await connection.aclose()
             raise
 
 
@@ -282,21 +285,23 @@ class _Error(msgspec.Struct):
     message: str = ""
 
 
-async def _read_body(tunnel: EngineConnection, silence: Seconds) -> bytes:
-    """Read the body of one answer into memory."""
+async def _read_body(connection: EngineConnection, read_timeout: Seconds) -> bytes:
+    """Read the body of a response into memory."""
     body = bytearray()
-    async with aclosing(tunnel.iter_body(silence)) as pieces:
-        async for piece in pieces:
-            body += piece
-            if len(body) > _ANSWER_BYTES:
+    async with aclosing(connection.iter_body(read_timeout)) as chunks:
+        async for chunk in chunks:
+            body += chunk
+            if len(body) > _RESPONSE_BYTES:
                 raise EngineUnavailable("the Docker Engine's answer is too long")
     return bytes(body)
 
 
-async def _objects(tunnel: EngineConnection, silence: Seconds) -> AsyncGenerator[Json, None]:
-    """A stream of JSON objects; engines end each with a newline."""
+async def _objects(
+    connection: EngineConnection, read_timeout: Seconds
+) -> AsyncGenerator[Json, None]:
+    """Yield the newline-separated JSON objects of a response's body."""
     lines = LineSplitter()
-    while not isinstance(event := await tunnel.next_event(silence), h11.EndOfMessage):
+    while not isinstance(event := await connection.next_event(read_timeout), h11.EndOfMessage):
         if isinstance(event, h11.Data):
             for line in lines.feed(bytes(event.data)):
                 if line.strip():

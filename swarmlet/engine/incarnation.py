@@ -23,14 +23,14 @@ _PROC: Final = Path("/proc")
 
 
 class Incarnation(msgspec.Struct, frozen=True):
-    """One life of an engine. ``started_at`` is 0 where it cannot be known."""
+    """One run of an engine, from start to exit. ``started_at`` is 0 if it is unknown."""
 
     name: str
     started_at: Instant
 
 
 def engine_incarnation(peer: bytes) -> Incarnation:
-    """Name the engine whose socket has these peer credentials."""
+    """Identify the run of the engine whose socket has these peer credentials."""
     boot = _boot()
     pid, _, _ = UCRED.unpack(peer)
     pids = [pid] if pid > 1 else _engines()  # 1: systemd; 0: outside this process namespace
@@ -45,7 +45,7 @@ def engine_incarnation(peer: bytes) -> Incarnation:
 
 
 def host_incarnation() -> Incarnation:
-    """Name the life of this host."""
+    """Identify this host's current boot, for engines whose containers outlive them."""
     return Incarnation(name=_boot(), started_at=_boot_offset_to_instant(0))
 
 
@@ -54,7 +54,7 @@ def _boot() -> str:
 
 
 def _boot_offset_to_instant(since_boot: float) -> Instant:
-    """When it was so many seconds after the boot."""
+    """Convert seconds since the boot to wall-clock time."""
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - since_boot
     return Instant(clock.wall_clock() - int(age * 1e9))
 

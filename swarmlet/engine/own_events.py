@@ -1,9 +1,9 @@
 """Hides swarmlet's own actions from the engine events that users see.
 
-A copy of an overlay network is no network of a user's: nobody sees it come or go, and a container
-joins the overlay, not the copy. Health checks that the agent makes
-(:mod:`swarmlet.agent.tasks.prober`) are not shown at all. An event may come before the answer to
-the call that made it.
+The local copy of an overlay network is hidden: its creation and removal are not shown, and a
+container appears to join the overlay. Health checks that the agent runs
+(:mod:`swarmlet.agent.tasks.prober`) are hidden too. An event may arrive before the response to the
+call that caused it.
 """
 
 from collections import OrderedDict
@@ -15,7 +15,7 @@ import msgspec
 
 _V = TypeVar("_V")
 
-#: Copies and commands that are remembered, each: the engine itself keeps 256 events.
+#: How many networks and how many execs are cached; the engine itself keeps 256 events.
 REMEMBERED: Final = 1_000
 
 
@@ -31,7 +31,7 @@ class _Event(msgspec.Struct):
 
 
 class OwnEventFilter:
-    """Networks and commands that swarmlet made at the engine, to tell their events by."""
+    """Tracks the networks and execs that swarmlet creates, and filters their engine events."""
 
     def __init__(self) -> None:
         self._creating: set[str] = set()
@@ -42,7 +42,7 @@ class OwnEventFilter:
 
     @contextmanager
     def creating_network(self, name: str) -> Iterator[None]:
-        """Inside, the engine makes a copy of this name."""
+        """Mark a local network of this name as swarmlet's own while it is being created."""
         self._creating.add(name)
         try:
             yield
@@ -50,12 +50,12 @@ class OwnEventFilter:
             self._creating.discard(name)
 
     def record_network(self, engine_id: str, network_id: str) -> None:
-        """The engine has a copy of a network."""
+        """Record that an engine's network is the local copy of a cluster network."""
         _remember(self._copies, engine_id, network_id)
 
     @contextmanager
     def creating_exec(self, container: str, command: Sequence[str]) -> Iterator[None]:
-        """Inside, the engine makes a command in a container."""
+        """Mark an exec of this command as swarmlet's own while it is being created."""
         key = (container, " ".join(command))
         self._pending_execs.add(key)
         try:
@@ -64,11 +64,11 @@ class OwnEventFilter:
             self._pending_execs.discard(key)
 
     def record_exec(self, ident: str) -> None:
-        """The engine has made a command."""
+        """Record the ID of an exec that swarmlet created, so that its events are hidden."""
         _remember(self._commands, ident, None)
 
     def filter_event(self, line: bytes) -> bytes | None:
-        """An event of the engine, in JSON, as users see it; None: not at all."""
+        """Rewrite an engine's JSON event for users; None if it must be hidden."""
         event = msgspec.json.decode(line, type=_Event)
         if event.Type == "network":
             return self._network(line, event)

@@ -1,8 +1,8 @@
 """Replaces files mounted in a running container: ``remount.py PID SOURCE TARGET...``.
 
-A program, since a process with threads cannot enter another's mount namespace (setns(2)); started
-by its path, since importing the package would take longer than its work. A mount of another
-namespace can only be made from a detached copy: open_tree(2), move_mount(2), Linux 5.2.
+It is a separate program, since a process with threads cannot enter another mount namespace
+(setns(2)). It is started by its path, since importing the package would take longer than its work.
+Mounting into another namespace needs a detached copy: open_tree(2), move_mount(2), Linux 5.2.
 """
 
 import ctypes
@@ -23,24 +23,24 @@ _MOUNTS: Final = 0x20000
 
 
 def main(pid: str, source: str, *targets: str) -> None:
-    """Mount the ``source`` of here at ``targets`` of there, in place of what is mounted there."""
+    """Mount the host's ``source`` at ``targets`` in process ``pid``, replacing the old mounts."""
     libc = ctypes.CDLL(None, use_errno=True)
 
-    def done(result: int, operation: str) -> int:
+    def check(result: int, operation: str) -> int:
         if result < 0:
             number = ctypes.get_errno()
             raise OSError(number, os.strerror(number), operation)
         return result
 
     copies = [
-        done(libc.syscall(_OPEN_TREE, _AT_FDCWD, source.encode(), _CLONE | os.O_CLOEXEC), source)
+        check(libc.syscall(_OPEN_TREE, _AT_FDCWD, source.encode(), _CLONE | os.O_CLOEXEC), source)
         for _ in targets
     ]
     namespace_fd = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY)
-    done(libc.setns(namespace_fd, _MOUNTS), f"the mounts of process {pid}")
+    check(libc.setns(namespace_fd, _MOUNTS), f"the mounts of process {pid}")
     for copy, target in zip(copies, targets, strict=True):
-        done(libc.umount2(target.encode(), _DETACH | _NO_FOLLOW), target)
-        done(
+        check(libc.umount2(target.encode(), _DETACH | _NO_FOLLOW), target)
+        check(
             libc.syscall(_MOVE_MOUNT, copy, b"", _AT_FDCWD, target.encode(), _NO_SOURCE_PATH),
             target,
         )

@@ -1,4 +1,4 @@
-"""Which programs of this host listen on which ports, as far as services could take those."""
+"""Lists the ports on which this host's programs listen, to find conflicts with services."""
 
 # For each process and descriptor of a host, a Path would cost more than the system call.
 # ruff: noqa: PTH115, PTH208
@@ -16,25 +16,25 @@ import trio
 
 from swarmlet.model.listeners import Listener
 
-#: States of sockets in /proc/net: TCP that listens, UDP that is connected to nobody.
+#: Socket states in /proc/net: listening for TCP, unconnected for UDP.
 _OPEN: Final = {"tcp": "0A", "udp": "07"}
 
 #: The engine's listeners are those of containers, whose ports are compared elsewhere.
 _PROXY: Final = "docker-proxy"
 
-#: Names for containers are answered at addresses where no port is published.
+#: swarmlet's DNS server listens on addresses where no port is published.
 _OWN_PROGRAM: Final = "swarmlet"
 _DNS: Final = 53
 
 #: The relay for IPv6 clients has the ports of services.
 _RELAY: Final = "swarmlet.net.relay"
 
-#: Whoever has a port without a process: WireGuard, NFS. VXLAN devices share theirs.
+#: The owner of a port without a process: WireGuard, NFS. VXLAN devices share theirs.
 _KERNEL: Final = "the kernel"
 
 
 class ListeningSocket(NamedTuple):
-    """A socket that listens: at one address, or ("") at all."""
+    """A listening socket of this host. An empty ``address`` means all addresses."""
 
     protocol: str
     address: str
@@ -44,12 +44,12 @@ class ListeningSocket(NamedTuple):
 
 
 async def send_listeners(stream: trio.abc.SendStream) -> None:
-    """Say who listens, to whoever asks this node."""
+    """Send the list of this host's listening ports on a stream, as JSON."""
     await stream.send_all(msgspec.json.encode(await trio.to_thread.run_sync(list_listeners)))
 
 
 def list_listeners() -> tuple[Listener, ...]:
-    """Those of this host, without what containers have; it takes some milliseconds."""
+    """List this host's listening ports, except those of containers. Takes some milliseconds."""
     sockets = set[ListeningSocket]()
     for protocol in _OPEN:
         for family in ("", "6"):
@@ -84,7 +84,7 @@ def _is_for_containers(listener: Listener) -> bool:
 
 
 def parse_sockets(table: str, protocol: str) -> Iterator[ListeningSocket]:
-    """Read ``/proc/net/tcp`` or its like."""
+    """Parse the listening sockets from ``/proc/net/tcp``, ``udp`` or their IPv6 versions."""
     for line in table.splitlines()[1:]:
         fields = line.split()
         address, _, port = fields[1].partition(":")
@@ -95,7 +95,7 @@ def parse_sockets(table: str, protocol: str) -> Iterator[ListeningSocket]:
 
 
 def _address(text: str) -> str:
-    """An address as the kernel prints it: words of 4 bytes, each as this machine has them."""
+    """Parse a hexadecimal address of /proc/net: 4-byte words in the host's byte order."""
     words = (int(text[offset : offset + 8], 16) for offset in range(0, len(text), 8))
     raw = b"".join(word.to_bytes(4, sys.byteorder) for word in words)
     if not any(raw):
@@ -107,7 +107,7 @@ def _address(text: str) -> str:
 
 
 def _programs(inodes: Collection[str]) -> dict[str, str]:
-    """The names of those that have these sockets."""
+    """The name of the program that owns each of these sockets, by inode."""
     inode_by_link = {f"socket:[{inode}]": inode for inode in inodes}
     programs: dict[str, str] = {}
     own_namespace = os.readlink("/proc/self/ns/net")
@@ -119,13 +119,13 @@ def _programs(inodes: Collection[str]) -> dict[str, str]:
                 continue  # a container's
             if links := _open_files(pid) & inode_by_link.keys():
                 name = _program_name(Path("/proc", pid))
-                # Of several that have one, such as a server's workers, the first.
+                # If several processes share a socket, as a server's workers do, the first wins.
                 programs = {inode_by_link[link]: name for link in links} | programs
     return programs
 
 
 def _open_files(pid: str) -> set[str]:
-    """What its descriptors lead to; it may close some while we look."""
+    """The link targets of a process's file descriptors; skips those closed meanwhile."""
     targets = set[str]()
     for descriptor in os.listdir(f"/proc/{pid}/fd"):
         with suppress(OSError):

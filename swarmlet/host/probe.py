@@ -41,8 +41,8 @@ from swarmlet.runtime import packages, systemd
 #: Where root finds programs; a user's PATH may lack the latter two.
 _PATH: Final = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
 
-#: Makes one of each; what fails is printed with its name. The rules come on standard input.
-_TRIAL: Final = r"""
+#: Tries each kernel feature, and prints the name and error of each failure. Reads rules from stdin.
+_KERNEL_TEST: Final = r"""
 try() { name=$1; shift; said=$("$@" 2>&1) || printf '%s\037%s\036' "$name" "$said"; }
 ! command -v nft >/dev/null || try nft nft -f -
 ! command -v nft >/dev/null ||
@@ -53,13 +53,13 @@ try wireguard ip link add swlw0 type wireguard
 printf done
 """
 
-#: Seconds for the engine to say what it is: with thousands of containers it takes two or three.
-_ENGINE_WITHIN: Final = 15.0
+#: Timeout in seconds for the engine's info, which takes two or three with thousands of containers.
+_ENGINE_TIMEOUT: Final = 15.0
 
-#: Seconds for the trial, which takes some hundredths; a kernel may have to load modules for it.
-_TRIAL_WITHIN: Final = 20.0
+#: The test takes hundredths of a second, unless the kernel has to load modules.
+_KERNEL_TEST_TIMEOUT: Final = 20.0
 
-#: What adjtimex(2) returns of a clock that nobody synchronises, and more room than it fills.
+#: The result of adjtimex(2) for an unsynchronised clock, and a buffer larger than its struct.
 _UNSYNCHRONIZED: Final = 5
 _TIMEX_BYTES: Final = 512
 
@@ -69,16 +69,16 @@ _LISTENING: Final = "0A"
 async def gather_essential_facts(
     engine: Engine, state_dir: Path, *, data_port: int = DEFAULT_DATA_PORT
 ) -> HostFacts:
-    """What no node can do without, and little more: ``init`` and ``join`` wait for it.
+    """Gather only the facts that ``init`` and ``join`` need to check this machine.
 
-    The ``data_port`` 0 is one that is not known yet.
+    A ``data_port`` of 0 means that it is not known yet.
     """
     engine_facts = await _engine_facts(engine)
     return await trio.to_thread.run_sync(_essential_facts, engine_facts, state_dir, data_port)
 
 
 async def gather_facts_offline(config: DaemonConfig) -> HostFacts:
-    """The same where no daemon answers, by the settings that it would have."""
+    """Gather all facts about this machine without a daemon, using the daemon's settings."""
     return await gather_facts(Engine(config.engine_socket), Path(config.state_dir))
 
 
@@ -89,10 +89,10 @@ async def gather_facts(
     control_port: int = DEFAULT_CONTROL_PORT,
     data_port: int = DEFAULT_DATA_PORT,
 ) -> HostFacts:
-    """Everything about the machine; its part in a cluster is for the daemon to add."""
+    """Gather all facts about this machine, except its membership, which the daemon adds."""
     facts = await gather_essential_facts(engine, state_dir, data_port=data_port)
     blocked, suspects = await _firewalls(control_port, data_port)
-    rest = await trio.to_thread.run_sync(_rest, facts, control_port)
+    rest = await trio.to_thread.run_sync(_add_other_facts, facts, control_port)
     return replace(rest, refusals=blocked, suspects=suspects)
 
 
@@ -105,12 +105,12 @@ async def services_past_firewall(tables: ForwardingTables) -> tuple[str, ...]:
 
 
 async def _engine_facts(engine: Engine) -> EngineFacts:
-    """What the engine says of itself, or why it says nothing."""
-    serving = dialect.systemd_unit(engine.socket_path)
-    if not engine.socket_path.exists() and serving != "docker":
+    """Query the engine for its facts, or record why it does not answer."""
+    unit = dialect.systemd_unit(engine.socket_path)
+    if not engine.socket_path.exists() and unit != "docker":
         return EngineFacts(
             error=f"cannot reach the engine: there is no {engine.socket_path}",
-            advice=f"install it, then run sudo systemctl enable --now {serving}",
+            advice=f"install it, then run sudo systemctl enable --now {unit}",
         )
     if not engine.socket_path.exists():
         docker = packages.install_command(["dockerd"], packages.detect_package_manager())
@@ -120,14 +120,14 @@ async def _engine_facts(engine: Engine) -> EngineFacts:
             "systemctl status docker says why it does not run",
         )
     try:
-        with trio.fail_after(_ENGINE_WITHIN):
+        with trio.fail_after(_ENGINE_TIMEOUT):
             info = await engine.info()
     except (EngineUnavailable, EngineError) as exc:
         return EngineFacts(error=exc.message, advice=exc.advice)
     except trio.TooSlowError:
-        service = serving.removesuffix(".socket")
+        service = unit.removesuffix(".socket")
         return EngineFacts(
-            error=f"the Docker Engine does not answer within {_ENGINE_WITHIN:g} s",
+            error=f"the Docker Engine does not answer within {_ENGINE_TIMEOUT:g} s",
             advice=f"journalctl -u {service} says why; if the engine hangs, run sudo systemctl "
             f"restart {service} (its containers may restart too)",
             hangs=True,
@@ -165,7 +165,7 @@ def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> Ho
     )
 
 
-def _rest(facts: HostFacts, control_port: int) -> HostFacts:
+def _add_other_facts(facts: HostFacts, control_port: int) -> HostFacts:
     cgroups, limits_memory = _cgroups()
     total, free = _memory()
     return replace(
@@ -183,13 +183,13 @@ def _rest(facts: HostFacts, control_port: int) -> HostFacts:
 
 
 def _has_member(state_dir: Path) -> bool:
-    with suppress(PermissionError):  # only root may know
+    with suppress(PermissionError):  # only root may read it
         return (state_dir / "identity").exists()
     return False
 
 
 def _missing_programs(programs: Iterable[str]) -> tuple[str, ...]:
-    """Those that are not installed. Where nft's library is, nobody needs the program."""
+    """The programs that are not installed. The library libnftables can stand in for nft."""
     missing = [name for name in programs if shutil.which(name, path=_PATH) is None]
     if "nft" in missing:
         with suppress(OSError):
@@ -199,28 +199,28 @@ def _missing_programs(programs: Iterable[str]) -> tuple[str, ...]:
 
 
 def _try_kernel() -> dict[str, str] | None:
-    """What the kernel does not make, and what was said; None where nothing can be tried."""
+    """Test kernel features in a new namespace. Returns the errors; None if it cannot run."""
     rules = replace_script(
         build_plan(ForwardingTables(me=1), HostNetworkFacts(underlay="eth0")).rules
     )
     try:
-        done = subprocess.run(  # noqa: S603  # no shell of ours: a text that does not change
-            ["unshare", "--net", "sh", "-c", _TRIAL],  # noqa: S607  # by PATH, as all programs
+        process = subprocess.run(  # noqa: S603  # the script is a constant
+            ["unshare", "--net", "sh", "-c", _KERNEL_TEST],  # noqa: S607  # by PATH, as all programs
             input=rules,
             capture_output=True,
             check=False,
             env={"PATH": _PATH, "LC_ALL": "C"},
             text=True,
-            timeout=_TRIAL_WITHIN,
+            timeout=_KERNEL_TEST_TIMEOUT,
         )
     except (OSError, subprocess.TimeoutExpired):
         return None
-    return parse_probe_output(done.stdout)
+    return parse_probe_output(process.stdout)
 
 
-def parse_probe_output(printed: str) -> dict[str, str] | None:
-    """Read what the trial printed; None if it did not come to its end."""
-    *failures, end = printed.split("\036")
+def parse_probe_output(output: str) -> dict[str, str] | None:
+    """Parse the errors by feature from the kernel test's output; None if it was cut short."""
+    *failures, end = output.split("\036")
     if end != "done":
         return None
     pairs = (failure.partition("\037") for failure in failures)
@@ -230,7 +230,7 @@ def parse_probe_output(printed: str) -> dict[str, str] | None:
 async def _firewalls(
     control_port: int, data_port: int
 ) -> tuple[tuple[FirewallBlock, ...], tuple[str, ...]]:
-    """Who refuses, or may refuse, what comes from other nodes; nobody where it cannot be read."""
+    """The firewall rules that do or may block other nodes; empty if they cannot be read."""
     samples = required_packets(data_port=data_port, control_port=control_port, underlay="")
     try:
         return await find_firewall_blocks(open_nft(CommandRunner()), samples)
@@ -239,7 +239,7 @@ async def _firewalls(
 
 
 def _owner(protocol: str, number: int) -> str:
-    """The program that has a port, or nothing. VXLAN devices share theirs, and are no programs."""
+    """The program that uses a port, or "". VXLAN devices share their ports, and do not count."""
     tables = (_read(f"/proc/net/{protocol}{family}") for family in ("", "6"))
     inode = next(filter(None, (find_socket_inode(table, protocol, number) for table in tables)), "")
     if not inode:
@@ -248,7 +248,7 @@ def _owner(protocol: str, number: int) -> str:
 
 
 def find_socket_inode(table: str, protocol: str, number: int) -> str:
-    """The inode of the socket that has a port, by ``/proc/net/tcp`` and its like; or nothing."""
+    """The inode of the socket on a port, from a table like ``/proc/net/tcp``; "" if none."""
     for line in table.splitlines()[1:]:
         fields = line.split()
         has_port = int(fields[1].rpartition(":")[2], 16) == number
@@ -260,7 +260,7 @@ def find_socket_inode(table: str, protocol: str, number: int) -> str:
 def _program(inode: str) -> str:
     link = f"socket:[{inode}]"
     for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # it has ended, or is not ours to look at
+        with suppress(OSError):  # it has ended, or access is denied
             if any(str(descriptor.readlink()) == link for descriptor in (process / "fd").iterdir()):
                 name = (process / "comm").read_text().strip()
                 return f"{name} (process {process.name})"
@@ -268,16 +268,16 @@ def _program(inode: str) -> str:
 
 
 def _disks(paths: Iterable[str]) -> Iterator[DiskFacts]:
-    """The file systems of these, each once; of what is not there yet, where it will be."""
+    """The file system of each path, once each; for a missing path, that of its nearest parent."""
     seen = set[int]()
     for path in map(Path, paths):
-        with suppress(OSError):  # an engine elsewhere keeps its images elsewhere
+        with suppress(OSError):  # a remote engine's directory may not exist here
             existing = next(ancestor for ancestor in (path, *path.parents) if ancestor.exists())
             if (device := existing.stat().st_dev) in seen:
                 continue
             seen.add(device)
             stats = os.statvfs(existing)
-            files = stats.f_favail if stats.f_files else -1  # btrfs makes them as it goes
+            files = stats.f_favail if stats.f_files else -1  # btrfs has no fixed number of inodes
             yield DiskFacts(
                 path=str(path),
                 free=stats.f_bavail * stats.f_frsize,
@@ -295,14 +295,14 @@ def _cgroups() -> tuple[int, bool]:
 
 
 def _memory() -> tuple[int, int]:
-    """All of it and what is free, in bytes."""
+    """The total and the available memory, in bytes."""
     lines = (line.partition(":") for line in _read("/proc/meminfo").splitlines())
     sizes = {name: int(rest.split()[0]) * 1024 for name, _, rest in lines}
     return sizes.get("MemTotal", 0), sizes.get("MemAvailable", 0)
 
 
 def _clock_synchronized() -> bool | None:
-    """Whether the kernel is told the time; a question, as its first field says to set nothing."""
+    """Whether the clock is synchronised, by a read-only call of adjtimex(2); None if unknown."""
     try:
         state = ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(_TIMEX_BYTES))
     except (OSError, AttributeError):

@@ -15,7 +15,7 @@ from swarmlet.engine.core import dialect
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime import systemd
 
-#: Late in the alphabet: what is read last counts.
+#: The high number makes it override other files.
 SYSCTL_FILE: Final = Path("/etc/sysctl.d/99-swarmlet.conf")
 
 _IP_FORWARD: Final = Path("/proc/sys/net/ipv4/ip_forward")
@@ -25,13 +25,13 @@ _STARTED_WITHIN: Final = 60.0
 
 
 class FixFailed(SwarmletError):
-    """It could not be mended here."""
+    """A repair by ``doctor --fix`` failed."""
 
     code = "not-mended"
 
 
 def enable_ip_forward(file: Path = SYSCTL_FILE, setting: Path = _IP_FORWARD) -> str:
-    """Let the kernel pass packets on, now and after each boot."""
+    """Enable IPv4 forwarding, now and after each boot, and describe what was done."""
     try:
         file.write_text("# By swarmlet doctor --fix ip-forward.\nnet.ipv4.ip_forward = 1\n")
         setting.write_text("1\n")
@@ -88,7 +88,7 @@ def _daemon() -> str:
             advice=f"run sudo {systemd.program_path()} install",
         )
     _run("systemctl", "enable", "swarmletd.service")
-    _run("systemctl", "restart", "swarmletd.service")  # it may hang, and no container is touched
+    _run("systemctl", "restart", "swarmletd.service")  # it may hang; containers are not affected
     return "swarmletd.service was started and will start at each boot"
 
 
@@ -96,7 +96,7 @@ def _run(*words: str) -> None:
     """Run a program that must succeed. Raises FixFailed."""
     command = " ".join(words)
     try:
-        done = subprocess.run(  # noqa: S603  # the words are ours
+        process = subprocess.run(  # noqa: S603  # the words are ours
             words,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -106,8 +106,8 @@ def _run(*words: str) -> None:
         )
     except (OSError, subprocess.TimeoutExpired) as exc:
         raise FixFailed(f"{command}: {exc}", advice=_BY_HAND) from exc
-    if done.returncode:
-        message = " ".join(done.stderr.split()) or f"exit status {done.returncode}"
+    if process.returncode:
+        message = " ".join(process.stderr.split()) or f"exit status {process.returncode}"
         raise FixFailed(f"{command}: {message}", advice=_BY_HAND)
 
 
@@ -115,7 +115,7 @@ _BY_HAND: Final = (
     "this machine may need another command: run that one, then run swarmlet doctor again"
 )
 
-#: What mends a check, by the check's name; it returns what it did. Raises FixFailed.
+#: The repair for each check, by name. Each returns what it did, or raises FixFailed.
 FIXES: Final[Mapping[str, Callable[[], str]]] = {
     "engine": _engine,
     "ip-forward": enable_ip_forward,

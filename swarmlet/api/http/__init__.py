@@ -1,1 +1,1 @@
-"""HTTP/1.1 on trio, and the proxy to engines. It knows no route."""
+"""An HTTP/1.1 server on trio, and the proxy to engines. The routes are elsewhere."""

@@ -1,4 +1,4 @@
-"""One HTTP request and the answer to it, as handlers see them."""
+"""One HTTP request and its response, as handlers see them."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -12,18 +12,18 @@ import trio
 from swarmlet.engine.connection import CHUNK, PushbackStream, RawHeaders
 from swarmlet.errors import InvalidInput
 
-#: Bytes of further requests that are kept while one is answered; a client that sends more waits.
+#: Bytes of pipelined requests that are buffered during a response; more are not read yet.
 _PIPELINED_BYTES: Final = 65_536
 
-#: Lines of a request's head. Clients send some ten; h11 reads them all at once, which takes it half
-#: a second where they are as many as their bytes allow.
+#: The most lines in a request's head. Clients send about ten; h11 parses all at once, which takes
+#: half a second if the head is filled with tiny lines.
 _HEAD_LINES: Final = 1000
 
 #: Headers that announce a body.
 _FRAMING: Final = frozenset({b"content-length", b"transfer-encoding"})
 
-#: The request has ended, the answer is due, and nothing may follow it.
-_LAST_ANSWER_DUE: Final = {h11.CLIENT: h11.MUST_CLOSE, h11.SERVER: h11.SEND_RESPONSE}
+#: The h11 states in which the request is complete and its response is the connection's last.
+_LAST_RESPONSE_DUE: Final = {h11.CLIENT: h11.MUST_CLOSE, h11.SERVER: h11.SEND_RESPONSE}
 
 #: Headers that h11 would write as they are: printable, and not about framing.
 _PLAIN_NAME: Final = re.compile(
@@ -31,23 +31,23 @@ _PLAIN_NAME: Final = re.compile(
 )
 _PLAIN_VALUE: Final = re.compile(rb"[!-~]+(?: [!-~]+)*")
 
-#: They have no body by definition (RFC 9110, 8.6 and 15.4.5).
+#: Statuses that never have a body (RFC 9110, 8.6 and 15.4.5).
 _BODILESS: Final = frozenset({204, 304})
 
-#: The words of a status line. Clients need none, but scripts look for "200 OK" in it.
-_WORDS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
+#: Reason phrases are optional, but scripts search for "200 OK".
+_REASON_PHRASES: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 
 
 class ClientGone(Exception):
-    """The client closed its connection, or does not read its answer: nobody is left to tell."""
+    """The client closed its connection or stopped reading, so no response can be sent."""
 
 
 class ResponseTruncated(Exception):
-    """An answer ended in its middle, and not by our fault: its client must see that it is cut."""
+    """A response broke off because of the engine or the client; the connection must be closed."""
 
 
 class RequestTooLarge(InvalidInput):
-    """The body is longer than its endpoint allows."""
+    """The request's body is longer than its endpoint allows."""
 
     code, http_status = "too-large", 413
 
@@ -60,7 +60,7 @@ class RequestTooSlow(InvalidInput):
 
 @contextmanager
 def client_errors() -> Iterator[None]:
-    """Map what a broken client connection raises."""
+    """Turn the errors of a broken client connection into ClientGone."""
     try:
         yield
     except (trio.BrokenResourceError, trio.ClosedResourceError) as exc:
@@ -76,7 +76,7 @@ class HttpConnection:
         self.hijacked = False
 
     async def receive(self) -> bool:
-        """Take what the client sends next; False at its end."""
+        """Read the client's next bytes into the HTTP parser. Returns False at EOF."""
         if self.http.they_are_waiting_for_100_continue:
             await self.send(h11.InformationalResponse(status_code=100, headers=[]))
         with client_errors():
@@ -85,19 +85,19 @@ class HttpConnection:
         return bool(data)
 
     async def next_event(self) -> h11.Event | type[h11.PAUSED]:
-        """The next part of the request. Raises h11.RemoteProtocolError."""
+        """Wait for the next h11 event of the request. Raises h11.RemoteProtocolError."""
         while (event := self.ready_event()) is h11.NEED_DATA:
             await self.receive()
         return event  # type: ignore[return-value]  # the other sentinel was handled
 
     def ready_event(self) -> h11.Event | type[h11.NEED_DATA] | type[h11.PAUSED]:
-        """The next part of the request if it is here, or NEED_DATA. Raises as next_event."""
+        """Like :meth:`next_event`, but return NEED_DATA instead of waiting."""
         if self.http.their_state is h11.IDLE:
             self._count_lines()
         return self.http.next_event()
 
     def begin(self, head: h11.Request) -> "HttpRequest":
-        """A request whose head has come; one without a body has ended with it."""
+        """Build a request from its head, and consume its end if it has no body."""
         request = HttpRequest(head)
         if not request.has_body:
             self.http.next_event()
@@ -109,19 +109,19 @@ class HttpConnection:
             raise h11.RemoteProtocolError("too many headers", error_status_hint=431)
 
     async def send(self, *events: h11.Event) -> None:
-        """Send parts of the answer, in one write."""
+        """Send h11 events of the response in one write."""
         data = b"".join(part for event in events if (part := self.http.send(event)))
         if data:
             await self.write(data)
 
     async def write(self, data: bytes) -> None:
-        """Send bytes past h11."""
+        """Send raw bytes to the client, bypassing h11."""
         with client_errors():
             await self.stream.send_all(data)
 
     @property
     def buffered(self) -> bytes:
-        """What was received and not parsed yet."""
+        """The bytes that were received but not parsed yet."""
         return bytes(self.http.trailing_data[0])
 
 
@@ -135,13 +135,13 @@ class HttpRequest:
 
     @property
     def has_body(self) -> bool:
-        """Whether one is announced, and may have bytes."""
+        """Whether the headers announce a body that may be non-empty."""
         return any(name in _FRAMING and value != b"0" for name, value in self.headers)
 
     def require_unambiguous_length(self) -> None:
-        """Raise h11.RemoteProtocolError for a body whose length is told in two ways.
+        """Raise h11.RemoteProtocolError if both Content-Length and Transfer-Encoding are set.
 
-        An engine behind us may believe the other one, and take a part of it for the next request.
+        The engine might use the other header, and read a part of the body as a new request.
         """
         if {name for name, _ in self.headers} >= _FRAMING:
             raise h11.RemoteProtocolError("both Content-Length and Transfer-Encoding")
@@ -158,22 +158,29 @@ class HttpRequest:
 
 
 def response_head(status: int, headers: RawHeaders) -> h11.Response:
-    """The head of an answer, for h11 to write."""
-    return h11.Response(status_code=status, headers=headers, reason=_WORDS.get(status, b""))
+    """Build the h11 event for a response's status line and headers."""
+    return h11.Response(
+        status_code=status, headers=headers, reason=_REASON_PHRASES.get(status, b"")
+    )
 
 
 def final_response_head(status: int, headers: RawHeaders, length: int) -> bytes:
-    """What h11 writes before the last body of a connection; b"" for what it has to judge."""
+    """Serialise the head of a connection's last response; b"" if that must be left to h11."""
     is_plain = all(_PLAIN_NAME.fullmatch(k) and _PLAIN_VALUE.fullmatch(v) for k, v in headers)
     if status in _BODILESS or not is_plain:
         return b""
     lines = b"".join([b"%s: %s\r\n" % header for header in headers])
     last_headers = b"content-length: %d\r\nConnection: close\r\n\r\n" % length
-    return b"HTTP/1.1 %d %s\r\n%s%s" % (status, _WORDS.get(status, b""), lines, last_headers)
+    return b"HTTP/1.1 %d %s\r\n%s%s" % (
+        status,
+        _REASON_PHRASES.get(status, b""),
+        lines,
+        last_headers,
+    )
 
 
 class Exchange:
-    """A request with its body, and the ways to answer it.
+    """An HTTP request with its body, and the methods to respond to it.
 
     Either one :meth:`respond`; or :meth:`start`, any number of :meth:`send`, :meth:`end`; or
     :meth:`hijack`, after which the connection belongs to the handler.
@@ -181,7 +188,7 @@ class Exchange:
 
     def __init__(
         self,
-        wire: HttpConnection,
+        connection: HttpConnection,
         request: HttpRequest,
         *,
         send_seconds: float,
@@ -192,122 +199,123 @@ class Exchange:
         self.started = False
         self.closing = False
         self._draining = draining
-        self._wire = wire
+        self._connection = connection
         self._send_seconds = send_seconds
         self._silence_seconds = silence_seconds
         self._buffered_body: bytes | None = None
 
     @property
     def connection(self) -> trio.abc.HalfCloseableStream:
-        """What the request came through, for who wants to know from whom."""
-        return self._wire.stream
+        """The client's stream, from which a handler can identify the client."""
+        return self._connection.stream
 
     async def receive_body(self) -> bytes:
-        """The next piece of the request's body, b"" at its end. Raises RequestTooSlow."""
-        if self._wire.http.their_state is not h11.SEND_BODY:
+        """The next chunk of the request's body, b"" at its end. Raises RequestTooSlow."""
+        if self._connection.http.their_state is not h11.SEND_BODY:
             return b""
         with trio.move_on_after(self._silence_seconds):
-            await trio.lowlevel.checkpoint()  # pieces may be many, and here already
-            event = await self._wire.next_event()
+            await trio.lowlevel.checkpoint()  # many chunks may be buffered
+            event = await self._connection.next_event()
             return bytes(event.data) if isinstance(event, h11.Data) else b""
         raise RequestTooSlow(
             f"no part of the request's body arrived for {self._silence_seconds:g} s"
         )
 
     async def read_body(self, *, limit: int, seconds: float) -> bytes:
-        """The whole body; the same again when called again. Raises RequestTooLarge or -Slow."""
+        """Read the whole body, and cache it. Raises RequestTooLarge or RequestTooSlow."""
         if self._buffered_body is not None:
             return self._buffered_body
         body = bytearray()
         with trio.move_on_after(seconds):
-            while self._wire.http.their_state is h11.SEND_BODY:
-                event = await self._wire.next_event()
+            while self._connection.http.their_state is h11.SEND_BODY:
+                event = await self._connection.next_event()
                 if not isinstance(event, h11.Data):
                     break
                 body += event.data
                 if len(body) > limit:
                     raise RequestTooLarge(f"the request's body is longer than {limit} bytes")
-                await trio.lowlevel.checkpoint()  # pieces may be many, and here already
+                await trio.lowlevel.checkpoint()  # many chunks may be buffered
             self._buffered_body = bytes(body)
             return self._buffered_body
         raise RequestTooSlow(f"the request's body did not arrive within {seconds:g} s")
 
     async def respond(self, status: int, headers: RawHeaders, body: bytes = b"") -> None:
-        """Answer at once. A client that does not read its answer in time is dropped."""
+        """Send a complete response. A client that does not read it in time is dropped."""
         payload = b"" if self.request.method == "HEAD" else body
         with trio.move_on_after(self._send_seconds):
-            # Where nothing follows on the connection, h11 has nothing to remember: it would take a
-            # tenth of the time of a small request.
-            if self._wire.http.states == _LAST_ANSWER_DUE and (
+            # The last response of a connection bypasses h11, whose state is no longer needed. This
+            # saves a tenth of the time of a small request.
+            if self._connection.http.states == _LAST_RESPONSE_DUE and (
                 head := final_response_head(status, headers, len(body))
             ):
                 self.started = True
-                await self._wire.write(head + payload)
+                await self._connection.write(head + payload)
                 return
             length = [] if status in _BODILESS else [(b"content-length", b"%d" % len(body))]
             events: list[h11.Event] = [self._head(status, [*headers, *length])]
             events += [h11.Data(data=payload)] if payload else []
-            await self._wire.send(*events, h11.EndOfMessage())
+            await self._connection.send(*events, h11.EndOfMessage())
             return
         raise ClientGone
 
     async def send_informational(self, status: int, headers: RawHeaders) -> None:
-        """Send an interim answer (1xx)."""
-        await self._wire.send(h11.InformationalResponse(status_code=status, headers=headers))
+        """Send an interim response (1xx)."""
+        await self._connection.send(h11.InformationalResponse(status_code=status, headers=headers))
 
     async def start(self, status: int, headers: RawHeaders) -> None:
-        """Begin a streamed answer."""
-        await self._wire.send(self._head(status, headers))
+        """Send the status and headers of a streamed response."""
+        await self._connection.send(self._head(status, headers))
 
     async def send(self, data: bytes) -> None:
-        """Send a piece of a streamed answer; waits for a slow reader."""
-        await self._wire.send(h11.Data(data=data))
+        """Send a chunk of a streamed response; waits for a slow reader."""
+        await self._connection.send(h11.Data(data=data))
 
     async def send_promptly(self, data: bytes) -> None:
-        """Send a piece of an answer that holds memory.
+        """Send a chunk with a timeout, for a streamed response that holds much memory.
 
         Raises ResponseTruncated for a stalled reader.
         """
         with trio.move_on_after(self._send_seconds):
-            if data:  # an empty chunk would end the answer
+            if data:  # an empty chunk would end the response
                 await self.send(data)
             return
         raise ResponseTruncated(f"the client did not read for {self._send_seconds:g} s")
 
     async def end(self, trailers: Iterable[tuple[bytes, bytes]] = ()) -> None:
-        """End a streamed answer."""
-        await self._wire.send(h11.EndOfMessage(headers=list(trailers)))
+        """End a streamed response."""
+        await self._connection.send(h11.EndOfMessage(headers=list(trailers)))
 
     async def hijack(self, status: int, headers: RawHeaders) -> PushbackStream:
-        """Answer with 101 (only if the client asked to upgrade) or a raw stream after another head.
+        """Send a response head, then hand over the raw connection, as for attach and exec.
 
-        The request's body must have been read. Returns the connection, from its next byte on.
+        Status 101 requires that the client asked for an upgrade. The request's body must have been
+        read. The returned stream begins at the client's next byte.
         """
         self.started = True
-        self._wire.hijacked = True
-        first = self._wire.buffered
+        self._connection.hijacked = True
+        first = self._connection.buffered
         if status == 101:
-            head = self._wire.http.send(
+            head = self._connection.http.send(
                 h11.InformationalResponse(status_code=101, headers=headers, reason=b"UPGRADED")
             )
-        else:  # past h11, which would frame the body
+        else:  # bypass h11, which would frame the body
             lines = [b"HTTP/1.1 %d OK" % status, *(b"%s: %s" % pair for pair in headers)]
             head = b"\r\n".join([*lines, b"", b""])
         with client_errors():
-            await self._wire.stream.send_all(head or b"")
-        return PushbackStream(self._wire.stream, first)
+            await self._connection.stream.send_all(head or b"")
+        return PushbackStream(self._connection.stream, first)
 
     async def wait_disconnected(self) -> None:
         """Return when the client has closed its end. The request's body must have been read.
 
-        What it sends meanwhile is its next request and waits, as the client will past a bound.
+        Pipelined requests are buffered meanwhile; beyond a limit, reading stops.
         """
-        while await self._wire.receive():
-            if len(self._wire.buffered) > _PIPELINED_BYTES:
+        while await self._connection.receive():
+            if len(self._connection.buffered) > _PIPELINED_BYTES:
                 await trio.sleep_forever()
 
     async def watch_client(self) -> None:
-        """Raise ClientGone when the client leaves: beside a streamed answer that may be silent."""
+        """Raise ClientGone when the client disconnects. Runs beside a streamed response."""
         while await self.receive_body():
             pass
         await self.wait_disconnected()

@@ -1,8 +1,8 @@
 """HTTP/1.1 server on trio and h11 (docs/design/api.md).
 
-One task a connection. A handler gets an :class:`Exchange`; whatever it raises, or what answering
-for it raises, ends its connection and nothing else. Cancelling :meth:`HttpServer.serve` drains: no
-new connections or requests, running ones get a deadline.
+Each connection has one task. A handler gets an :class:`Exchange`; an error in the handler or in its
+response ends only that connection. Cancelling :meth:`HttpServer.serve` drains the server: it
+accepts no new connections or requests, and running requests get a deadline.
 """
 
 import contextlib
@@ -29,21 +29,21 @@ _log: Final = structlog.get_logger("swarmlet.api")
 
 HttpHandler = Callable[[Exchange], Awaitable[None]]
 
-#: Seconds between two lines of the log on refused connections.
+#: Seconds between log entries about refused connections.
 _REFUSAL_LOG_INTERVAL: Final = 30.0
 
-#: What accept(2) says when descriptors or memory run out, and seconds until the next try.
+#: The errors of accept(2) when descriptors or memory run out, and seconds until the retry.
 _RESOURCE_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 _ACCEPT_RETRY_DELAY: Final = 0.1
 
-#: Requests that go on in one round of a busy event loop.
+#: Requests that may start in one iteration of a busy event loop.
 _REQUESTS_PER_ROUND: Final = 8
 
 _JSON: Final = (b"content-type", b"application/json")
 
 
 class HttpLimits(msgspec.Struct, frozen=True, kw_only=True):
-    """Bounds on what clients can make the daemon do."""
+    """Size limits and timeouts that protect the HTTP server from its clients."""
 
     #: All headers of a request. ``docker build`` sends all stored credentials in one, some 2 KiB
     #: each; Go's servers allow 1 MiB, nginx 32 KiB.
@@ -53,33 +53,33 @@ class HttpLimits(msgspec.Struct, frozen=True, kw_only=True):
     #: From a request's first byte to the end of its headers: local clients need a millisecond, a
     #: client on a machine that swaps may need seconds.
     header_seconds: float = 10.0
-    #: Between requests. Clients keep connections in pools and make new ones for the asking.
+    #: Idle time between requests. Clients pool connections, and reconnect when needed.
     idle_seconds: float = 120.0
     #: For a client to read an answer that is ready. Paused clients (^Z) must not hold memory.
     send_seconds: float = 30.0
-    #: Between two pieces of a body. A pipe into ``docker load`` may pause; one that stands still
-    #: for so long holds a connection here and one at the engine for nothing.
+    #: Between two chunks of a body. A pipe into ``docker load`` may pause, but a stalled one holds
+    #: a connection here and another at the engine.
     silence_seconds: float = 600.0
     #: Unread rest of a body that is skipped to keep a connection usable; Go's server skips 256 KiB.
     leftover_bytes: int = 256 * 1024
-    #: For that rest to arrive, and for the last bytes of a connection to be taken.
+    #: For that rest to arrive, and for the client to read the last bytes of a connection.
     linger_seconds: float = 1.0
-    #: From cancellation to the cut of what still runs. Writes end within 2 s (no quorum), streams
-    #: never do; systemd would kill after 90 s.
+    #: From cancellation until running requests are cut. Writes end within 2 s (no quorum), streams
+    #: never do; systemd would kill the daemon after 90 s.
     drain_seconds: float = 5.0
 
     @classmethod
     def for_descriptor_limit(cls, descriptors: int) -> "HttpLimits":
-        """For a process with so many descriptors.
+        """The limits for a process that may open this many file descriptors.
 
-        A proxied connection takes two, and half of all are for Raft, agents and the engine. More
-        than 4096 clients of one machine are a loop that forgot to close.
+        A proxied connection takes two, and half of all are reserved for Raft, agents and the
+        engine. More than 4096 connections to one machine indicate a leak.
         """
         return cls(connections=min(max(descriptors // 4, 64), 4096))
 
 
 class HttpStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """Counters of a server."""
+    """A snapshot of an HTTP server's counters of connections, requests and errors."""
 
     connections: int
     idle: int
@@ -93,7 +93,7 @@ class HttpStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Counters:
-    """What :class:`HttpStatistics` shows."""
+    """The mutable counters behind :class:`HttpStatistics`."""
 
     def __init__(self) -> None:
         self.accepted = self.refused = self.requests = 0
@@ -102,7 +102,7 @@ class _Counters:
 
 
 class HttpServer:
-    """Serves one handler on any number of streams."""
+    """An HTTP/1.1 server that passes the requests of all its connections to one handler."""
 
     def __init__(self, handler: HttpHandler, *, limits: HttpLimits | None = None) -> None:
         self._handler = handler
@@ -112,7 +112,7 @@ class HttpServer:
         self._idle: set[trio.CancelScope] = set()
         self._draining = trio.Event()
         self._refusals_logged_at = float("-inf")
-        #: Requests pass it when they arrive. Handlers use it where many of them wake together.
+        #: Limits how many requests start, or wake together, in one iteration of the event loop.
         self.gate = RoundGate(_REQUESTS_PER_ROUND)
 
     def statistics(self) -> HttpStatistics:
@@ -128,8 +128,8 @@ class HttpServer:
     ) -> None:
         """Accept connections until cancelled; then drain. Closes the listener.
 
-        ``connection`` serves one and closes it, by way of :meth:`serve_stream`, which does it alone
-        unless given.
+        ``connection`` serves and closes each accepted stream. It defaults to :meth:`serve_stream`,
+        which a replacement must call.
         """
         async with trio.open_nursery() as nursery:
             connections = await nursery.start(self._connections)
@@ -158,7 +158,7 @@ class HttpServer:
             except OSError as exc:
                 if exc.errno not in _RESOURCE_ERRORS:
                     raise
-                if not warned:  # once, however long it lasts: a full log helps nobody
+                if not warned:  # once per outage, so as not to fill the log
                     _log.error("accept-failed", reason=exc.strerror)
                 warned = True
                 await trio.sleep(_ACCEPT_RETRY_DELAY)
@@ -172,7 +172,7 @@ class HttpServer:
             scope.cancel()
 
     async def _connections(self, *, task_status: trio.TaskStatus[trio.Nursery]) -> None:
-        """Hold the connections' tasks: shielded, so that they outlive the accept loop."""
+        """Run the nursery of the connections, shielded so that they outlive the accept loop."""
         with trio.CancelScope(shield=True) as shield:
             async with trio.open_nursery() as nursery:
                 task_status.started(nursery)
@@ -183,88 +183,88 @@ class HttpServer:
         """Serve one connection to its end, and close it."""
         self._count.accepted += 1
         self._open += 1
-        wire = HttpConnection(stream, header_bytes=self._limits.header_bytes)
+        connection = HttpConnection(stream, header_bytes=self._limits.header_bytes)
         try:
             if self._open > self._limits.connections:
-                await self._refuse(wire)
+                await self._refuse(connection)
             else:
-                await self._requests(wire)
+                await self._requests(connection)
         except ClientGone:
             self._count.clients_gone += 1
         except Exception as exc:  # noqa: BLE001 - raised, it would cancel all connections
-            # Beyond its handler: a wire whose state forbids even the 500, or a bug in here.
+            # Outside the handler: the connection's state forbids even a 500, or this is a bug.
             self._count.broken_connections += 1
             _log.error("connection-failed", exc_info=exc)
         finally:
             self._open -= 1
             # Bounded within: linger_seconds, and cancellation cuts it short.
-            await self._close(wire)  # noqa: ASYNC102
+            await self._close(connection)  # noqa: ASYNC102
 
-    async def _refuse(self, wire: HttpConnection) -> None:
-        """Say that there are too many connections, at once: waiting would cost a descriptor."""
+    async def _refuse(self, connection: HttpConnection) -> None:
+        """Respond with 503 to a connection over the limit; queueing would cost a descriptor."""
         self._count.refused += 1
         now = trio.current_time()
         if now - self._refusals_logged_at >= _REFUSAL_LOG_INTERVAL:
             self._refusals_logged_at = now
             _log.warning("connections-refused", open=self._open, refused=self._count.refused)
-        await self._reject(wire, 503, "too many connections to the swarmlet daemon")
+        await self._reject(connection, 503, "too many connections to the swarmlet daemon")
 
-    async def _requests(self, wire: HttpConnection) -> None:
+    async def _requests(self, connection: HttpConnection) -> None:
         while True:
-            request = await self._next_request(wire)
-            if request is None or not await self._answer(wire, request):
+            request = await self._next_request(connection)
+            if request is None or not await self._handle_request(connection, request):
                 return
-            wire.http.start_next_cycle()
+            connection.http.start_next_cycle()
 
-    async def _next_request(self, wire: HttpConnection) -> HttpRequest | None:
+    async def _next_request(self, connection: HttpConnection) -> HttpRequest | None:
         """Wait for a request's head; None when the connection is over."""
-        if not wire.buffered and not await self._wait_first_byte(wire):
+        if not connection.buffered and not await self._wait_first_byte(connection):
             return None
         await self.gate.wait()
         try:
-            event = wire.ready_event()  # most heads come in one piece
+            event = connection.ready_event()  # most heads come in one piece
             if event is h11.NEED_DATA:
                 with trio.move_on_after(self._limits.header_seconds):
-                    event = await wire.next_event()
+                    event = await connection.next_event()
             if event is not h11.NEED_DATA:
-                return wire.begin(event) if isinstance(event, h11.Request) else None
-            await self._reject(wire, 408, "the request's headers did not arrive in time")
+                return connection.begin(event) if isinstance(event, h11.Request) else None
+            await self._reject(connection, 408, "the request's headers did not arrive in time")
         except h11.RemoteProtocolError as exc:
-            await self._reject(wire, exc.error_status_hint, f"malformed request: {exc}")
+            await self._reject(connection, exc.error_status_hint, f"malformed request: {exc}")
         return None
 
-    async def _wait_first_byte(self, wire: HttpConnection) -> bool:
+    async def _wait_first_byte(self, connection: HttpConnection) -> bool:
         """Wait while the connection is idle; False when it ends, times out or the server drains."""
         if self._draining.is_set():
             return False
         with trio.move_on_after(self._limits.idle_seconds) as scope:
             self._idle.add(scope)
             try:
-                return await wire.receive()
+                return await connection.receive()
             finally:
                 self._idle.discard(scope)
         return False
 
-    async def _reject(self, wire: HttpConnection, status: int, message: str) -> None:
-        """Answer what cannot be handed to the handler; the connection ends after it."""
+    async def _reject(self, connection: HttpConnection, status: int, message: str) -> None:
+        """Send an error for a request that cannot reach the handler; the connection then ends."""
         self._count.bad_requests += 1
-        if wire.http.our_state not in {h11.IDLE, h11.SEND_RESPONSE}:
+        if connection.http.our_state not in {h11.IDLE, h11.SEND_RESPONSE}:
             return
         body = msgspec.json.encode({"message": message})
         headers = [_JSON, (b"connection", b"close"), (b"content-length", b"%d" % len(body))]
         with trio.move_on_after(self._limits.linger_seconds):
-            await wire.send(
+            await connection.send(
                 response_head(status, headers),
                 h11.Data(data=body),
                 h11.EndOfMessage(),
             )
 
-    async def _answer(self, wire: HttpConnection, request: HttpRequest) -> bool:
-        """Run the handler; whether the connection can take another request."""
+    async def _handle_request(self, connection: HttpConnection, request: HttpRequest) -> bool:
+        """Run the handler for a request. Returns whether the connection can be reused."""
         self._count.requests += 1
         number = self._count.requests
         exchange = Exchange(
-            wire,
+            connection,
             request,
             send_seconds=self._limits.send_seconds,
             silence_seconds=self._limits.silence_seconds,
@@ -285,12 +285,12 @@ class HttpServer:
         except Exception as exc:  # noqa: BLE001 - isolation of handlers
             await self._handle_crash(exchange, number, exc)
             return False
-        if wire.hijacked or self._draining.is_set():
+        if connection.hijacked or self._draining.is_set():
             return False
-        return await self._reusable(wire)
+        return await self._reusable(connection)
 
     async def _handle_crash(self, exchange: Exchange, number: int, exc: Exception) -> None:
-        """A handler failed: log it, tell the client which log line is its own, go on serving."""
+        """Log a handler's crash, and respond with 500 and the request's number in the log."""
         self._count.broken_handlers += 1
         request = exchange.request
         _log.error(
@@ -304,44 +304,47 @@ class HttpServer:
         await self._end_with(exchange, 500, text)
 
     async def _end_with(self, exchange: Exchange, status: int, message: str) -> None:
-        """Answer, if nothing was yet, and end the connection."""
+        """Send an error and close the connection, unless the response has already begun."""
         if not exchange.started:
             exchange.closing = True
             await exchange.respond(status, [_JSON], msgspec.json.encode({"message": message}))
 
-    async def _reusable(self, wire: HttpConnection) -> bool:
-        """Whether another request may follow; what is left of this one's body is skipped first.
+    async def _reusable(self, connection: HttpConnection) -> bool:
+        """Skip the rest of the request's body, and return whether another request may follow.
 
-        That is done for a client that closes, too: one that still sends must not be cut off before
-        it reads why it was refused.
+        The body is skipped even on a connection that will close, so that a client that is still
+        sending can read why it was refused.
         """
-        if wire.http.our_state not in {h11.DONE, h11.MUST_CLOSE}:
+        if connection.http.our_state not in {h11.DONE, h11.MUST_CLOSE}:
             return False
-        if wire.http.they_are_waiting_for_100_continue:
+        if connection.http.they_are_waiting_for_100_continue:
             return False
-        if wire.http.their_state is h11.SEND_BODY:
-            await self._skip_rest(wire)
-        return wire.http.our_state is h11.DONE and wire.http.their_state is h11.DONE
+        if connection.http.their_state is h11.SEND_BODY:
+            await self._skip_rest(connection)
+        return connection.http.our_state is h11.DONE and connection.http.their_state is h11.DONE
 
-    async def _skip_rest(self, wire: HttpConnection) -> None:
-        """Take the rest of a body, if it is little."""
+    async def _skip_rest(self, connection: HttpConnection) -> None:
+        """Read and discard the rest of a request's body, up to a limit."""
         skipped = 0
         with trio.move_on_after(self._limits.linger_seconds):
-            while wire.http.their_state is h11.SEND_BODY and skipped < self._limits.leftover_bytes:
-                event = await self._body_event(wire)
+            while (
+                connection.http.their_state is h11.SEND_BODY
+                and skipped < self._limits.leftover_bytes
+            ):
+                event = await self._body_event(connection)
                 skipped += len(event.data) if isinstance(event, h11.Data) else 0
 
-    async def _body_event(self, wire: HttpConnection) -> object:
+    async def _body_event(self, connection: HttpConnection) -> object:
         try:
-            return await wire.next_event()
-        except h11.RemoteProtocolError:  # the body was malformed, and is of no interest any more
+            return await connection.next_event()
+        except h11.RemoteProtocolError:  # the body is discarded anyway
             return None
 
-    async def _close(self, wire: HttpConnection) -> None:
-        """Let the last bytes be read before the connection goes: a reset would lose them.
+    async def _close(self, connection: HttpConnection) -> None:
+        """Close a connection gracefully; a reset would lose the last bytes of the response.
 
-        Cut short or broken, it is closed all the same (trio.abc.AsyncResource).
+        After a timeout or an error it is closed anyway (trio.abc.AsyncResource).
         """
         with trio.move_on_after(self._limits.linger_seconds, shield=True):
             with contextlib.suppress(trio.BrokenResourceError, trio.ClosedResourceError):
-                await wire.stream.aclose()
+                await connection.stream.aclose()

@@ -1,8 +1,8 @@
-"""Everything that is not about the swarm goes to an engine, and back, unchanged.
+"""Proxies all requests that are not about the swarm to an engine, unchanged.
 
-Bodies are streamed both ways and never kept: a slow reader slows its writer. After an upgrade (or
-a raw stream that follows a 200, for clients that did not ask for one) the two connections are
-joined until both sides have ended, each end passed on by itself.
+Bodies are streamed both ways and never buffered, so a slow reader slows its writer. After an
+upgrade (or a raw stream after a 200, for clients that did not ask for one), the two connections are
+spliced until both sides have closed; each half-close is passed on.
 """
 
 from typing import Final
@@ -32,7 +32,7 @@ _HOP_BY_HOP: Final = frozenset(
 
 
 class EngineProxy:
-    """Passes exchanges on to an engine."""
+    """Forwards HTTP requests to an engine. ``patches`` replace headers of its responses."""
 
     def __init__(self, *, patches: dict[bytes, bytes]) -> None:
         self._patches = patches
@@ -40,13 +40,13 @@ class EngineProxy:
     async def forward(
         self, exchange: Exchange, engine: EngineHttpClient, target: bytes, body: bytes | None = None
     ) -> None:
-        """Pass one exchange on; ``body`` is its body if that was read already."""
-        tunnel = await engine.open()
+        """Forward one request and its response. ``body`` is the body if it was read already."""
+        connection = await engine.open()
         try:
-            await tunnel.send(_request_head(exchange, target))
-            await _Relay(exchange, tunnel, self._patches, body).run()
+            await connection.send(_request_head(exchange, target))
+            await _Relay(exchange, connection, self._patches, body).run()
         finally:
-            await tunnel.aclose()
+            await connection.aclose()
 
 
 def _request_head(exchange: Exchange, target: bytes) -> h11.Request:
@@ -58,29 +58,29 @@ def _request_head(exchange: Exchange, target: bytes) -> h11.Request:
 
 
 def _end_to_end(headers: RawHeaders) -> RawHeaders:
-    """Headers to pass on. Both sides frame the body in the same way, so that stays."""
+    """Drop the hop-by-hop headers. Framing headers stay: both sides frame the body alike."""
     return [(name, value) for name, value in headers if name not in _HOP_BY_HOP]
 
 
 class _Relay:
-    """One exchange with the engine."""
+    """Relays one request to the engine, and its response to the client."""
 
     def __init__(
         self,
         exchange: Exchange,
-        tunnel: EngineConnection,
+        connection: EngineConnection,
         patches: dict[bytes, bytes],
         body: bytes | None,
     ) -> None:
         self._exchange = exchange
-        self._tunnel = tunnel
+        self._connection = connection
         self._patches = patches
         self._body = body
         self._error: Exception | None = None
         self._uploader = trio.CancelScope()
 
     async def run(self) -> None:
-        """Both directions at once: the engine may answer before it has read everything."""
+        """Copy both directions at once: the engine may respond before it has the whole body."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._upload, nursery.cancel_scope)
             try:
@@ -97,41 +97,41 @@ class _Relay:
             raise self._error
 
     async def _upload(self, relay_scope: trio.CancelScope) -> None:
-        """Send the body; then watch whether the client is still there."""
+        """Send the request's body to the engine, then watch for the client's disconnect."""
         with self._uploader:
             try:
                 await self._send_body()
-                if not self._exchange.request.upgrade:  # else its end is that of its input
+                if not self._exchange.request.upgrade:  # after an upgrade, EOF only ends stdin
                     await self._exchange.wait_disconnected()
-                    await self._leave(relay_scope)
+                    await self._on_client_eof(relay_scope)
             except EngineUnavailable:
-                return  # it took no more of the body; its answer says why
+                return  # it stopped reading the body; its response explains why
             except (ClientGone, RequestTooSlow, h11.RemoteProtocolError) as exc:
                 self._error = exc
                 relay_scope.cancel()
 
-    async def _leave(self, relay_scope: trio.CancelScope) -> None:
-        """The client has ended its side. One that sent a GET is gone for good.
+    async def _on_client_eof(self, relay_scope: trio.CancelScope) -> None:
+        """Handle the client's EOF: abort a GET or HEAD, else pass the half-close on.
 
-        Others may still read: the engine is told, and ends what it ends for clients of its own
-        (a wait for a container), and not what it does not (a container that is being stopped).
+        The client may still be reading. The engine then behaves as for its own clients: it ends a
+        wait for a container, for example, but not a stop.
         """
         if self._exchange.request.method not in {"GET", "HEAD"}:
-            await self._tunnel.send_eof()
+            await self._connection.send_eof()
             return
         self._error = ClientGone()
         relay_scope.cancel()
 
     async def _send_body(self) -> None:
         if self._body is not None:
-            await self._tunnel.send(h11.Data(data=self._body))
+            await self._connection.send(h11.Data(data=self._body))
         while chunk := await self._exchange.receive_body():
-            await self._tunnel.send(h11.Data(data=chunk))
-        await self._tunnel.send(h11.EndOfMessage())
+            await self._connection.send(h11.Data(data=chunk))
+        await self._connection.send(h11.EndOfMessage())
 
     async def _download(self) -> None:
         while True:
-            event = await self._tunnel.next_event()
+            event = await self._connection.next_event()
             if isinstance(event, h11.Response):
                 break
             if not isinstance(event, h11.InformationalResponse):
@@ -142,16 +142,16 @@ class _Relay:
                 await self._exchange.send_informational(
                     event.status_code, _end_to_end(list(event.headers))
                 )
-        headers = self._answer_headers(event)
+        headers = self._response_headers(event)
         if self._is_raw(event):
             return await self._join(event.status_code, headers)
         await self._exchange.start(event.status_code, headers)
-        return await self._copy_answer()
+        return await self._copy_response()
 
-    async def _copy_answer(self) -> None:
+    async def _copy_response(self) -> None:
         try:
             while True:
-                event = await self._tunnel.next_event()
+                event = await self._connection.next_event()
                 if isinstance(event, h11.Data):
                     await self._send(bytes(event.data))
                 elif isinstance(event, h11.EndOfMessage):
@@ -163,7 +163,7 @@ class _Relay:
         if self._exchange.request.method != "HEAD":
             await self._exchange.send(data)
 
-    def _answer_headers(self, event: h11.Response | h11.InformationalResponse) -> RawHeaders:
+    def _response_headers(self, event: h11.Response | h11.InformationalResponse) -> RawHeaders:
         forwarded = [
             pair for pair in _end_to_end(list(event.headers)) if pair[0] not in self._patches
         ]
@@ -172,19 +172,19 @@ class _Relay:
     def _upgrade_headers(self, event: h11.InformationalResponse) -> RawHeaders:
         protocol = next((v for k, v in event.headers if k == b"upgrade"), b"tcp")
         return [
-            *self._answer_headers(event),
+            *self._response_headers(event),
             (b"Connection", b"Upgrade"),
             (b"Upgrade", protocol),
         ]
 
     def _is_raw(self, event: h11.Response) -> bool:
-        """Whether both directions are free after this head (attach and exec without Upgrade)."""
+        """Whether a raw stream follows this response head (attach and exec without Upgrade)."""
         names = {name for name, _ in event.headers}
         framed = names & {b"content-length", b"transfer-encoding"}
         return self._exchange.request.method == "POST" and event.status_code == 200 and not framed
 
     async def _join(self, status: int, headers: RawHeaders) -> None:
-        """Join the two connections."""
+        """Send the response head, then splice the client's connection to the engine's."""
         self._uploader.cancel()
         client = await self._exchange.hijack(status, headers)
-        await splice(client, self._tunnel.raw())
+        await splice(client, self._connection.raw())

@@ -1,4 +1,4 @@
-"""What the API is served on: the daemon's unix socket, and TLS streams."""
+"""The transports of the API: the daemon's unix socket, and TLS streams."""
 
 import contextlib
 import grp
@@ -19,11 +19,10 @@ from swarmlet.errors import FailedPrecondition
 
 # --- unix socket --------------------------------------------------------------------------------
 
-#: Clients that wait to be accepted (Linux's own bound). Past it, one that does not block is refused
-#: with "try again" by connect(2).
+#: The listen backlog (Linux's own limit). Beyond it, a non-blocking connect(2) fails with EAGAIN.
 _BACKLOG: Final = 4096
 
-#: Owner and group only: whoever reaches the socket can start containers, that is, is root.
+#: Owner and group only: access to the socket allows starting containers, which equals root.
 _MODE: Final = 0o660
 
 #: Members of Docker's group may use the engine, so they may use this.
@@ -31,10 +30,10 @@ _GROUP: Final = "docker"
 
 
 def open_unix_listener(path: Path) -> trio.SocketListener:
-    """Listen on ``path``, in place of a socket that nobody serves any more.
+    """Listen on a unix socket at ``path``, replacing a stale socket file.
 
-    Raises FailedPrecondition when somebody does, or when the path is another kind of file. The
-    socket gets its mode before its name, so that nobody can connect too early.
+    Raises FailedPrecondition if another process serves it, or if the path is another kind of file.
+    The socket gets its mode before its name, so that no client can connect too early.
     """
     _check_free(path)
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -55,7 +54,7 @@ def open_unix_listener(path: Path) -> trio.SocketListener:
 def listening(path: Path) -> Generator[trio.SocketListener]:
     """Listen on ``path`` while the context lasts; raises as :func:`open_unix_listener` does.
 
-    Who connects waits until somebody serves it.
+    Clients that connect wait in the backlog until the listener is served.
     """
     listener = open_unix_listener(path)
     try:
@@ -82,7 +81,7 @@ def _check_free(path: Path) -> None:
     except FileNotFoundError:
         return
     if stat.S_ISDIR(kind):
-        # An engine makes it at boot, for a container that mounts (-v) what is not there yet.
+        # An engine creates it at boot for a container that mounts (-v) the missing socket.
         with contextlib.suppress(OSError):
             path.rmdir()
             return
@@ -105,21 +104,20 @@ def _check_free(path: Path) -> None:
 
 
 def _remove_socket(path: Path) -> None:
-    """Remove the socket's name after serving, unless a successor serves it already."""
+    """Remove the socket file after serving, unless a new daemon already listens on it."""
     with contextlib.suppress(FileNotFoundError), contextlib.suppress(FailedPrecondition):
         _check_free(path)
         path.unlink()
 
 
-# --- TLS ----------------------------------------------------------------------------------------
-# TLS for clients of the API: a stream of which each side can end its own direction.
+# TLS for clients of the API, with half-close.
 #
-# A raw stream after an HTTP head (attach, exec) ends as its output does, and what a client still
-# sends then must not cost it the end of that output: TCP answers unread bytes with a reset.
+# A raw stream (attach, exec) ends with its output. Input that the client still sends must be read:
+# TCP answers unread bytes with a reset, which would lose the end of the output.
 
 
 class _Transport(trio.abc.Stream):
-    """What TLS runs on: closed, it ends our direction only."""
+    """The socket below a TLS stream. Closing it shuts down only the sending direction."""
 
     def __init__(self, raw: trio.SocketStream) -> None:
         self.raw = raw
@@ -141,14 +139,14 @@ ServerTlsStream = trio.SSLStream[_Transport]
 
 
 def wrap_server_tls(raw: trio.SocketStream, context: ssl.SSLContext) -> ServerTlsStream:
-    """The server's side of TLS on a connection."""
+    """Wrap an accepted connection in server-side TLS."""
     return trio.SSLStream(_Transport(raw), context, server_side=True)
 
 
 class HalfCloseableTlsStream(trio.abc.HalfCloseableStream):
-    """TLS, after its handshake, of which each side can end its own direction.
+    """A TLS stream, after its handshake, that supports half-close.
 
-    ``client`` is the name that its certificate is listed by.
+    ``client`` is the name under which the client's certificate is registered.
     """
 
     def __init__(self, tls: ServerTlsStream, client: str) -> None:
@@ -158,30 +156,30 @@ class HalfCloseableTlsStream(trio.abc.HalfCloseableStream):
 
     @property
     def address(self) -> str:
-        """Where the client calls from; "" when it has gone."""
+        """The client's IP address; "" after it has disconnected."""
         try:
             return str(self._raw.socket.getpeername()[0])
         except OSError:
             return ""
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes | bytearray:
-        """See trio.abc.ReceiveStream; b"" when the client says that it has ended its side."""
+        """Receive decrypted bytes; b"" once the client has closed its direction."""
         return await self._tls.receive_some(max_bytes)
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
-        """See trio.abc.SendStream."""
+        """Encrypt and send all of ``data``."""
         await self._tls.send_all(data)
 
     async def wait_send_all_might_not_block(self) -> None:
-        """See trio.abc.SendStream."""
+        """Wait until sending might not block."""
         await self._tls.wait_send_all_might_not_block()
 
     async def send_eof(self) -> None:
-        """Say that nothing more comes. What the client still sends is not for anybody any more."""
+        """Close the sending direction. Further input from the client is discarded."""
         await self._tls.aclose()
 
     async def aclose(self) -> None:
-        """Close when the client has, so that it can read all; cancelled, at once."""
+        """Close after the client does, so that it can read everything; at once if cancelled."""
         try:
             with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                 await self._tls.aclose()

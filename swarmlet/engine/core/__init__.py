@@ -1,1 +1,1 @@
-"""What is sent to an engine, and what its answers mean. Pure."""
+"""Builds the requests to an engine, and parses its responses. Pure."""

@@ -1,7 +1,7 @@
 """Plain containers in the cluster's networks, and the host ports that they ask for.
 
-A container that is created in such a network carries a label that says which of the cluster's
-objects it is. One that was connected later has none, and is told by its own identifier.
+A container that is created in such a network has a label with its ID in the cluster. A container
+that was connected later has no label, and is identified by its own ID.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -24,14 +24,14 @@ Json = Any
 #: The identifier of the container in the cluster.
 ATTACHED_LABEL: Final = "swarmlet.attached"
 
-#: The name servers that a user gave; the container itself asks the node's resolver.
+#: The name servers that a user set; the container itself queries the node's resolver.
 DNS_LABEL: Final = "swarmlet.dns"
 
-#: Options of a container's place in a network: the name of its interface there, and its sysctls.
+#: Endpoint options: the name of the container's interface in that network, and its sysctls.
 _INTERFACE: Final = "com.docker.network.endpoint.ifname"
 _SYSCTLS: Final = "com.docker.network.endpoint.sysctls"
 
-#: Engines that speak this use the MAC address in a request to connect a network.
+#: From this API version on, engines use the MAC address in a request to connect a network.
 _CONNECTS_MAC: Final = (1, 54)
 
 #: Limits by device that a container's update may have.
@@ -43,15 +43,15 @@ _DEVICE_LIMITS: Final = (
     "BlkioDeviceWriteIOps",
 )
 
-#: States of a container whose processes are there.
+#: States in which a container has processes.
 _RUNS: Final = frozenset({"running", "paused"})
 
-#: Networks that every engine has, and words that name none (``NetworkMode``).
+#: The built-in networks and the special values of ``NetworkMode``.
 _MODES: Final = frozenset({"", "default", "bridge", "host", "none", "nat"})
 
 
 class PlainContainer(msgspec.Struct, frozen=True, kw_only=True):
-    """A container that an engine has. ``places`` are its addresses by the name of the network."""
+    """A container that belongs to no task. ``places`` are its addresses by network name."""
 
     label: str = ""
     container_id: str
@@ -62,18 +62,18 @@ class PlainContainer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EndpointRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a user asks for in one network; ``address`` and ``aliases`` are optional."""
+    """A user's request to attach a container to one network, with optional address and aliases."""
 
     network: str
     address: str = ""
     aliases: tuple[str, ...] = ()
 
 
-# --- what an engine shows -----------------------------------------------------------------------
+# --- engine responses ---------------------------------------------------------------------------
 
 
 def parse_listed_container(summary: Mapping[str, Json]) -> PlainContainer | None:
-    """One entry of ``GET /containers/json``; None for a task's."""
+    """Parse one entry of ``GET /containers/json``; None for the container of a task."""
     labels = summary.get("Labels") or {}
     if TASK_LABEL in labels:
         return None
@@ -89,7 +89,7 @@ def parse_listed_container(summary: Mapping[str, Json]) -> PlainContainer | None
 
 
 def with_inspection(container: PlainContainer, details: Mapping[str, Json]) -> PlainContainer:
-    """What ``GET /containers/ID/json`` knows better than a list: whether it runs, and its name."""
+    """Update a listed container's name and running state from ``GET /containers/ID/json``."""
     return replace(
         container,
         name=str(details["Name"]).removeprefix("/"),
@@ -98,43 +98,43 @@ def with_inspection(container: PlainContainer, details: Mapping[str, Json]) -> P
 
 
 def nameservers(labels: Mapping[str, str]) -> tuple[str, ...]:
-    """The name servers that a container's user gave."""
+    """The name servers that the user set for a container, read from its label."""
     return tuple(filter(None, labels.get(DNS_LABEL, "").split(",")))
 
 
 def _address(endpoint: Mapping[str, Json]) -> str:
-    """The address of an endpoint: one that was asked for, also while it does not run."""
+    """An endpoint's requested address, which a stopped container keeps, or its current one."""
     requested = (endpoint.get("IPAMConfig") or {}).get("IPv4Address") or ""
     return str(requested or endpoint.get("IPAddress") or "")
 
 
-# --- what a user asks for -----------------------------------------------------------------------
+# --- user requests ------------------------------------------------------------------------------
 
 
 def requested_networks(body: Mapping[str, Json]) -> list[str]:
-    """The networks that the body of a create names, that of the network mode first."""
+    """The networks named in a container-create body, with that of ``NetworkMode`` first."""
     mode, endpoints = network_mode(body), _endpoints(body)
     primary = [mode] if mode in endpoints or not is_builtin_mode(mode) else []
     return list(dict.fromkeys([*primary, *endpoints]))
 
 
 def network_mode(body: Mapping[str, Json]) -> str:
-    """The mode that a create asks for, which may be the name of a network."""
+    """The ``NetworkMode`` of a container-create body, which may be the name of a network."""
     return str(get_field(_host_config(body), "NetworkMode") or "")
 
 
 def is_builtin_mode(name: str) -> bool:
-    """Whether it is a mode or network of every engine, and never one of the cluster."""
+    """Whether a name is a built-in network mode, and so never a network of the cluster."""
     return name in _MODES or name.startswith("container:")
 
 
 def requested_endpoint(body: Mapping[str, Json], network: str) -> EndpointRequest:
-    """What the body of a create asks for in a network that it names."""
+    """The address and aliases that a container-create body requests in one network."""
     return parse_endpoint_config(network, _endpoints(body).get(network))
 
 
 def parse_endpoint_config(network: str, config: Json) -> EndpointRequest:
-    """What an ``EndpointConfig`` asks for."""
+    """Parse the requested address and aliases from an ``EndpointConfig``."""
     config = _object(config)
     ipam = _object(get_field(config, "IPAMConfig"))
     aliases = get_field(config, "Aliases")
@@ -146,20 +146,20 @@ def parse_endpoint_config(network: str, config: Json) -> EndpointRequest:
 
 
 def requested_hostname(body: Mapping[str, Json]) -> str:
-    """The host name that a create asks for, or ""."""
+    """The hostname in a container-create body, or ""."""
     return str(get_field(body, "Hostname") or "")
 
 
 def requested_dns(body: Mapping[str, Json]) -> tuple[str, ...]:
-    """The name servers that a create asks for."""
+    """The name servers in a container-create body."""
     servers = get_field(_host_config(body), "Dns")
     return tuple(map(str, servers)) if isinstance(servers, list) else ()
 
 
 def required_features(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> str:
-    """What a create must not go without, on an engine that would ignore it; see convert.
+    """Why a container-create body must be refused: the engine would ignore essential options.
 
-    ``client`` is the version that its client speaks.
+    Returns "" if there are none. ``api`` is the engine's API version, ``client`` the client's.
     """
     for mount in _mounts(body):
         volume, bind = (_object(get_field(mount, f"{kind}Options")) for kind in ("Volume", "Bind"))
@@ -178,7 +178,7 @@ def required_features(body: Mapping[str, Json], api: ApiVersion, client: ApiVers
 
 
 def ignored_features(body: Mapping[str, Json], api: ApiVersion, client: ApiVersion) -> list[str]:
-    """What a create goes without on an older engine, as clients are warned of it."""
+    """Warnings about the options of a container-create body that an older engine ignores."""
     host, health = _host_config(body), _object(get_field(body, "Healthcheck"))
     features = [
         feature for config in _endpoints(body).values() for feature in _optional_features(config)
@@ -196,15 +196,15 @@ def ignored_features(body: Mapping[str, Json], api: ApiVersion, client: ApiVersi
 
 
 def connect_features(config: Json) -> list[ApiFeature]:
-    """What a container asks for that joins one more network; the answer can warn of nothing.
+    """The newer API features in a request to connect a network, whose response cannot warn.
 
-    A MAC address is not among it: clients have sent one since API 1.25, and engines accept it.
+    A MAC address is not included: clients have sent one since API 1.25, and engines accept it.
     """
     return [*_required_features(config), *_optional_features(config)]
 
 
 def update_features(body: Mapping[str, Json]) -> list[ApiFeature]:
-    """What a change of a container's limits asks for."""
+    """The newer API features in a request to update a container's limits."""
     has_limits = any(get_field(body, name) for name in _DEVICE_LIMITS)
     return (
         [ApiFeature((1, 55), "a limit for a block device of a running container")]
@@ -234,11 +234,11 @@ def create_body(
     names: Mapping[str, str],
     endpoints: Mapping[str, Endpoint],
 ) -> tuple[Json, dict[str, Json]]:
-    """The body for the engine, and the further networks to connect: by name, ``EndpointConfig``.
+    """Rewrite a container-create body so that the container joins the cluster's networks.
 
-    ``names`` are all networks that the body names, as it does, and as the engine does;
-    ``endpoints`` the cluster's, by the latter. One network is for the create: engines before API
-    1.44 take no more.
+    Returns the body, and by name the ``EndpointConfig`` of each network to connect afterwards:
+    engines before API 1.44 accept only one in a create. ``names`` maps each network reference in
+    the body to the engine's name; ``endpoints`` has those of the cluster, by the engine's name.
     """
     requested = _endpoints(body)
     configs = {
@@ -265,9 +265,10 @@ def create_body(
 
 
 def before_1_44(body: Mapping[str, Json]) -> tuple[Json, dict[str, Json]]:
-    """The same for a container in the engine's own networks only, if the engine is as old.
+    """Split a create body for an engine before API 1.44, like :func:`create_body` does.
 
-    It also takes a MAC address for the container, not for a network.
+    This is for containers in local networks only. The MAC address moves from the first network to
+    the container, where such an engine expects it.
     """
     configs = dict(_endpoints(body))
     if not configs:
@@ -295,21 +296,21 @@ def ignored_mac_addresses(connected: Mapping[str, Json], api: ApiVersion) -> lis
 
 
 def with_address(config: Json, address: str) -> Json:
-    """An ``EndpointConfig`` at this address."""
+    """Return an ``EndpointConfig`` with its IPv4 address set to ``address``."""
     config = _object(config)
     ipam = _object(get_field(config, "IPAMConfig"))
     return replace_fields(config, IPAMConfig=replace_fields(ipam, IPv4Address=address))
 
 
 def get_field(document: Mapping[str, Json], name: str) -> Json:
-    """A field as Go's decoder finds it: spelled so, else in any case of letters."""
+    """Get a JSON field as Go's decoder does: by exact name, else ignoring case."""
     if name in document:
         return document[name]
     return next((v for k, v in document.items() if k.casefold() == name.casefold()), None)
 
 
 def replace_fields(document: Mapping[str, Json], **fields: Json) -> dict[str, Json]:
-    """The object with these fields, and none of their other spellings."""
+    """Return a JSON object with these fields set, and their variants in other case removed."""
     folded_names = {name.casefold() for name in fields}
     return {k: v for k, v in document.items() if k.casefold() not in folded_names} | fields
 
@@ -331,11 +332,10 @@ def _object(value: Json) -> dict[str, Json]:
     return value if isinstance(value, dict) else {}
 
 
-# --- host ports ---------------------------------------------------------------------------------
-# Ports of the host that plain containers ask for, beside those that services have.
+# Conflicts between the host ports of plain containers and the published ports of services.
 #
-# Services are published at IPv4 addresses, so what is bound to an IPv6 address is in nobody's way.
-# A port that the engine chooses itself is not asked for.
+# Services are published at IPv4 addresses, so a binding to an IPv6 address never conflicts. A port
+# that the engine chooses itself is not checked.
 
 #: Modes without ports of their own: the engine ignores those that are given.
 _NONE: Final = ("host", "none", "container:")
@@ -346,9 +346,9 @@ _WILDCARDS: Final = frozenset({"", "0.0.0.0"})  # noqa: S104 - compared, not lis
 def find_port_conflict(
     host_config: Mapping[str, Json], services: Sequence[ServiceRecord]
 ) -> tuple[str, ServiceRecord] | None:
-    """The first port (``ADDRESS:PORT``) that a service has already, and which.
+    """The first requested host port (``ADDRESS:PORT``) that a service publishes, and the service.
 
-    ``host_config`` is the engine's ``HostConfig``. Of a range, the engine may choose any.
+    ``host_config`` is the engine's ``HostConfig``. Any port of a range counts.
     """
     for address, first, last, protocol in _requested_ranges(host_config):
         for service in services:
@@ -362,7 +362,7 @@ def find_port_conflict(
 
 
 def _requested_ranges(host_config: Mapping[str, Json]) -> Iterator[tuple[str, int, int, str]]:
-    """Address, first and last port, protocol."""
+    """Yield address, first port, last port and protocol of each requested IPv4 host binding."""
     if str(host_config.get("NetworkMode") or "").startswith(_NONE):
         return
     for target, bindings in (host_config.get("PortBindings") or {}).items():

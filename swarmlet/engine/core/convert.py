@@ -1,4 +1,4 @@
-"""An assignment as the engine's container-create body; a container as the engine shows it. Pure."""
+"""Converts assignments to container-create bodies, and parses inspected containers. Pure."""
 
 import base64
 import datetime as dt
@@ -27,24 +27,24 @@ from swarmlet.runtime.clock import Instant, Nanos, Seconds
 
 Json = dict[str, Any]
 
-#: Marks what swarmlet made; its value is the task. Docker's own labels of a swarm task are there
-#: too, for clients, but containers of a real Swarm carry them as well: those are never touched.
+#: Marks the containers of tasks; its value is the task's ID. They also get Docker's swarm labels,
+#: for clients, but so do the containers of a real Swarm, which must never be touched.
 TASK_LABEL: Final = "swarmlet.task"
 
 _SWARM_PREFIX: Final = "com.docker.swarm."
 
-#: The service that a task's container is of.
+#: The ID of the service that a task's container belongs to.
 SERVICE_LABEL: Final = f"{_SWARM_PREFIX}service.id"
 
 #: Where clients look for Docker's API on any host.
 DOCKER_SOCKETS: Final = frozenset({"/var/run/docker.sock", "/run/docker.sock"})
 
-#: What carries out a line of shell, unless the image names another.
+#: The shell for commands in shell form, unless the image sets another.
 _SHELL: Final = ("/bin/sh", "-c")
 
 
 def stop_seconds(spec: TaskSpec) -> Seconds:
-    """How long its container may take to stop."""
+    """Seconds that a task's container may take to stop."""
     return Seconds(stop_grace(spec.container) / 1e9)
 
 
@@ -60,11 +60,10 @@ def create_body(
 ) -> Json:
     """Body of ``POST /containers/create`` for a task; its name is ``task.name``.
 
-    Zero values are left out, so that the image's and the engine's own defaults count. The container
-    gets the first of its networks here: engines before API 1.44 take one only. ``files`` are paths
-    on this host, and in the container, where nobody can write to them. ``api`` is the socket of
-    this daemon: who mounts Docker's gets that, as what mounts it (Traefik, Portainer's agent) wants
-    the Swarm behind it, which the engine knows nothing of.
+    Zero values are left out, so that the defaults of the image and the engine apply. Only the first
+    network is included: engines before API 1.44 accept just one. ``files`` are read-only bind
+    mounts, as host path and container path. ``api`` is this daemon's socket, which replaces a mount
+    of Docker's: programs like Traefik and Portainer's agent need the Swarm API.
     """
     spec = task.spec.container
     body: Json = {
@@ -90,11 +89,11 @@ def create_body(
         body["ExposedPorts"] = {_port_key(port): {} for port in ports}
     if endpoints:
         first = endpoints[0]
-        # Names are the cluster's to answer: the node's resolver listens at the gateway's address,
-        # and asks the task's own servers for the rest.
+        # The node's resolver listens at the gateway's address, and forwards names outside the
+        # cluster to the task's own servers.
         body["HostConfig"] |= {"NetworkMode": first.network, "Dns": [first.gateway]}
         if (dns := spec.dns_config) and any(o.startswith("ndots:") for o in dns.options):
-            # With this option an engine passes no name without a dot on to us: so they get one.
+            # With this option an engine forwards no name without a dot, so add search domains.
             domains = (endpoint.name for endpoint in endpoints)
             body["HostConfig"]["DnsSearch"] = [*dict.fromkeys((*domains, *dns.search))]
         endpoint = {"IPAMConfig": {"IPv4Address": first.address}}
@@ -103,13 +102,13 @@ def create_body(
 
 
 def networks_of(details: Json) -> set[str]:
-    """Identifiers of the engine's networks that a container has a place in."""
+    """The IDs of the engine's networks that an inspected container is connected to."""
     endpoints = (details.get("NetworkSettings") or {}).get("Networks") or {}
     return {str(endpoint.get("NetworkID") or "") for endpoint in endpoints.values()}
 
 
 def container_labels(task: Assignment) -> dict[str, str]:
-    """The user's labels, then those that say whose container it is; the latter win."""
+    """A container's labels: the user's, overridden by those that identify its task."""
     return {
         **task.spec.container.labels,
         f"{_SWARM_PREFIX}task": "",
@@ -186,12 +185,12 @@ def _host_config(
     return present | _swap(task.spec.resources)
 
 
-def _swap(needs: ResourceRequirements | None) -> Json:
-    """A service's swap comes on top of its memory; a container's limit is that of both."""
-    if needs is None:
+def _swap(resources: ResourceRequirements | None) -> Json:
+    """The swap settings of a container. Its ``MemorySwap`` is the service's memory plus swap."""
+    if resources is None:
         return {}
-    swap, memory = needs.swap_bytes, needs.limits.memory_bytes if needs.limits else 0
-    swappiness = needs.memory_swappiness
+    swap, memory = resources.swap_bytes, resources.limits.memory_bytes if resources.limits else 0
+    swappiness = resources.memory_swappiness
     return {
         **(
             {}
@@ -203,15 +202,15 @@ def _swap(needs: ResourceRequirements | None) -> Json:
 
 
 def _network_mode(spec: TaskSpec) -> str | None:
-    """The engine's predefined networks are modes of a container; others are not its business."""
+    """The predefined engine network that a task uses as its ``NetworkMode``, if any."""
     modes = [n.target for n in spec.networks if n.target in NODE_LOCAL]
     return modes[0] if modes else None
 
 
 def _present(body: Json) -> Json:
-    """Drop zero values, but two that mean something.
+    """Drop the zero values from a request body, except for ``Cmd`` and ``StopTimeout``.
 
-    An empty Cmd keeps the image's Cmd from following a new entry point; no grace is a grace.
+    An empty Cmd keeps the image's Cmd from following a new entry point; a timeout of 0 is valid.
     """
     keep_if_empty = ("Cmd", "StopTimeout")
     return {k: v for k, v in body.items() if v not in (0, "", None, [], {}) or k in keep_if_empty}
@@ -230,9 +229,9 @@ def _health(health: HealthConfig) -> Json:
 
 
 def too_new(task: Assignment, api: tuple[int, int]) -> str:
-    """What a task must not run without, on an engine that would ignore it; "" if there is nothing.
+    """Why a task's mounts need a newer engine than one with this API version, or "".
 
-    Of a mount it would show more than was asked for, or let more be written.
+    An old engine would ignore the option, and expose the whole volume or leave it writable.
     """
     for mount in task.spec.container.mounts:
         volume, bind = mount.volume_options, mount.bind_options
@@ -246,7 +245,7 @@ def too_new(task: Assignment, api: tuple[int, int]) -> str:
 
 
 def mount_too_new(api: tuple[int, int], *, subpath: bool, read_only: bool) -> str:
-    """Why an engine cannot have a mount of a part of a volume, or one read-only to its bottom."""
+    """Why an engine is too old for a volume subpath or a recursively read-only mount, or ""."""
     if subpath and api < (1, 45):
         return "volume-subpath needs Docker Engine 26.0 or newer"
     if read_only and api < (1, 44):
@@ -255,7 +254,7 @@ def mount_too_new(api: tuple[int, int], *, subpath: bool, read_only: bool) -> st
 
 
 def _normalize_path(path: str) -> str:
-    """A path without doubled slashes: shells of Windows want one more, so manuals have it."""
+    """Normalise a path. Manuals often double the first slash, for shells on Windows."""
     return posixpath.normpath("/" + path.lstrip("/"))
 
 
@@ -292,7 +291,7 @@ def _mount(mount: Mount, api: str) -> Json:
 
 
 def _tmpfs_options(mount: Mount) -> str:
-    """Options of mount(8): all that a tmpfs needs goes through ``HostConfig.Tmpfs``.
+    """The mount(8) options of a tmpfs mount, for ``HostConfig.Tmpfs``.
 
     ``Mounts`` of API 1.41 cannot express options beyond size and mode.
     """
@@ -306,7 +305,7 @@ def _tmpfs_options(mount: Mount) -> str:
 
 
 def _extra_hosts(lines: tuple[str, ...]) -> list[str]:
-    """A service's hosts are lines of hosts(5), ``IP name [alias...]``; a container's ``name:IP``.
+    """Convert a service's hosts(5) lines, ``IP name [alias...]``, to a container's ``name:IP``.
 
     ``name:IP`` is what some clients send to services too; it passes as it is.
     """
@@ -345,7 +344,7 @@ def _port_key(port: PortConfig) -> str:
 
 
 def _bindings(ports: list[PortConfig]) -> dict[str, list[Json]]:
-    """One target may have several published ports. Port 0 lets the engine choose."""
+    """The engine's ``PortBindings`` for host-mode ports. Port 0 lets the engine choose."""
     bound: dict[str, list[Json]] = {}
     for port in ports:
         host = str(port.published_port) if port.published_port else ""
@@ -361,7 +360,7 @@ _START_INTERVAL: Final = Nanos(5_000_000_000)
 
 
 class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
-    """A health check as its engine carries it out, defaults filled in."""
+    """A container's health check, with the engine's defaults filled in."""
 
     command: tuple[str, ...]
     interval: Nanos
@@ -372,7 +371,7 @@ class HealthCheck(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def timeout_message(self) -> str:
-        """What Docker records of a run that took too long."""
+        """The output that Docker records for a check that timed out."""
         return f"Health check exceeded timeout ({self.timeout / 1e9:g}s)"
 
 
@@ -395,11 +394,11 @@ class HealthCheckResult(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Container(msgspec.Struct, frozen=True, kw_only=True):
-    """A task's container, as its engine last showed it.
+    """The state of a task's container at its last inspection.
 
-    ``health`` is "" without a health check, else starting, healthy or unhealthy, of which only the
-    last stays after the end; ``checked_at`` is when the last check was begun, 0 before the first.
-    ``finished_at`` is 0 for one that never ended. ``error`` says why it could not be started.
+    ``health`` is "" without a health check, else starting, healthy or unhealthy; only unhealthy
+    remains after the exit. ``checked_at`` is the start of the last check, 0 before the first.
+    ``finished_at`` is 0 if it never ended. ``error`` is why it could not be started.
     """
 
     id: str
@@ -424,18 +423,19 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def running(self) -> bool:
-        """Whether it has a process."""
+        """Whether the container has a process."""
         return self.state in ("running", "paused", "restarting")
 
     @property
     def created(self) -> bool:
-        """Whether it was never started (or could not be)."""
+        """Whether the container was never started, or failed to start."""
         return self.state == "created"
 
     @property
     def status(self) -> ContainerStatus:
-        """The part that managers are told."""
-        # One that could not be started stays "created", and has the code that a shell would give.
+        """The container's status as it is reported to managers."""
+        # A container that failed to start stays "created", with the exit code that a shell would
+        # give.
         open_end = self.running or (self.created and not self.exit_code)
         return ContainerStatus(
             container_id=self.id,
@@ -446,7 +446,7 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_container(details: Json) -> Container:
-    """Read the answer to ``GET /containers/ID/json``."""
+    """Parse the engine's response to ``GET /containers/ID/json``."""
     state = details.get("State") or {}
     config = details.get("Config") or {}
     health, check = state.get("Health") or {}, _check(config)
@@ -479,17 +479,17 @@ def _check_result(entry: Json, check: HealthCheck | None) -> HealthCheckResult:
     code, output = entry.get("ExitCode", 0), entry.get("Output", "")
     started_at, ended_at = (parse_instant(entry.get(key, "")) for key in ("Start", "End"))
     if code and not output and check and ended_at - started_at >= check.timeout:
-        code, output = NO_EXIT, check.timeout_message  # Podman does not say so
+        code, output = NO_EXIT, check.timeout_message  # Podman records no message
     return HealthCheckResult(
         exit_code=code, output=output, started_at=started_at, ended_at=ended_at
     )
 
 
 def _health_of(state: Json, check: HealthCheck | None) -> str:
-    """What the checks said.
+    """A container's health status, corrected for the engine's false "unhealthy".
 
-    Engines call every container with a check unhealthy once it has ended, and from a pause until
-    its next check (moby, container/health.go). One that really is so has failed all its retries.
+    Engines report every container with a check as unhealthy once it has ended, and from a pause
+    until its next check (moby, container/health.go). A really unhealthy one has failed all retries.
     """
     health = state.get("Health") or {}
     status = str(health.get("Status", ""))
@@ -552,7 +552,7 @@ def task_id_of(summary: Mapping[str, Any]) -> str:
 
 def orphan_slot(summary: Mapping[str, Any]) -> tuple[str, str, str]:
     """``(service id, service name, slot or node)`` of a listed container, from its labels."""
-    marks = summary.get("Labels") or {}
-    service = marks.get(f"{_SWARM_PREFIX}service.name", "")
-    rest = marks.get(f"{_SWARM_PREFIX}task.name", "").removeprefix(f"{service}.")
-    return marks.get(f"{_SWARM_PREFIX}service.id", ""), service, rest.partition(".")[0]
+    labels = summary.get("Labels") or {}
+    service = labels.get(f"{_SWARM_PREFIX}service.name", "")
+    rest = labels.get(f"{_SWARM_PREFIX}task.name", "").removeprefix(f"{service}.")
+    return labels.get(f"{_SWARM_PREFIX}service.id", ""), service, rest.partition(".")[0]

@@ -1,8 +1,8 @@
 """A request to an engine, and the one place that knows how engines differ.
 
-Every engine speaks the Docker Engine's API. :class:`EngineDialect` says what Docker means by it,
-and a subclass what another engine does in another way. Callers ask for a property, never for a
-name.
+Every engine implements the Docker Engine API. :class:`EngineDialect` describes Docker's behaviour,
+and a subclass overrides what another engine does differently. Callers test a property, never the
+engine's name.
 """
 
 import json
@@ -15,19 +15,19 @@ from swarmlet.engine.core.versions import NEWEST_API, ApiVersion
 from swarmlet.model.networks import MTU
 from swarmlet.runtime.clock import SECOND, Seconds
 
-Json = Any  # what the engine answers; callers know the shape from the Engine API
+Json = Any  # a response; callers know its shape from the Engine API
 
 
 # --- requests -----------------------------------------------------------------------------------
 
-#: Reads of state wait for the engine's locks of one container at most.
+#: The default timeout. A read waits for the engine's locks of at most one container.
 READ_TIMEOUT: Final = Seconds(30.0)
 
 
 class EngineRequest(NamedTuple):
-    """One call. ``read_timeout`` is the longest silence of the engine.
+    """One HTTP request to an engine. ``read_timeout`` is the longest wait for more data.
 
-    The engine is asked in ``version`` or the nearest that it speaks; None names no version.
+    It uses API ``version`` or the nearest that the engine supports; None sends no version.
     """
 
     method: str
@@ -46,20 +46,20 @@ _BRIDGE_NAME: Final = "com.docker.network.bridge.name"
 #: Where Podman's unit listens.
 PODMAN_SOCKET: Final = "/run/podman/podman.sock"
 
-#: Podman notes the start of a container after it: a short run may have ended by then. No host boots
-#: within this time.
+#: Podman records a container's start time late, possibly after the end of a short run. No host
+#: reboots within this time.
 _LATE_START: Final = 2 * SECOND
 
 
 class EngineDialect:
-    """The Docker Engine."""
+    """The behaviour of the Docker Engine; subclasses override it for other engines."""
 
     name: ClassVar[str] = "Docker Engine"
 
-    #: The first release that will do, "" where its API version tells.
+    #: The oldest supported version of the engine; "" if the API version decides.
     oldest: ClassVar[str] = ""
 
-    #: The oldest API version that all its releases speak; None where ``GET /version`` is asked.
+    #: The oldest API version that all its versions support; None if ``GET /version`` is needed.
     oldest_api: ClassVar[ApiVersion | None] = None
 
     #: Whether it makes the bridge of a network, at each of its starts too, and removes it.
@@ -71,13 +71,13 @@ class EngineDialect:
     #: Whether it lists the address of a container that does not run.
     lists_idle_addresses: ClassVar[bool] = True
 
-    #: Whether its containers end when its process ends (unless it was told to leave them).
+    #: Whether its containers end with its own process (unless live-restore is on).
     holds_containers: ClassVar[bool] = True
 
-    #: Whether lines of a log begin with their details where they are asked for.
+    #: Whether log lines begin with their details when a request asks for them.
     details_logs: ClassVar[bool] = True
 
-    #: Its own words for what happens to containers, by Docker's words.
+    #: Its own names of container events, by Docker's names.
     events: ClassVar[Mapping[str, str]] = {}
 
     #: The states of containers that do not run, as its filters know them.
@@ -86,44 +86,44 @@ class EngineDialect:
     #: Whether it can filter events by the name of a label, without a value.
     filters_label_names: ClassVar[bool] = True
 
-    #: Whether it knows itself when to check the health of a container. Else systemd tells it.
+    #: Whether it schedules health checks itself. Otherwise it relies on systemd timers.
     times_checks: ClassVar[bool] = True
 
     def supports_systemd(self, info: Json) -> bool:
-        """Whether it can have timers of systemd, by its answer to ``GET /info``."""
+        """Whether the engine can use systemd timers, judging by its ``GET /info``."""
         return False
 
     def check_health(self, container: str) -> EngineRequest:
-        """Ask it to check the health of a container now, as such a timer does."""
+        """The request that runs a container's health check now."""
         raise NotImplementedError
 
     def normalize_info(self, info: Json) -> Json:
-        """Its answer to ``GET /info``, as Docker gives it."""
+        """Convert the engine's response to ``GET /info`` to Docker's form."""
         return info
 
     def normalize_container(self, details: Json) -> Json:
-        """A container of its answers, as Docker shows one."""
+        """Convert an inspected container to Docker's form."""
         return details
 
     def pull_from_loopback(self, image: str, request: EngineRequest) -> EngineRequest:
-        """Ask for an image of a registry without TLS; ``request`` is Docker's."""
+        """The request to pull from a registry without TLS; ``request`` is the one for Docker."""
         return request
 
     def list_networks(self, label: str) -> EngineRequest:
-        """Ask for all networks that have a label."""
+        """The request that lists all networks with a label."""
         return EngineRequest("GET", "/networks", query=_label_filter(label))
 
     def create_network(self, body: Json) -> EngineRequest:
-        """Ask for a bridge network; the body is Docker's."""
+        """The request that creates a bridge network, from a body in Docker's form."""
         return EngineRequest("POST", "/networks/create", body=body)
 
     def normalize_network(self, details: Json) -> Json:
-        """A network of its answers, as Docker shows one."""
+        """Convert a listed network to Docker's form."""
         return details
 
 
 class PodmanDialect(EngineDialect):
-    """Podman. Its own API, at the same socket, is asked for what Docker's cannot say."""
+    """The behaviour of Podman. Uses its libpod API where the Docker API is not enough."""
 
     name = "Podman"
     oldest = "5.4"  # the first that leaves a bridge alone (mode "unmanaged")
@@ -140,23 +140,23 @@ class PodmanDialect(EngineDialect):
     events: ClassVar[Mapping[str, str]] = {"destroy": "remove"}
 
     def supports_systemd(self, info: Json) -> bool:
-        """It is built with or without; only with it can it log to the journal."""
+        """Whether Podman was built with systemd, which shows in its journald log driver."""
         return "journald" in ((info.get("Plugins") or {}).get("Log") or ())
 
     def check_health(self, container: str) -> EngineRequest:
-        """Docker's API cannot say that."""
+        """The libpod request that runs a container's health check now."""
         return _libpod_request("GET", f"/containers/{container}/healthcheck")
 
     def normalize_info(self, info: Json) -> Json:
-        """It accepts the log driver json-file as a name of k8s-file, but does not list it."""
+        """Add the log driver json-file, which Podman accepts for k8s-file but does not list."""
         plugins = info.get("Plugins") or {}
         drivers = sorted({"json-file", *(plugins.get("Log") or ())})
         return info | {"Plugins": plugins | {"Log": drivers}}
 
     def normalize_container(self, details: Json) -> Json:
-        """One that went down with its host: Docker shows that it failed, with the exit code 255.
+        """Give a container that went down with its host the exit code 255, as Docker does.
 
-        Podman shows 0, and as its end that of an earlier run, or none.
+        Podman reports 0, with the finish time of an earlier run or none.
         """
         state = details["State"]
         started_at, finished_at = (parse_instant(state[key]) for key in ("StartedAt", "FinishedAt"))
@@ -165,19 +165,19 @@ class PodmanDialect(EngineDialect):
         return details | {"State": state | {"ExitCode": 255, "FinishedAt": ""}}
 
     def pull_from_loopback(self, image: str, request: EngineRequest) -> EngineRequest:
-        """It wants TLS on loopback too, unless it is told otherwise."""
+        """The libpod request to pull without TLS, which Podman requires even on loopback."""
         query = {"reference": image, "tlsVerify": "false"}
         return _libpod_request("POST", "/images/pull", query=query)
 
     def list_networks(self, label: str) -> EngineRequest:
-        """Docker's API does not show the bridge."""
+        """The libpod request that lists networks; Podman's Docker API omits their bridges."""
         return _libpod_request("GET", "/networks/json", query=_label_filter(label))
 
     def create_network(self, body: Json) -> EngineRequest:
-        """Ask it to plug containers into a bridge that is there, and to do nothing else.
+        """The libpod request for an unmanaged network, which only uses an existing bridge.
 
-        It would make a bridge for the first container only, with a DNS server at the gateway's
-        address, which is our resolver's.
+        Otherwise Podman would create the bridge only with the first container, and run a DNS server
+        at the gateway's address, where swarmlet's resolver listens.
         """
         options = body["Options"]
         libpod_body = {
@@ -195,7 +195,7 @@ class PodmanDialect(EngineDialect):
         return _libpod_request("POST", "/networks/create", body=libpod_body)
 
     def normalize_network(self, details: Json) -> Json:
-        """Without a bridge if it means to make that itself: such a network is not ours."""
+        """Convert a libpod network to Docker's form. A managed one, not ours, gets no bridge."""
         options = details.get("options") or {}
         unmanaged = options.get("mode") == "unmanaged"
         return {
@@ -216,19 +216,19 @@ class PodmanDialect(EngineDialect):
 
 
 def detect_dialect(server: str) -> EngineDialect:
-    """By the header ``Server`` of any answer."""
+    """Choose the engine's dialect by the ``Server`` header of a response."""
     return PodmanDialect() if server.startswith("Libpod/") else EngineDialect()
 
 
 def systemd_unit(socket: Path) -> str:
-    """The unit of systemd that is to answer at a socket, as long as nobody does."""
+    """Guess the engine's systemd unit from the path of its socket."""
     return "podman.socket" if "podman" in str(socket) else "docker"
 
 
 def _libpod_request(
     method: str, path: str, *, query: Mapping[str, str] | None = None, body: Json = None
 ) -> EngineRequest:
-    """A request of Podman's own API, whose versions are its releases."""
+    """Build a request to Podman's own API, which is versioned like Podman itself."""
     return EngineRequest(method, f"/v5.0.0/libpod{path}", query=query, body=body, version=None)
 
 

@@ -1,25 +1,25 @@
-"""Cuts what an engine sends into lines: pure."""
+"""Splits an engine's byte stream into lines. Pure."""
 
 from typing import Final
 
 from swarmlet.errors import EngineUnavailable
 
-#: Bytes of one line at most: the labels of one object are in an event's, and engines cut lines of a
-#: log at 16 KiB, to which drivers may add.
+#: The longest line in bytes. An event holds all labels of an object, and engines split log lines at
+#: 16 KiB, to which drivers may add.
 LINE_LIMIT: Final = 1024 * 1024
 
 
 class LineSplitter:
-    """A stream of lines that arrives in pieces of any size. ``limit`` is the longest, in bytes."""
+    """Splits a stream of byte chunks into lines of at most ``limit`` bytes."""
 
     def __init__(self, limit: int = LINE_LIMIT) -> None:
         self._limit = limit
         self._rest = b""
 
     def feed(self, data: bytes) -> list[bytes]:
-        """Take bytes; return the lines that are complete, without their ends.
+        """Add bytes, and return the complete lines without their newlines.
 
-        Raises EngineUnavailable for one that does not end.
+        Raises EngineUnavailable for a line over the limit.
         """
         *complete, self._rest = (self._rest + data).split(b"\n")
         if len(self._rest) > self._limit:
@@ -27,6 +27,6 @@ class LineSplitter:
         return complete
 
     def flush(self) -> bytes:
-        """What is left at the end of the stream."""
+        """Return the incomplete last line, at the end of the stream."""
         remainder, self._rest = self._rest, b""
         return remainder

@@ -18,7 +18,7 @@ _HAS_GATEWAY_MODES: Final[ApiVersion] = (1, 48)
 
 
 class Endpoint(NamedTuple):
-    """A container's place in a network of the engine. ``network`` is the engine's identifier.
+    """A container's address in one network. ``network`` is the engine's ID of that network.
 
     ``name`` is the cluster's name of the network.
     """
@@ -46,7 +46,7 @@ def network_body(
         "Options": {
             "com.docker.network.bridge.name": bridge,
             MTU: str(mtu),
-            # Who may reach whom is for our own rules to say, at every node alike.
+            # swarmlet's own rules decide about access, in the same way on every node.
             "com.docker.network.bridge.enable_ip_masquerade": "false",
             **modes,
         },
@@ -66,14 +66,14 @@ def network_matches(network: Json, record: NetworkRecord, bridge: str) -> bool:
 
 
 def network_mtu(network: Json) -> str:
-    """The size of packets that an engine's network was made for, "" if it does not say."""
+    """The MTU option of an engine's network; "" if it has none."""
     return str((network.get("Options") or {}).get(MTU, ""))
 
 
 def container_endpoints(container: Json) -> dict[str, tuple[str, str]]:
-    """What the engine gave a container, by its networks' identifiers: IPv4 and hardware addresses.
+    """A container's IPv4 and MAC addresses, by the engine's network ID.
 
-    Of a container as it is listed or inspected. What is not plugged into a network is left out.
+    Accepts a listed or an inspected container. Endpoints that are not up are left out.
     """
     networks = (container.get("NetworkSettings") or {}).get("Networks") or {}
     return {
@@ -90,6 +90,6 @@ def container_endpoints(container: Json) -> dict[str, tuple[str, str]]:
 
 
 def container_pid(details: Json) -> int:
-    """The process of a container, 0 if it has none."""
+    """The PID of an inspected container; 0 if it does not run."""
     state = details.get("State") or {}
     return int(state.get("Pid") or 0) if state.get("Running") else 0

@@ -11,17 +11,17 @@ import msgspec
 
 ApiVersion = tuple[int, int]
 
-#: The newest API that swarmlet's own calls ask in, and the oldest engine it works with (20.10).
-#: From 1.48 on an engine refuses containers with a sysctl of eth0, which services may have. What
-#: clients ask of an engine goes there in a version of their own.
+#: The newest API version of swarmlet's own calls, and that of the oldest supported engine (20.10).
+#: From 1.48 on, an engine refuses containers with a sysctl of eth0, which services may have.
+#: Proxied requests keep their client's version.
 NEWEST_API: Final[ApiVersion] = (1, 47)
 OLDEST_API: Final[ApiVersion] = (1, 41)
 
 
 class EngineVersions(msgspec.Struct, frozen=True):
-    """API versions that an engine speaks, and its kind of builder ("1", "2" or "").
+    """The API versions that an engine supports, and its builder version ("1", "2" or "").
 
-    ``experimental``: its experimental features are on, of which clients offer no others.
+    ``experimental``: its experimental features are on; clients offer them only then.
     """
 
     oldest: ApiVersion
@@ -31,28 +31,27 @@ class EngineVersions(msgspec.Struct, frozen=True):
 
 
 def clamp(requested: ApiVersion, engine: EngineVersions) -> ApiVersion:
-    """The API version to ask an engine in."""
+    """The API version nearest to ``requested`` that the engine supports."""
     return min(max(requested, engine.oldest), engine.newest)
 
 
 def parse_version(text: str) -> ApiVersion:
-    """``1.41`` as (1, 41). Raises ValueError."""
+    """Parse an API version: ``1.41`` becomes (1, 41). Raises ValueError."""
     major, _, minor = text.partition(".")
     return int(major), int(minor)
 
 
 def format_version(version: ApiVersion) -> str:
-    """(1, 41) as ``1.41``."""
+    """Format an API version: (1, 41) becomes ``1.41``."""
     return "{}.{}".format(*version)
 
 
-# --- older engines ------------------------------------------------------------------------------
-# What clients may ask for in their API version, and an older engine would ignore.
+# Features that a client's API version has, and an older engine would ignore.
 #
-# Clients see the version that swarmlet offers, so they do not refuse it themselves. Who asks in an
-# older version means none of this: an engine ignores it there, too.
+# Clients see the version that swarmlet offers, so they do not refuse these features themselves. A
+# request in an older version is not checked: every engine ignores the features there.
 
-#: The release of the Docker Engine that each API version came with.
+#: The version of the Docker Engine that introduced each API version.
 _RELEASES: Final[dict[ApiVersion, str]] = {
     (1, 42): "23.0",
     (1, 43): "24.0",
@@ -70,19 +69,19 @@ _RELEASES: Final[dict[ApiVersion, str]] = {
     (1, 55): "29.6",
 }
 
-#: A prune of the build cache says since this version how much stays by another name.
+#: Since this API version, a build cache prune calls keep-storage reserved-space.
 _RESERVES: Final[ApiVersion] = (1, 48)
 
 
 class ApiFeature(NamedTuple):
-    """Something that a client asks for, and the API version that it came with."""
+    """A feature that a client requests, and the API version that introduced it."""
 
     since: ApiVersion
     what: str
 
 
 class _QueryOption(NamedTuple):
-    """A word of a query; "" for the request itself."""
+    """A query parameter that needs a newer API; an empty ``word`` means the whole request."""
 
     request: re.Pattern[str]
     word: str
@@ -100,8 +99,8 @@ _OPTIONS: Final = (
     _option(r"GET /images/(.+/)?get", "platform", (1, 48), "image save --platform"),
     _option(r"POST /images/load", "platform", (1, 48), "image load --platform"),
     _option(r"GET /images/.+/history", "platform", (1, 48), "image history --platform"),
-    # It came with 1.49, but 28.0 shows images of several platforms, and Compose asks it for those
-    # of containers: it answers for the platform that it would run.
+    # It came with 1.49, but 28.0 lists multi-platform images, and Compose inspects those of
+    # containers with it: 28.0 responds for the platform that it would run.
     _option(r"GET /images/.+/json", "platform", (1, 48), "image inspect --platform"),
     _option(r"DELETE /images/.+", "platforms", (1, 50), "image rm --platform"),
     _option(r"GET /images/json", "identity", (1, 54), "the identity of images"),
@@ -112,7 +111,7 @@ _OPTIONS: Final = (
 
 
 def query_features(method: str, path: str, query: str) -> list[ApiFeature]:
-    """What a request asks for outside its body. ``path`` is decoded, without a version."""
+    """The newer API features in a request's path and query. ``path`` is decoded, unversioned."""
     request = f"{method} {path}"
     params = parse_qs(query)
     return [
@@ -125,7 +124,7 @@ def query_features(method: str, path: str, query: str) -> list[ApiFeature]:
 def unsupported_features(
     features: Iterable[ApiFeature], client: ApiVersion, engine: ApiVersion
 ) -> list[str]:
-    """What an engine would ignore though the client's version has it, each as a sentence."""
+    """A message for each feature that the client's API version has and the engine's lacks."""
     return [
         f"{feature.what} needs Docker Engine {_RELEASES[feature.since]} or newer"
         for feature in features
@@ -134,7 +133,7 @@ def unsupported_features(
 
 
 def translate_query(engine: ApiVersion, path: bytes, query: bytes) -> bytes:
-    """A query with the words that an engine knows."""
+    """Rename the query parameters that an older engine knows under another name."""
     if path != b"/build/prune" or engine >= _RESERVES:
         return query
     return re.sub(rb"(^|&)reserved-space=", rb"\1keep-storage=", query)

@@ -1,4 +1,4 @@
-"""Reads what an engine says of a volume."""
+"""Parses an engine's responses and errors about volumes."""
 
 import re
 from collections.abc import Collection, Iterator
@@ -10,7 +10,7 @@ from swarmlet.model.volume_requests import NodeVolume
 
 
 def parse_volume(volume: Json) -> NodeVolume:
-    """Options are left out, because they may hold passwords."""
+    """Parse an inspected volume. Its options are left out, because they may hold passwords."""
     driver, options = volume.get("Driver") or "local", volume.get("Options") or {}
     kind = (options.get("type") or "options").replace("none", "bind") if options else ""
     return NodeVolume(
@@ -23,9 +23,9 @@ def parse_volume(volume: Json) -> NodeVolume:
 
 
 def hidden_data_warnings(container: Json, managed: Collection[str]) -> Iterator[str]:
-    """Name each path below a managed volume at which the image has put an anonymous one."""
-    asked = (container.get("HostConfig") or {}).get("Mounts") or ()
-    chosen = {PurePosixPath(mount.get("Target") or "") for mount in asked}
+    """Warn of each path below a managed volume at which the image mounts an anonymous volume."""
+    requested = (container.get("HostConfig") or {}).get("Mounts") or ()
+    chosen = {PurePosixPath(mount.get("Target") or "") for mount in requested}
     mounts = {
         PurePosixPath(mount["Destination"]): mount["Name"]
         for mount in container.get("Mounts") or ()
@@ -41,5 +41,5 @@ def hidden_data_warnings(container: Json, managed: Collection[str]) -> Iterator[
 
 
 def mask_passwords(message: str) -> str:
-    """An engine repeats the options of a mount that failed. Two commas are one in a password."""
+    """Mask the passwords in an engine's error about a mount. ``,,`` escapes a comma in them."""
     return re.sub(r"(?<=[, ])(pass|password|secret)=(?:,,|(?!: )[^,])*", r"\1=***", message)

@@ -1,6 +1,6 @@
 """The host checks of ``doctor``: they turn facts about a machine into problems and fixes. Pure.
 
-Each check has a name that does not change: ``doctor --only`` and ``--fix`` take it, and scripts.
+Each check has a stable name, which ``doctor --only``, ``--fix`` and scripts use.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -36,16 +36,16 @@ OK: Final = "ok"
 WARNING: Final = "warning"
 PROBLEM: Final = "problem"
 
-#: What a node runs.
+#: The programs that every node needs.
 PROGRAMS: Final = ("ip", "nft", "iptables")
 
-#: The same for encrypted networks, the second where the kernel has no WireGuard.
+#: The programs for encrypted networks; the second only if the kernel has no WireGuard.
 WIREGUARD: Final = ("wg", "wireguard-go")
 
-#: The same for volumes, and what each is for.
+#: The programs for managed volumes, and the purpose of each.
 VOLUME_PROGRAMS: Final = {"rsync": "moves and copies", "restic": "backups"}
 
-#: What brings the kernel's further modules, by apt-get and by dnf.
+#: The commands that install further kernel modules, with apt-get and with dnf.
 _KERNEL_PARTS: Final = (
     "sudo apt-get install linux-image-amd64 (or linux-modules-extra-$(uname -r))",
     "sudo dnf install kernel-modules",
@@ -56,21 +56,22 @@ OLDEST_API: Final = (1, 41)
 
 _MIB: Final = 1024 * 1024
 
-#: Below this, an image may not fit any more; below that, a log will not.
+#: Below the first size an image may not fit any more; below the second, a log will not.
 LOW_DISK: Final = 1024 * _MIB
 FULL_DISK: Final = 100 * _MIB
 FEW_FILES: Final = 1000
 
-#: The daemon takes some 80 MiB, the engine as much, and something shall run there, too.
+#: The daemon and the engine take about 80 MiB each, and tasks need memory too.
 LOW_MEMORY: Final = 256 * _MIB
 
-#: Certificates are renewed when a third of their life is left. At this part that has failed.
+#: Certificates are renewed when a third of their life is left. At this fraction, renewal has
+#: failed.
 OVERDUE: Final = 1 / 4
 
 _DAY: Final = 86_400 * SECOND
 _FIX_COMMAND: Final = "sudo swarmlet doctor --fix {}"
 
-#: Never to leave: a manager would throw the cluster's state away.
+#: This must never advise leaving: a manager would lose the cluster's state.
 _EXPIRED: Final = "the node gets a new certificate as soon as a manager answers; if it does not, {}"
 
 _NO_LEADER: Final = (
@@ -79,7 +80,7 @@ _NO_LEADER: Final = (
     "and restart swarmletd; {}"
 )
 
-#: Nodes do without the dates of their CA, other programs do not.
+#: When to warn of the CA's expiry. Nodes ignore the CA's dates, but API clients do not.
 _AUTHORITY_ENDS: Final = 90 * _DAY
 
 #: Not swarmlet's own ``system prune``: its daemon ends where a manager's disk is full.
@@ -90,7 +91,7 @@ _FREE_SPACE_HINT: Final = (
 
 
 class HostCheckResult(NamedTuple):
-    """A check's outcome: ``detail`` is what was found, ``fix`` the way out."""
+    """The result of one host check: ``detail`` is the finding, ``fix`` the remedy."""
 
     check: str
     result: str = OK
@@ -99,7 +100,7 @@ class HostCheckResult(NamedTuple):
 
 
 class CheckContext(NamedTuple):
-    """What is judged, when, by which version of swarmlet, and how that is called here."""
+    """The input of the host checks: facts, time, and the version and command of swarmlet."""
 
     facts: HostFacts
     now: Instant
@@ -107,34 +108,34 @@ class CheckContext(NamedTuple):
     program: str = "swarmlet"
 
 
-#: The result, what was found, the way out; None: that was not looked at, or does not matter here.
+#: Result, finding and remedy; None if the fact was not probed or does not apply.
 CheckOutcome = tuple[str, str, str] | None
 
 
-def run_checks(case: CheckContext, selected: Collection[str] = ()) -> list[HostCheckResult]:
-    """Every check that says something, or only the ``selected`` ones."""
+def run_checks(context: CheckContext, selected: Collection[str] = ()) -> list[HostCheckResult]:
+    """Run all host checks, or the ``selected`` ones, and return the results of those that apply."""
     return [
         HostCheckResult(name, *outcome)
         for name, check in CHECKS.items()
-        if (not selected or name in selected) and (outcome := check(case)) is not None
+        if (not selected or name in selected) and (outcome := check(context)) is not None
     ]
 
 
 def blocking_problems(facts: HostFacts) -> list[HostCheckResult]:
-    """What would keep this machine from being a node of any cluster."""
-    verdicts = run_checks(CheckContext(facts, Instant(0), ""), selected=_REQUIRED_CHECKS)
-    return [verdict for verdict in verdicts if verdict.result == PROBLEM]
+    """The failed checks that keep this machine from being a node of any cluster."""
+    results = run_checks(CheckContext(facts, Instant(0), ""), selected=_REQUIRED_CHECKS)
+    return [result for result in results if result.result == PROBLEM]
 
 
 def summarize_results(results: Sequence[str]) -> str:
-    """``1 problem, 2 warnings``, or ``no problem``."""
+    """Summarise check results as ``1 problem, 2 warnings`` or ``no problem``."""
     numbers = {kind: results.count(kind) for kind in (PROBLEM, WARNING)}
     parts = [f"{n} {kind}{'' if n == 1 else 's'}" for kind, n in numbers.items() if n]
     return ", ".join(parts) or "no problem"
 
 
 def advertise_advice(*, installed: bool) -> str:
-    """How a member gets another address, if the unit of swarmletd is installed, or not."""
+    """Advice on changing a node's advertised address. ``installed``: it has a systemd unit."""
     return (
         'set the address in /etc/swarmlet/swarmletd.toml: advertise_addr = "ADDRESS" (it is the '
         f"--advertise-addr of swarmlet daemon); then {systemd.restart_command(installed=installed)}"
@@ -142,7 +143,7 @@ def advertise_advice(*, installed: bool) -> str:
 
 
 def listen_failure(address: str, reason: str, option: str = "--listen-addr") -> tuple[str, str]:
-    """That a port of ours is not to be had, and the way out."""
+    """The message and the advice for a port on which swarmlet cannot listen."""
     return (
         f"cannot listen on {address}: {reason}",
         f"free the port, or choose another with {option}",
@@ -152,15 +153,15 @@ def listen_failure(address: str, reason: str, option: str = "--listen-addr") -> 
 # --- the machine ---------------------------------------------------------------------------------
 
 
-def _root(case: CheckContext) -> CheckOutcome:
-    if case.facts.root:
+def _root(context: CheckContext) -> CheckOutcome:
+    if context.facts.root:
         return None
     detail = "without root, some checks are not possible"
     return WARNING, detail, "sudo swarmlet doctor"
 
 
-def _kernel(case: CheckContext) -> CheckOutcome:
-    facts = case.facts
+def _kernel(context: CheckContext) -> CheckOutcome:
+    facts = context.facts
     if not facts.cgroups:
         fix = "mount cgroups (systemd does it), or run swarmlet on the host and not in a container"
         return PROBLEM, f"Linux {facts.kernel} without cgroups: containers cannot run", fix
@@ -172,75 +173,75 @@ def _kernel(case: CheckContext) -> CheckOutcome:
     return OK, summary, ""
 
 
-def _programs(case: CheckContext) -> CheckOutcome:
-    if missing := [name for name in PROGRAMS if name in case.facts.missing]:
-        # Engines that make no rules of their own do without iptables, and so do we.
+def _programs(context: CheckContext) -> CheckOutcome:
+    if missing := [name for name in PROGRAMS if name in context.facts.missing]:
+        # iptables is needed only with engines that use it.
         result = WARNING if missing == ["iptables"] else PROBLEM
-        fix = packages.install_command(missing, case.facts.packager)
+        fix = packages.install_command(missing, context.facts.packager)
         return result, f"not installed: {', '.join(missing)}", fix
     return OK, f"{', '.join(PROGRAMS)} are installed", ""
 
 
 def _device_check(kind: str) -> Callable[[CheckContext], CheckOutcome]:
-    """A check of what the kernel was asked to make."""
+    """Build the check of whether the kernel can create network devices of this kind."""
 
-    def check(case: CheckContext) -> CheckOutcome:
-        errors = case.facts.refused
+    def check(context: CheckContext) -> CheckOutcome:
+        errors = context.facts.refused
         if errors is None:
             return None
         if reason := errors.get(kind):
-            fix = _KERNEL_PARTS[case.facts.packager == packages.DNF]
+            fix = _KERNEL_PARTS[context.facts.packager == packages.DNF]
             return PROBLEM, f"the kernel cannot create {kind} devices: {reason}", fix
         return OK, f"the kernel can create {kind} devices", ""
 
     return check
 
 
-def _nft(case: CheckContext) -> CheckOutcome:
-    errors = case.facts.refused
-    if errors is None or "nft" in case.facts.missing:
+def _nft(context: CheckContext) -> CheckOutcome:
+    errors = context.facts.refused
+    if errors is None or "nft" in context.facts.missing:
         return None
     if reason := errors.get("nft"):
         fix = "update the kernel and nftables (Linux 5.10 and nft 0.9.8 are new enough)"
         return PROBLEM, f"nftables does not accept swarmlet's rules: {reason}", fix
     if reason := errors.get("log"):
         summary = f"this node keeps all services from sleeping: nft log: {reason}"
-        return WARNING, summary, _KERNEL_PARTS[case.facts.packager == packages.DNF]
+        return WARNING, summary, _KERNEL_PARTS[context.facts.packager == packages.DNF]
     return OK, "nftables accepts swarmlet's rules", ""
 
 
-def _volume_programs(case: CheckContext) -> CheckOutcome:
-    if case.facts.refused is None:
+def _volume_programs(context: CheckContext) -> CheckOutcome:
+    if context.facts.refused is None:
         return None
-    missing = [name for name in VOLUME_PROGRAMS if name in case.facts.missing]
+    missing = [name for name in VOLUME_PROGRAMS if name in context.facts.missing]
     if not missing:
         return OK, "no program for volumes was found missing", ""
     detail = ", ".join(f"{name} (for {VOLUME_PROGRAMS[name]} of volumes)" for name in missing)
     return (
         WARNING,
         f"not installed: {detail}",
-        packages.install_command(missing, case.facts.packager),
+        packages.install_command(missing, context.facts.packager),
     )
 
 
-def _wireguard(case: CheckContext) -> CheckOutcome:
-    if case.facts.refused is None:
+def _wireguard(context: CheckContext) -> CheckOutcome:
+    if context.facts.refused is None:
         return None
-    in_kernel = "wireguard" not in case.facts.refused
+    in_kernel = "wireguard" not in context.facts.refused
     required = ["wg"] if in_kernel else list(WIREGUARD)
-    if missing := [name for name in required if name in case.facts.missing]:
+    if missing := [name for name in required if name in context.facts.missing]:
         detail = f"not installed: {', '.join(missing)}; encrypted networks need it"
-        return WARNING, detail, packages.install_command(missing, case.facts.packager)
+        return WARNING, detail, packages.install_command(missing, context.facts.packager)
     if in_kernel:
         return OK, "the kernel has WireGuard", ""
     return OK, "wireguard-go is used, because the kernel has no WireGuard", ""
 
 
-def _ip_forward(case: CheckContext) -> CheckOutcome:
-    enabled = case.facts.ip_forward
+def _ip_forward(context: CheckContext) -> CheckOutcome:
+    enabled = context.facts.ip_forward
     if enabled is None:
         return None
-    if enabled and case.facts.blocks_transit:
+    if enabled and context.facts.blocks_transit:
         detail = (
             "net.ipv4.ip_forward is 1, for containers only; a router or a VPN hub needs that "
             "setting in a file of your own in /etc/sysctl.d"
@@ -249,7 +250,7 @@ def _ip_forward(case: CheckContext) -> CheckOutcome:
     if enabled:
         return OK, "net.ipv4.ip_forward is 1", ""
     fix = _FIX_COMMAND.format("ip-forward")
-    if case.facts.member.is_member:
+    if context.facts.member.is_member:
         return PROBLEM, "net.ipv4.ip_forward is 0: networks do not work", fix
     detail = (
         "net.ipv4.ip_forward is 0: swarmlet sets it to 1, but a program that loads kernel "
@@ -258,22 +259,22 @@ def _ip_forward(case: CheckContext) -> CheckOutcome:
     return WARNING, detail, fix
 
 
-def _clock(case: CheckContext) -> CheckOutcome:
-    if case.facts.clock_synchronized is None:
+def _clock(context: CheckContext) -> CheckOutcome:
+    if context.facts.clock_synchronized is None:
         return None
-    if case.facts.clock_synchronized:
+    if context.facts.clock_synchronized:
         return OK, "the clock is synchronised", ""
     detail = "nothing synchronises the clock: certificates and logs need the correct time"
     return WARNING, detail, _FIX_COMMAND.format("clock")
 
 
-def _disk(case: CheckContext) -> CheckOutcome:
-    disks = case.facts.disks
+def _disk(context: CheckContext) -> CheckOutcome:
+    disks = context.facts.disks
     if not disks:
         return None
-    if stuck := [disk.path for disk in disks if disk.read_only]:
+    if read_only := [disk.path for disk in disks if disk.read_only]:
         fix = "dmesg shows the cause; repair the disk, then mount it again or reboot"
-        detail = f"nothing can be written to {', '.join(stuck)}: the file system is read-only"
+        detail = f"nothing can be written to {', '.join(read_only)}: the file system is read-only"
         return PROBLEM, detail, fix
     full = [d for d in disks if d.free < FULL_DISK or 0 <= d.files < FEW_FILES]
     if full:
@@ -294,8 +295,8 @@ def _format_free(disk: DiskFacts) -> str:
     return f"{format_bytes(disk.free)} left"
 
 
-def _memory(case: CheckContext) -> CheckOutcome:
-    facts = case.facts
+def _memory(context: CheckContext) -> CheckOutcome:
+    facts = context.facts
     if not facts.memory:
         return None
     detail = f"{format_bytes(facts.memory_free)} of {format_bytes(facts.memory)} are free"
@@ -308,8 +309,8 @@ def _memory(case: CheckContext) -> CheckOutcome:
 # --- the engine ----------------------------------------------------------------------------------
 
 
-def _engine(case: CheckContext) -> CheckOutcome:
-    engine = case.facts.engine
+def _engine(context: CheckContext) -> CheckOutcome:
+    engine = context.facts.engine
     if engine.error:
         start = "" if engine.hangs else _FIX_COMMAND.format("engine")
         fix = "; ".join(filter(None, (start, engine.advice)))
@@ -334,8 +335,8 @@ def _numbers(version: str) -> tuple[int, ...]:
     return tuple(int(part) for part in version.split(".") if part.isdecimal())
 
 
-def _swarm_mode(case: CheckContext) -> CheckOutcome:
-    engine = case.facts.engine
+def _swarm_mode(context: CheckContext) -> CheckOutcome:
+    engine = context.facts.engine
     if not engine.version:
         return None
     if engine.swarm in {"", "inactive"}:
@@ -349,23 +350,23 @@ def _swarm_mode(case: CheckContext) -> CheckOutcome:
 # --- its network ---------------------------------------------------------------------------------
 
 
-def _control_port(case: CheckContext) -> CheckOutcome:
-    port, missed_at = case.facts.control_port, case.facts.member.missed_at
+def _control_port(context: CheckContext) -> CheckOutcome:
+    port, missed_at = context.facts.control_port, context.facts.member.missed_at
     if missed_at:
         return (
             PROBLEM,
             f"other nodes cannot connect to this manager at {missed_at}",
             LET_THROUGH,
         )
-    return _port(case, port, "tcp", "--listen-addr")
+    return _port(context, port, "tcp", "--listen-addr")
 
 
-def _data_port(case: CheckContext) -> CheckOutcome:
-    return _port(case, case.facts.data_port, "udp", "--data-path-port")
+def _data_port(context: CheckContext) -> CheckOutcome:
+    return _port(context, context.facts.data_port, "udp", "--data-path-port")
 
 
-def _port(case: CheckContext, port: PortFacts, protocol: str, option: str) -> CheckOutcome:
-    if case.facts.member.is_member:
+def _port(context: CheckContext, port: PortFacts, protocol: str, option: str) -> CheckOutcome:
+    if context.facts.member.is_member:
         return OK, f"this node uses {port.number}/{protocol}", ""
     if port.taken_by:
         port_name = f"{port.number}/{protocol}"
@@ -373,14 +374,14 @@ def _port(case: CheckContext, port: PortFacts, protocol: str, option: str) -> Ch
     return OK, f"{port.number}/{protocol} is free", ""
 
 
-#: How the name of a chain shows that it is one of iptables.
+#: Identifies a chain of iptables in the description of a chain.
 _IPTABLES: Final = "table ip filter,"
 
 _TRUST_DEVICES: Final = "--zone=trusted --add-interface=swl+ --add-interface=sl-+"
 
 
-def _firewall(case: CheckContext) -> CheckOutcome:
-    facts = case.facts
+def _firewall(context: CheckContext) -> CheckOutcome:
+    facts = context.facts
     if facts.refused is None:
         return None
     ports = {
@@ -414,7 +415,10 @@ def _firewall(case: CheckContext) -> CheckOutcome:
 
 
 def _tasks_refused(facts: HostFacts) -> CheckOutcome:
-    """Probes end at the host, so only the rules show this. A node opens iptables itself."""
+    """Check for firewall rules that refuse the packets or DNS queries of tasks.
+
+    Probes end at the host, so only the rules show this. A node opens iptables itself.
+    """
     kinds = {TrafficKind.TASKS, TrafficKind.NAMES}
     closed = {r.chain for r in facts.refusals if r.traffic in kinds and _IPTABLES not in r.chain}
     if not closed:
@@ -428,8 +432,8 @@ def _tasks_refused(facts: HostFacts) -> CheckOutcome:
     return PROBLEM, f"packets or DNS queries of tasks are refused by {chains}", fix
 
 
-def _ipv6_clients(case: CheckContext) -> CheckOutcome:
-    if not (names := case.facts.past_firewall):
+def _ipv6_clients(context: CheckContext) -> CheckOutcome:
+    if not (names := context.facts.past_firewall):
         return None
     detail = (
         "DOCKER-USER refuses some packets, but its rules do not apply to IPv6 clients of the "
@@ -452,8 +456,8 @@ def _firewall_fix(names: str, ports: Sequence[str]) -> str:
     return f"change it so that it accepts {' and '.join(ports)} from other nodes"
 
 
-def _addresses(case: CheckContext) -> CheckOutcome:
-    facts = case.facts
+def _addresses(context: CheckContext) -> CheckOutcome:
+    facts = context.facts
     if facts.taken_addresses:
         detail = (
             f"this machine has the address {facts.taken_addresses[0]}, but swarmlet uses "
@@ -493,20 +497,20 @@ def _addresses(case: CheckContext) -> CheckOutcome:
 # --- its part in a cluster -----------------------------------------------------------------------
 
 
-def _log(case: CheckContext) -> str:
-    return f"{systemd.log_command(installed=case.facts.unit)} says why"
+def _log(context: CheckContext) -> str:
+    return f"{systemd.log_command(installed=context.facts.unit)} says why"
 
 
-def _daemon(case: CheckContext) -> CheckOutcome:
-    facts = case.facts
+def _daemon(context: CheckContext) -> CheckOutcome:
+    facts = context.facts
     if facts.daemon is None:
         return None
     if not facts.daemon:
         fix_command = _FIX_COMMAND.format("daemon")
         fix = (
-            f"{_log(case)}; to start it: {fix_command}"
+            f"{_log(context)}; to start it: {fix_command}"
             if facts.unit
-            else f"sudo {case.program} install"
+            else f"sudo {context.program} install"
         )
         if facts.remains:
             detail = (
@@ -515,10 +519,10 @@ def _daemon(case: CheckContext) -> CheckOutcome:
             )
             return PROBLEM, detail, fix
         return WARNING, "swarmletd does not answer; init and join need it", fix
-    if facts.daemon != case.version:
+    if facts.daemon != context.version:
         detail = (
             f"swarmletd has version {facts.daemon}, but this command line has version "
-            f"{case.version}"
+            f"{context.version}"
         )
         return (
             WARNING,
@@ -528,23 +532,24 @@ def _daemon(case: CheckContext) -> CheckOutcome:
     return OK, f"swarmletd {facts.daemon} answers", ""
 
 
-def _membership(case: CheckContext) -> CheckOutcome:
-    member = case.facts.member
+def _membership(context: CheckContext) -> CheckOutcome:
+    member = context.facts.member
     if not member.is_member or member.state == "locked":
         return None
     if member.error:
-        return PROBLEM, member.error, _log(case)
-    if member.seeks_leader_at and not member.managers:  # of a manager, the quorum says more
+        return PROBLEM, member.error, _log(context)
+    # For a manager, the quorum check reports this.
+    if member.seeks_leader_at and not member.managers:
         detail = f"this worker reaches no leader; it tries {', '.join(member.seeks_leader_at)}"
-        return PROBLEM, detail, _NO_LEADER.format(_log(case))
+        return PROBLEM, detail, _NO_LEADER.format(_log(context))
     detail = "a manager" if member.managers else "a worker"
     if member.set_aside:
         detail += f"; earlier logs, with the secrets of their time: {', '.join(member.set_aside)}"
     return OK, detail, ""
 
 
-def _roles(case: CheckContext) -> CheckOutcome:
-    changing = case.facts.member.changing_roles
+def _roles(context: CheckContext) -> CheckOutcome:
+    changing = context.facts.member.changing_roles
     if not changing:
         return None
     states = (
@@ -560,17 +565,17 @@ def _roles(case: CheckContext) -> CheckOutcome:
     return WARNING, "; ".join(states), fix
 
 
-def _advertised_address(case: CheckContext) -> CheckOutcome:
-    member = case.facts.member
-    reach = case.facts.reach
+def _advertised_address(context: CheckContext) -> CheckOutcome:
+    member = context.facts.member
+    reach = context.facts.reach
     is_missed = bool(reach.tried_at) and not reach.reached
     if reach.behind_nat and is_missed:
         detail = "this node is behind NAT, and a manager cannot connect to it through its tunnel"
-        return PROBLEM, detail, _open_tunnels(case)
+        return PROBLEM, detail, _open_tunnels(context)
     if member.address_trouble or is_missed:
         fix = (
             "if the address is right, open its port (2377/tcp by default) to all other nodes; "
-            f"if not, {advertise_advice(installed=case.facts.unit)}"
+            f"if not, {advertise_advice(installed=context.facts.unit)}"
         )
         detail = (
             f"another node cannot connect to this one at {reach.tried_at}: logs, exec, images and "
@@ -589,21 +594,21 @@ def _advertised_address(case: CheckContext) -> CheckOutcome:
     return OK, f"{member.address}, not tried: there is no other node to connect to it", ""
 
 
-def _open_tunnels(case: CheckContext) -> str:
-    port = case.facts.data_port.number
+def _open_tunnels(context: CheckContext) -> str:
+    port = context.facts.data_port.number
     ports = " and ".join(f"{lane}/udp" for lane in lane_ports(port))
     return f"open {ports} on nodes that are not behind NAT, and {port}/udp on swlw0 and swlw1"
 
 
-def _peers(case: CheckContext) -> CheckOutcome:
-    reach = case.facts.reach
+def _peers(context: CheckContext) -> CheckOutcome:
+    reach = context.facts.reach
     if ":" in reach.data_address:
         detail = f"this node has the IPv6 address {reach.data_address}, but {NEEDS_IPV4}"
         return PROBLEM if reach.peers else WARNING, detail, GIVE_IPV4
     if reach.silent or reach.silent_tunnels:
         names = name_some((*reach.silent, *reach.silent_tunnels))
-        port = f"{case.facts.data_port.number}/udp"
-        fix = f"open {port} in both directions" if reach.silent else _open_tunnels(case)
+        port = f"{context.facts.data_port.number}/udp"
+        fix = f"open {port} in both directions" if reach.silent else _open_tunnels(context)
         if not is_public(reach.data_address) and set(reach.silent) & set(reach.public):
             fix = f"{GIVE_PUBLIC}; otherwise {fix}"
         detail = f"packets of networks do not pass between this node and {names}"
@@ -623,8 +628,8 @@ def _peers(case: CheckContext) -> CheckOutcome:
     return OK, f"{reach.answering} of {reach.peers} other nodes answer through the overlay", ""
 
 
-def _encryption(case: CheckContext) -> CheckOutcome:
-    reach = case.facts.reach
+def _encryption(context: CheckContext) -> CheckOutcome:
+    reach = context.facts.reach
     if reach.encryption is Encryption.ON:
         if reach.outdated:
             names = name_some(reach.outdated)
@@ -651,28 +656,28 @@ def _encryption(case: CheckContext) -> CheckOutcome:
     return WARNING, detail, fix
 
 
-def _certificate(case: CheckContext) -> CheckOutcome:
-    member = case.facts.member
+def _certificate(context: CheckContext) -> CheckOutcome:
+    member = context.facts.member
     if not member.expires:
         return None
-    remaining = member.expires - case.now
+    remaining = member.expires - context.now
     if remaining <= 0:
         fix = (
             "run sudo swarmlet unlock; the node then gets a new certificate"
             if member.state == "locked"
-            else _EXPIRED.format(_log(case))
+            else _EXPIRED.format(_log(context))
         )
         return PROBLEM, "this node's certificate has expired: other nodes refuse it", fix
-    if member.issued > case.now:
-        wait = (member.issued - case.now) // (60 * SECOND) + 1
+    if member.issued > context.now:
+        wait = (member.issued - context.now) // (60 * SECOND) + 1
         detail = f"this node's certificate is not valid yet: it becomes valid in {wait} minutes"
         fix = (
             "correct the clock that is wrong: this machine's clock is behind, or a manager's "
             "clock was ahead; the node then gets a new certificate"
         )
         return WARNING, detail, fix
-    if member.authority_expires and member.authority_expires - case.now < _AUTHORITY_ENDS:
-        last = max(0, (member.authority_expires - case.now) // _DAY)
+    if member.authority_expires and member.authority_expires - context.now < _AUTHORITY_ENDS:
+        last = max(0, (member.authority_expires - context.now) // _DAY)
         detail = (
             f"the cluster's CA expires in {last} days: API clients will then refuse the managers"
         )
@@ -684,12 +689,16 @@ def _certificate(case: CheckContext) -> CheckOutcome:
         else f"{remaining // (3600 * SECOND)} hours"
     )
     if remaining < (member.expires - member.issued) * OVERDUE:
-        return WARNING, f"this node's certificate expires in {days} and was not renewed", _log(case)
+        return (
+            WARNING,
+            f"this node's certificate expires in {days} and was not renewed",
+            _log(context),
+        )
     return OK, f"it is valid for another {days} and is renewed automatically", ""
 
 
-def _autolock(case: CheckContext) -> CheckOutcome:
-    member = case.facts.member
+def _autolock(context: CheckContext) -> CheckOutcome:
+    member = context.facts.member
     if member.state == "locked":
         fix = (
             "run sudo swarmlet unlock with the key that swarmlet unlock-key shows on another "
@@ -703,8 +712,8 @@ def _autolock(case: CheckContext) -> CheckOutcome:
     return OK, enabled_detail if member.autolock else "off", ""
 
 
-def _managers(case: CheckContext) -> CheckOutcome:
-    count, nodes = case.facts.member.managers, case.facts.member.nodes
+def _managers(context: CheckContext) -> CheckOutcome:
+    count, nodes = context.facts.member.managers, context.facts.member.nodes
     if not count:
         return None
     promote_hint = "make another node a manager: swarmlet node promote NODE"
@@ -728,8 +737,8 @@ def _managers(case: CheckContext) -> CheckOutcome:
     return OK, f"{count}, of which {(count - 1) // 2} may fail", ""
 
 
-def _quorum(case: CheckContext) -> CheckOutcome:
-    member = case.facts.member
+def _quorum(context: CheckContext) -> CheckOutcome:
+    member = context.facts.member
     if not member.managers:
         return None
     quorum = member.managers // 2 + 1
@@ -779,7 +788,7 @@ CHECKS: Final[Mapping[str, Callable[[CheckContext], CheckOutcome]]] = {
     "roles": _roles,
 }
 
-#: Those whose problems no cluster can live with.
+#: The checks that a machine must pass to be a node.
 _REQUIRED_CHECKS: Final = frozenset(
     {"programs", "engine", "swarm-mode", "nft", "vxlan", "bridge", "data-port", "addresses", "disk"}
 )

@@ -12,17 +12,17 @@ from swarmlet.runtime.clock import Instant
 
 
 class _Facts(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """Spelled as the Engine API spells things."""
+    """The base of all fact types; their JSON keys are in PascalCase, like the Engine API's."""
 
 
 class EngineFacts(_Facts, frozen=True, kw_only=True):
-    """The engine. ``error`` is why it does not answer, ``advice`` the way out.
+    """Facts about a machine's engine. ``error`` is why it does not answer, ``advice`` the remedy.
 
-    One that ``hangs`` takes connections, and says nothing. ``oldest`` is the first version that
-    will do, "" where that is for ``api`` to say.
+    ``hangs``: it accepts connections but does not respond. ``oldest`` is the oldest supported
+    version, or "" if ``api`` decides.
 
-    ``swarm`` is its own part in a swarm of Docker's, "" or ``inactive`` where it has none.
-    ``firewall`` is where it keeps its rules, as far as it says that.
+    ``swarm`` is its state in a Docker Swarm, "" or ``inactive`` if it is in none. ``firewall`` is
+    its firewall backend, if it reports one.
     """
 
     error: str = ""
@@ -46,9 +46,9 @@ class PortFacts(_Facts, frozen=True, kw_only=True):
 
 
 class DiskFacts(_Facts, frozen=True, kw_only=True):
-    """Room where something is kept, in bytes. ``files`` is how many more it can hold, -1: any.
+    """The free bytes of a file system, and its free inodes in ``files`` (-1: unlimited).
 
-    ``read_only``: nothing can be written there, as after an error the kernel has it.
+    ``read_only``: it is mounted read-only, as the kernel does after an error.
     """
 
     path: str
@@ -60,13 +60,12 @@ class DiskFacts(_Facts, frozen=True, kw_only=True):
 class MembershipFacts(_Facts, frozen=True, kw_only=True):
     """This node's part in its cluster. ``state``: ``inactive``, ``active``, ``error``, ``locked``.
 
-    ``address`` is the one that it advertises, ``address_trouble`` why others may not reach it.
-    ``seeks_leader_at`` are the addresses that it tries while it has no session.
-    ``issued`` and ``expires`` are its certificate's, ``authority_expires`` is its CA's. Only
-    managers know the rest: how many managers
-    there are, how many of them answer, how many nodes, whether one leads, whether autolock is on;
-    ``missed_at``, the address at which others do not get through to this one; and which others
-    answer though they are ``missed`` at theirs.
+    ``address`` is its advertised address, ``address_trouble`` why others may not reach it.
+    ``seeks_leader_at`` are the addresses that it tries while it has no session. ``issued`` and
+    ``expires`` are its certificate's, ``authority_expires`` is its CA's. Only managers set the
+    rest: the numbers of ``managers``, ``reachable`` managers and ``nodes``, ``has_leader`` and
+    ``autolock``. ``missed_at`` is the address at which others cannot connect to this manager;
+    ``missed`` are other managers that answer but accept no connections.
     """
 
     state: str = "inactive"
@@ -86,23 +85,23 @@ class MembershipFacts(_Facts, frozen=True, kw_only=True):
     missed: tuple[str, ...] = ()
     #: Nodes whose promotion or demotion is not complete, and the role that they are to get.
     changing_roles: dict[str, str] = {}
-    #: Folders with logs that this node had as a manager.
+    #: Directories with the Raft logs from this node's earlier times as a manager.
     set_aside: tuple[str, ...] = ()
 
     @property
     def is_member(self) -> bool:
-        """Whether this machine is a node, well or not."""
+        """Whether this machine belongs to a cluster, even if it is locked or has an error."""
         return self.state != "inactive"
 
 
 class ReachFacts(_Facts, frozen=True, kw_only=True):
-    """What a node found when it probed its ready ``peers``, and had one of them connect to it.
+    """The results of probing a node's ready ``peers``, and of one peer connecting back to it.
 
-    That one ``reached`` it at ``tried_at``, or not; "" if none tried. Peers are ``answering``
-    through the overlay, are ``silent`` (or their tunnels are), or have ``obstacles``, by name.
-    Those in ``public`` get unencrypted packets from or at a public address. ``other_addresses``,
-    with their interfaces, are those that swarmlet did not choose for ``data_address``.
-    ``not_ready`` and ``outdated`` peers may not follow the cluster's ``encryption``.
+    ``reached``: that peer could connect to ``tried_at``, which is "" if none tried. Peers are
+    ``answering`` through the overlay, are ``silent`` (or their tunnels are), or have ``obstacles``,
+    by name. Those in ``public`` get unencrypted packets from or at a public address.
+    ``other_addresses``, with their interfaces, were not chosen for ``data_address``. ``not_ready``
+    and ``outdated`` peers may not follow the cluster's ``encryption``.
     """
 
     tried_at: str = ""
@@ -122,16 +121,15 @@ class ReachFacts(_Facts, frozen=True, kw_only=True):
 
 
 class HostFacts(_Facts, frozen=True, kw_only=True):
-    """What was found.
+    """All facts about a machine that ``doctor`` checks.
 
-    ``missing`` are programs that are not installed. ``refused`` is what the kernel would not make
-    in a network namespace of its own, and what it said; None: that could not be tried.
-    ``refusals`` and ``suspects`` are firewalls, as in
-    :class:`swarmlet.model.diagnostics.NodeCheck`. ``subnets`` are those that the machine uses
-    itself, ``pools`` where overlay networks get theirs. ``daemon`` is the version of the daemon, ""
-    where none answers, None where that was not tried; ``remains``: a node's state is on the disk.
-    ``unit``: systemd has the unit swarmletd. ``packager`` installs packages of the system.
-    ``past_firewall`` are services whose IPv6 clients nothing limits, though DOCKER-USER refuses
+    ``missing`` are programs that are not installed. ``refused`` has the kernel's error for each
+    feature that failed in a test namespace; None if no test was possible. ``refusals`` and
+    ``suspects`` are firewalls, as in :class:`swarmlet.model.diagnostics.NodeCheck`. ``subnets`` are
+    used by the machine itself, ``pools`` by overlay networks. ``daemon`` is the daemon's version:
+    "" if none answers, None if it was not probed. ``remains``: a node's state is on the disk.
+    ``unit``: systemd has the unit swarmletd. ``packager`` is the system's package manager.
+    ``past_firewall`` are services that are open to all IPv6 clients, though DOCKER-USER refuses
     some IPv4 packets. ``blocks_transit``: the node forwards only the packets of containers.
     """
 

@@ -13,7 +13,7 @@ WARNING: Final = "warning"
 PROBLEM: Final = "problem"
 REPAIRED: Final = "repaired"
 
-#: Seconds by which clocks may differ: certificates and logs stand that, and time servers do better.
+#: Seconds by which clocks may differ: certificates and logs tolerate that, and NTP does better.
 CLOCK: Final = 1.0
 
 FORWARDING: Final = "forwarding"
@@ -33,7 +33,7 @@ _FIX: Final = "swarmlet network doctor --fix"
 
 
 class CheckResult(NamedTuple):
-    """A check of a node or of a pair: ``detail`` is what was found, ``fix`` the way out."""
+    """The result of a check of a node or a pair: ``detail`` is the finding, ``fix`` the remedy."""
 
     where: str
     check: str
@@ -43,16 +43,16 @@ class CheckResult(NamedTuple):
 
     @property
     def is_of_pair(self) -> bool:
-        """Whether it is about the way between two nodes."""
+        """Whether the result is about the path between two nodes."""
         return " <-> " in self.where
 
 
 class CheckTarget(NamedTuple):
-    """A node of the cluster. ``addr`` is its address; ``up``: managers do not call it down.
+    """A node for ``network doctor`` to check. ``up``: the managers do not consider it down.
 
-    One that was not ``asked`` is judged only by what others say of it. ``heard``: the leader hears
-    it, or others did when it fell silent. ``copied`` is what the leader says of another machine
-    with its identity. ``differs``: this manager's state is not that of the others.
+    A node that was not ``asked`` is judged only by the reports of others. ``heard``: the leader
+    receives its heartbeats, or other nodes did when it went down. ``copied`` is the leader's
+    message about another machine with its identity. ``differs``: this manager's state has diverged.
     """
 
     id: str
@@ -67,13 +67,13 @@ class CheckTarget(NamedTuple):
 
 
 class QueryFailure(NamedTuple):
-    """Why a node could not be asked, and the way out."""
+    """Why a node's report could not be fetched, and the remedy."""
 
     message: str
     fix: str
 
 
-#: Who looked, at whom, what it found in all, and of the other.
+#: The probing node, the probed node, the former's whole report, and its entry for the latter.
 NodePair = tuple[CheckTarget, CheckTarget, Json, Json]
 
 
@@ -84,7 +84,7 @@ def evaluate_network_checks(
     *,
     fixed: bool = False,
 ) -> list[CheckResult]:
-    """Everything that was checked, nodes first. ``fixed``: a repair was asked for already."""
+    """The results for all nodes, then for all pairs. ``fixed``: a repair was already tried."""
     ordered = sorted(nodes, key=lambda n: (n.name, n.id))
     findings: list[CheckResult] = []
     for node in filter(lambda n: n.asked, ordered):
@@ -93,11 +93,11 @@ def evaluate_network_checks(
             is_unique = [peer.name for peer in nodes].count(node.name) == 1
             findings.append(_down_node_finding(node, node.name if is_unique else node.id))
         elif report is None:
-            silence = silent.get(node.id, QueryFailure("it was not asked", ""))
-            fix = silence.fix or f"check that {node.name} is up and that swarmletd runs on it"
-            if node.heard and not silence.fix:
+            failure = silent.get(node.id, QueryFailure("it was not asked", ""))
+            fix = failure.fix or f"check that {node.name} is up and that swarmletd runs on it"
+            if node.heard and not failure.fix:
                 fix = f"{node.name} runs, because the leader receives its heartbeats: {LET_THROUGH}"
-            detail = "; ".join([silence.message, *_describe_reachability(node, ordered, reports)])
+            detail = "; ".join([failure.message, *_describe_reachability(node, ordered, reports)])
             findings.append(CheckResult(node.name, CONTROL, PROBLEM, detail, fix))
         else:
             findings += _node_findings(node, report, fixed=fixed)
@@ -126,7 +126,7 @@ def _down_node_finding(node: CheckTarget, reference: str) -> CheckResult:
 def _describe_reachability(
     node: CheckTarget, nodes: Sequence[CheckTarget], reports: Mapping[str, Json]
 ) -> Iterator[str]:
-    """Who reaches a node that did not answer, and who does not."""
+    """Describe which other nodes can and cannot reach a node that sent no report."""
     by_reachability: dict[bool, list[str]] = {}
     for other in nodes:
         peer = _peer(reports.get(other.id), node)
@@ -137,7 +137,7 @@ def _describe_reachability(
 
 
 def format_problem_count(findings: Sequence[CheckResult]) -> str:
-    """How many problems there are, in words."""
+    """Format the number of problems: ``1 problem``, ``2 problems``."""
     number = sum(1 for finding in findings if finding.result == PROBLEM)
     return f"{number} problem{'' if number == 1 else 's'}"
 
@@ -162,11 +162,11 @@ def _node_findings(node: CheckTarget, report: Json, *, fixed: bool) -> Iterator[
     if not (report["Failure"] or report["Differences"] or report["Repaired"]):
         yield CheckResult(node.name, FORWARDING, detail="the kernel is as planned")
     for refusal in report["Refusals"]:
-        traffic, opener = _firewall_advice(refusal["Traffic"], str(refusal["Chain"]), report)
+        traffic, advice = _firewall_advice(refusal["Traffic"], str(refusal["Chain"]), report)
         detail = f"{refusal['Chain']} refuses {traffic}"
-        yield CheckResult(node.name, FIREWALL, PROBLEM, detail, opener)
+        yield CheckResult(node.name, FIREWALL, PROBLEM, detail, advice)
     if engine_problem := str(report["Engine"]):
-        # It knows no other way to make them.
+        # The engine recreates its rules only when it starts.
         hint = (
             f"run systemctl restart docker on {node.name}; with live-restore, containers continue"
         )
@@ -177,7 +177,7 @@ def _node_findings(node: CheckTarget, report: Json, *, fixed: bool) -> Iterator[
         yield CheckResult(node.name, NAMES)
 
 
-#: What passes by devices of ours: in words, and the devices.
+#: The kinds of traffic that use swarmlet's devices: a description, then the devices.
 _DEVICES: Final = {
     "tasks": ("packets between tasks of different nodes", "swl0", "sl-*"),
     "names": ("DNS queries of the node's own tasks", "sl-*"),
@@ -186,7 +186,7 @@ _DEVICES: Final = {
 
 
 def _firewall_advice(traffic: str, chain: str, report: Json) -> tuple[str, str]:
-    """What is refused, in words, and what opens it."""
+    """Describe the traffic that a firewall chain refuses, and how to allow it."""
     if traffic in _DEVICES:
         description, *devices = _DEVICES[traffic]
         packets = f"packets that arrive on {', '.join(devices)}"
@@ -213,7 +213,7 @@ def _firewall_advice(traffic: str, chain: str, report: Json) -> tuple[str, str]:
 
 
 def _suspects(node: CheckTarget, report: Json, port: str) -> str:
-    """Who may refuse packets on a node, and what opens it."""
+    """Advice that names the firewalls of a node that may block ``port``; "" if it has none."""
     if not report or not report["Suspects"]:
         return ""
     names = ", ".join(report["Suspects"])
@@ -225,9 +225,9 @@ def _suspects(node: CheckTarget, report: Json, port: str) -> str:
 
 
 def _clocks(offsets: Mapping[CheckTarget, float]) -> Iterator[CheckResult]:
-    """Compare each clock with the middle one: whose own is wrong must not blame all others.
+    """Compare each node's clock with the median, so that one wrong clock blames no others.
 
-    Where no single one is to blame, the two that differ most are named.
+    If no single clock stands out, the two that differ most are named.
     """
     ordered = sorted(offsets, key=lambda n: offsets[n])
     first, middle, last = ordered[0], ordered[len(ordered) // 2], ordered[-1]
@@ -261,7 +261,7 @@ def _clocks(offsets: Mapping[CheckTarget, float]) -> Iterator[CheckResult]:
 def _pair_findings(
     first: CheckTarget, other: CheckTarget, reports: Mapping[str, Json]
 ) -> Iterator[CheckResult]:
-    """What two nodes say of each other; nothing when neither could be asked."""
+    """The results for the paths between two nodes; none if neither sent a report."""
     views = [
         (a, b, report, peer)
         for a, b in ((first, other), (other, first))
@@ -281,9 +281,9 @@ def _pair_findings(
         yield _encryption_finding(subject, overlay, TUNNEL, "Overlay")
     elif overlay:
         yield _vxlan(subject, overlay)
-    sealed = [view for view in views if view[3]["Encrypted"] != "untried"]
-    if sealed:
-        yield _encryption_finding(subject, sealed, ENCRYPTED, "Encrypted")
+    encrypted = [view for view in views if view[3]["Encrypted"] != "untried"]
+    if encrypted:
+        yield _encryption_finding(subject, encrypted, ENCRYPTED, "Encrypted")
 
 
 def _obstacle_finding(subject: str, reason: str) -> CheckResult:
@@ -314,14 +314,14 @@ def _control(subject: str, probed: Sequence[tuple[CheckTarget, CheckTarget, Json
 def _encryption_finding(
     subject: str, views: Sequence[NodePair], check: str, key: str
 ) -> CheckResult:
-    """Of pings through the tunnels, whose results are under ``key``."""
+    """The result of the pings through two nodes' tunnels, reported under ``key``."""
     failing = [view for view in views if view[3][key] != "well"]
     if not failing:
         return CheckResult(subject, check, detail="large packets pass")
     a, b, report, peer = failing[0]
     if peer[key] == "small":
         detail = "large packets do not pass, small ones do"
-        fix = _smaller(a, b)
+        fix = _mtu_advice(a, b)
     else:
         detail = f"{a.name} receives no answer"
         ports = " and ".join(map(str, report["EncryptedPorts"]))
@@ -332,7 +332,7 @@ def _encryption_finding(
 
 
 def _vxlan(subject: str, views: Sequence[NodePair]) -> CheckResult:
-    """Each question is answered: so it went both ways. If it was only heard, it went one way."""
+    """The result of the VXLAN pings between two nodes. A reply proves both directions."""
     failing = [view for view in views if view[3]["Overlay"] != "well"]
     if not failing:
         return CheckResult(
@@ -375,7 +375,7 @@ def _packet_loss_finding(
 
 
 def _address_hint(first: CheckTarget, other: CheckTarget) -> str:
-    """What to try before firewalls, if just one of two nodes has a public address."""
+    """Advice to try before firewalls, if only one of two nodes has a public address."""
     is_mixed = first.addr and other.addr and is_public(first.addr) != is_public(other.addr)
     return f"{GIVE_PUBLIC}; otherwise " if is_mixed else ""
 
@@ -394,12 +394,12 @@ def _mtu_finding(
             PROBLEM,
             f"packets of {size} bytes do not pass{direction_text}, small ones do",
         ),
-        _smaller(first, other),
+        _mtu_advice(first, other),
     )
 
 
-def _smaller(first: CheckTarget, other: CheckTarget) -> str:
-    """The way out where the path carries less than the links at its ends."""
+def _mtu_advice(first: CheckTarget, other: CheckTarget) -> str:
+    """Advice for a path between two nodes whose MTU is below that of their interfaces."""
     return (
         f"lower the MTU of their interfaces to what the path {_describe_pair(first, other)} "
         "carries, or set it for a network: swarmlet network create --opt "
@@ -410,7 +410,7 @@ def _smaller(first: CheckTarget, other: CheckTarget) -> str:
 def _blocked_direction(
     views: Sequence[NodePair], *, passing: Collection[str]
 ) -> tuple[CheckTarget, CheckTarget] | None:
-    """From whom to whom nothing arrives, if it does the other way: each listens while all ask."""
+    """The sender and receiver between which probes are lost, if the other direction works."""
     open_pairs = [(b, a) for a, b, _, peer in views if peer["Heard"] in passing]
     blocked_pairs = [
         (b, a) for a, b, _, peer in views if peer["Heard"] not in {*passing, "untried"}
