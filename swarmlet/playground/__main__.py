@@ -8,7 +8,7 @@ from swarmlet.runtime import console
 
 
 def main() -> None:
-    """Run the command; tell a failure in the four lines every swarmlet error has."""
+    """Run the playground command, and print a failure in swarmlet's usual error format."""
     try:
         playground()
     except SwarmletError as exc:

@@ -1,4 +1,4 @@
-"""The calls of a playground to engines and daemons: wait for them, load images, form a cluster."""
+"""A playground's API calls to engines and daemons: ping, load images, form a cluster."""
 
 import http.client
 import json
@@ -18,26 +18,26 @@ from swarmlet.playground.state import HostRecord
 
 # --- engines ------------------------------------------------------------------------------------
 
-#: Seconds for an engine to take an image.
+#: Timeout in seconds for loading an image into an engine.
 LOAD_TIMEOUT: Final = 600.0
 
 
 def _connect(path: Path, timeout: float) -> http.client.HTTPConnection:
-    """Return an HTTP connection over a unix socket: one that is connected already is used."""
-    channel = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    channel.settimeout(timeout)
+    """Open an HTTP connection over a unix socket."""
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    sock.settimeout(timeout)
     try:
-        channel.connect(str(path))
+        sock.connect(str(path))
     except OSError:
-        channel.close()
+        sock.close()
         raise
     connection = http.client.HTTPConnection("localhost")
-    connection.sock = channel
+    connection.sock = sock
     return connection
 
 
 def ping(path: Path, *, timeout: float = 2.0) -> bool:
-    """Say whether ``GET /_ping`` on a socket gives 200."""
+    """Return whether ``GET /_ping`` on a unix socket gives 200."""
     try:
         with closing(_connect(path, timeout)) as connection:
             connection.request("GET", "/_ping")
@@ -47,7 +47,7 @@ def ping(path: Path, *, timeout: float = 2.0) -> bool:
 
 
 def is_saved_image(tar: Path) -> bool:
-    """Say whether a tar file is what ``docker save`` writes, and not a root file system."""
+    """Return whether a tar file is a ``docker save`` archive, not a root file system."""
     try:
         with tarfile.open(tar) as archive:
             return any(member.name == "manifest.json" for member in archive)
@@ -66,14 +66,14 @@ def load_archive(path: Path, tar: Path) -> list[str]:
 
 
 def import_root(path: Path, tar: Path, reference: str) -> list[str]:
-    """Make an image out of a root file system; returns its name."""
+    """Import a root file system into an engine as an image; returns the image's name."""
     name, _, tag = reference.rpartition(":") if ":" in reference else (reference, "", "latest")
     _send(path, f"/images/create?{urlencode({'fromSrc': '-', 'repo': name, 'tag': tag})}", tar)
     return [f"{name}:{tag}"]
 
 
 def _send(path: Path, target: str, tar: Path) -> list[dict[str, object]]:
-    """POST a tar file; the engine answers 200 and then JSON lines, a failure among them."""
+    """POST a tar file to an engine, and return its JSON lines. Raises if one is an error."""
     headers = {"Content-Type": "application/x-tar", "Content-Length": str(tar.stat().st_size)}
     try:
         with closing(_connect(path, LOAD_TIMEOUT)) as connection, tar.open("rb") as body:
@@ -107,14 +107,14 @@ READY_WITHIN: Final = 60.0
 
 
 def form_cluster(
-    site: PlaygroundLayout, hosts: Sequence[HostRecord], behind_nat: Collection[str] = ()
+    layout: PlaygroundLayout, hosts: Sequence[HostRecord], behind_nat: Collection[str] = ()
 ) -> None:
     """Make the first host a cluster of one and join the others, managers first.
 
     Managers join one at a time, as Raft changes its membership one member at a time.
     """
     first, *others = hosts
-    seed = Client(site.host(first.name).socket)
+    seed = Client(layout.host(first.name).socket)
     seed.post("/swarm/init", {"ListenAddr": LISTEN, "AdvertiseAddr": first.address})
     tokens = seed.get("/swarm")["JoinTokens"]
     for host in others:
@@ -124,7 +124,7 @@ def form_cluster(
             "ListenAddr": LISTEN,
             "AdvertiseAddr": "" if host.name in behind_nat else host.address,
         }
-        Client(site.host(host.name).socket).post("/swarm/join", body)
+        Client(layout.host(host.name).socket).post("/swarm/join", body)
     wait_ready(seed, {host.name for host in hosts})
 
 

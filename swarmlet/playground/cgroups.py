@@ -1,8 +1,8 @@
-"""A cgroup for each host: every process of a host can be named, and killed, exactly.
+"""A cgroup for each host, so that exactly its processes can be listed and killed.
 
 One hierarchy is enough to hold the processes: cgroup v2 where it is mounted (alone or beside v1,
-"hybrid"), else v1's ``pids``. runc makes the containers' own cgroups in every hierarchy, so
-removal looks at all of them.
+"hybrid"), else v1's ``pids``. runc creates the containers' own cgroups in every hierarchy, so
+removal covers all of them.
 """
 
 import os
@@ -48,7 +48,7 @@ def process_hierarchy() -> Path:
 
 
 def create(cgroup: str) -> Path:
-    """Make a cgroup in the holding hierarchy; returns its folder."""
+    """Create a cgroup in the hierarchy that holds the hosts' processes; returns its folder."""
     folder = process_hierarchy() / cgroup
     folder.mkdir(parents=True, exist_ok=True)
     return folder
@@ -66,9 +66,8 @@ def list_pids(cgroup: str) -> set[int]:
 def kill(cgroup: str) -> None:
     """SIGKILL every process in a cgroup and below it, and wait until they are gone.
 
-    ``cgroup.kill`` (Linux 5.14) is atomic; without it, kill until a round finds nobody, since a
-    process may fork while the list is read. One that v1 has frozen (``docker pause``) dies when it
-    is let go.
+    ``cgroup.kill`` (Linux 5.14) is atomic. Without it, repeat until no process is left, since one
+    may fork while the list is read. A process that v1 has frozen (``docker pause``) must be thawed.
     """
     deadline = time.monotonic() + GONE_WITHIN
     atomic = process_hierarchy() / cgroup / "cgroup.kill"
@@ -88,7 +87,7 @@ def kill(cgroup: str) -> None:
 
 
 def freeze(cgroup: str) -> None:
-    """SIGSTOP every process in a cgroup and below it; one may fork until it has its own."""
+    """SIGSTOP every process in a cgroup and below it, including those forked meanwhile."""
     stopped: set[int] = set()
     while new := list_pids(cgroup) - stopped:
         _signal(new, signal.SIGSTOP)
@@ -128,7 +127,7 @@ def remove_if_empty(cgroup: str) -> None:
 
 
 def _remove_folder(folder: Path) -> bool:
-    """Remove one folder; busy ones are tried again, as v1 keeps dead processes for a moment."""
+    """Remove a cgroup's folder, with retries: v1 keeps dead processes for a moment."""
     for _ in range(200):
         try:
             folder.rmdir()

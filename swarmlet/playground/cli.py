@@ -26,7 +26,7 @@ NAME: Final = click.option(
 
 
 def _example(*lines: str) -> str:
-    """Return an epilog that click prints as it stands."""
+    """Format example commands as a help epilog that click does not rewrap."""
     return "\b\nExample:\n" + "\n".join(f"  {line}" for line in lines)
 
 
@@ -262,7 +262,7 @@ def exec_(host: str, command: tuple[str, ...], name: str) -> None:
     """Run a command on a host. DOCKER_HOST and SWARMLET_HOST point to the host's API."""
     arguments = command[1:] if command[0] == "--" else command
     argv, environ = _open(name).command_on(host, arguments)
-    os.execvpe(argv[0], argv, environ)  # noqa: S606 - the command takes our place, terminal and all
+    os.execvpe(argv[0], argv, environ)  # noqa: S606 - replaces this process
 
 
 @playground.command(
@@ -289,16 +289,16 @@ def load_image(*, tar: Path, hosts: tuple[str, ...], tag: str | None, name: str)
 def down(name: str) -> None:
     """Remove a playground with all its data."""
     machine.check_root()
-    site = PlaygroundLayout(check_name(name), default_roots())
-    if not provision.exists(site):
+    layout = PlaygroundLayout(check_name(name), default_roots())
+    if not provision.exists(layout):
         console.echo(f"there is no playground {name}; nothing was done", err=True)
         return
     with ConsoleStepReporter().step(f"removed playground {name}"):
-        provision.destroy(site)
+        provision.destroy(layout)
 
 
 def _open(name: str) -> Playground:
-    """Find a playground that is to be changed, which only root may."""
+    """Open a playground for a change, which requires root."""
     machine.check_root()
     return Playground.open(name)
 

@@ -1,4 +1,4 @@
-"""Render the commands that make a host: pure text and argument lists, run elsewhere."""
+"""Builds the command lines that run programs inside a playground's host. Pure."""
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -11,10 +11,10 @@ from swarmlet.playground.state import PlaygroundRecord
 #: dies with the host. Arguments: cgroup.procs, then the command.
 _JOIN: Final = 'echo $$ > "$1" && shift && exec "$@"'
 
-#: Runs inside the host: its name, its resolver (look-ups fail at once instead of leaving for the
-#: machine's DNS), a /run/containerd of its own (shims' sockets go there, whatever the exec-root),
-#: and a /run/wireguard that is the host's (its tunnels have the names that every host's have).
-#: Mounts are shared, as systemd makes them: containers may ask for /:/host:rslave.
+#: Runs inside the host. It sets the hostname, a resolver that fails at once instead of using the
+#: machine's DNS, a private /run/containerd (shims' sockets go there, whatever the exec-root) and a
+#: private /run/wireguard (all hosts use the same tunnel names). Mounts are shared, as with systemd:
+#: containers may ask for /:/host:rslave.
 _ENTER: Final = """
 set -e
 mount --make-rshared /
@@ -29,12 +29,12 @@ shift 4; exec "$@"
 #: The namespaces of a host: their files in /proc/PID/ns, and the options of nsenter.
 NAMESPACES: Final = {"net": "net", "uts": "uts", "mnt": "mount"}
 
-#: The same in the mounts of a process of the host: they are made.
+#: Replaces ``_ENTER`` in the namespaces of a running process, where the mounts already exist.
 _FOLLOW: Final = 'if [ -n "$1" ]; then echo $$ > "$1"; fi; shift; exec "$@"'
 
 
 def nsenter_command(
-    site: PlaygroundLayout,
+    layout: PlaygroundLayout,
     paths: HostLayout,
     command: Sequence[str],
     *,
@@ -44,12 +44,12 @@ def nsenter_command(
 ) -> list[str]:
     """Return the command that runs ``command`` in a host's namespaces and cgroup.
 
-    ``namespace_fds`` are descriptors of the namespaces of a process whose mounts it shall see, as
-    :data:`NAMESPACES` names them; the command must inherit them.
+    ``namespace_fds`` are descriptors of existing namespaces to enter instead of new ones, by the
+    keys of :data:`NAMESPACES`; the command must inherit them.
 
-    ``ip netns exec`` would not do: it remounts /sys, which hides the cgroups from the engine.
-    Propagation is slave so that what is unmounted on the machine is not held by a host.
-    The process keeps its id through every exec; the pid file holds it.
+    ``ip netns exec`` is unsuitable: it remounts /sys, which hides the cgroups from the engine.
+    Propagation is slave, so that a host does not keep mounts that the machine unmounts. The process
+    keeps its ID through every exec; the pid file holds it.
     """
     join_script = ["sh", "-c", _JOIN, "sh", str(procs)]
     if namespace_fds is not None:
@@ -68,13 +68,13 @@ def nsenter_command(
         ]
     namespaces = ["nsenter", f"--net=/run/netns/{paths.netns}", "--"]
     namespaces += ["unshare", "--uts", "--mount", "--propagation", "slave", "--"]
-    enter_script = ["sh", "-c", _ENTER, "sh", paths.name, str(site.resolv_conf)]
+    enter_script = ["sh", "-c", _ENTER, "sh", paths.name, str(layout.resolv_conf)]
     enter_script += [f"{paths.run_dir}/wireguard", str(pidfile or "")]
     return [*join_script, *namespaces, *enter_script, *command]
 
 
 def engine_command(record: PlaygroundRecord, paths: HostLayout) -> list[str]:
-    """Return the Docker Engine's command.
+    """Return the command line of a host's Docker Engine.
 
     The empty configuration file keeps the machine's own /etc/docker/daemon.json out: an option
     given both there and here would stop the engine. cgroupfs, because below our own cgroups
@@ -95,9 +95,9 @@ def engine_command(record: PlaygroundRecord, paths: HostLayout) -> list[str]:
 
 
 def daemon_command(program: Sequence[str], paths: HostLayout, address: str | None) -> list[str]:
-    """Return swarmletd's command.
+    """Return the command line of a host's swarmletd.
 
-    The configuration file is the host's own and need not exist: the machine's is not for it.
+    It names a configuration file of the host, which need not exist, to avoid the machine's.
     """
     return [
         *program,

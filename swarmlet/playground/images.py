@@ -1,6 +1,6 @@
 """An image without a registry: the machine's static busybox, as ``docker save`` would write it.
 
-Written by hand rather than imported, so that every engine gives it the same id and digest.
+The archive is built here rather than imported, so that every engine gives it the same ID.
 """
 
 import hashlib
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 BUSYBOX: Final = Path("/bin/busybox")
-#: The last one is what the stacks in ``examples/`` ask for.
+#: The stacks in ``examples/`` use the last tag.
 TAGS: Final = ("busybox:lab", "busybox:latest", "busybox:1.37")
 
 _FILES: Final = {
@@ -27,7 +27,7 @@ _FOLDERS_BELOW: Final = {"var/www": 0o755, "usr": 0o755, "usr/bin": 0o755, "run"
 
 
 def build_busybox(target: Path) -> bool:
-    """Write the archive, unless it is there; False when this machine has no static busybox."""
+    """Write the busybox image archive if it is missing; False without a static busybox."""
     if not BUSYBOX.exists() or not _is_static(BUSYBOX):
         return False
     if not target.exists():
@@ -92,7 +92,7 @@ def _sha256(data: bytes) -> str:
 
 
 def _is_static(program: Path) -> bool:
-    """Say whether a 64-bit ELF file asks for no dynamic loader (segment type PT_INTERP = 3)."""
+    """Return whether a 64-bit ELF file is static: it has no PT_INTERP (3) segment."""
     data = program.read_bytes()
     (first,) = struct.unpack_from("<Q", data, 32)
     size, count = struct.unpack_from("<HH", data, 54)

@@ -1,4 +1,4 @@
-"""Where everything of a playground is and what it is called, and the choice of its subnet.
+"""The names and paths of a playground's parts, and the choice of its subnet.
 
 Nothing here is stored. A name alone is enough to find every namespace, link, cgroup and folder
 of a playground again, which is why one whose state file is lost can still be taken down.
@@ -25,7 +25,7 @@ DEFAULT_NAME: Final = "playground"
 #: 33 bytes below a host's run folder. 20 for a name leaves room for both.
 NAME_PATTERN: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,19}")
 
-#: More engines than this on one machine is a mistake in the command, not a wish.
+#: More hosts than this on one machine are most likely a typing error.
 MAX_HOSTS: Final = 64
 
 CGROUP_ROOT: Final = "swarmlet-playground"
@@ -51,17 +51,17 @@ class HostLayout(msgspec.Struct, frozen=True):
 
     @property
     def socket(self) -> Path:
-        """Swarmlet's API."""
+        """The socket of the host's swarmlet API."""
         return self.run_dir / "swarmlet.sock"
 
     @property
     def engine_socket(self) -> Path:
-        """The Docker Engine's API."""
+        """The socket of the host's Docker Engine."""
         return self.run_dir / "docker.sock"
 
     @property
     def state_dir(self) -> Path:
-        """What swarmletd of this host keeps."""
+        """The state directory of the host's swarmletd."""
         return self.data_dir / "swarmlet"
 
     @property
@@ -86,7 +86,7 @@ class HostLayout(msgspec.Struct, frozen=True):
 
     @property
     def processes_cgroup(self) -> str:
-        """Engine, shims, daemon and shells. A leaf: cgroup v2 forbids processes in inner nodes."""
+        """The cgroup of engine, shims, daemon and shells: a leaf, as cgroup v2 requires."""
         return f"{self.cgroup}/system"
 
     @property
@@ -103,12 +103,12 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
 
     @property
     def tag(self) -> str:
-        """Six characters that stand for the name where only fifteen fit (interfaces)."""
+        """A six-character hash of the playground's name, for interface names (15 at most)."""
         return hashlib.sha256(self.name.encode()).hexdigest()[:6]
 
     @property
     def bridge(self) -> str:
-        """The bridge that the hosts' cables are plugged into."""
+        """The name of the bridge that connects the hosts."""
         return f"sl{self.tag}-br"
 
     @property
@@ -133,22 +133,22 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
 
     @property
     def run_dir(self) -> Path:
-        """Sockets and pid files."""
+        """The folder of the playground's sockets and pid files."""
         return self.roots.run / self.name
 
     @property
     def data_dir(self) -> Path:
-        """Images, containers, volumes, logs and the daemons' state."""
+        """The folder of the hosts' images, containers, volumes, logs and daemon state."""
         return self.roots.data / self.name
 
     @property
     def state_file(self) -> Path:
-        """What was made, written before it is made."""
+        """The file that records the playground; it is written before anything is created."""
         return self.roots.state / f"{self.name}.json"
 
     @property
     def resolv_conf(self) -> Path:
-        """What the hosts see as /etc/resolv.conf."""
+        """The file that the hosts see as /etc/resolv.conf."""
         return self.run_dir / "resolv.conf"
 
     def bridge_of(self, subnet: int) -> str:
@@ -156,7 +156,7 @@ class PlaygroundLayout(msgspec.Struct, frozen=True):
         return f"{self.bridge}{subnet or ''}"
 
     def router_netns(self, number: int) -> str:
-        """Return the namespace of the router (0), or of the one that masquerades a subnet."""
+        """Return the namespace of the main router (0), or of a subnet's NAT router."""
         return f"sl-{self.name}-r{number}"
 
     def host(self, host: str) -> HostLayout:
@@ -181,7 +181,7 @@ def mac_address(link: str) -> str:
 
 
 def check_name(name: str) -> str:
-    """Return the playground's name, or refuse it."""
+    """Return a playground's name if it is valid. Raises InvalidInput."""
     if NAME_PATTERN.fullmatch(name):
         return name
     raise InvalidInput(
@@ -191,7 +191,7 @@ def check_name(name: str) -> str:
 
 
 def host_names(managers: int, workers: int) -> list[tuple[str, HostRole]]:
-    """Return names and roles: m1, m2, ... and w1, w2, ..."""
+    """Return the names and roles of a playground's hosts: m1, m2, ... and w1, w2, ..."""
     if managers < 1 or workers < 0 or managers + workers > MAX_HOSTS:
         raise InvalidInput(
             f"a playground cannot have {managers} managers and {workers} workers",
@@ -219,10 +219,10 @@ def candidate_subnets() -> Iterator[IPv4Network]:
 
 
 def choose_subnet(used_subnets: Iterable[IPv4Network]) -> IPv4Network:
-    """Return the first candidate that overlaps nothing taken.
+    """Return the first candidate subnet that overlaps none of the used ones.
 
-    A default route, or one as wide as a whole private range (a VPN's), takes nothing: ours is
-    more specific and wins.
+    A default route, or one as wide as a whole private range (a VPN's), is ignored: the playground's
+    route is more specific and wins.
     """
     narrow = [net for net in used_subnets if net.prefixlen > 8]
     for net in candidate_subnets():
@@ -235,7 +235,7 @@ def choose_subnet(used_subnets: Iterable[IPv4Network]) -> IPv4Network:
 
 
 def gateway(network: IPv4Network) -> IPv4Address:
-    """Return the bridge's address."""
+    """Return the address of the machine's bridge in a playground's subnet."""
     return network[GATEWAY_OCTET]
 
 
@@ -247,7 +247,7 @@ def host_address(network: IPv4Network, index: int) -> IPv4Address:
 def replacement_address(
     network: IPv4Network, used_addresses: Collection[str], requested: str = ""
 ) -> str:
-    """Return an address for a host that changes its own: the one wished for, or the first free."""
+    """Return a new address for a host: the requested one if it is free, or the first free one."""
     free = [str(address) for address in network.hosts() if address != gateway(network)]
     free = [address for address in free if address not in used_addresses]
     if requested and requested not in free:

@@ -1,4 +1,4 @@
-"""This machine: runs commands on it, reads what exists there, and names what a playground lacks."""
+"""Runs commands on this machine, reads its state, and checks a playground's requirements."""
 
 import fcntl
 import json
@@ -17,12 +17,12 @@ from swarmlet.runtime import packages
 
 # --- machine ------------------------------------------------------------------------------------
 
-#: No command that a playground runs for itself takes longer on a machine that works.
+#: Timeout in seconds for the commands that set up a playground.
 COMMAND_TIMEOUT: Final = 30.0
 
 
 class CommandFailed(SwarmletError):
-    """A command that a playground is made with failed."""
+    """A command that sets up or changes a playground failed."""
 
     code = "playground-command"
 
@@ -36,18 +36,18 @@ class CommandFailed(SwarmletError):
 def run(argv: Sequence[str], *, stdin: str = "") -> str:
     """Run a command to its end; returns its output, raises CommandFailed."""
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             argv, input=stdin, capture_output=True, text=True, check=False, timeout=COMMAND_TIMEOUT
         )
     except (OSError, subprocess.TimeoutExpired) as exc:
         raise CommandFailed(argv, str(exc)) from exc
-    if done.returncode:
-        raise CommandFailed(argv, done.stderr or done.stdout)
-    return done.stdout
+    if process.returncode:
+        raise CommandFailed(argv, process.stderr or process.stdout)
+    return process.stdout
 
 
 def run_quietly(argv: Sequence[str]) -> bool:
-    """Run a command that may fail because there is nothing to do; says whether it succeeded."""
+    """Run a command that may fail because there is nothing to do; returns whether it succeeded."""
     try:
         run(argv)
     except CommandFailed:
@@ -63,7 +63,7 @@ def launch(
     cwd: Path,
     pass_fds: Collection[int] = (),
 ) -> None:
-    """Start a program that outlives us, in a session of its own, as a child of init."""
+    """Start a detached program, in a session of its own, as a child of init."""
     with log.open("ab") as output:
         subprocess.run(
             ["setsid", "--fork", *argv],
@@ -78,25 +78,25 @@ def launch(
         )
 
 
-def links(site: PlaygroundLayout) -> list[str]:
+def links(layout: PlaygroundLayout) -> list[str]:
     """Return this playground's links in the root namespace."""
     names = sorted(p.name for p in Path("/sys/class/net").iterdir())
-    return [name for name in names if name.startswith(site.link_prefix)]
+    return [name for name in names if name.startswith(layout.link_prefix)]
 
 
 def link_is_up(link: str) -> bool:
-    """Say whether a link exists and is switched on (flag IFF_UP)."""
+    """Return whether a link exists and is up (flag IFF_UP)."""
     try:
         return bool(int(Path(f"/sys/class/net/{link}/flags").read_text(), 16) & 1)
     except OSError:
         return False
 
 
-def namespaces(site: PlaygroundLayout) -> list[str]:
+def namespaces(layout: PlaygroundLayout) -> list[str]:
     """Return the names of this playground's network namespaces."""
     folder = Path("/run/netns")
     names = sorted(p.name for p in folder.iterdir()) if folder.is_dir() else []
-    return [name for name in names if site.netns_pattern.fullmatch(name)]
+    return [name for name in names if layout.netns_pattern.fullmatch(name)]
 
 
 def networks_in_use() -> list[IPv4Network]:
@@ -130,7 +130,7 @@ def pid_in(pidfile: Path, alive: set[int]) -> int | None:
 
 
 def is_written(pidfile: Path) -> bool:
-    """Say whether a pid file has its content: a shell creates it first and fills it then."""
+    """Return whether a pid file has content: a shell creates it first and fills it later."""
     try:
         return pidfile.stat().st_size > 0
     except FileNotFoundError:
@@ -156,7 +156,7 @@ def locked(roots: PlaygroundRoots) -> Iterator[None]:
 
 
 def _lock_folder(folder: Path) -> int:
-    """Lock a folder, as the last playground removes it and no lock file may be left behind."""
+    """Lock a folder itself, so that no lock file is left when the last playground is removed."""
     while True:
         folder.mkdir(parents=True, exist_ok=True)
         descriptor = -1
@@ -171,10 +171,9 @@ def _lock_folder(folder: Path) -> int:
             os.close(descriptor)
 
 
-# --- preflight ----------------------------------------------------------------------------------
-# What a playground needs of the machine, and one error that names all that is missing.
+# The requirements of a playground, and one error that names all that are unmet.
 
-#: What a playground runs.
+#: The programs that a playground needs.
 PROGRAMS: Final = (
     "dockerd",
     "containerd",
@@ -199,7 +198,7 @@ def missing_programs(which: Callable[[str], str | None] = shutil.which) -> list[
 
 
 def preflight_error(uid: int, programs: Iterable[str], *, namespaces: bool) -> CannotRunHere | None:
-    """Return the one error for all that is missing, or None."""
+    """Return one error that names all unmet requirements of a playground, or None."""
     programs = list(programs)
     unmet: list[str] = []
     fixes: list[str] = []
@@ -230,7 +229,7 @@ def check_requirements() -> None:
 
 
 def check_root() -> None:
-    """Raise CannotRunHere for anyone but root: nothing here can be changed without."""
+    """Raise CannotRunHere unless the user is root, as all changes to a playground require."""
     if os.geteuid() != 0:
         raise CannotRunHere(
             f"a playground needs root (you are uid {os.geteuid()})", advice="run it with sudo"

@@ -25,7 +25,6 @@ from swarmlet.playground import (
     cgroups,
     commands,
     images,
-    layout,
     machine,
     provision,
     state,
@@ -39,13 +38,17 @@ from swarmlet.playground.layout import (
     PlaygroundLayout,
     PlaygroundRoots,
     check_name,
+    choose_subnet,
+    gateway,
+    host_address,
     host_names,
+    replacement_address,
 )
 from swarmlet.playground.progress import NullStepReporter, StepReporter, pluralize
 from swarmlet.playground.state import HostRecord, HostStatus, PlaygroundRecord, read_host_status
 from swarmlet.runtime import systemd
 
-#: Where data goes when not to /var/lib: a larger or faster disk.
+#: Overrides the data folder in /var/lib, for a larger or faster disk.
 DATA_VARIABLE: Final = "SWARMLET_PLAYGROUND_DIR"
 
 #: Seconds for swarmletd to end after SIGTERM: it drains its calls first.
@@ -55,7 +58,7 @@ T = TypeVar("T")
 
 
 class HostIsOff(FailedPrecondition):
-    """Nothing can be done on a host without power."""
+    """The operation needs a running host, but the host is powered off."""
 
     code = "playground-host-off"
 
@@ -66,17 +69,17 @@ class HostIsOff(FailedPrecondition):
 
 
 class PlaygroundOptions(msgspec.Struct, frozen=True):
-    """What ``up`` is asked for beside the number of hosts."""
+    """The options of a new playground, apart from its numbers of hosts."""
 
     #: Form a cluster out of the hosts.
     init: bool = True
     #: The program that is the daemon, None for engines only. Tests put a fake here.
     daemon: tuple[str, ...] | None = provision.DAEMON
     engine: str = "dockerd"
-    #: Hosts with another one: ``{"w1": "/opt/docker-28/dockerd"}``.
+    #: Hosts with another engine: ``{"w1": "/opt/docker-28/dockerd"}``.
     engines: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     engine_args: tuple[str, ...] = ()
-    #: Leave what could not be made, to look at it.
+    #: Keep the hosts after a failed setup, for debugging.
     retain: bool = False
     #: Groups of hosts that each get a subnet behind the router: ``(("w1", "w2"), ("w3",))``.
     subnets: tuple[tuple[str, ...], ...] = ()
@@ -86,12 +89,12 @@ class PlaygroundOptions(msgspec.Struct, frozen=True):
     ipv6: bool = False
 
 
-#: Its name in release 0.1.0, which passed it as ``wish``.
+#: The name in version 0.1.0, which passed it as ``wish``.
 Wish = PlaygroundOptions
 
 
 def default_roots(environ: Mapping[str, str] = os.environ) -> PlaygroundRoots:
-    """Return the folders of playgrounds, as the environment asks for."""
+    """Return the root folders of playgrounds; the environment may override that for data."""
     data = environ.get(DATA_VARIABLE)
     return PlaygroundRoots(data=Path(data).absolute()) if data else PlaygroundRoots()
 
@@ -100,9 +103,12 @@ class Playground:
     """A playground that exists. Make one with :meth:`create` or :meth:`up`, find it with `open`."""
 
     def __init__(
-        self, site: PlaygroundLayout, record: PlaygroundRecord, progress: StepReporter | None = None
+        self,
+        layout: PlaygroundLayout,
+        record: PlaygroundRecord,
+        progress: StepReporter | None = None,
     ) -> None:
-        self.layout = site
+        self.layout = layout
         self.record = record
         self.progress: StepReporter = progress or NullStepReporter()
 
@@ -111,10 +117,10 @@ class Playground:
         cls, name: str = DEFAULT_NAME, *, progress: StepReporter | None = None
     ) -> "Playground":
         """Return a playground that was made before; NotFound if there is none."""
-        site = PlaygroundLayout(check_name(name), default_roots())
-        record = state.load_record(site)
-        roots = msgspec.structs.replace(site.roots, data=Path(record.data_root))
-        return cls(PlaygroundLayout(site.name, roots), record, progress)
+        layout = PlaygroundLayout(check_name(name), default_roots())
+        record = state.load_record(layout)
+        roots = msgspec.structs.replace(layout.roots, data=Path(record.data_root))
+        return cls(PlaygroundLayout(layout.name, roots), record, progress)
 
     @classmethod
     def create(
@@ -126,10 +132,10 @@ class Playground:
         options: PlaygroundOptions | None = None,
         progress: StepReporter | None = None,
     ) -> "Playground":
-        """Make a playground and start its hosts. What fails half-way is taken down again."""
+        """Create a playground and start its hosts. After a failure it is removed again."""
         machine.check_requirements()
         options = options or PlaygroundOptions()
-        site = PlaygroundLayout(check_name(name), default_roots())
+        layout = PlaygroundLayout(check_name(name), default_roots())
         hosts = host_names(managers, workers)
         if unknown := options.engines.keys() - {host for host, _ in hosts}:
             raise InvalidInput(
@@ -137,20 +143,22 @@ class Playground:
                 advice=f"the hosts are {', '.join(host for host, _ in hosts)}",
             )
         topology.check_groups([host for host, _ in hosts], options.subnets, options.nat)
-        hidden = [h for h, role in hosts if role == "manager" and any(h in g for g in options.nat)]
-        if hidden and options.init and options.daemon is not None:
+        nat_managers = [
+            h for h, role in hosts if role == "manager" and any(h in g for g in options.nat)
+        ]
+        if nat_managers and options.init and options.daemon is not None:
             raise InvalidInput(
-                f"--nat names the manager {hidden[0]}, but other nodes must reach a manager",
+                f"--nat names the manager {nat_managers[0]}, but other nodes must reach a manager",
                 advice="name a worker, or add --no-init",
             )
-        record = _reserve(site, hosts, options)
-        playground = cls(site, record, progress)
+        record = _reserve(layout, hosts, options)
+        playground = cls(layout, record, progress)
         try:
             playground.build(init=options.init)
         except BaseException:
             if not options.retain:
                 with playground.progress.step(f"removed playground {name}"):
-                    provision.destroy(site)
+                    provision.destroy(layout)
             raise
         return playground
 
@@ -206,14 +214,14 @@ class Playground:
             with self.progress.step(f"loaded no image, as there is no static {images.BUSYBOX}"):
                 pass
 
-    # -- looking ---------------------------------------------------------------------------------
+    # -- status ----------------------------------------------------------------------------------
 
     def status(self) -> list[HostStatus]:
-        """Return every host as it is now."""
+        """Return the current status of every host."""
         return [self.host(host.name) for host in self.record.hosts]
 
     def host(self, name: str) -> HostStatus:
-        """Return one host as it is now; NotFound if there is none of that name."""
+        """Return the current status of a host; NotFound if there is none of that name."""
         record, paths = self._find(name)
         return read_host_status(self.record, record, paths)
 
@@ -239,7 +247,7 @@ class Playground:
     # -- power -----------------------------------------------------------------------------------
 
     def kill(self, *names: str) -> None:
-        """Cut the power of hosts at one moment: nothing of them runs on, not even their kernels."""
+        """Simulate a simultaneous power cut of hosts: cut their cables, kill their processes."""
         host_paths = [self._find(name)[1] for name in names]
         # Cables first: a host that loses power closes no connection and sends no RST.
         for paths in host_paths:
@@ -249,7 +257,7 @@ class Playground:
     def start(self, *names: str) -> None:
         """Boot hosts that are off: a new network stack, then the engine, then the daemon.
 
-        Of a host that is on, what is missing is started: its engine or its daemon.
+        On a host that is on, only the stopped engine or daemon is started.
         """
         for name in names:
             self._refuse_running(name)
@@ -275,7 +283,7 @@ class Playground:
             self._start_daemon(name)
 
     def stop_daemon(self, *names: str, kill: bool = False) -> None:
-        """Stop swarmletd only: with SIGTERM, or SIGKILL."""
+        """Stop only swarmletd on hosts, with SIGTERM or, with ``kill``, SIGKILL."""
         pids = [self._daemon_of(name) for name in names]
         for pid in pids:
             os.kill(pid, signal.SIGKILL if kill else signal.SIGTERM)
@@ -297,7 +305,7 @@ class Playground:
             )
 
     def start_daemon(self, *names: str) -> None:
-        """Start swarmletd only."""
+        """Start swarmletd on hosts whose engines are running."""
         hosts = [self.host(name) for name in names]
         if self.record.daemon is None:
             raise FailedPrecondition(
@@ -313,7 +321,7 @@ class Playground:
         self._run_on_hosts(names, self._start_daemon)
 
     def freeze(self, *names: str, seconds: float) -> None:
-        """Let hosts stand still for a while, as VMs do that are moved: programs and network."""
+        """Suspend the processes and network of hosts for a while, as in a VM migration."""
         host_paths = [self._find(name)[1] for name in names]
         for name in names:
             if self.host(name).state == "off":
@@ -327,7 +335,7 @@ class Playground:
             time.sleep(seconds)
         finally:
             for name in plugged:
-                if self.host(name).state != "off":  # its power was cut meanwhile
+                if self.host(name).state != "off":  # it may have been killed meanwhile
                     self.heal(name)
             for paths in host_paths:
                 cgroups.thaw(paths.cgroup)
@@ -335,12 +343,12 @@ class Playground:
     # -- network ---------------------------------------------------------------------------------
 
     def cut(self, name: str) -> None:
-        """Pull a host's cable."""
+        """Disconnect a host from the network."""
         _, paths = self._find(name)
         machine.run(["ip", "link", "set", paths.cable, "down"])
 
     def heal(self, name: str | None = None) -> None:
-        """Plug a host's cable in again; without a name, all cables, and end a partition."""
+        """Reconnect a host; without a name, reconnect all hosts and end a partition."""
         if name is not None:
             if self.host(name).state == "off":
                 raise HostIsOff(name)
@@ -378,7 +386,7 @@ class Playground:
             host, _ = self._find(name)
             used_addresses = [other.address for other in self.record.hosts]
             used_addresses += self.record.router_addresses
-            new_address = layout.replacement_address(
+            new_address = replacement_address(
                 IPv4Network(self.record.subnet_of(name).network), used_addresses, address
             )
             if self.host(name).state != "off":
@@ -397,7 +405,7 @@ class Playground:
     # -- use -------------------------------------------------------------------------------------
 
     def command_on(self, name: str, command: Sequence[str]) -> tuple[list[str], dict[str, str]]:
-        """Return arguments and environment that run a command on a host that is on."""
+        """Return the arguments and environment that run a command on a running host."""
         _, paths = self._find(name)
         if self.host(name).state == "off":
             raise HostIsOff(name)
@@ -417,7 +425,7 @@ class Playground:
     def load_image(
         self, tar: Path, names: Iterable[str] = (), *, tag: str | None = None
     ) -> list[str]:
-        """Give an image to hosts (all that run, if none is named); returns the image's names."""
+        """Load an image on hosts (by default all that run); returns the image's names."""
         saved = api_calls.is_saved_image(tar)
         if not saved and not tag:
             raise InvalidInput(
@@ -442,35 +450,37 @@ class Playground:
         provision.destroy(self.layout)
 
     def _run_on_hosts(self, names: Sequence[str], action: Callable[[str], T]) -> list[T]:
-        """Do the same on several hosts at once; the first failure is raised when all ended."""
+        """Run an action for several hosts in parallel; raise the first error after all end."""
         with ThreadPoolExecutor(max_workers=len(names) or 1) as pool:
             return list(pool.map(action, names))
 
 
 def _reserve(
-    site: PlaygroundLayout, hosts: Sequence[tuple[str, HostRole]], options: PlaygroundOptions
+    layout: PlaygroundLayout, hosts: Sequence[tuple[str, HostRole]], options: PlaygroundOptions
 ) -> PlaygroundRecord:
-    """Take a name and a network: state file first, then the bridge that others will see."""
-    with machine.locked(site.roots):
-        if provision.exists(site):
+    """Reserve a playground's name and subnet by creating its state file, then its bridge."""
+    with machine.locked(layout.roots):
+        if provision.exists(layout):
             raise AlreadyExists(
-                f"playground {site.name} already exists",
-                advice=f"remove it (swarmlet playground down --name {site.name}) "
+                f"playground {layout.name} already exists",
+                advice=f"remove it (swarmlet playground down --name {layout.name}) "
                 "or choose another --name",
             )
         used = machine.networks_in_use()
-        network = layout.choose_subnet(used)
+        network = choose_subnet(used)
         subnets = topology.plan_subnets(network, used, options.subnets, options.nat)
-        homes = {host: IPv4Network(subnet.network) for subnet in subnets for host in subnet.hosts}
+        network_by_host = {
+            host: IPv4Network(subnet.network) for subnet in subnets for host in subnet.hosts
+        }
         record = PlaygroundRecord(
-            name=site.name,
+            name=layout.name,
             network=str(network),
-            gateway=str(layout.gateway(network)),
+            gateway=str(gateway(network)),
             hosts=tuple(
-                HostRecord(host, role, str(layout.host_address(homes.get(host, network), index)))
+                HostRecord(host, role, str(host_address(network_by_host.get(host, network), index)))
                 for index, (host, role) in enumerate(hosts)
             ),
-            data_root=str(site.roots.data),
+            data_root=str(layout.roots.data),
             daemon=options.daemon,
             engine=options.engine,
             engines=options.engines,
@@ -478,12 +488,12 @@ def _reserve(
             subnets=subnets,
             ipv6=options.ipv6,
         )
-        state.save_record(site, record)
+        state.save_record(layout, record)
         try:
-            for command in wiring.bridge_commands(site, record):
+            for command in wiring.bridge_commands(layout, record):
                 machine.run(command)
         except BaseException:
-            provision.remove(site)
+            provision.remove(layout)
             raise
     return record
 

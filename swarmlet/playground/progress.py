@@ -1,4 +1,4 @@
-"""Lines that say what is being done: `` ✓ started 5 engines``, on stderr."""
+"""Progress lines on stderr, such as `` ✓ started 5 engines``."""
 
 import time
 from collections.abc import Iterator
@@ -9,29 +9,29 @@ from swarmlet.runtime import console
 
 
 class StepReporter(Protocol):
-    """Told about each step of a long operation."""
+    """Reports the progress of a long operation, step by step."""
 
     @contextmanager
     def step(self, text: str) -> Iterator[None]:
-        """Announce a step, run it, and say how it went."""
+        """Report the step that runs inside the context, and its outcome."""
         yield
 
 
 class NullStepReporter:
-    """Says nothing: for programs that use playgrounds."""
+    """A step reporter that prints nothing, for programs that use playgrounds."""
 
     @contextmanager
     def step(self, text: str) -> Iterator[None]:
-        """Run the step."""
+        """Run the step without reporting it."""
         yield
 
 
 class ConsoleStepReporter:
-    """One line a step. A terminal sees it appear when the step starts, a pipe when it ends."""
+    """Prints one line per step: on a terminal when the step starts, on a pipe when it ends."""
 
     @contextmanager
     def step(self, text: str) -> Iterator[None]:
-        """Announce a step, run it, and say how it went."""
+        """Print the step that runs inside the context, with its outcome and duration."""
         started = time.monotonic()
         if console.is_terminal(err=True):
             console.echo(f" · {text} …", err=True, newline=False)
@@ -49,7 +49,7 @@ class ConsoleStepReporter:
 
 
 def pluralize(number: int, noun: str) -> str:
-    """Return ``1 host``, ``2 hosts``."""
+    """Format a count with its noun: ``1 host``, ``2 hosts``."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 

@@ -17,12 +17,12 @@ from swarmlet.playground.state import HostRecord, PlaygroundRecord
 
 # --- boot ---------------------------------------------------------------------------------------
 
-#: Seconds for an engine to answer. Under a second on a quiet machine; with five starting at once
-#: on two busy cores a hundred times that is still no reason to give up.
+#: Timeout in seconds for an engine's start. It takes under a second on an idle machine, but far
+#: longer when five start at once on two busy cores.
 ENGINE_WITHIN: Final = 90.0
 
-#: Seconds for a containerd to end after its engine, as the kernel has it do. An engine that finds
-#: it dying waits for its answer, and gives up.
+#: Seconds for a containerd to exit after its engine, when the kernel kills it. A new engine that
+#: finds it dying waits for its response, and gives up.
 CONTAINERD_ENDS_WITHIN: Final = 5.0
 
 #: Seconds for swarmletd to answer its first ping.
@@ -31,22 +31,22 @@ DAEMON_WITHIN: Final = 60.0
 #: A freshly launched program writes its pid file within milliseconds; past this it never will.
 PIDFILE_WITHIN: Final = 10.0
 
-#: The command that is the daemon, unless a playground is asked for another.
+#: The default command of the daemon.
 DAEMON: Final = (sys.executable, "-m", "swarmlet", "daemon")
 
 #: Names of processes that outlive an engine: Docker's, and Podman's.
 _ENGINE_HELPERS: Final = ("containerd", "conmon")
 
 
-#: What the daemon must not inherit from whoever runs the playground: where another daemon is, and
-#: the systemd unit whose watchdog it is not.
+#: Variables that the daemon must not inherit: the address of another daemon, and the notification
+#: settings of the caller's systemd unit.
 _NOT_INHERITED: Final = frozenset(
     {"DOCKER_HOST", "SWARMLET_HOST", "NOTIFY_SOCKET", "WATCHDOG_USEC"}
 )
 
 
 class StartupFailed(FailedPrecondition):
-    """A program of a host was started, and ended or hangs. The end of its log is a note."""
+    """A host's engine or daemon exited or hung at its start. The log's end is added as a note."""
 
     code = "playground-no-answer"
 
@@ -61,14 +61,14 @@ class StartupFailed(FailedPrecondition):
         self.add_note("\n".join(f"      | {line}" for line in last))
 
 
-def connect_host(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
+def connect_host(layout: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
     """Make a host's network namespace, and its cable to the bridge."""
-    for command in wiring.connect_commands(site, record, host.name, host.address):
+    for command in wiring.connect_commands(layout, record, host.name, host.address):
         machine.run(command)
 
 
 def wipe_volatile(paths: HostLayout) -> None:
-    """Remove what no boot finds again: the network stack with all its settings, and /run."""
+    """Remove a host's state that does not survive a boot: its network stack and its /run."""
     machine.run_quietly(["ip", "link", "del", paths.cable])
     machine.run_quietly(["ip", "netns", "del", paths.netns])
     for mount in machine.mounts_below(paths.run_dir):
@@ -77,13 +77,13 @@ def wipe_volatile(paths: HostLayout) -> None:
 
 
 def _make_run_dir(paths: HostLayout) -> None:
-    """Make a host's /run, which is in memory, and the same for its engine and its daemon."""
+    """Mount a tmpfs as a host's /run, which its engine and its daemon share."""
     if not paths.run_dir.exists():
         paths.run_dir.mkdir(parents=True)
         machine.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", str(paths.run_dir)])
 
 
-def start_engine(site: PlaygroundLayout, record: PlaygroundRecord, paths: HostLayout) -> None:
+def start_engine(layout: PlaygroundLayout, record: PlaygroundRecord, paths: HostLayout) -> None:
     """Start a host's Docker Engine and wait until it answers."""
     _make_run_dir(paths)
     paths.data_dir.mkdir(parents=True, exist_ok=True)
@@ -102,13 +102,13 @@ def start_engine(site: PlaygroundLayout, record: PlaygroundRecord, paths: HostLa
     program = _Program("Docker Engine", paths.engine_pidfile, paths.engine_log, paths.engine_socket)
     with _surviving_namespaces(paths) as namespaces:
         program.launch(
-            site, paths, commands.engine_command(record, paths), environ, namespaces=namespaces
+            layout, paths, commands.engine_command(record, paths), environ, namespaces=namespaces
         )
     program.wait_ready(paths, ENGINE_WITHIN)
 
 
 def _path(engine: str) -> str:
-    """Where an engine finds its containerd: beside it, if it is named with a folder."""
+    """The PATH for an engine, with its own folder first, so that it finds its containerd."""
     path = os.environ.get("PATH", os.defpath)
     folder = str(Path(engine).parent)
     return path if folder == "." else f"{folder}{os.pathsep}{path}"
@@ -116,11 +116,10 @@ def _path(engine: str) -> str:
 
 @contextmanager
 def _surviving_namespaces(paths: HostLayout) -> Iterator[dict[str, int] | None]:
-    """Hold the namespaces of what an earlier engine left: its containerd, or who minds a container.
+    """Open the namespaces of a containerd or conmon that an earlier engine left running.
 
-    Containers' namespaces are mounted where only these see them. The next engine must, too: it
-    cleans up by them, as it would on a machine of its own. Descriptors, not a process's id: a
-    containerd dies with its engine, a moment later.
+    The containers' namespaces are mounted only there, and the next engine needs them to clean up.
+    Descriptors are used, not a PID, because a containerd dies shortly after its engine.
     """
     for pid in sorted(cgroups.list_pids(paths.processes_cgroup)):
         with ExitStack() as stack:
@@ -138,19 +137,19 @@ def _surviving_namespaces(paths: HostLayout) -> Iterator[dict[str, int] | None]:
     yield None
 
 
-def start_daemon(site: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
+def start_daemon(layout: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
     """Start a host's swarmletd and wait until it answers."""
-    paths = site.host(host.name)
+    paths = layout.host(host.name)
     paths.state_dir.mkdir(parents=True, exist_ok=True)
     paths.socket.unlink(missing_ok=True)
     command = commands.daemon_command(record.daemon or DAEMON, paths, record.advertised(host))
     program = _Program("daemon", paths.daemon_pidfile, paths.log, paths.socket)
-    program.launch(site, paths, command, daemon_environ())
+    program.launch(layout, paths, command, daemon_environ())
     program.wait_ready(paths, DAEMON_WITHIN)
 
 
 def daemon_environ() -> dict[str, str]:
-    """Return the daemon's environment: ours, with the code that started the playground first."""
+    """Return the daemon's environment: this process's, with this swarmlet first in PYTHONPATH."""
     inherited = {key: value for key, value in os.environ.items() if key not in _NOT_INHERITED}
     package = Path(swarmlet.__file__ or "").parents[1]
     path = [str(package), *filter(None, [inherited.get("PYTHONPATH")])]
@@ -158,7 +157,7 @@ def daemon_environ() -> dict[str, str]:
 
 
 def wait_until(seconds: float, done: Callable[[], bool]) -> bool:
-    """Wait until ``done()``; False if it is not within the time."""
+    """Poll until ``done()`` is true; returns False after ``seconds``."""
     deadline = time.monotonic() + seconds
     while not done():
         if time.monotonic() > deadline:
@@ -168,14 +167,14 @@ def wait_until(seconds: float, done: Callable[[], bool]) -> bool:
 
 
 class _Program:
-    """A server of a host: where its id, its output and its API are."""
+    """A host's engine or daemon, with its pid file, log file and API socket."""
 
-    def __init__(self, what: str, pidfile: Path, log: Path, socket: Path) -> None:
-        self.what, self.pidfile, self.log, self.socket = what, pidfile, log, socket
+    def __init__(self, name: str, pidfile: Path, log: Path, socket: Path) -> None:
+        self.name, self.pidfile, self.log, self.socket = name, pidfile, log, socket
 
     def launch(
         self,
-        site: PlaygroundLayout,
+        layout: PlaygroundLayout,
         paths: HostLayout,
         command: Sequence[str],
         environ: dict[str, str],
@@ -186,7 +185,7 @@ class _Program:
         self.pidfile.unlink(missing_ok=True)
         procs = cgroups.create(paths.processes_cgroup) / "cgroup.procs"
         argv = commands.nsenter_command(
-            site, paths, command, procs=procs, pidfile=self.pidfile, namespace_fds=namespaces
+            layout, paths, command, procs=procs, pidfile=self.pidfile, namespace_fds=namespaces
         )
         machine.launch(
             argv,
@@ -197,7 +196,7 @@ class _Program:
         )
 
     def wait_ready(self, paths: HostLayout, within: float) -> None:
-        """Wait until the program answers; one that ended is not waited for."""
+        """Wait until the program answers a ping. Raises StartupFailed, at once if it exits."""
         started = time.monotonic()
 
         def settled() -> bool:
@@ -210,36 +209,35 @@ class _Program:
 
         wait_until(within, settled)
         if not api_calls.ping(self.socket):
-            raise StartupFailed(self.what, paths.name, self.socket, self.log)
+            raise StartupFailed(self.name, paths.name, self.socket, self.log)
 
 
-# --- cleanup ------------------------------------------------------------------------------------
-# Take a playground down: by its name alone, whatever is left of it, as often as wanted.
+# Removal needs only a playground's name, handles partial leftovers, and can be repeated.
 
-#: A host hides the machine's folder of this name behind its own, and may have had to make it.
+#: A host mounts its own folder over this one, and may have had to create it.
 _CONTAINERD: Final = Path("/run/containerd")
 
 
-def destroy(site: PlaygroundLayout) -> None:
+def destroy(layout: PlaygroundLayout) -> None:
     """Take a playground down; waits for others that are being made or taken down."""
-    with machine.locked(site.roots):
-        remove(site)
+    with machine.locked(layout.roots):
+        remove(layout)
 
 
-def remove(site: PlaygroundLayout) -> None:
+def remove(layout: PlaygroundLayout) -> None:
     """Remove everything that has this playground's name.
 
     The order matters: processes hold namespaces and mounts, mounts hold folders; the state file
     goes last. A step that fails does not stop the others.
     """
-    record = state.find_record(site)
-    directories = {site.data_dir, site.run_dir}
+    record = state.find_record(layout)
+    directories = {layout.data_dir, layout.run_dir}
     if record is not None:
-        directories.add(Path(record.data_root) / site.name)
+        directories.add(Path(record.data_root) / layout.name)
     steps: list[Callable[[], None]] = [
-        lambda: cgroups.kill(site.cgroup),
-        lambda: _remove_network(site),
-        lambda: _remove_cgroups(site),
+        lambda: cgroups.kill(layout.cgroup),
+        lambda: _remove_network(layout),
+        lambda: _remove_cgroups(layout),
         *[_folder_remover(directory) for directory in sorted(directories)],
     ]
     failed: list[str] = []
@@ -250,52 +248,55 @@ def remove(site: PlaygroundLayout) -> None:
             failed.append(str(exc))
     if failed:
         raise FailedPrecondition(
-            f"playground {site.name} was not removed completely: {'; '.join(failed)}",
-            advice=f"repeat the command: swarmlet playground down --name {site.name}",
+            f"playground {layout.name} was not removed completely: {'; '.join(failed)}",
+            advice=f"repeat the command: swarmlet playground down --name {layout.name}",
         )
-    site.state_file.unlink(missing_ok=True)
-    if any(site.roots.state.glob("*.json")):
+    layout.state_file.unlink(missing_ok=True)
+    if any(layout.roots.state.glob("*.json")):
         return  # removing an empty folder would detach what other playgrounds' hosts mount on it
     cgroups.remove_if_empty(CGROUP_ROOT)
-    for folder in (site.roots.run, site.roots.data, site.roots.state, _CONTAINERD):
-        with suppress(OSError):  # others still live there, or it is gone already
+    for folder in (layout.roots.run, layout.roots.data, layout.roots.state, _CONTAINERD):
+        with suppress(OSError):  # still in use, or already gone
             folder.rmdir()
 
 
-def exists(site: PlaygroundLayout) -> bool:
-    """Say whether anything with this playground's name is left on the machine."""
+def exists(layout: PlaygroundLayout) -> bool:
+    """Return whether anything with this playground's name is left on the machine."""
     return bool(
-        site.state_file.exists()
-        or site.run_dir.exists()
-        or site.data_dir.exists()
-        or machine.links(site)
-        or machine.namespaces(site)
-        or cgroups.list_pids(site.cgroup)
+        layout.state_file.exists()
+        or layout.run_dir.exists()
+        or layout.data_dir.exists()
+        or machine.links(layout)
+        or machine.namespaces(layout)
+        or cgroups.list_pids(layout.cgroup)
     )
 
 
-def _remove_network(site: PlaygroundLayout) -> None:
-    machine.run_quietly(["nft", "delete", "table", "bridge", site.filter_table])
-    bridges = {site.bridge, *[name for name in machine.links(site) if name.startswith(site.bridge)]}
+def _remove_network(layout: PlaygroundLayout) -> None:
+    machine.run_quietly(["nft", "delete", "table", "bridge", layout.filter_table])
+    bridges = {
+        layout.bridge,
+        *[name for name in machine.links(layout) if name.startswith(layout.bridge)],
+    }
     for bridge in sorted(bridges):
         for program in ("iptables", "ip6tables"):
             while machine.run_quietly([program, "-w", "-D", *wiring.forward_rule(bridge)]):
                 pass  # a run that crashed may have left more than one
-    for link in machine.links(site):
+    for link in machine.links(layout):
         machine.run_quietly(["ip", "link", "del", link])
-    for netns in machine.namespaces(site):
+    for netns in machine.namespaces(layout):
         machine.run(["ip", "netns", "del", netns])
-    remaining = machine.links(site)
+    remaining = machine.links(layout)
     if remaining:
         raise FailedPrecondition(f"these links still exist: {', '.join(remaining)}")
 
 
-def _remove_cgroups(site: PlaygroundLayout) -> None:
-    remaining = cgroups.remove(site.cgroup)
-    # somebody moved in after all were killed: what `up` was starting when it was stopped
+def _remove_cgroups(layout: PlaygroundLayout) -> None:
+    remaining = cgroups.remove(layout.cgroup)
+    # An interrupted `up` may have started a process after all were killed.
     if remaining:
-        cgroups.kill(site.cgroup)
-        remaining = cgroups.remove(site.cgroup)
+        cgroups.kill(layout.cgroup)
+        remaining = cgroups.remove(layout.cgroup)
     if remaining:
         raise FailedPrecondition(f"these cgroups still exist: {', '.join(map(str, remaining))}")
 

@@ -1,4 +1,4 @@
-"""The state of a playground: its state file, and each host as the machine shows it now."""
+"""The state of a playground: its state file, and the current status of each host."""
 
 from pathlib import Path
 from typing import Final, Literal
@@ -17,7 +17,7 @@ FORMAT: Final = 1
 
 
 class HostRecord(msgspec.Struct, frozen=True):
-    """One host as it was asked for."""
+    """A host in a playground's state file: name, role and address."""
 
     name: str
     role: HostRole
@@ -25,7 +25,7 @@ class HostRecord(msgspec.Struct, frozen=True):
 
 
 class PlaygroundRecord(msgspec.Struct, frozen=True):
-    """A playground as it was asked for; what runs is read from the machine itself."""
+    """The stored configuration of a playground. Its running state is read from the machine."""
 
     name: str
     network: str
@@ -35,7 +35,7 @@ class PlaygroundRecord(msgspec.Struct, frozen=True):
     #: The command that is the daemon, without its options; None: hosts with an engine only.
     daemon: tuple[str, ...] | None = None
     engine: str = "dockerd"
-    #: Hosts with another one.
+    #: Hosts with another engine.
     engines: dict[str, str] = msgspec.field(default_factory=dict[str, str])
     engine_args: tuple[str, ...] = ()
     phase: Literal["making", "ready"] = "making"
@@ -56,7 +56,7 @@ class PlaygroundRecord(msgspec.Struct, frozen=True):
 
     @property
     def router_addresses(self) -> list[str]:
-        """The addresses that routers have."""
+        """The addresses of the playground's routers."""
         inner = [topology.router_address(network) for network in self.networks if self.routed]
         return [*inner, *[subnet.nat_address for subnet in self.subnets if subnet.nat_address]]
 
@@ -66,12 +66,12 @@ class PlaygroundRecord(msgspec.Struct, frozen=True):
         return next((subnet for subnet in self.subnets if host in subnet.hosts), first)
 
     def gateway_of(self, host: str) -> str:
-        """Where a host's default route leads."""
+        """The address of a host's default gateway."""
         network = self.subnet_of(host).network
         return topology.router_address(network) if self.routed else self.gateway
 
     def advertised(self, host: HostRecord) -> str | None:
-        """The address that a host is told to advertise; none behind NAT."""
+        """The ``--advertise-addr`` of a host's daemon; None behind NAT."""
         return None if self.subnet_of(host.name).nat_address else host.address
 
     def engine_of(self, host: str) -> str:
@@ -79,56 +79,55 @@ class PlaygroundRecord(msgspec.Struct, frozen=True):
         return self.engines.get(host, self.engine)
 
 
-def save_record(site: PlaygroundLayout, record: PlaygroundRecord) -> None:
-    """Write the state file so that a crash leaves the old or the new one, never a half."""
-    site.state_file.parent.mkdir(parents=True, exist_ok=True)
+def save_record(layout: PlaygroundLayout, record: PlaygroundRecord) -> None:
+    """Write a playground's state file atomically."""
+    layout.state_file.parent.mkdir(parents=True, exist_ok=True)
     text = msgspec.json.format(msgspec.json.encode(record), indent=1) + b"\n"
-    durable.replace_file(site.state_file, text, mode=0o644)
+    durable.replace_file(layout.state_file, text, mode=0o644)
 
 
-def load_record(site: PlaygroundLayout) -> PlaygroundRecord:
+def load_record(layout: PlaygroundLayout) -> PlaygroundRecord:
     """Read the state file; NotFound when there is no such playground."""
     try:
-        raw = site.state_file.read_bytes()
+        raw = layout.state_file.read_bytes()
     except FileNotFoundError:
         raise NotFound(
-            f"there is no playground named {site.name}",
+            f"there is no playground named {layout.name}",
             advice="create it: swarmlet playground up"
-            + ("" if site.name == DEFAULT_NAME else f" --name {site.name}"),
+            + ("" if layout.name == DEFAULT_NAME else f" --name {layout.name}"),
         ) from None
     try:
         record = msgspec.json.decode(raw, type=PlaygroundRecord)
     except msgspec.DecodeError as exc:
-        raise _unreadable(site, str(exc)) from exc
+        raise _unreadable(layout, str(exc)) from exc
     if record.format != FORMAT:
-        raise _unreadable(site, f"format {record.format}, this swarmlet knows {FORMAT}")
+        raise _unreadable(layout, f"format {record.format}, this swarmlet knows {FORMAT}")
     return record
 
 
-def find_record(site: PlaygroundLayout) -> PlaygroundRecord | None:
-    """Read the state file; None when it is missing or cannot be read (cleaning up goes on)."""
+def find_record(layout: PlaygroundLayout) -> PlaygroundRecord | None:
+    """Read a playground's state file; None if it is missing or damaged."""
     try:
-        return load_record(site)
+        return load_record(layout)
     except (NotFound, Damaged):
         return None
 
 
-def _unreadable(site: PlaygroundLayout, reason: str) -> Damaged:
+def _unreadable(layout: PlaygroundLayout, reason: str) -> Damaged:
     return Damaged(
-        f"the state file {site.state_file} cannot be read: {reason}",
+        f"the state file {layout.state_file} cannot be read: {reason}",
         advice=f"remove the playground and create it again: "
-        f"swarmlet playground down --name {site.name}",
+        f"swarmlet playground down --name {layout.name}",
     )
 
 
-# --- status of a host ---------------------------------------------------------------------------
-# One host as it is now, read from the machine: nothing of it is remembered.
+# The status is read from the machine each time, never stored.
 
 HostState = Literal["running", "daemon stopped", "engine stopped", "off"]
 
 
 class HostStatus(msgspec.Struct, frozen=True):
-    """One host as it is now; the fields of ``status --format json``."""
+    """The current status of a host; the fields of ``status --format json``."""
 
     name: str
     role: HostRole
@@ -151,7 +150,7 @@ class HostStatus(msgspec.Struct, frozen=True):
 def read_host_status(
     playground: PlaygroundRecord, record: HostRecord, paths: HostLayout
 ) -> HostStatus:
-    """Return a host as it is now."""
+    """Read a host's current status from its processes and its link."""
     alive = cgroups.list_pids(paths.processes_cgroup)
     engine = machine.pid_in(paths.engine_pidfile, alive)
     daemon = machine.pid_in(paths.daemon_pidfile, alive)
@@ -175,7 +174,7 @@ def read_host_status(
 
 
 def state_of(engine: int | None, daemon: int | None, *, expects_daemon: bool) -> HostState:
-    """Return the word for what runs."""
+    """Return a host's state, given the PIDs of its engine and its daemon."""
     if engine is None and daemon is None:
         return "off"
     if engine is None:

@@ -24,7 +24,7 @@ MAX_SUBNETS: Final = 32
 
 
 class Subnet(msgspec.Struct, frozen=True):
-    """A subnet beside the first one, which has number 0 and all hosts that no other names."""
+    """An additional subnet of a playground. Subnet 0 has all hosts that no other one names."""
 
     number: int
     network: str
@@ -36,7 +36,7 @@ class Subnet(msgspec.Struct, frozen=True):
 def check_groups(
     hosts: Collection[str], subnets: Sequence[Sequence[str]], nat: Sequence[Sequence[str]]
 ) -> None:
-    """Refuse groups of hosts that cannot be subnets."""
+    """Raise InvalidInput if the groups of ``--subnet`` and ``--nat`` are invalid."""
     groups = [*subnets, *nat]
     if len(groups) > MAX_SUBNETS:
         raise InvalidInput(f"--subnet and --nat can be given at most {MAX_SUBNETS} times together")
