@@ -1,0 +1,358 @@
+"""Steps that the leader must not take with volumes, because they would lose or mix data."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control.volumes import grouping, node_requests, operations, planner
+from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.specs import Availability
+from swarmlet.model.volume_requests import NodeVolume, VolumeReply
+from swarmlet.model.volumes import OperationKind as Kind
+from swarmlet.model.volumes import OperationPhase as Phase
+from swarmlet.model.volumes import StaleData, VolumeCopy, VolumeGroup
+from swarmlet.state import volumes
+from swarmlet.state.commands import DeleteNode, ReplaceVolumeGroups
+
+from tests.fakes.volumes import VolumeWorld, with_volumes
+from tests.fakes.world import START, a_secret
+from tests.unit.control.volumes.cluster import (
+    change_group,
+    deployed,
+    exclude_node,
+    lose,
+    operation,
+    wait,
+)
+
+COPIES = {"volumes_copies": "2"}
+
+
+def request(world, kind, target, name="data"):
+    change_group(world, name, requested=operation(kind, target, (name,), request_id="r"))
+
+
+def remove_node(world, node_id):
+    world.ok(DeleteNode(id=node_id, expect=world.store.node(node_id).version))
+
+
+def runnable(world):
+    """The operations that may run now, without waiting for tasks to stop."""
+    for _ in range(10):
+        given = planner.PlannerInput(world.now, 0, world.format_of, world.new_id)
+        plan = planner.plan(world.store, world.group(), given)
+        if not plan.commands:
+            return plan.runnable
+        world.ok(*plan.commands)
+    raise AssertionError("the planner never rests")
+
+
+# --- failover -------------------------------------------------------------------------------------
+
+
+def test_no_failover_to_a_copy_on_a_node_that_the_service_excludes():
+    world = deployed(**COPIES)
+    exclude_node(world, "n2")
+    lose(world)
+    assert (world.group().primary, world.group().operation) == ("n1", None)
+
+
+def test_no_failover_after_the_service_has_turned_copies_off():
+    world = deployed(**COPIES)
+    world.node_state("n1", NodeState.DOWN)
+    world.service(with_volumes("web", "data", volumes_policy="stay"))
+    wait(world, 300)
+    assert world.group().primary == "n1"
+
+
+@pytest.mark.parametrize("phase", [Phase.PREPARE, Phase.INSTALL])
+def test_a_failover_is_abandoned_when_the_primary_returns(phase):
+    world = deployed(**COPIES)
+    world.hanging = {phase}
+    lose(world)
+    assert (world.group().operation.kind, world.group().operation.phase) == (Kind.FAILOVER, phase)
+    world.node_state("n1", NodeState.READY)
+    world.plan()
+    world.plan()
+    world.hanging = set()
+    world.rest()
+    assert world.group().primary == "n1"
+
+
+def test_a_copy_replaces_a_removed_primary_even_without_tasks():
+    world = deployed(**COPIES)
+    world.service(with_volumes("web", "data", replicas=0, **COPIES))
+    wait(world, 10)
+    remove_node(world, "n1")
+    world.rest()
+    given = planner.PlannerInput(world.now, 10**12, world.format_of, world.new_id)
+    (command,) = planner.plan(world.store, world.group(), given).commands
+    assert command.groups[0].operation.kind is Kind.FAILOVER
+
+
+def test_a_surplus_copy_is_kept_while_the_primary_is_down():
+    world = deployed(volumes_copies="3")
+    world.node_state("n1", NodeState.DOWN)
+    world.service(with_volumes("web", "data", **COPIES))
+    world.rest()
+    assert {copy.node_id for copy in world.group().copies} == {"n2", "n3"}
+
+
+def test_a_copy_that_lacks_a_new_volume_is_refreshed_at_once():
+    world = deployed("data", "wal", **COPIES)
+    (copy,) = world.group().copies
+    change_group(world, copies=(replace(copy, names=("data",)),))
+    world.rest()
+    assert [copy.names for copy in world.group().copies] == [("data", "wal")]
+
+
+def test_a_late_report_of_a_missing_snapshot_does_not_drop_a_newer_copy():
+    world = deployed(**COPIES)
+    earlier = replace(world.group().copies[0], snapshot=1)
+    store, group = world.store, world.group()
+    assert operations.note_copy(store, group, earlier, is_there=False, image_error="") is None
+
+
+# --- installs -------------------------------------------------------------------------------------
+
+
+def test_an_install_waits_until_the_task_on_the_primary_has_stopped():
+    world = deployed()
+    change_group(world, operation=operation(Kind.MOVE, "n2", phase=Phase.SNAPSHOT, request_id="r"))
+    request(world, Kind.MOVE, "n2")
+    assert runnable(world) == ()
+    world.obey()
+    assert [op.kind for op in runnable(world)] == [Kind.MOVE]
+
+
+def test_an_install_waits_until_an_outdated_task_on_the_target_has_stopped():
+    world = deployed()
+    install = operation(Kind.RESTORE, "n1", phase=Phase.INSTALL)
+    change_group(world, primary="n2", operation=install)
+    assert runnable(world) == ()
+    world.obey()
+    assert runnable(world) == (install,)
+
+
+def test_an_install_waits_for_its_down_target_and_ends_when_that_node_is_removed():
+    world = deployed()
+    lose(world)
+    change_group(world, operation=operation(Kind.RESTORE, "n2", phase=Phase.INSTALL))
+    world.node_state("n2", NodeState.DOWN)
+    wait(world, 300)
+    assert world.group().operation.failed
+    assert runnable(world) == ()
+    remove_node(world, "n2")
+    world.rest()
+    assert world.group().operation is None
+
+
+def test_a_move_whose_install_fails_leaves_the_service_on_the_old_primary():
+    world = deployed()
+    world.failing = {Phase.INSTALL}
+    request(world, Kind.MOVE, "n2")
+    world.rest()
+    assert [task.node_id for task in world.running()] == ["n1"]
+    assert world.group().requested is not None
+
+
+def test_a_half_restored_volume_is_not_mounted_copied_or_moved():
+    world = deployed(**COPIES)
+    copies = world.group().copies
+    world.backups.append({"data": ("saved",)})
+    world.failing = {Phase.INSTALL}
+    request(world, Kind.RESTORE, "n1")
+    world.rest()
+    change_group(world, operation=None, requested=None)
+    world.failing = set()
+    request(world, Kind.MOVE, "n3")
+    wait(world, 3600)
+    assert (world.running(), world.group().primary, world.group().copies) == ([], "n1", copies)
+    assert "did not finish" in world.wanted()[0].status.err
+
+
+def test_a_move_fails_when_the_primary_goes_down():
+    world = deployed()
+    world.hanging = {Kind.MOVE}
+    request(world, Kind.MOVE, "n2")
+    world.rest()
+    lose(world)
+    assert world.group().operation is None
+    assert "host-n1 is down" in world.group().result(Kind.MOVE).message
+
+
+def test_a_move_for_a_drain_ends_when_the_node_is_active_again():
+    world = deployed(volumes_policy="move")
+    world.hanging = {Kind.MOVE}
+    world.availability("n1", Availability.DRAIN)
+    world.rest()
+    assert world.group().operation.kind is Kind.MOVE
+    world.availability("n1", Availability.ACTIVE)
+    world.rest()
+    assert world.group().operation is None
+
+
+def test_a_new_move_replaces_the_one_in_progress():
+    world = deployed()
+    world.hanging = {Kind.MOVE}
+    request(world, Kind.MOVE, "n2")
+    world.rest()
+    change_group(world, requested=operation(Kind.MOVE, "n3", request_id="later"))
+    world.rest()
+    assert world.group().operation.target == "n3"
+
+
+def test_a_backup_on_the_old_primary_is_repeated_on_the_new_one():
+    world = deployed(backup_to="/b", backup_secret="key")
+    world.secrets(a_secret())
+    world.hanging = {Kind.BACKUP}
+    outdated = operation(Kind.BACKUP, "n2", is_background=True, request_id="r")
+    change_group(world, background=outdated, requested=outdated)
+    world.rest()
+    assert world.group().background.target == "n1"
+
+
+@pytest.mark.parametrize(
+    ("target", "primary_state", "is_installed"),
+    [("n2", NodeState.READY, False), ("n1", NodeState.READY, True), ("n2", NodeState.DOWN, True)],
+)
+def test_a_backup_that_lacks_a_volume_does_not_take_the_group_from_a_live_primary(
+    target, primary_state, is_installed
+):
+    world = deployed("data", "wal")
+    world.node_state("n1", primary_state)
+    fetch, reply = operation(Kind.RESTORE, target, ("data", "wal")), VolumeReply(names=("data",))
+    (group,) = operations.conclude(world.store, world.group(), fetch, reply, world.now).groups
+    assert (group.operation is not None) is is_installed
+
+
+def test_a_restore_does_not_claim_a_volume_that_has_got_data_meanwhile():
+    world = deployed()
+    world.ok(operations.write(VolumeGroup(names=("wal",), primary="n3")))
+    install = operation(Kind.RESTORE, "n1", ("data", "wal"), phase=Phase.INSTALL)
+    world.ok(operations.conclude(world.store, world.group(), install, VolumeReply(), world.now))
+    assert (world.group().names, world.group("wal").primary) == (("data",), "n3")
+
+
+def test_a_new_leader_does_not_repeat_a_trial_that_has_begun():
+    trial = operation(Kind.VERIFY, "n2", phase=Phase.TRIAL)
+    assert operations.is_repeatable(trial)
+    assert not operations.is_repeatable(replace(trial, attempt=5))
+    assert operations.is_repeatable(replace(trial, attempt=5, phase=Phase.INSTALL))
+
+
+# --- cleanups -------------------------------------------------------------------------------------
+
+
+def test_a_cleanup_gets_the_outdated_volumes_and_the_copy_of_its_own_node():
+    stale = (StaleData("n2", ("data",), moved_as=4), StaleData("n3"))
+    copies = (VolumeCopy("n2", ("data",), 7, START), VolumeCopy("n3", ("data",), 8, START))
+    group = VolumeGroup(names=("data",), primary="n1", stale=stale, copies=copies)
+    cleanup = operation(Kind.CLEANUP, "n3")
+    ((node_id, sent),) = node_requests.requests(VolumeWorld().store, group, cleanup, {})
+    assert (node_id, sent.volumes, sent.moved_as, sent.keep) == ("n3", (), 0, (8,))
+
+
+def test_noting_a_cleanup_keeps_the_outdated_volumes_of_each_node():
+    moved = StaleData("n2", ("data",), moved_as=4)
+    group = VolumeGroup(names=("data",), stale=(StaleData("n2"),))
+    for stale in (moved, StaleData("n2"), StaleData("n3", ("wal",))):
+        group = operations.with_stale(group, stale)
+    assert group.stale == (moved, StaleData("n3", ("wal",)))
+
+
+def test_a_cleanup_waits_for_a_restore_that_fetches_to_the_same_node():
+    world = deployed()
+    world.hanging = {Kind.RESTORE}
+    request(world, Kind.RESTORE, "n2")
+    wait(world, 10)
+    assert world.group().background.kind is Kind.RESTORE
+    assert world.group().stale == (StaleData("n2"),)
+
+
+# --- groups ---------------------------------------------------------------------------------------
+
+
+def test_a_new_group_counts_only_real_volumes_of_its_name():
+    store, data = VolumeWorld().store, NodeVolume(name="data")
+    listings = {"n1": [data], "n2": [replace(data, is_snapshot=True)], "n3": [NodeVolume(name="x")]}
+    assert grouping.locate(store, "data", listings).primary == "n1"
+    ambiguous = grouping.locate(store, "data", listings | {"n3": [data]})
+    assert (ambiguous.primary, ambiguous.candidates) == ("", ("n1", "n3"))
+
+
+def test_the_node_of_a_failed_task_does_not_outrank_the_node_with_the_volume():
+    world = VolumeWorld()
+    world.service(with_volumes("web", "data"))
+    world.settle()
+    (task,) = world.wanted()
+    world.report(task.id, TaskState.REJECTED)
+    assert task.node_id != "n3"
+    assert grouping.locate(world.store, "data", {"n3": [NodeVolume(name="data")]}).primary == "n3"
+
+
+def test_a_task_waits_while_its_volumes_are_on_different_nodes():
+    world = VolumeWorld()
+    world.disks["n1"].volumes["data"] = world.disks["n2"].volumes["wal"] = ("first",)
+    world.service(with_volumes("web", "data", "wal", volumes_policy="stay"))
+    world.rest()
+    assert (world.running(), world.group("wal").primary) == ([], "n2")
+    assert "bring them together" in world.wanted()[0].status.err
+
+
+def test_a_task_is_not_placed_before_its_volume_is_located():
+    world = VolumeWorld()
+    world.service(with_volumes("web", "data", volumes_policy="stay"))
+    world.run()
+    assert "asking all nodes" in world.wanted()[0].status.err
+
+
+def test_placing_a_task_ends_the_idle_time_in_which_a_copy_has_all_writes():
+    world = deployed(**COPIES)
+    world.service(with_volumes("web", "data", replicas=0, **COPIES))
+    world.rest()
+    assert world.group().idle_since
+    world.service(with_volumes("web", "data", **COPIES))
+    world.settle()
+    assert not world.group().idle_since
+
+
+@pytest.mark.parametrize(
+    "fields", [{"incomplete": True}, {"requested": operation(Kind.MOVE, "n2")}]
+)
+def test_a_group_is_not_split_during_a_restore_or_a_request(fields):
+    world = deployed()
+    group = replace(world.group(), names=("data", "unmounted"))
+    assert grouping.split(world.store, group) is not None
+    assert grouping.split(world.store, replace(group, **fields)) is None
+
+
+@pytest.mark.parametrize("field", ["operation", "requested"])
+def test_groups_are_not_merged_if_an_operation_or_a_request_would_be_lost(field):
+    world = deployed("data", "wal")
+    whole, move = world.group(), operation(Kind.MOVE, "n2")
+    data, wal = (grouping.part_of(whole, [name]) for name in whole.names)
+    groups = (replace(data, requested=move), wal)
+    world.ok(ReplaceVolumeGroups(expect={whole.id: whole.version}, groups=groups))
+    assert grouping.merge(world.store, world.group()) is not None
+    change_group(world, "wal", **{field: move})
+    assert grouping.merge(world.store, world.group()) is None
+
+
+@pytest.mark.parametrize(
+    ("version_offset", "names"),
+    [(-1, [("data",)]), (0, [()]), (0, [("data",), ("data",)]), (0, [("data", "wal")])],
+    ids=["stale-version", "no-name", "name-twice", "name-of-another-group"],
+)
+def test_the_state_machine_refuses_an_inconsistent_write_of_groups(version_offset, names):
+    world = deployed()
+    world.ok(operations.write(VolumeGroup(names=("wal",), primary="n3")))
+    before = world.store.volumes.ordered()
+    expect = {"data": world.group().version + version_offset}
+    groups = tuple(VolumeGroup(names=group_names) for group_names in names)
+    assert world.do(ReplaceVolumeGroups(expect=expect, groups=groups)) != [None]
+    assert world.store.volumes.ordered() == before
+
+
+def test_tasks_may_start_while_a_move_prepares():
+    world = deployed()
+    preparing = replace(world.group(), operation=operation(Kind.MOVE, "n2"))
+    assert volumes.unavailable_reason(world.store, preparing) == ""
