@@ -5,7 +5,7 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
-from swarmlet.cli.common import ago
+from swarmlet.cli.common import ago, message_codes
 from swarmlet.cli.common.options import DETACH, SERVICE, TIMEOUT, list_options
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.common.table import Column, TableRow, print_table
@@ -178,7 +178,7 @@ def _run_row(record: Json, zone: str) -> TableRow:
     details = (
         "" if record["DueAt"] else "started by hand",
         f"{times} times" if times > 1 else "",
-        "" if record["Message"] == f"non-zero exit ({record['ExitCode']})" else record["Message"],
+        "" if message_codes.is_only_exit_code(record) else record["Message"],
         log.strip().rpartition("\n")[2],
     )
     return {

@@ -13,7 +13,7 @@ import click
 
 from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import services, task_lookup
+from swarmlet.cli.common import message_codes, services, task_lookup
 from swarmlet.cli.common.log_lines import (
     EVERYTHING,
     LogSource,
@@ -186,7 +186,7 @@ class LogPrinter:
     def end(self) -> None:
         """Say what is missing. Raises PartialFailure."""
         if self._incomplete_notice:
-            reasons = self._incomplete_notice.rpartition("reasons: ")[2].strip()
+            reasons = message_codes.missing_log_reasons(self._incomplete_notice)
             raise PartialFailure(
                 "some logs could not be read", why=reasons, advice="swarmlet node ls"
             )

@@ -5,7 +5,6 @@ a slot in a start-first update count once, and the old one counts until it is re
 The store knows which slots simply run; only the others are looked at closely.
 """
 
-import enum
 from collections import Counter
 from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter, itemgetter
@@ -24,6 +23,7 @@ from swarmlet.model.defaults import restart_policy
 from swarmlet.model.generic_resources import count_by_kind
 from swarmlet.model.job_runs import RunState, ScheduleStatus
 from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.sizes import format_bytes
 from swarmlet.model.specs import Resources
 from swarmlet.runtime.clock import Instant
@@ -42,43 +42,6 @@ Steps = Generator[None, None, _T]
 
 #: The tasks of each slot, in the order of the slots.
 _Slots = list[list[Task]]
-
-
-class ServiceState(enum.StrEnum):
-    """What a service does, in a word; the first that is true of it."""
-
-    #: It is a job with a schedule: nobody waits for its tasks.
-    SCHEDULED = "scheduled"
-    PAUSED = "paused"
-    UPDATING = "updating"
-    FAILED = "failed"
-    RUNNING = "running"
-    #: What does not run has ended with success, and is not started again.
-    ENDED = "ended"
-    #: All tasks of a job have completed.
-    COMPLETE = "complete"
-    #: Only tasks are missing that no node has room for.
-    WAITING = "waiting"
-    STARTING = "starting"
-
-
-class SlotProblemCause(enum.StrEnum):
-    """Why a slot does not run, or why its replacement does not."""
-
-    #: No node has room for it.
-    NO_PLACE = "no-place"
-    #: It is on its way, and has something to say.
-    STARTING = "starting"
-    #: It failed, and is started again.
-    FAILING = "failing"
-    #: It ended with success, and is started again.
-    RESTARTING = "restarting"
-    #: It failed, and its restart policy does not start it again.
-    FAILED = "failed"
-    #: It ended with success, and its restart policy does not start it again.
-    ENDED = "ended"
-    #: It starts or runs, and its health check fails.
-    CHECK_FAILS = "check-fails"
 
 
 class SlotProblem(msgspec.Struct, frozen=True):

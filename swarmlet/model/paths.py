@@ -2,7 +2,7 @@
 
 import enum
 import ipaddress
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from swarmlet.model.encryption import Encryption
@@ -89,8 +89,13 @@ def tunnel_lack(peer: PeerRecord) -> str:
 
 def name_some(names: Collection[str]) -> str:
     """The first few of these nodes, and how many more there are."""
-    more = len(names) - _NAMED
-    return ", ".join(sorted(names)[:_NAMED]) + (f" and {more} more" if more > 0 else "")
+    return name_first(sorted(names))
+
+
+def name_first(names: Sequence[str], limit: int = _NAMED) -> str:
+    """Join the first ``limit`` names in their order, and count the rest: ``a, b and 3 more``."""
+    more = len(names) - limit
+    return ", ".join(names[:limit]) + (f" and {more} more" if more > 0 else "")
 
 
 def is_public(host: str) -> bool:

@@ -11,9 +11,9 @@ from swarmlet.cli.common import services
 from swarmlet.cli.service.convergence import parse_progress
 from swarmlet.cli.service.why import explanation_lines
 from swarmlet.control import health
-from swarmlet.control.health import ServiceState
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.objects import NodeState, Service, TaskState
+from swarmlet.model.service_health import ServiceState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 from swarmlet.runtime.clock import SECOND
 from swarmlet.tui.core.cluster import ClusterModel
@@ -129,7 +129,7 @@ def compare(world: World) -> None:
     listed = services.format_replicas(shown)
     assert f"{now.running}/{now.desired}" in listed
     lines = explanation_lines(now, shown)
-    assert now.count in lines[0] or (now.desired == 0 and not now.endings)
+    assert now.summary in lines[0] or (now.desired == 0 and not now.endings)
     state = result_of(health.evaluate_health(world.store, service)).state
     if state is ServiceState.RUNNING and not service.spec.is_job:
         assert now.converged

@@ -7,10 +7,11 @@ from typing import Any
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import connectivity, health
-from swarmlet.control.health import SlotProblem, SlotProblemCause, unmet_requirements
+from swarmlet.control.health import SlotProblem, unmet_requirements
 from swarmlet.control.release import STARTING, awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
 from swarmlet.model.objects import Service, Task
+from swarmlet.model.service_health import Note, ReleaseReport, Remark, SlotProblemCause, SlotReport
 from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
@@ -49,6 +50,7 @@ def health_to_json(
         "OtherTasks": status.others,
         "Reasons": json_array(_reasons(status.reasons, view, detailed=detailed)),
         "RolledBackByItself": status.automatic,
+        "ReleaseAborted": bool(service.update_status and service.update_status.aborted),
         "Since": rfc3339(status.since) if status.since else "",
         "Remarks": json_array(_remarks(service, status, view, detailed=detailed)),
         "UnheardNodes": Counter(_host(task, view) for task in status.unheard),
@@ -56,35 +58,33 @@ def health_to_json(
     if status.failing_checks:
         fields["FailingChecks"] = json_array(_reason(c, view) for c in status.failing_checks)
     if release := service.release:
-        fields["Release"] = {
-            "Step": release.step + 1,
-            "Share": release.share,
-            "Blocked": release.waiting not in {"", STARTING} or bool(release.inconclusive),
-            "AwaitsPromotion": awaits_promotion(service),
-        }
+        is_blocked = release.waiting not in {"", STARTING} or bool(release.inconclusive)
+        fields["Release"] = ReleaseReport(
+            release.step + 1, release.share, is_blocked, awaits_promotion(service)
+        )
     if detailed and (notes := service_notes(view, service) + live_notes):
         topics = [topic for topic, _ in notes]
         grouped = sorted(notes, key=lambda note: topics.index(note[0]))
-        fields["Notes"] = [{"Topic": topic, "Message": line} for topic, line in grouped]
+        fields["Notes"] = [Note(topic, line) for topic, line in grouped]
     yield from json_object(fields)
 
 
 def _remarks(
     service: Service, status: health.ServiceHealth, view: StoreView, *, detailed: bool
-) -> Iterator[Json]:
+) -> Iterator[Remark]:
     """What a command warns of when its wait ends. Details have all but the tasks' as notes."""
     for task in status.remarks:
-        yield {"Node": _host(task, view), "Message": task.status.err}
+        yield Remark(_host(task, view), task.status.err)
     if not detailed and (warning := evidence_warning(service.update_status)):
-        yield {"Node": "", "Message": warning}
+        yield Remark("", warning)
     if not detailed and status.converged:
         for line in connectivity.service_notes(view, service):
-            yield {"Node": "", "Message": line}
+            yield Remark("", line)
 
 
 def _reasons(
     reasons: Iterable[SlotProblem], view: StoreView, *, detailed: bool
-) -> Iterator[Json | None]:
+) -> Iterator[SlotReport | None]:
     """Tasks of one version lack the same, unless each is bound to its own node."""
     shortages: dict[tuple[int, str], tuple[str, ...]] = {}
     for reason in reasons:
@@ -92,20 +92,16 @@ def _reasons(
         placeless = detailed and reason.cause is SlotProblemCause.NO_PLACE
         if placeless and key not in shortages:
             shortages[key] = yield from unmet_requirements(view, reason.task)
-        yield _reason(reason, view) | {"Lacking": shortages[key] if placeless else ()}
+        yield _reason(reason, view, shortages[key] if placeless else ())
 
 
-def _reason(reason: SlotProblem, view: StoreView) -> Json:
+def _reason(reason: SlotProblem, view: StoreView, lacking: tuple[str, ...] = ()) -> SlotReport:
     task = reason.task
-    return {
-        "Cause": reason.cause,
-        "Task": f"{task.service_name}.{task.number if task.slot else task.node_id}",
-        "TaskID": task.id,
-        "TaskState": task.status.state.api_name,
-        "Node": _host(task, view),
-        "Message": reason.message,
-        "Times": reason.times,
-    }
+    name = f"{task.service_name}.{task.number if task.slot else task.node_id}"
+    state, host = task.status.state.api_name, _host(task, view)
+    return SlotReport(
+        reason.cause, name, task.id, state, host, reason.message, reason.times, lacking
+    )
 
 
 def _host(task: Task, view: StoreView) -> str:

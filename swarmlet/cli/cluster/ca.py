@@ -11,6 +11,7 @@ from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.common.times import parse_duration_option, parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
+from swarmlet.model.paths import name_first
 from swarmlet.runtime.plain_text import one_line
 
 Json = Any
@@ -22,9 +23,6 @@ _REPLACED: Final = (
     "The join tokens are new: swarmlet join-token worker\n"
     "Old certificates of clients are void: swarmlet client ls shows who needs a new one"
 )
-
-#: Nodes that are named while they are waited for.
-SHOWN: Final = 5
 
 
 @click.command(
@@ -143,9 +141,8 @@ def _has_tls_info(node: Json, expected: Json) -> bool:
 
 
 def _progress(pending: Sequence[Json], total: int) -> str:
-    names = [f"{_name(node)} ({node['Status']['State']})" for node in pending[:SHOWN]]
-    suffix = f" and {len(pending) - SHOWN} more" if len(pending) > SHOWN else ""
-    waits = f"; waiting for {', '.join(names)}{suffix}" if pending else ""
+    names = [f"{_name(node)} ({node['Status']['State']})" for node in pending]
+    waits = f"; waiting for {name_first(names)}" if pending else ""
     return f"certificates replaced: {total - len(pending)} of {total} nodes{waits}"
 
 

@@ -4,16 +4,9 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.network.doctor import ChecksFailed, check_all_networks, list_check_targets
+from swarmlet.cli.network.doctor import ChecksFailed, check_networks, list_check_targets
 from swarmlet.errors import FailedPrecondition
-from swarmlet.host.core.network_checks import (
-    CONTROL,
-    ENCRYPTED,
-    NODE_DOWN,
-    PROBLEM,
-    TUNNEL,
-    CheckResult,
-)
+from swarmlet.host.core.network_checks import CONTROL, ENCRYPTED, PROBLEM, TUNNEL, CheckResult
 from swarmlet.model.encryption import LABEL, Encryption, encryption_of
 from swarmlet.model.paths import name_some
 
@@ -73,15 +66,17 @@ def _set_stage(app: App, stage: Encryption) -> None:
 
 
 def _failing_tunnels(app: App) -> Sequence[CheckResult]:
-    """Also nodes that cannot be asked, unless they are down."""
+    """Return the failed checks of tunnels, and of nodes that are up but do not answer."""
     failures: list[CheckResult] = []
     for _ in range(TRIES):
+        nodes = [node for node in list_check_targets(app) if node.up or node.heard]
+        names = {node.name for node in nodes}
         failures = [
             finding
-            for finding in check_all_networks(app)
-            if finding.result == PROBLEM and finding.detail != NODE_DOWN
+            for finding in check_networks(app, nodes)
+            if finding.result == PROBLEM
             if finding.check in {ENCRYPTED, TUNNEL}
-            or (finding.check == CONTROL and not finding.is_of_pair)
+            or (finding.check == CONTROL and finding.where in names)
         ]
         if not failures:
             break

@@ -16,13 +16,18 @@ def parse_timestamp(stamp: str) -> dt.datetime | None:
     return dt.datetime.fromisoformat(f"{match[1]}{(match[2] or '')[:7]}{zone}")
 
 
-def format_age(stamp: str, now: dt.datetime | None = None) -> str:
-    """``3 seconds ago``; "" when the stamp is none."""
+def format_age(stamp: str, form: str = "{} ago") -> str:
+    """Format the age of an API timestamp, such as ``3 seconds ago``; "" if it is unset."""
     moment = parse_timestamp(stamp)
     if moment is None:
         return ""
-    seconds = ((now or dt.datetime.now(dt.UTC)) - moment).total_seconds()
-    return f"{format_elapsed(max(0, int(seconds)))} ago"
+    seconds = (dt.datetime.now(dt.UTC) - moment).total_seconds()
+    return form.format(format_elapsed(max(0, int(seconds))))
+
+
+def without_ages(text: str) -> str:
+    """Remove each output of :func:`format_age` from a text."""
+    return re.sub(r"(less than a second|about an? \w+|\d+ \w+) ago", "", text)
 
 
 def format_elapsed(seconds: int) -> str:

@@ -1,7 +1,7 @@
 """The table of services, and finding services: for ``service`` and for ``stack``."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from swarmlet.cli.app import App
@@ -75,13 +75,15 @@ def port_conflicts(app: App) -> Json:
         return ()
 
 
+def has_mode(spec: Json, *modes: str) -> bool:
+    """Whether a service spec has one of these modes, named as in the API: ``GlobalJob``."""
+    return any((spec.get("Mode") or {}).get(mode) is not None for mode in modes)
+
+
 def format_mode(spec: Json) -> str:
-    """Docker's word for the mode of a service."""
-    mode_spec = spec.get("Mode") or {}
-    mode_names = {"Global": "global", "ReplicatedJob": "replicated job", "GlobalJob": "global job"}
-    return next(
-        (word for key, word in mode_names.items() if mode_spec.get(key) is not None), "replicated"
-    )
+    """Return Docker's word for the mode of a service."""
+    words = {"Global": "global", "ReplicatedJob": "replicated job", "GlobalJob": "global job"}
+    return next((word for mode, word in words.items() if has_mode(spec, mode)), "replicated")
 
 
 def format_replicas(service: Json) -> str:
@@ -89,7 +91,7 @@ def format_replicas(service: Json) -> str:
     status = service.get("ServiceStatus") or {}
     desired = status.get("DesiredTasks", 0)
     text = f"{status.get('RunningTasks', 0)}/{desired}"
-    if format_mode(service["Spec"]).endswith("job"):
+    if has_mode(service["Spec"], "ReplicatedJob", "GlobalJob"):
         done = status.get("CompletedTasks", 0)
         job = service["Spec"]["Mode"].get("ReplicatedJob") or {}
         return f"{text} ({done}/{job.get('TotalCompletions', desired + done)} completed)"
@@ -117,27 +119,23 @@ def limited_addresses(service: Json) -> list[str]:
 
 
 def format_ports(service: Json) -> str:
-    """``*:8080->80/tcp``; for a port that is bound on the tasks' nodes only, ``… host``.
+    """Format the published ports of a service: ``*:8080->80/tcp, *:53->53/udp host``."""
+    return ", ".join(f"{text} host" if host else text for text, host in port_ranges(service))
 
-    Instead of the star there is the address that the service keeps its ports to. Those side by side
-    are joined, as Docker does it.
-    """
+
+def port_ranges(service: Json) -> Iterator[tuple[str, bool]]:
+    """Yield each range of published ports as ``ADDRESS:8080->80/tcp``, and if it has host mode."""
     publish_address = "|".join(limited_addresses(service)) or "*"
     endpoint = (service.get("Endpoint") or {}).get("Ports")
     if endpoint is None:
         endpoint = (service["Spec"].get("EndpointSpec") or {}).get("Ports")
-    formatted = []
     for run in group_port_ranges(endpoint or ()):
         first, last = run[0], run[-1]
         # the engine binds it, and knows no such label
         address = "*" if first.bound else publish_address
         published = format_port_range(first.published, last.published) if first.published else ""
-        text = (
-            f"{address}:{published}->"
-            f"{format_port_range(first.target, last.target)}/{first.protocol}"
-        )
-        formatted.append(f"{text} host" if first.bound else text)
-    return ", ".join(formatted)
+        targets = format_port_range(first.target, last.target)
+        yield f"{address}:{published}->{targets}/{first.protocol}", first.bound
 
 
 class ServicePort(NamedTuple):

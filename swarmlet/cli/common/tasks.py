@@ -184,13 +184,17 @@ def _with_log_tails(app: App, tasks: Sequence[Json], names: NameCache) -> list[J
 
 def _with_shortages(app: App, tasks: Sequence[Json]) -> list[Json]:
     """The tasks; those without a node name the constraint or the resource that no node has."""
+    import msgspec
+
+    from swarmlet.model.service_health import HealthReport
+
     pending = {t["ServiceID"] for t in tasks if error_of(t) and t["Status"]["State"] == "pending"}
     errors: dict[str, str] = {}
     for service_id in sorted(pending)[:ASKED]:
         service = app.client.find(f"/services/{service_id}", {"health": "why"}) or {}
-        for reason in service.get("Health", {}).get("Reasons", ()):
-            if reason["Lacking"]:
-                errors[reason["TaskID"]] = "; ".join([reason["Message"], *reason["Lacking"]])
+        for reason in msgspec.convert(service.get("Health", {}), HealthReport).reasons:
+            if reason.lacking:
+                errors[reason.task_id] = "; ".join([reason.message, *reason.lacking])
     return [
         task | {"Status": task["Status"] | {"Err": errors[task["ID"]]}}
         if task["ID"] in errors

@@ -1,7 +1,6 @@
 """``-w`` of lists: drawn again in place on a terminal, one line for each change on a pipe."""
 
 import json
-import re
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
@@ -9,7 +8,7 @@ from typing import Any, Final
 import click
 
 from swarmlet.cli.app import App, CapturedOutput
-from swarmlet.cli.common import template
+from swarmlet.cli.common import ago, template
 from swarmlet.cli.common.polling import RetryingPoller
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
@@ -18,9 +17,6 @@ Json = Any
 
 #: Seconds between two looks.
 PERIOD: Final = 1.0
-
-#: What changes by itself: the same list a second later is no news.
-_AGE: Final = re.compile(r"(less than a second|about an? \w+|\d+ \w+) ago")
 
 
 def watch(read: Callable[..., object], options: Mapping[str, Json]) -> None:
@@ -111,7 +107,7 @@ def diff_rows(before: Mapping[str, Json], current: Mapping[str, Json]) -> list[J
 
 
 def _without_ages(row: Json) -> Json:
-    return {key: _AGE.sub("", text) for key, text in row.items()}
+    return {key: ago.without_ages(text) for key, text in row.items()}
 
 
 def _ident(row: Json) -> str:

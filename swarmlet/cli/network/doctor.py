@@ -7,6 +7,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.message_codes import NodeCondition, node_condition
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.table import Column, print_table
@@ -14,7 +15,6 @@ from swarmlet.cli.errors import CliError
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
-from swarmlet.model.objects import HEARD_BY_OTHERS, STATE_DIFFERS
 from swarmlet.runtime.plain_text import one_line
 
 Json = Any
@@ -78,22 +78,23 @@ def doctor(app: App, style: str, *, fix: bool) -> None:
 
 
 def check_all_networks(app: App, *, fix: bool = False) -> Sequence[CheckResult]:
-    """Ask all nodes that this one can ask."""
+    """Check the networks of all nodes on a manager, and only this node's on a worker."""
     info = app.client.get("/info")
     swarm_info = info.get("Swarm") or {}
     if swarm_info.get("ControlAvailable"):
-        nodes = list_check_targets(app)
-        up = [node for node in nodes if node.up]
-        reports, silent = query_nodes(app, up, lambda node: check_network(app, node.id, fix=fix))
-    else:
-        own_node = CheckTarget(
-            str(swarm_info.get("NodeID", "")),
-            str(info.get("Name", "")),
-            swarm_info.get("NodeAddr", ""),
-        )
-        report = check_network(app, fix=fix)
-        nodes = [own_node, *(_peer(peer) for peer in report["Peers"])]
-        reports, silent = {own_node.id: report}, dict[str, QueryFailure]()
+        return check_networks(app, list_check_targets(app), fix=fix)
+    own_id, address = swarm_info.get("NodeID", ""), swarm_info.get("NodeAddr", "")
+    report = check_network(app, fix=fix)
+    nodes = [CheckTarget(own_id, info.get("Name", ""), address), *map(_peer, report["Peers"])]
+    return network_checks.evaluate_network_checks(nodes, {own_id: report}, {}, fixed=fix)
+
+
+def check_networks(
+    app: App, nodes: Sequence[CheckTarget], *, fix: bool = False
+) -> Sequence[CheckResult]:
+    """Check the networks of these nodes and the connections between them. Needs a manager."""
+    up = [node for node in nodes if node.up]
+    reports, silent = query_nodes(app, up, lambda node: check_network(app, node.id, fix=fix))
     return network_checks.evaluate_network_checks(nodes, reports, silent, fixed=fix)
 
 
@@ -103,18 +104,17 @@ def list_check_targets(app: App) -> list[CheckTarget]:
 
 
 def _node(node: Json) -> CheckTarget:
-    status = node.get("Status") or {}
-    message = str(status.get("Message", "")) if status.get("State") == "ready" else ""
+    status, condition = node["Status"], node_condition(node)
     name = str((node.get("Description") or {}).get("Hostname", "")) or str(node["ID"])
     return CheckTarget(
         str(node["ID"]),
         name,
         str(status.get("Addr", "")),
         up=status.get("State") != "down",
-        heard=status.get("State") == "ready" or status.get("Message") == HEARD_BY_OTHERS,
+        heard=status.get("State") == "ready" or condition is NodeCondition.HEARD_BY_OTHERS,
         manager=node["Spec"]["Role"] == "manager",
-        copied=message if message != STATE_DIFFERS else "",
-        differs=message == STATE_DIFFERS,
+        copied=status["Message"] if condition is NodeCondition.COPIED else "",
+        differs=condition is NodeCondition.STATE_DIFFERS and status["State"] == "ready",
     )
 
 

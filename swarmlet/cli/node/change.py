@@ -8,13 +8,12 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import polling, tasks
 from swarmlet.cli.common.labels import warn_of_ignored_labels
+from swarmlet.cli.common.message_codes import NodeCondition, is_out_of_sequence, node_condition
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
-from swarmlet.errors import OutOfSequence
-from swarmlet.model.naming import NODE_SHUT_DOWN
 from swarmlet.runtime.plain_text import one_line
 
 Json = Any
@@ -40,11 +39,6 @@ def edit_node(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
         else:
             return True
     return False
-
-
-def is_out_of_sequence(error: RemoteError) -> bool:
-    """Whether an update was refused because the object changed meanwhile."""
-    return error.remote_code == OutOfSequence.code or "update out of sequence" in error.message
 
 
 @click.command(
@@ -192,10 +186,6 @@ def _wait_for_image_copies(app: App, name: str, limit: float | None) -> None:
         app.warn(progress["Problem"])
 
 
-def _has_shut_down(node: Json) -> bool:
-    return bool(node["Status"].get("Message") == NODE_SHUT_DOWN)
-
-
 def _wait_empty(app: App, name: str, limit: float | None) -> None:
     node_id = resolve_node(app, name)["ID"]
     shown: set[str] = set()
@@ -221,7 +211,11 @@ def _wait_empty(app: App, name: str, limit: float | None) -> None:
             app.note(one_line(line))
         shown.update(moving)
         # After its goodbye a node stops its tasks, but cannot report that. Volumes may be left.
-        if count and not shown and _has_shut_down(resolve_node(app, node_id)):
+        if (
+            count
+            and not shown
+            and node_condition(resolve_node(app, node_id)) is NodeCondition.SHUT_DOWN
+        ):
             app.note(f"{name} has left the cluster or shut down")
             return 0
         if (count or moving) and limit is None:

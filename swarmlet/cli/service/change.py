@@ -8,10 +8,10 @@ import click
 from swarmlet.cli import secret
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services
+from swarmlet.cli.common.message_codes import is_out_of_sequence, without_subject
 from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, UsageError
-from swarmlet.cli.node.change import is_out_of_sequence
 from swarmlet.cli.service import edit, flags
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition
@@ -67,7 +67,7 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
         state = "job complete" if status.job else "converged"
         suffix = f", {len(status.endings)} complete" if status.endings else ""
         app.note(f"service {status.name}: {status.running}/{status.desired} {state}{suffix}")
-        for problem in status.problems if status.released else ():
+        for problem in status.problems if status.accepts_partial else ():
             app.warn(f"{problem}; it starts when a node has room")
         for warning in (*status.remarks, *status.failing_checks[:SHOWN]):
             app.warn(str(warning))
@@ -77,7 +77,7 @@ def wait_unless_detached(  # noqa: PLR0913 - options by keyword
 def print_warnings(app: App, answer: Json) -> None:
     """Tell what the daemon warns of when it takes a service."""
     for warning in (answer or {}).get("Warnings") or ():
-        if str(warning).partition(": ")[2] not in app.explained:
+        if without_subject(warning) not in app.explained:
             app.warn(str(warning))
 
 

@@ -1,96 +1,110 @@
 """Turns the health that a manager reports of a service into the progress of a waiting command."""
 
-import datetime as dt
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from swarmlet.cli.common import ago
+import msgspec
+
+from swarmlet.cli.common import message_codes
 from swarmlet.cli.common.tasks import ORDER
-from swarmlet.client.api import Client, encode_filters, quote_segment
+from swarmlet.client.api import Client, Json, encode_filters, quote_segment
 from swarmlet.model import scaling
+from swarmlet.model.service_health import HealthReport, ServiceState, SlotProblemCause, SlotReport
 
-Json = Any
 
-
-@dataclass(frozen=True, slots=True)
-class TaskProblem:
-    """Why a task is not running: who, where, in what words, and how often already."""
+class TaskProblem(NamedTuple):
+    """Why a task is not running: its name, its node, the error, and how often that occurred."""
 
     task: str
     node: str
     message: str
     times: int = 1
-    #: Its identifier, if it has begun: then its log may say more.
-    ident: str = ""
-    #: It waits, since no node has room for it.
+    #: The task's ID if it has run and ended, so that it has a log; else "".
+    task_id: str = ""
+    #: No node has room for the task.
     unschedulable: bool = False
-    #: What no node has for it, if that was asked for.
+    #: The constraints and resources that no node offers, if details were requested.
     lacking: Sequence[str] = ()
 
     def __str__(self) -> str:
-        """One line for a user."""
         location = f" on {self.node}" if self.node else ""
         repeats = f" ({self.times} times)" if self.times > 1 else ""
         return f"{self.task}{location}: {self.message}{repeats}"
 
 
-@dataclass(frozen=True, slots=True)
-class ServiceProgress:
-    """Where a service stands. ``failed`` says why it will never converge, "" while it may.
-
-    ``rolled_back`` says that an update was or is being rolled back by itself, and why, while that
-    is known. Of a job, ``running`` are the tasks that have completed. ``updated`` are the tasks
-    that are of the present version, while an update goes on. ``endings`` are those that ended with
-    success and are not started again: they are as asked, and do not run.
-    """
+class ServiceProgress(NamedTuple):
+    """How far a service has converged: its ``health``, and what a wait derives from that."""
 
     name: str
     desired: int
+    #: Tasks that run; for a job, tasks that have completed.
     running: int
-    others: Mapping[str, int] = field(default_factory=dict)
+    health: HealthReport = HealthReport()
     problems: Sequence[TaskProblem] = ()
-    endings: Sequence[TaskProblem] = ()
-    #: The verdict of the manager.
-    runs_as_asked: bool = False
+    #: Why the service will never converge; "" while it still may.
     failed: str = ""
-    updating: bool = False
-    updated: int = 0
-    #: Some run, and all that is missing are tasks that no node has room for.
-    short: bool = False
-    #: It is short, and nothing was asked of it that would need more room: nobody waits for that.
-    released: bool = False
+    #: The message about an automatic rollback; "" without one.
     rolled_back: str = ""
+    #: Only tasks without a node are missing, and the command added none, so the wait can end.
+    accepts_partial: bool = False
     job: bool = False
-    #: It is a job that runs on a schedule, and not now.
-    scheduled: bool = False
-    #: Its spec wants no task at all.
+    #: The spec asks for no tasks; ``asleep`` if the autoscaler has scaled the service to zero.
     idle: bool = False
-    #: It has no task until it is needed.
     asleep: bool = False
-    #: What a user should know of tasks that run.
-    remarks: Sequence[TaskProblem] = ()
-    #: Tasks that start or run, and whose health check fails.
-    failing_checks: Sequence[TaskProblem] = ()
-    #: How many tasks may still run on nodes that are down, by their names.
-    unheard: Mapping[str, int] = field(default_factory=dict)
-    #: Since when all of its tasks are as they are, by the clocks of their nodes; None if unknown.
-    since: dt.datetime | None = None
-    #: Where its release stands, if it has one; and whether the command leaves it there.
+    #: The message about the current step of a canary release; "" without a release.
     step: str = ""
+    #: The wait ends in this step, and leaves the release unfinished.
     ends_in_step: bool = False
 
     @property
     def converged(self) -> bool:
         """Whether a command has nothing left to wait for."""
-        return not self.failed and (self.runs_as_asked or self.released or self.ends_in_step)
+        is_done = self.health.converged or self.scheduled
+        return not self.failed and (is_done or self.accepts_partial or self.ends_in_step)
+
+    @property
+    def updating(self) -> bool:
+        """Whether an update or a rollback is in progress."""
+        return self.health.state == ServiceState.UPDATING
+
+    @property
+    def scheduled(self) -> bool:
+        """Whether the service is a job that runs on a schedule."""
+        return self.health.state == ServiceState.SCHEDULED
+
+    @property
+    def partial(self) -> bool:
+        """Whether some tasks run, and no node has room for the missing ones."""
+        return self.health.state == ServiceState.WAITING and self.running > 0
+
+    @property
+    def others(self) -> dict[str, int]:
+        """The number of tasks that do not run, by state in the order of a task's life."""
+        counts = self.health.other_tasks
+        return {state: counts[state] for state in (*ORDER, "waiting") if counts.get(state)}
+
+    @property
+    def endings(self) -> list[SlotReport]:
+        """The tasks that exited with success and are not restarted."""
+        return [reason for reason in self.health.reasons if reason.cause == SlotProblemCause.ENDED]
+
+    @property
+    def failing_checks(self) -> list[TaskProblem]:
+        """The starting or running tasks whose health check fails."""
+        return list(map(_problem, self.health.failing_checks))
+
+    @property
+    def remarks(self) -> list[TaskProblem]:
+        """Warnings about running tasks: one for each message, with all nodes that reported it."""
+        hosts: dict[str, set[str]] = {}
+        for remark in self.health.remarks:
+            hosts.setdefault(remark.message, set()).add(remark.node)
+        return [TaskProblem(self.name, ", ".join(sorted(hosts[text])), text) for text in hosts]
 
     @property
     def troubles(self) -> list[TaskProblem]:
-        """Its problems, then the failing checks that these do not quote already."""
-        messages = {problem.task: problem.message for problem in self.problems}
-        checks = (c for c in self.failing_checks if c.message not in messages.get(c.task, ""))
-        return [*self.problems, *checks]
+        """The problems, then the failing health checks that no problem quotes."""
+        return with_failing_checks(self.problems, self.failing_checks)
 
     @property
     def started(self) -> bool:
@@ -100,32 +114,35 @@ class ServiceProgress:
 
     @property
     def line(self) -> str:
-        """``2/4  1 preparing · 1 starting``: no times in it, so that equal lines mean no change."""
+        """The progress as ``2/4  1 preparing · 1 starting``. Equal lines mean no change."""
         others = " · ".join(f"{n} {state}" for state, n in self.others.items())
-        return f"{self.progress}/{self.desired}  {self.step or others or self.goal}".rstrip()
+        goal = "updating" if self.updating else "completed" if self.job else "running"
+        detail = "scheduled" if self.scheduled else self.step or others or goal
+        return f"{self.progress}/{self.desired}  {detail}".rstrip()
 
     @property
     def progress(self) -> int:
-        """How many tasks are as they shall be in the end."""
-        return self.updated if self.updating and not self.step else self.running
+        """The number of finished tasks: updated ones during an update, else running ones."""
+        return self.health.updated_tasks if self.updating and not self.step else self.running
 
     @property
-    def goal(self) -> str:
-        """What its tasks are once all is well."""
-        if self.scheduled:
-            return "scheduled"
-        return "updating" if self.updating else "completed" if self.job else "running"
-
-    @property
-    def count(self) -> str:
-        """``2 of 4 tasks run``."""
+    def summary(self) -> str:
+        """The task counts in words: ``2 of 4 tasks run``."""
         return f"{self.running} of {self.desired} tasks {'have completed' if self.job else 'run'}"
+
+
+def with_failing_checks(
+    problems: Sequence[TaskProblem], checks: Sequence[TaskProblem]
+) -> list[TaskProblem]:
+    """Append the failing health checks that the problem of the same task does not quote."""
+    messages = {problem.task: problem.message for problem in problems}
+    return [*problems, *(c for c in checks if c.message not in messages.get(c.task, ""))]
 
 
 def fetch_progress(
     client: Client, name: str, *, detailed: bool = False
 ) -> tuple[Json, ServiceProgress]:
-    """A service and where it stands."""
+    """Fetch a service and its progress. ``detailed`` adds notes and unmet requirements."""
     query = {"health": "why" if detailed else "true"}
     service = client.get(f"/services/{quote_segment(name)}", query)
     if "Health" not in service:
@@ -134,7 +151,7 @@ def fetch_progress(
 
 
 def _legacy_health(client: Client, service: Json) -> Json:
-    """What a manager of release 0.1 would report if it could."""
+    """Compute the health from tasks and nodes, for a manager of swarmlet 0.1, which sends none."""
     from swarmlet.api.core.legacy_health import health_of  # slow to import, and rarely needed
 
     owned = {"service": [service["ID"]]}
@@ -146,91 +163,56 @@ def _legacy_health(client: Client, service: Json) -> Json:
 
 
 def parse_progress(service: Json) -> ServiceProgress:
-    """What a manager says of a service that was asked for with its health."""
-    health, spec = service["Health"], service["Spec"]
-    checks = [_parse_problem(check) for check in health.get("FailingChecks", ())]
-    if health["State"] == "scheduled":
-        return ServiceProgress(
-            spec["Name"], 0, 0, runs_as_asked=True, idle=True, scheduled=True, failing_checks=checks
-        )
-    mode, job = spec.get("Mode") or {}, service.get("JobStatus") is not None
-    running, desired = health["RunningTasks"], health["DesiredTasks"]
-    if job:
-        running = health["CompletedTasks"]
+    """Derive the progress from a service that was fetched with its health."""
+    health, spec = msgspec.convert(service["Health"], HealthReport), service["Spec"]
+    if health.state == ServiceState.SCHEDULED:  # the tasks of its current run are not waited for
+        checks = health.failing_checks
+        health = HealthReport(health.state, failing_checks=checks, notes=health.notes)
+        return ServiceProgress(spec["Name"], 0, 0, health, idle=True)
+    mode, labels = spec.get("Mode") or {}, spec.get("Labels") or {}
+    running, desired = health.running_tasks, health.desired_tasks
+    if job := service.get("JobStatus") is not None:
+        running = health.completed_tasks
         total = (mode.get("ReplicatedJob") or {}).get("TotalCompletions")
         desired = desired + running if total is None else total
-    reasons, labels = health["Reasons"], spec.get("Labels") or {}
-    is_partial = health["State"] == "waiting" and running > 0
-    failed = sum(reason["Cause"] == "failed" for reason in reasons)
-    return ServiceProgress(
-        name=str(spec["Name"]),
-        desired=desired,
-        running=running,
-        others=_sort_by_state(health["OtherTasks"]),
-        problems=[_parse_problem(reason) for reason in reasons if reason["Cause"] != "ended"],
-        endings=[_parse_problem(reason) for reason in reasons if reason["Cause"] == "ended"],
-        failed=_pause_message(service) or _failure_message(failed, desired),
-        runs_as_asked=health["Converged"],
-        asleep=labels.get(scaling.CURRENT_LABEL) == "0" and scaling.MIN.read(labels) == 0,
-        updating=health["State"] == "updating",
-        updated=health["UpdatedTasks"],
-        short=is_partial,
-        released=is_partial and _is_rolled_out(service),
-        rolled_back=_rollback_message(service),
+    update = service.get("UpdateStatus") or {}
+    progress = ServiceProgress(
+        spec["Name"],
+        desired,
+        running,
+        health,
+        problems=[_problem(r) for r in health.reasons if r.cause != SlotProblemCause.ENDED],
+        failed=_failure_message(health, update, desired),
+        rolled_back=_rollback_message(health, update),
         job=job,
         idle=(mode.get("Replicated") or {}).get("Replicas") == 0,
-        remarks=_group_warnings(str(spec["Name"]), health["Remarks"]),
-        failing_checks=checks,
-        unheard=health["UnheardNodes"],
-        since=ago.parse_timestamp(health["Since"]),
-        step=service["UpdateStatus"]["Message"] if "Release" in health else "",
-        ends_in_step=health.get("Release", {}).get("AwaitsPromotion", False),
+        asleep=labels.get(scaling.CURRENT_LABEL) == "0" and scaling.MIN.read(labels) == 0,
+        step=update["Message"] if health.release else "",
+        ends_in_step=bool(health.release and health.release.awaits_promotion),
     )
+    return progress._replace(accepts_partial=progress.partial and _is_rolled_out(service))
 
 
-def _sort_by_state(others: Mapping[str, int]) -> dict[str, int]:
-    """Numbers of tasks by state, in the order in which a task goes through them."""
-    return {state: others[state] for state in (*ORDER, "waiting") if others.get(state)}
+def _problem(slot: SlotReport) -> TaskProblem:
+    task_id = slot.task_id if slot.task_state in ("failed", "complete") else ""
+    message, unplaced = slot.message or slot.task_state, slot.cause == SlotProblemCause.NO_PLACE
+    return TaskProblem(slot.task, slot.node, message, slot.times, task_id, unplaced, slot.lacking)
 
 
-def _parse_problem(reason: Json) -> TaskProblem:
-    ident = reason["TaskID"] if reason["TaskState"] in ("failed", "complete") else ""
-    message = reason["Message"] or reason["TaskState"]
-    placeless = reason["Cause"] == "no-place"
-    missing = reason.get("Lacking", ())  # earlier managers do not say it
-    return TaskProblem(
-        reason["Task"], reason["Node"], message, reason["Times"], ident, placeless, missing
-    )
-
-
-def _group_warnings(name: str, warnings: Sequence[Json]) -> list[TaskProblem]:
-    """One for all tasks whose nodes say the same."""
-    hosts: dict[str, set[str]] = {}
-    for warning in warnings:
-        hosts.setdefault(warning["Message"], set()).add(warning["Node"])
-    return [
-        TaskProblem(name, ", ".join(sorted(hostnames)), message)
-        for message, hostnames in hosts.items()
-    ]
-
-
-def _pause_message(service: Json) -> str:
-    status = service.get("UpdateStatus") or {}
-    operation = {"paused": "update", "rollback_paused": "rollback"}.get(status.get("State", ""))
-    return f"the {operation} was paused: {status.get('Message', '')}" if operation else ""
-
-
-def _failure_message(failed: int, desired: int) -> str:
+def _failure_message(health: HealthReport, update: Json, desired: int) -> str:
+    if operation := {"paused": "update", "rollback_paused": "rollback"}.get(update.get("State")):
+        return f"the {operation} was paused: {update.get('Message', '')}"
+    failed = sum(reason.cause == SlotProblemCause.FAILED for reason in health.reasons)
     return f"{failed} of {desired} tasks failed and will not be started again" if failed else ""
 
 
-def _rollback_message(service: Json) -> str:
-    if not service["Health"]["RolledBackByItself"]:
+def _rollback_message(health: HealthReport, update: Json) -> str:
+    if not health.rolled_back_by_itself:
         return ""
-    status = service["UpdateStatus"]
-    if status.get("Message", "").startswith("update rolled back in "):
-        return "the update was " + str(status["Message"]).removeprefix("update ")
-    suffix = f": {status.get('Message', '')}" if status["State"] == "rollback_started" else ""
+    message, is_aborted = str(update.get("Message", "")), health.release_aborted
+    if is_aborted or (is_aborted is None and message_codes.is_aborted_release(message)):
+        return f"the update was {message.removeprefix('update ')}"
+    suffix = f": {message}" if update["State"] == "rollback_started" else ""
     return f"the update was rolled back{suffix}"
 
 

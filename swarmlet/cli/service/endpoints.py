@@ -73,11 +73,8 @@ def _vip_rows(service: Json, names: dict[str, str]) -> list[TableRow]:
 
 def _published_rows(service: Json) -> list[TableRow]:
     name = str(service["Spec"]["Name"])
-    ports = services.format_ports(service)
-    return [
-        _row("(nodes)", text.removesuffix(" host"), name, "", "host" if " host" in text else "all")
-        for text in (ports.split(", ") if ports else ())
-    ]
+    ranges = services.port_ranges(service)
+    return [_row("(nodes)", text, name, "", "host" if host else "all") for text, host in ranges]
 
 
 def _task_rows(

@@ -1,9 +1,9 @@
 """The progress of a wait on a terminal. Imported only there: rich costs half of our start-up."""
 
 import sys
-from collections.abc import Sequence
-from types import TracebackType
-from typing import Final, Self
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+from typing import Final
 
 from rich.console import Console
 from rich.live import Live as RichLive
@@ -20,25 +20,9 @@ SHOWN_TROUBLES: Final = 3
 class LiveProgress:
     """Bars that are redrawn in place, one a service, and the reasons of what does not run."""
 
-    def __init__(self, *, color: bool) -> None:
-        self._console = Console(
-            file=sys.stderr, no_color=not color, highlight=False, markup=False, soft_wrap=False
-        )
-        self._live = RichLive(
-            console=self._console, auto_refresh=False, redirect_stdout=False, redirect_stderr=False
-        )
-
-    def __enter__(self) -> Self:
-        self._live.__enter__()
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self._live.__exit__(kind, error, traceback)
+    def __init__(self, live: RichLive) -> None:
+        self._live = live
+        self._console = live.console
 
     def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
         """Draw the bars."""
@@ -51,6 +35,16 @@ class LiveProgress:
     def print_line(self, text: str) -> None:
         """Print one line above the bars."""
         self._console.print(Text(one_line(text)))
+
+
+@contextmanager
+def live_progress(*, color: bool) -> Generator[LiveProgress]:
+    """Show progress bars on stderr for the duration of the block."""
+    console = Console(file=sys.stderr, no_color=not color, highlight=False, markup=False)
+    with RichLive(
+        console=console, auto_refresh=False, redirect_stdout=False, redirect_stderr=False
+    ) as live:
+        yield LiveProgress(live)
 
 
 def render_progress(

@@ -1,18 +1,26 @@
 """Waits until services run as asked, and shows it: live on a terminal, line by line on a pipe."""
 
 import datetime as dt
+import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Sequence
-from dataclasses import replace
+from contextlib import AbstractContextManager, nullcontext
 from math import ceil
-from types import TracebackType
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, Protocol
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common import ago, message_codes
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem, fetch_progress
+from swarmlet.cli.service.convergence import (
+    ServiceProgress,
+    TaskProblem,
+    fetch_progress,
+    with_failing_checks,
+)
+from swarmlet.model.quantities import NANOS
+from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.runtime.plain_text import one_line
 
 Json = Any
@@ -20,7 +28,6 @@ Json = Any
 _DIGITS: Final = re.compile(r"\d+")
 #: What runs must go on running for so long, unless the service's update says another time.
 MONITOR: Final = 5.0
-NANOS: Final = 1e9
 #: Lines of trouble that are shown of one service.
 SHOWN: Final = 3
 #: A global service for which no node fits never gets a task; after this it counts as converged.
@@ -34,22 +41,14 @@ CRASH_LOOP: Final = 3
 
 
 class ProgressView(Protocol):
-    """Shows how the wait goes."""
-
-    def __enter__(self) -> Self: ...
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None: ...
+    """Displays the progress of a wait."""
 
     def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
-        """Show where the services stand; ``stable_in`` counts down once all have converged."""
+        """Show the progress. ``stable_in`` counts down the seconds once all have converged."""
         ...
 
     def print_line(self, text: str) -> None:
-        """Show one line beside it."""
+        """Print a message apart from the progress."""
         ...
 
 
@@ -65,17 +64,6 @@ class PlainProgress:
         self._times: Counter[str] = Counter()
         self._printed: set[tuple[str, str, int]] = set()
         self._monitoring = False
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        pass
 
     def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
         """Print what changed since last time."""
@@ -151,28 +139,22 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
 
 def failure_log_tail(app: App, problems: Iterable[TaskProblem]) -> list[str]:
     """What the task said last that failed last, if it can be had."""
-    idents = [problem.ident for problem in problems if problem.ident]
-    if not idents:
+    task_ids = [problem.task_id for problem in problems if problem.task_id]
+    if not task_ids:
         return []
     from swarmlet.cli.common.log_lines import last_lines  # it costs, and is rarely needed
 
-    lines = last_lines(app, idents[-1], SHOWN)
-    hint = f"  (end of its log; for all lines: swarmlet task logs {idents[-1]})"
+    lines = last_lines(app, task_ids[-1], SHOWN)
+    hint = f"  (end of its log; for all lines: swarmlet task logs {task_ids[-1]})"
     return [*(f"  | {line}" for line in lines), hint] if lines else []
 
 
-def _view(app: App) -> ProgressView:
-    if app.is_terminal(err=True) and not app.quiet and not _is_dumb_terminal():
-        from swarmlet.cli.service.progress import LiveProgress
+def _view(app: App) -> AbstractContextManager[ProgressView]:
+    if app.is_terminal(err=True) and not app.quiet and os.environ.get("TERM") != "dumb":
+        from swarmlet.cli.service.progress import live_progress
 
-        return LiveProgress(color=app.uses_color(err=True))
-    return PlainProgress(app)
-
-
-def _is_dumb_terminal() -> bool:
-    import os
-
-    return os.environ.get("TERM") == "dumb"
+        return live_progress(color=app.uses_color(err=True))
+    return nullcontext(PlainProgress(app))
 
 
 class _ProgressDeadline:
@@ -190,8 +172,8 @@ class _ProgressDeadline:
 
     def observe(self, service: Json, status: ServiceProgress, now: float) -> None:
         """Take one answer of the manager."""
-        if status.step:
-            self._observe_release(service["Health"]["Release"], status, now)
+        if status.step and (release := status.health.release):
+            self._observe_release(status, now, is_blocked=release.blocked)
             return
         if status.progress > self._best:
             self._best, self._failing_since = status.progress, None
@@ -203,28 +185,29 @@ class _ProgressDeadline:
             self._failing_since = now
         all_wait = status.others.keys() <= {"pending", "waiting", "complete"}
         unplaced = all_wait and all(problem.unschedulable for problem in status.problems)
-        stuck = self._is_crash_looping(service) or unplaced
+        stuck = self._is_crash_looping(service, status) or unplaced
         limit = _update_deadline(service["Spec"]) if status.updating else PROGRESS_DEADLINE
         if stuck and now - self._failing_since > limit:
             self.exceeded = now - self._failing_since
 
-    def _observe_release(self, release: Json, status: ServiceProgress, now: float) -> None:
+    def _observe_release(self, status: ServiceProgress, now: float, *, is_blocked: bool) -> None:
         """A step may be long, and its tasks may start slowly; but it may also be blocked."""
-        if self._failing_since is None or not release["Blocked"] or status.converged:
+        if self._failing_since is None or not is_blocked or status.converged:
             self._failing_since = now
         blocked = now - self._failing_since
         self.exceeded = blocked if blocked > UPDATE_DEADLINE else 0.0
 
-    def _is_crash_looping(self, service: Json) -> bool:
+    def _is_crash_looping(self, service: Json, status: ServiceProgress) -> bool:
         """Whether a crash loop without a limit has made another round."""
         policy = service["Spec"]["TaskTemplate"].get("RestartPolicy") or {}
         if policy.get("MaxAttempts") and not policy.get("Window"):
             return False
         looping = False
-        for reason in service["Health"]["Reasons"]:
-            ended_ids = self._ended_tasks[reason["Task"]]
-            if reason["Cause"] in ("failing", "restarting") and reason["TaskID"] not in ended_ids:
-                ended_ids.add(reason["TaskID"])
+        for reason in status.health.reasons:
+            ended_ids = self._ended_tasks[reason.task]
+            restarts = reason.cause in (SlotProblemCause.FAILING, SlotProblemCause.RESTARTING)
+            if restarts and reason.task_id not in ended_ids:
+                ended_ids.add(reason.task_id)
                 looping |= len(ended_ids) >= CRASH_LOOP
         return looping
 
@@ -302,7 +285,7 @@ class _ConvergenceWatcher:
             check()
         except DidNotConverge as error:
             for status in statuses:
-                if error.message.startswith((f"{status.name}:", f"{status.name} ")):
+                if message_codes.blames_service(error.message, status.name):
                     self._culprit = status.name
                     reason = _reason(status, self._problems.get(status.name))
                     error.why = "" if reason in error.message else reason
@@ -313,7 +296,7 @@ class _ConvergenceWatcher:
             if seconds := self._deadlines[status.name].exceeded:
                 self._culprit = status.name
                 raise DidNotConverge(
-                    f"{status.name} made no progress for {seconds:.0f} s: {status.count}",
+                    f"{status.name} made no progress for {seconds:.0f} s: {status.summary}",
                     why=status.step or _reason(status, None),
                     advice=f"swarmlet service why {status.name}; the cluster keeps trying, "
                     "and --timeout waits longer",
@@ -322,9 +305,8 @@ class _ConvergenceWatcher:
     def _is_stable(self, statuses: list[ServiceProgress], now: float, view: ProgressView) -> bool:
         for status in statuses:
             if status.rolled_back:
-                self._rollbacks.setdefault(
-                    status.name, status.rolled_back
-                )  # the first one says why
+                # Only the first message has the reason.
+                self._rollbacks.setdefault(status.name, status.rolled_back)
             failed = status.failed or (
                 "" if status.updating else self._rollbacks.get(status.name, "")
             )
@@ -369,10 +351,9 @@ class _ConvergenceWatcher:
                 detailed = fetch_progress(self.app.client, service_id, detailed=True)[1].problems
                 shortages = (other.lacking for other in detailed if other.task == problem.task)
                 self._shortages[key] = next(shortages, ())
-            problems[index] = replace(
-                problem, message="; ".join([problem.message, *self._shortages[key]])
-            )
-        return replace(status, problems=problems)
+            message = "; ".join([problem.message, *self._shortages[key]])
+            problems[index] = problem._replace(message=message)
+        return status._replace(problems=problems)
 
     def _fetch_statuses(self) -> list[ServiceProgress]:
         now = dt.datetime.now(dt.UTC)
@@ -386,22 +367,23 @@ class _ConvergenceWatcher:
             if service_id in self._unchanged_ids:
                 # What was rolled back was another's; and more room is not asked for.
                 problems = () if status.rolled_back else status.problems
-                released = status.short
-                status = replace(status, rolled_back="", problems=problems, released=released)
+                status = status._replace(
+                    rolled_back="", problems=problems, accepts_partial=status.partial
+                )
             if self._scaling and status.step:
-                status = replace(status, ends_in_step=status.running == status.desired)
+                status = status._replace(ends_in_step=status.running == status.desired)
             if self._needs_all and has_unplaced:
-                status = replace(status, released=False, ends_in_step=False)
+                status = status._replace(accepts_partial=False, ends_in_step=False)
             statuses.append(status)
             self._deadlines[status.name].observe(service, status, self.app.monotonic())
             monitors.append((service["Spec"].get("UpdateConfig") or {}).get("Monitor") or 0)
         self.monitor = max((m / NANOS for m in monitors if m), default=MONITOR)
         self._stable = {
-            service_status.name
-            for service_status, ident in zip(statuses, self.ids, strict=True)
-            if ident in self._unchanged_ids
-            and service_status.since is not None
-            and (now - service_status.since).total_seconds() > self.monitor
+            status.name
+            for status, service_id in zip(statuses, self.ids, strict=True)
+            if service_id in self._unchanged_ids
+            and (since := ago.parse_timestamp(status.health.since))
+            and (now - since).total_seconds() > self.monitor
         }
         return statuses
 
@@ -409,8 +391,7 @@ class _ConvergenceWatcher:
 def _reason(status: ServiceProgress, earlier: TaskProblem | None) -> str:
     """Its worst problem, or else an earlier one; and a failing check that says something else."""
     problems = status.problems[:1] or ([earlier] if earlier else [])
-    worst = replace(status, problems=problems, failing_checks=status.failing_checks[:1])
-    return "; ".join(map(str, worst.troubles))
+    return "; ".join(map(str, with_failing_checks(problems, status.failing_checks[:1])))
 
 
 def _failure_error(
@@ -451,9 +432,9 @@ def _timeout_error(
         message = f"{name} did not {outcome} within {limit} s"
     else:
         rest = f" ({others} more services did not converge either)" if others else ""
-        count = culprit.count
-        if culprit.updating and culprit.running >= culprit.desired > culprit.updated:
-            count = f"{culprit.updated} of {culprit.desired} tasks were replaced"
+        count = culprit.summary
+        if culprit.updating and culprit.running >= culprit.desired > culprit.health.updated_tasks:
+            count = f"{culprit.health.updated_tasks} of {culprit.desired} tasks were replaced"
         message = f"{name} did not converge within {limit} s: {count}{rest}"
     return DidNotConverge(
         message,

@@ -1,18 +1,18 @@
 """``service why`` and ``task why``: the reasons that lists hide, in sentences."""
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterator
 from typing import Any, Final
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import ago, services, task_lookup
+from swarmlet.cli.common import ago, message_codes, services, task_lookup
 from swarmlet.cli.common.options import SERVICE, TASK
 from swarmlet.cli.common.tasks import ENDED, NameCache, error_of
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.service.wait import failure_log_tail
+from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.runtime.plain_text import one_line
 
 Json = Any
@@ -34,26 +34,23 @@ def service(app: App, name: str) -> None:
     ]
     lines = explanation_lines(status, details, has_conflicts=bool(conflicts))
     lines += failure_log_tail(app, status.problems)
-    if any(reason["Cause"] == "restarting" for reason in details["Health"]["Reasons"]):
+    if any(reason.cause == SlotProblemCause.RESTARTING for reason in status.health.reasons):
         lines.append(
             "The command of a service must keep running. To run it once: --mode replicated-job"
         )
-    lines += [f"{note['Topic'].capitalize()}: {note['Message']}" for note in _notes(details)]
+    lines += [f"{note.topic.capitalize()}: {note.message}" for note in status.health.notes]
     for line in (*lines, *conflicts):
         app.out(one_line(line))
-
-
-def _notes(details: Json) -> Sequence[Json]:
-    return list(details.get("Health", {}).get("Notes", ()))
 
 
 def explanation_lines(
     status: ServiceProgress, details: Json, *, has_conflicts: bool = False
 ) -> list[str]:
     """The explanation, a line each. It says that all is well only if no other line objects."""
-    name, status = status.name, replace(status, ends_in_step=False)
+    name, status = status.name, status._replace(ends_in_step=False)
     warnings = [f"  {warning}" for warning in status.remarks]
-    has_bad_notes = any(note["Topic"] in {"label", "network"} for note in _notes(details))
+    notes, unheard = status.health.notes, status.health.unheard_nodes
+    has_bad_notes = any(note.topic in {"label", "network"} for note in notes)
     has_objections = has_conflicts or has_bad_notes or bool(status.troubles)
     if status.scheduled:
         lines = [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
@@ -62,13 +59,11 @@ def explanation_lines(
         lines = [_verdict(status, details)]
     else:
         lines = [_headline(status, details), *_explain_status(status, details)]
-        is_explained = status.failed or status.endings or status.step or status.unheard or warnings
+        is_explained = status.failed or status.endings or status.step or unheard or warnings
         if not (status.converged or status.rolled_back or is_explained or has_objections):
             progress = "the job runs" if status.job else "the change is in progress"
             # A note may name what it waits for.
-            no_error = (
-                "No task has failed so far" if _notes(details) else "There is no error so far"
-            )
+            no_error = "No task has failed so far" if notes else "There is no error so far"
             lines.append(f"{no_error}: {progress}.")
     return [*lines, *warnings, *_explain_unreachable(status)]
 
@@ -76,8 +71,10 @@ def explanation_lines(
 def _verdict(status: ServiceProgress, details: Json) -> str:
     """Of a service with nothing to explain."""
     if status.desired:
-        return f"{status.name} {'is complete' if status.job else 'runs as asked'}: {status.count}."
-    if services.format_mode(details["Spec"]).startswith("global"):
+        return (
+            f"{status.name} {'is complete' if status.job else 'runs as asked'}: {status.summary}."
+        )
+    if _is_global(details):
         return _headline(status, details)
     return f"{status.name} runs as asked: it is {_idle_state(status)}."
 
@@ -85,12 +82,16 @@ def _verdict(status: ServiceProgress, details: Json) -> str:
 def _headline(status: ServiceProgress, details: Json) -> str:
     name = status.name
     if status.desired or status.running or status.endings:
-        return f"{name}: {status.count}."
-    if not services.format_mode(details["Spec"]).startswith("global"):
+        return f"{name}: {status.summary}."
+    if not _is_global(details):
         return f"{name} is {_idle_state(status)}."
     if status.converged:
         return f"{name} is global, and no node can run it: check its constraints and node ls."
     return f"{name}: no task runs."
+
+
+def _is_global(details: Json) -> bool:
+    return services.has_mode(details["Spec"], "Global", "GlobalJob")
 
 
 def _idle_state(status: ServiceProgress) -> str:
@@ -141,10 +142,6 @@ def _explain_completion(details: Json) -> str:
     return f"ended with exit code 0; {reason}"
 
 
-#: The scheduler's words for a node that another task has filled. Docker's, but for the last.
-_NO_ROOM: Final = ("insufficient resources", "host-mode port", "max replicas", "anti-affinity")
-
-
 def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
     """What of the spec keeps tasks from finding a place."""
     placement = details["Spec"]["TaskTemplate"].get("Placement") or {}
@@ -159,7 +156,7 @@ def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
     if (
         starts_first
         and order == "start-first"
-        and any(words in problem.message for problem in status.problems for words in _NO_ROOM)
+        and any(message_codes.lacks_room(problem.message) for problem in status.problems)
     ):
         yield "Its update order is start-first: a new task needs room beside the old one."
         command = f"swarmlet service update --update-order stop-first {status.name}"
@@ -168,7 +165,7 @@ def _advice(status: ServiceProgress, details: Json) -> Iterator[str]:
 
 def _explain_unreachable(status: ServiceProgress) -> Iterator[str]:
     """What managers cannot know: tasks may run on a node that they do not hear."""
-    for name, count in status.unheard.items():
+    for name, count in status.health.unheard_nodes.items():
         task_count = "1 task" if count == 1 else f"{count} tasks"
         yield f"Node {name} is down, but may still run {task_count}."
         yield "When the node returns, one task remains in each slot."
@@ -183,8 +180,7 @@ def task(app: App, name: str) -> None:
     names = NameCache(app)
     status = details.get("Status") or {}
     node_name = names.node(details)
-    since = ago.format_age(str(status.get("Timestamp", "")))
-    duration = f" for {since.removesuffix(' ago')}" if since else ""
+    duration = ago.format_age(str(status.get("Timestamp", "")), " for {}")
     lines = [
         f"{names.task(details)} ({details['ID']}){f' on {node_name}' if node_name else ''}",
         f"It has been {status.get('State')}{duration}.",

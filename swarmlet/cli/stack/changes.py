@@ -7,6 +7,8 @@ import msgspec
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.diff import show_fields
+from swarmlet.cli.common.message_codes import without_subject
+from swarmlet.cli.common.services import has_mode
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.service.edit import image_of
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
@@ -157,7 +159,7 @@ def warn_of_changed_volumes(app: App, changes: Mapping[str, DesiredService]) -> 
             old, new = _mounts_only(change.existing["Spec"]), _mounts_only(change.spec)
             for warning in changed_volume_warnings(old, new):
                 app.warn(warning)
-                app.explained.add(warning.partition(": ")[2])
+                app.explained.add(without_subject(warning))
 
 
 def _mounts_only(spec: Json) -> ServiceSpec:
@@ -176,8 +178,7 @@ _PLACEMENT: Final = "TaskTemplate.Placement"
 
 def runs_again(spec: Json) -> bool:
     """Whether the service is a job that any update runs again, even with the same spec."""
-    mode, labels = spec.get("Mode") or {}, spec.get("Labels") or {}
-    is_job = mode.get("ReplicatedJob") is not None or mode.get("GlobalJob") is not None
+    is_job, labels = has_mode(spec, "ReplicatedJob", "GlobalJob"), spec.get("Labels") or {}
     return is_job and not has_schedule(labels) and labels.get(RERUN.name) != ON_CHANGE
 
 

@@ -4,8 +4,8 @@ from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.cli.app import App
+from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
 from swarmlet.cli.stack import rollback
@@ -13,6 +13,7 @@ from swarmlet.cli.stack.commands import list_stack_services
 from swarmlet.cli.stack.history import stack_path
 from swarmlet.client.api import RemoteError
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.paths import name_first
 
 Json = Any
 
@@ -30,7 +31,7 @@ def has_older_manager(app: App, stack: str) -> bool:
     except RemoteError as error:
         if error.status not in {404, 501}:
             raise
-        return error.status == 501 or error.message == PAGE_NOT_FOUND
+        return error.status == 501 or is_unknown_route(error)
     return False
 
 
@@ -242,9 +243,8 @@ class RecordedDeployment:
 
 
 def _stays_changed(names: Sequence[str]) -> str:
-    rest = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
     verb = "stays" if len(names) == 1 else "stay"
-    return f"{', '.join(names[:_MAX_NAMES])}{rest} {verb} changed" if names else ""
+    return f"{name_first(names, _MAX_NAMES)} {verb} changed" if names else ""
 
 
 def _extend(error: SwarmletError, outcome: str, advice: str = "") -> None:

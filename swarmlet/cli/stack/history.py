@@ -7,10 +7,10 @@ from typing import Any, Final
 
 import click
 
-from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.diff import parse_fields, show_fields, summarize_fields
+from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import NoSuchObject, UnsupportedCommand, UsageError
@@ -47,7 +47,7 @@ def requiring_history() -> Generator[None]:
     try:
         yield
     except RemoteError as error:
-        if error.message != PAGE_NOT_FOUND:
+        if not is_unknown_route(error):
             raise
         raise UnsupportedCommand(
             "this manager's release of swarmlet keeps no history of stacks",

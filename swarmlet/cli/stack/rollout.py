@@ -5,8 +5,8 @@ from functools import partial
 from typing import Any, Final
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.message_codes import is_out_of_sequence
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.cli.node.change import is_out_of_sequence
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.change import ATTEMPTS, print_warnings
 from swarmlet.cli.service.convergence import ServiceProgress

@@ -3,8 +3,9 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control import health
-from swarmlet.control.health import ServiceHealth, ServiceState, SlotProblemCause, TaskCounts
+from swarmlet.control.health import ServiceHealth, TaskCounts
 from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.specs import Placement, PortConfig, RestartPolicy, UpdateConfig
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import ReportTasks, TaskReport

@@ -14,6 +14,7 @@ from swarmlet.cli.service.progress import render_progress
 from swarmlet.cli.service.wait import PlainProgress
 from swarmlet.cli.service.why import explanation_lines
 from swarmlet.model.objects import TaskState
+from swarmlet.model.service_health import HealthReport
 
 from tests.fakes import swarm
 from tests.unit.cli.conftest import Result
@@ -138,6 +139,21 @@ def test_a_rollback_was_automatic_if_no_previous_spec_is_left():
     assert not judged(web | {"PreviousSpec": web["Spec"]}, [swarm.task(web, 1)]).rolled_back
 
 
+@pytest.mark.parametrize(
+    ("health", "message", "shown"),
+    [
+        ({"ReleaseAborted": True}, "update undone in step 1", "undone in step 1"),
+        ({"ReleaseAborted": False}, "update rolled back in step 1", "rolled back"),
+        ({}, "update rolled back in step 1", "rolled back in step 1"),  # swarmlet 0.2
+        ({}, "rollback completed", "rolled back"),
+    ],
+)
+def test_rollback_message_names_the_step_only_for_an_aborted_release(health, message, shown):
+    web = swarm.health(swarm.service("web"), "running", RolledBackByItself=True, **health)
+    web["UpdateStatus"] = {"State": "rollback_completed", "Message": message}
+    assert convergence.parse_progress(web).rolled_back == f"the update was {shown}"
+
+
 _STATES = st.sampled_from([state.api_name for state in TaskState])
 
 
@@ -160,8 +176,11 @@ def test_judging_never_counts_more_than_there_is(replicas, states):
 def test_what_flaps_does_not_fill_a_pipe(capsys):
     lines = PlainProgress(App())
     for _ in range(64):
-        lines.show([ServiceProgress("web", 1, 0, {"starting": 1})], stable_in=None)
-        lines.show([ServiceProgress("web", 1, 1, runs_as_asked=True)], stable_in=5.0)
+        lines.show(
+            [ServiceProgress("web", 1, 0, HealthReport(other_tasks={"starting": 1}))],
+            stable_in=None,
+        )
+        lines.show([ServiceProgress("web", 1, 1, HealthReport(converged=True))], stable_in=5.0)
     told = capsys.readouterr().err.splitlines()
     assert len(told) == 3 * 7  # the first, the second, the fourth … and the 64th time
     assert told[:3] == [
@@ -190,7 +209,9 @@ def test_why_counts_tasks_with_the_same_problem_and_hides_no_other():
 
 
 def test_the_live_view_fits_the_screen():
-    standings = [ServiceProgress(f"s{i}", 1, i % 2, runs_as_asked=bool(i % 2)) for i in range(100)]
+    standings = [
+        ServiceProgress(f"s{i}", 1, i % 2, HealthReport(converged=bool(i % 2))) for i in range(100)
+    ]
     assert len(render_progress(standings, stable_in=3.0, height=24).plain.splitlines()) <= 24
 
 

@@ -1,0 +1,79 @@
+"""The only place that derives facts from the wording of a daemon's messages.
+
+These facts have no code: daemons of swarmlet 0.1 and 0.2 send only the text, or the cluster stores
+only the text. So the wording that is matched here must not change.
+"""
+
+import enum
+
+from swarmlet.client.api import Json, RemoteError
+from swarmlet.errors import OutOfSequence
+
+
+class NodeCondition(enum.Enum):
+    """What the status message of a node adds to its state."""
+
+    NONE = enum.auto()
+    SHUT_DOWN = enum.auto()
+    #: The node is down for the leader, but other nodes received its heartbeats.
+    HEARD_BY_OTHERS = enum.auto()
+    #: The replicated state of this manager differs from that of the other managers.
+    STATE_DIFFERS = enum.auto()
+    #: The leader refused another machine with this node's identity.
+    COPIED = enum.auto()
+
+
+def node_condition(node: Json) -> NodeCondition:
+    """Classify the status message of a node from the API."""
+    from swarmlet.model import naming, objects
+
+    message = node["Status"].get("Message")
+    is_copied = message and node["Status"].get("State") == "ready"
+    return {
+        naming.NODE_SHUT_DOWN: NodeCondition.SHUT_DOWN,
+        objects.HEARD_BY_OTHERS: NodeCondition.HEARD_BY_OTHERS,
+        objects.STATE_DIFFERS: NodeCondition.STATE_DIFFERS,
+    }.get(message, NodeCondition.COPIED if is_copied else NodeCondition.NONE)
+
+
+def is_unknown_route(error: RemoteError) -> bool:
+    """Whether the daemon is too old for a route. A missing object has the same status and code."""
+    from swarmlet.api.core.messages import PAGE_NOT_FOUND
+
+    return error.message == PAGE_NOT_FOUND
+
+
+def is_out_of_sequence(error: RemoteError) -> bool:
+    """Whether an update was refused because the object changed since it was read."""
+    return error.remote_code == OutOfSequence.code or "update out of sequence" in error.message
+
+
+def is_aborted_release(update_message: str) -> bool:
+    """Whether a rollback ended a canary release, for a manager of swarmlet 0.2."""
+    return update_message.startswith("update rolled back in ")
+
+
+def lacks_room(task_error: str) -> bool:
+    """Whether the scheduler rejected a node because of the tasks that already run there."""
+    phrases = ("insufficient resources", "host-mode port", "max replicas", "anti-affinity")
+    return any(phrase in task_error for phrase in phrases)
+
+
+def blames_service(deployment_message: str, service: str) -> bool:
+    """Whether the message of a failed deployment names this service as the cause."""
+    return deployment_message.startswith((f"{service}:", f"{service} "))
+
+
+def is_only_exit_code(run: Json) -> bool:
+    """Whether the message of a job's run only repeats its exit code."""
+    return bool(run["Message"] == f"non-zero exit ({run['ExitCode']})")
+
+
+def without_subject(warning: str) -> str:
+    """Remove the leading ``service web: `` from a warning, to compare it with a stack file's."""
+    return warning.partition(": ")[2]
+
+
+def missing_log_reasons(notice: str) -> str:
+    """Extract the reasons from Docker's notice that a log is incomplete."""
+    return notice.rpartition("reasons: ")[2].strip()

@@ -1,0 +1,102 @@
+"""The health of a service as a manager sends it to clients: ``Health`` in the service's JSON."""
+
+import enum
+
+import msgspec
+
+
+class ServiceState(enum.StrEnum):
+    """The overall state of a service. The first member that applies is reported."""
+
+    #: A job with a schedule; no client waits for its tasks.
+    SCHEDULED = "scheduled"
+    PAUSED = "paused"
+    UPDATING = "updating"
+    FAILED = "failed"
+    RUNNING = "running"
+    #: Each task runs, or has exited with success and is not restarted.
+    ENDED = "ended"
+    #: All tasks of a job have completed.
+    COMPLETE = "complete"
+    #: The only missing tasks are those that no node has room for.
+    WAITING = "waiting"
+    STARTING = "starting"
+
+
+class SlotProblemCause(enum.StrEnum):
+    """Why the task of a slot, or its replacement, does not run."""
+
+    #: No node has room for the task.
+    NO_PLACE = "no-place"
+    #: The task is starting, and its status has an error.
+    STARTING = "starting"
+    #: The task failed, and is restarted.
+    FAILING = "failing"
+    #: The task exited with success, and is restarted.
+    RESTARTING = "restarting"
+    #: The task failed, and its restart policy does not restart it.
+    FAILED = "failed"
+    #: The task exited with success, and its restart policy does not restart it.
+    ENDED = "ended"
+    #: The task starts or runs, and its health check fails.
+    CHECK_FAILS = "check-fails"
+
+
+class SlotReport(msgspec.Struct, frozen=True, rename="pascal"):
+    """Why a slot does not run. ``cause`` is a :class:`SlotProblemCause`, or a newer manager's."""
+
+    cause: str
+    task: str
+    task_id: str = msgspec.field(name="TaskID")
+    task_state: str
+    node: str
+    message: str
+    times: int
+    #: The constraints and resources that no node offers; only for ``health=why``.
+    lacking: tuple[str, ...] = ()
+
+
+class ReleaseReport(msgspec.Struct, frozen=True, rename="pascal"):
+    """The progress of a canary release. ``share`` is the canaries' percentage of connections."""
+
+    step: int = 0
+    share: int = 0
+    blocked: bool = False
+    awaits_promotion: bool = False
+
+
+class Remark(msgspec.Struct, frozen=True, rename="pascal"):
+    """A warning about a running service, with the host name of the node that reported it."""
+
+    node: str
+    message: str
+
+
+class Note(msgspec.Struct, frozen=True, rename="pascal"):
+    """A line that a feature adds to ``service why``."""
+
+    topic: str
+    message: str
+
+
+class HealthReport(msgspec.Struct, frozen=True, rename="pascal"):
+    """A decoded :class:`swarmlet.control.health.ServiceHealth`. Older managers omit some fields."""
+
+    state: str = ""
+    converged: bool = False
+    running_tasks: int = 0
+    desired_tasks: int = 0
+    completed_tasks: int = 0
+    updated_tasks: int = 0
+    other_tasks: dict[str, int] = {}
+    reasons: tuple[SlotReport, ...] = ()
+    failing_checks: tuple[SlotReport, ...] = ()
+    rolled_back_by_itself: bool = False
+    #: Whether the last rollback ended a canary release; None from swarmlet 0.2.
+    release_aborted: bool | None = None
+    since: str = ""
+    remarks: tuple[Remark, ...] = ()
+    #: The number of tasks that may still run on each node that is down, by host name.
+    unheard_nodes: dict[str, int] = {}
+    release: ReleaseReport | None = None
+    notes: tuple[Note, ...] = ()
