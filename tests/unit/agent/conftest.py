@@ -1,4 +1,4 @@
-"""An engine that fails on request, for the agent's tests."""
+"""Fixtures for the agent's tests: a fake engine that can inject faults."""
 
 import tempfile
 from pathlib import Path
@@ -10,7 +10,7 @@ from tests.fakes.fake_engine import FakeEngine
 
 @pytest.fixture
 def directory():
-    """A short path: unix sockets have 107 characters."""
+    """A temporary directory with a short path, since a socket's path has at most 107 bytes."""
     with tempfile.TemporaryDirectory(prefix="swlt-") as path:
         yield Path(path)
 

@@ -1,4 +1,4 @@
-"""What a node says of itself."""
+"""The node description that is built from the engine's info."""
 
 from swarmlet.agent.description import parse_node_description
 from swarmlet.model.objects import Plugin
@@ -23,7 +23,7 @@ def test_resources_and_platform_come_from_the_engine():
     assert (node.resources.nano_cpus, node.resources.memory_bytes) == (2_000_000_000, 4096)
 
 
-def test_engine_labels_are_split_once():
+def test_engine_labels_are_split_at_the_first_equals_sign():
     assert parse_node_description(INFO, "box").engine_labels == {
         "rack": "r1",
         "bare": "",
@@ -39,8 +39,8 @@ def test_plugins_are_sorted_by_kind():
     )
 
 
-def test_generic_resources_are_in_order_and_each_once():
-    """The engine shows them in another order after each start: that is no news of the node."""
+def test_generic_resources_are_sorted_and_deduplicated():
+    """The engine reorders them at each start, which must not change the description."""
     shown = [
         {"DiscreteResourceSpec": {"Kind": "ssd", "Value": 3}},
         *({"NamedResourceSpec": {"Kind": "gpu", "Value": name}} for name in "bab"),
@@ -49,6 +49,6 @@ def test_generic_resources_are_in_order_and_each_once():
     assert node.resources.generic_resources == (*named("gpu", "a", "b"), *counted("ssd", 3))
 
 
-def test_go_names_of_architectures_become_the_kernels():
+def test_go_architecture_names_are_mapped_to_the_kernels():
     node = parse_node_description({"Architecture": "amd64", "Labels": None, "Plugins": None}, "box")
     assert node.platform.architecture == "x86_64"

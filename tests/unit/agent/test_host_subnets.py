@@ -38,24 +38,24 @@ Main:
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
-def test_a_machine_uses_its_routes_and_addresses_but_not_its_overlays():
-    """Nor its loopback, nor the way out, nor what a VPN routes of the whole Internet."""
+def test_host_subnets_include_routes_and_addresses_but_not_overlays():
+    """Loopback, the default route and a VPN's routes to the whole Internet are left out too."""
     assert parse_subnets(ROUTES, TRIE) == ("10.9.9.9/32", "10.66.0.0/24", "172.17.0.0/16")
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
-def test_a_wide_route_does_not_hide_what_is_inside_of_it():
-    """The machine's own addresses, its networks, and the gateways that it knows."""
+def test_a_wide_route_does_not_hide_the_subnets_inside_it():
+    """The machine's own addresses, its networks and its gateways are still listed."""
     wide = "eth1\t0000000A\t0300090A\t0003\t0\t0\t0\t000000FF\t0\t0\t0\n"
-    found = ("10.9.0.3/32", "10.9.9.9/32", "10.66.0.0/24", "10.0.0.0/8", "172.17.0.0/16")
-    assert parse_subnets(ROUTES + wide, TRIE) == found
+    subnets = ("10.9.0.3/32", "10.9.9.9/32", "10.66.0.0/24", "10.0.0.0/8", "172.17.0.0/16")
+    assert parse_subnets(ROUTES + wide, TRIE) == subnets
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
-def test_a_bridge_that_comes_or_goes_is_no_foreign_subnet():
-    """It has an address for a moment, and no route."""
-    found = parse_subnets(ROUTES, TRIE, bridge_addresses={ipaddress.IPv4Address("10.9.9.9")})
-    assert found == ("10.66.0.0/24", "172.17.0.0/16")
+def test_the_address_of_an_overlay_bridge_without_a_route_is_no_host_subnet():
+    """This happens briefly while a bridge is added or removed."""
+    subnets = parse_subnets(ROUTES, TRIE, bridge_addresses={ipaddress.IPv4Address("10.9.9.9")})
+    assert subnets == ("10.66.0.0/24", "172.17.0.0/16")
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
@@ -73,8 +73,8 @@ def test_an_address_of_two_interfaces_is_read_once():
     assert parse_subnets(ROUTES, TRIE.replace(line, 2 * line)) == parse_subnets(ROUTES, TRIE)
 
 
-def test_an_address_that_a_node_may_have_is_noticed():
-    """A provider's, or a VPN's; not one beyond the last node's."""
+def test_a_host_address_in_the_overlays_node_range_is_detected():
+    """A provider or a VPN may assign such an address. Addresses beyond the range do not count."""
     trie = TRIE.replace("100.64.0.1", "100.64.64.1").replace("10.9.9.9", "100.64.63.255")
     assert parse_vtep_addresses(trie) == (node_address(4095, max(NodeAddressKind)),)
     assert parse_vtep_addresses(TRIE.replace("100.64.0.1", "100.101.102.103")) == ()
@@ -82,5 +82,5 @@ def test_an_address_that_a_node_may_have_is_noticed():
     assert last == ipaddress.IPv4Network(NODE_ADDRESSES)[-1]
 
 
-def test_a_machine_without_routes_uses_none():
+def test_a_machine_without_routes_has_no_subnets():
     assert parse_subnets("Iface\tDestination\n", "Main:\n") == ()

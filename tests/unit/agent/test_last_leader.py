@@ -1,4 +1,4 @@
-"""An agent remembers the position of its last leader, and obeys no manager that ignores it."""
+"""An agent stores the position of its last leader, and obeys no manager that ignores it."""
 
 import random
 from collections.abc import AsyncIterator
@@ -58,7 +58,7 @@ async def file(tmp_path):
     return path
 
 
-async def test_an_agent_names_its_last_position_after_a_restart(file, autojump_clock):
+async def test_an_agent_sends_its_last_leaders_position_after_a_restart(file, autojump_clock):
     async with agent(file) as (session, manager, hello):
         assert hello.position == POSITION
         await answer(manager, welcome(LATER))
@@ -83,7 +83,9 @@ async def test_a_manager_that_does_not_confirm_the_position_is_not_obeyed(
     assert LastLeader(file).position == POSITION
 
 
-async def test_a_removal_counts_if_the_manager_compared_the_position(file, autojump_clock):
+async def test_a_node_accepts_its_removal_if_the_manager_compared_the_position(
+    file, autojump_clock
+):
     with pytest.RaisesGroup(NodeRemoved, flatten_subgroups=True):
         async with agent(file) as (_, manager, _):
             await answer(
@@ -91,7 +93,7 @@ async def test_a_removal_counts_if_the_manager_compared_the_position(file, autoj
             )
 
 
-async def test_a_manager_of_an_older_release_is_obeyed_until_there_is_an_epoch(
+async def test_a_manager_of_an_older_version_is_obeyed_until_there_is_an_epoch(
     tmp_path, autojump_clock
 ):
     async with agent(tmp_path / "leader.json") as (_, manager, _):
@@ -101,9 +103,7 @@ async def test_a_manager_of_an_older_release_is_obeyed_until_there_is_an_epoch(
         assert session.manager == MANAGER.addr
 
 
-async def test_a_position_that_comes_with_orders_is_written_at_once_and_others_wait(
-    file, autojump_clock
-):
+async def test_only_a_position_that_comes_with_assignments_is_saved_at_once(file, autojump_clock):
     async with agent(file) as (_, manager, _):
         await answer(manager, welcome(LATER))
         await answer(manager, PositionUpdate(position=LeaderPosition(epoch="e2", index=13)))

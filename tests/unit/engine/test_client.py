@@ -1,4 +1,4 @@
-"""Calls to an engine: errors mapped at the edge, versions negotiated, streams that end."""
+"""The engine client: its errors, its negotiation of API versions, and its streams."""
 
 import json
 import tempfile
@@ -49,14 +49,14 @@ def refuse() -> None:
 @pytest.mark.parametrize(
     ("offered", "used"), [("1.41", "1.41"), ("1.44", "1.44"), ("1.47", "1.47"), ("1.52", "1.47")]
 )
-async def test_the_newest_version_that_both_know_is_used(engine, fake, offered, used):
+async def test_the_newest_api_version_that_both_sides_support_is_used(engine, fake, offered, used):
     fake.api_version = offered
     await engine.containers()
     assert engine.api_version == used
 
 
-async def test_an_engine_that_is_replaced_is_asked_in_its_own_version(engine, fake):
-    """Upgraded, downgraded, and upgraded to one that has forgotten the first one's version."""
+async def test_the_api_version_is_negotiated_again_after_the_engine_is_replaced(engine, fake):
+    """The engine is upgraded, downgraded, and upgraded to one without the first API version."""
     for oldest, newest, used in (
         ("1.12", "1.41", "1.41"),
         ("1.24", "1.51", "1.47"),
@@ -71,25 +71,25 @@ async def test_an_engine_that_is_replaced_is_asked_in_its_own_version(engine, fa
         assert (await engine.http.versions()).newest == parse_version(newest)
 
 
-async def test_what_an_engine_refuses_for_good_is_asked_once(engine, fake):
+async def test_a_400_from_an_unchanged_engine_is_not_retried(engine, fake):
     await engine.containers()
-    asked = fake.count("POST")
+    posts = fake.count("POST")
     with fake.fault("POST", bad), pytest.raises(EngineError, match="no such option"):
         await engine.create("a", {"Image": "busybox:lab"})
-    assert fake.count("POST") == asked + 1
+    assert fake.count("POST") == posts + 1
 
 
 @pytest.mark.parametrize("version", ["1.41", "1.45", "1.46", "1.47", "1.48", "1.52"])
-async def test_networks_are_made_on_every_engine(engine, fake, version):
+async def test_networks_get_the_gateway_mode_only_from_engine_28_on(engine, fake, version):
     """Engine 27 refuses the mode without which 28 and later drop what comes from other nodes."""
     fake.api_version = version
     record = NetworkRecord(id="n1", name="front", subnet="10.0.1.0/24", gateway="10.0.1.1")
-    made = fake.networks[await engine.create_local_network(record, bridge="sl-1", mtu=1450)]
-    assert (GATEWAY_MODE in made["Options"]) == (parse_version(version) >= (1, 48))
+    network = fake.networks[await engine.create_local_network(record, bridge="sl-1", mtu=1450)]
+    assert (GATEWAY_MODE in network["Options"]) == (parse_version(version) >= (1, 48))
 
 
-async def test_a_long_list_is_read_whole(engine, fake):
-    """Of containers with many labels, by the API's proxy as well."""
+async def test_a_large_container_list_is_read_completely(engine, fake):
+    """This holds for the request method that the API's proxy uses, too."""
     for number in range(40):
         await engine.create(f"c{number}", {"Image": "busybox:lab", "Labels": {"l": "x" * 200_000}})
     assert len(await engine.containers()) == 40
@@ -97,13 +97,13 @@ async def test_a_long_list_is_read_whole(engine, fake):
     assert len(json.loads(answer.body)) == 40
 
 
-async def test_an_engine_too_old_is_refused_by_name(engine, fake):
+async def test_a_too_old_engine_is_refused_with_its_api_version(engine, fake):
     fake.api_version = "1.40"
     with pytest.raises(EngineError, match=r"offers API 1\.40, swarmlet needs 1\.41"):
         await engine.containers()
 
 
-async def test_no_engine_is_unavailable(socket_path):
+async def test_a_missing_socket_raises_engine_unavailable(socket_path):
     engine = Engine(socket_path)
     with pytest.raises(EngineUnavailable, match="cannot connect to the Docker Engine"):
         await engine.ping()
@@ -111,25 +111,25 @@ async def test_no_engine_is_unavailable(socket_path):
         await engine.incarnation()
 
 
-async def test_a_dropped_connection_is_unavailable(engine, fake):
+async def test_a_dropped_connection_raises_engine_unavailable(engine, fake):
     with fake.fault("GET /containers", drop), pytest.raises(EngineUnavailable):
         await engine.containers()
 
 
-async def test_an_engines_error_keeps_its_words_and_status(engine, fake):
+async def test_an_engine_error_keeps_its_message_and_status(engine, fake):
     with fake.fault("GET /containers", refuse), pytest.raises(EngineError) as caught:
         await engine.containers()
     assert (caught.value.message, caught.value.status) == ("disk is on fire", 500)
 
 
-async def test_what_is_not_there_is_not_found(engine):
+async def test_a_missing_container_or_image_raises_not_found(engine):
     with pytest.raises(NotFound, match="No such container: x"):
         await engine.inspect("x")
     with pytest.raises(NotFound, match="No such image: x"):
         await engine.image("x")
 
 
-async def test_removing_what_is_gone_is_fine(engine):
+async def test_removing_a_missing_container_succeeds(engine):
     await engine.remove("x")
 
 
@@ -158,7 +158,7 @@ async def test_events_are_streamed_until_the_engine_goes(engine, fake):
             await anext(events)
 
 
-async def test_many_calls_at_once_ask_once_for_versions(engine, fake):
+async def test_parallel_calls_fetch_the_api_versions_only_once(engine, fake):
     async with trio.open_nursery() as nursery:
         for _ in range(100):
             nursery.start_soon(engine.containers)
@@ -166,7 +166,7 @@ async def test_many_calls_at_once_ask_once_for_versions(engine, fake):
     assert fake.count("GET /version") == 1
 
 
-async def test_podman_reports_events_by_the_name_of_a_label(socket_path):
+async def test_podman_events_are_filtered_by_label_name(socket_path):
     async with FakePodman(socket_path).serve():
         engine = Engine(socket_path)
         async with engine.events(labels=("task",), actions=("destroy",)) as events:
@@ -177,22 +177,22 @@ async def test_podman_reports_events_by_the_name_of_a_label(socket_path):
 
 
 async def test_podman_offers_the_default_log_driver_of_docker(socket_path):
-    """The scheduler looks for it when a service names it."""
+    """The scheduler checks for this driver when a service names it."""
     async with FakePodman(socket_path).serve():
         assert "json-file" in (await Engine(socket_path).info())["Plugins"]["Log"]
 
 
-async def test_podman_is_asked_and_understood_like_docker(socket_path):
+async def test_network_and_container_calls_work_on_podman_as_on_docker(socket_path):
     async with FakePodman(socket_path).serve() as podman:
         engine = Engine(socket_path)
         record = NetworkRecord(id="n1", name="front", subnet="10.0.1.0/24", gateway="10.0.1.1")
         network = await engine.create_local_network(record, bridge="sl-1", mtu=1450)
-        assert [one["Id"] for one in await engine.list_local_networks()] == [network]
+        assert [entry["Id"] for entry in await engine.list_local_networks()] == [network]
         async with engine.events(actions=("destroy",)) as events:
             container = await engine.create("a", {"Image": "busybox:lab"})
             await engine.connect(network, container, "10.0.1.5")
             await engine.disconnect(network, container)
-            with pytest.raises(NotFound):  # it says 200 before it knows that nothing runs
+            with pytest.raises(NotFound):  # Podman sends 200 even if nothing runs
                 await engine.stats(container)
             await engine.remove(container)
             event = await anext(events)
@@ -200,8 +200,8 @@ async def test_podman_is_asked_and_understood_like_docker(socket_path):
         assert podman.count("GET /version") == 0  # that takes seconds
 
 
-async def test_podmans_containers_live_as_long_as_the_host(engine, fake):
-    """One life of Docker is a process; this one serves both here."""
+async def test_podmans_incarnation_is_the_boot_of_the_host(engine, fake):
+    """Docker's incarnation also names its process. One fake plays both engines."""
     of_docker = await engine.incarnation()
     fake.server = FakePodman.server
     await engine.containers()

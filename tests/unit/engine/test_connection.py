@@ -1,4 +1,4 @@
-"""Two connections as one: each end is passed on by itself, and a broken one is no end."""
+"""Splicing two connections: each EOF is passed on, and a broken connection is not an EOF."""
 
 import pytest
 import trio
@@ -8,7 +8,7 @@ from trio.testing import memory_stream_pair
 
 
 class Joined:
-    """A client and an engine that are joined, over connections that tell an end from a break."""
+    """A spliced client and engine, on streams that distinguish an EOF from a break."""
 
     def __init__(self) -> None:
         self._client, theirs = memory_stream_pair()
@@ -20,7 +20,7 @@ class Joined:
         self._inner = FramedDuplexStream(theirs), FramedDuplexStream(its)
 
     async def run(self) -> None:
-        """As callers do: both are closed in the end."""
+        """Splice the streams, then close both, as callers do."""
         try:
             await splice(*self._inner)
         finally:
@@ -35,7 +35,7 @@ async def joined(nursery):
     return pair
 
 
-async def test_the_end_of_input_leaves_the_output(joined):
+async def test_output_continues_after_the_client_closes_its_input(joined):
     await joined.client.send_all(b"in")
     await joined.client.send_eof()
     assert await joined.engine.receive_some() == b"in"
@@ -44,8 +44,8 @@ async def test_the_end_of_input_leaves_the_output(joined):
     assert await joined.client.receive_some() == b"out"
 
 
-async def test_a_client_that_breaks_off_has_not_ended_its_input(joined):
-    """Half a file is no file."""
+async def test_a_broken_client_connection_is_not_passed_on_as_eof(joined):
+    """Otherwise the engine would take half a file for a whole one."""
     await joined.client.send_all(b"half")
     await joined.client.aclose()
     assert await joined.engine.receive_some() == b"half"
@@ -53,7 +53,7 @@ async def test_a_client_that_breaks_off_has_not_ended_its_input(joined):
         await joined.engine.receive_some()
 
 
-async def test_an_engine_that_breaks_off_has_not_ended_its_output(joined):
+async def test_a_broken_engine_connection_is_not_passed_on_as_eof(joined):
     await joined.engine.send_all(b"half")
     await joined.engine.aclose()
     assert await joined.client.receive_some() == b"half"

@@ -1,4 +1,4 @@
-"""Which programs of this host listen."""
+"""Listing the ports on which this host's programs listen."""
 
 import socket
 import sys
@@ -23,8 +23,8 @@ TCP6 = """\
 
 
 @pytest.mark.skipif(sys.byteorder != "little", reason="the recording is of such a machine")
-def test_sockets_are_read_as_the_kernel_lists_them():
-    """Only those that listen. A mapped address is one of IPv4."""
+def test_listening_sockets_are_parsed_from_proc_net():
+    """An IPv4-mapped address counts as IPv4."""
     assert list(parse_sockets(TCP, "tcp")) == [
         ("tcp", "", 22, "811", False),
         ("tcp", "127.0.0.1", 3306, "812", False),
@@ -39,6 +39,6 @@ def test_sockets_are_read_as_the_kernel_lists_them():
 def test_a_program_is_found_by_its_port():
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        (found,) = (one for one in list_listeners() if one.port == port)
+        (listener,) = (entry for entry in list_listeners() if entry.port == port)
     name = Path("/proc/self/comm").read_text().strip()
-    assert found == Listener("tcp", port, name, "127.0.0.1")
+    assert listener == Listener("tcp", port, name, "127.0.0.1")

@@ -1,4 +1,4 @@
-"""What is found out about this very machine, and how the kernel's and programs' texts are read."""
+"""Gathering facts about the test machine, and parsing the output of kernel and programs."""
 
 import os
 import socket
@@ -18,15 +18,15 @@ LISTENING = f"{_HEAD}\n   0: 00000000:0949 00000000:0000 0A 0:0 00:0 0 0 0 812 1
 CONNECTED = f"{_HEAD}\n   0: 0100007F:0949 0100007F:D2F0 01 0:0 00:0 0 0 0 813 1 0\n"
 
 
-async def engine_says(visit: Visit) -> None:
+async def engine_info(visit: Visit) -> None:
     swarm = {"LocalNodeState": "active", "ControlAvailable": True}
     info = {"ServerVersion": "28.2.2", "DockerRootDir": "/nowhere", "Swarm": swarm}
     await visit.answer(200, msgspec.json.encode(info))
 
 
-async def test_this_machine_is_looked_at(tmp_path):
+async def test_host_facts_are_gathered_from_this_machine_and_its_engine(tmp_path):
     async with fake_engine(tmp_path / "engine.sock") as engine:
-        engine.scripts["/v1.41/info"] = engine_says
+        engine.scripts["/v1.41/info"] = engine_info
         client = Engine(engine.path)
         facts = await probe.gather_facts(client, tmp_path / "not" / "yet")
     assert facts.hostname == socket.gethostname()
@@ -41,7 +41,7 @@ async def test_this_machine_is_looked_at(tmp_path):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
-async def test_the_kernel_is_tried_with_the_rules_of_a_node(tmp_path):
+async def test_the_kernel_test_accepts_the_rules_of_a_node(tmp_path):
     client = Engine(tmp_path / "none.sock")
     facts = await probe.gather_essential_facts(client, tmp_path)
     assert facts.refused is not None
@@ -49,25 +49,25 @@ async def test_the_kernel_is_tried_with_the_rules_of_a_node(tmp_path):
     assert facts.engine.error == f"cannot reach the Docker Engine: there is no {tmp_path}/none.sock"
 
 
-async def test_who_wants_podman_is_not_told_to_start_docker(tmp_path):
+async def test_a_missing_podman_socket_gives_advice_for_podman(tmp_path):
     facts = await probe.gather_essential_facts(Engine(tmp_path / "podman.sock"), tmp_path)
     assert facts.engine.advice.endswith("sudo systemctl enable --now podman.socket")
 
 
-def test_who_has_a_port_is_named():
+def test_the_process_that_uses_a_port_is_named():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as taken:
         taken.bind(("127.0.0.1", 0))
         assert f"(process {os.getpid()})" in probe._owner("udp", taken.getsockname()[1])
 
 
-def test_only_a_listener_has_a_tcp_port():
+def test_only_a_listening_socket_occupies_a_tcp_port():
     assert find_socket_inode(LISTENING, "tcp", 2377) == "812"
     assert find_socket_inode(CONNECTED, "tcp", 2377) == ""
     assert find_socket_inode(CONNECTED, "udp", 2377) == "813"
     assert find_socket_inode(LISTENING, "tcp", 80) == find_socket_inode("", "tcp", 2377) == ""
 
 
-def test_a_trial_that_did_not_end_says_nothing():
+def test_an_incomplete_kernel_test_gives_no_result():
     assert parse_probe_output("done") == {}
     assert parse_probe_output("vxlan\x1fError: Unknown\ndevice\x1edone") == {
         "vxlan": "Error: Unknown"

@@ -19,22 +19,22 @@ HOSTS = (
 
 
 @pytest.fixture
-def site(tmp_path):
+def layout(tmp_path):
     """Make a playground of which only the daemons' sockets exist."""
-    site = PlaygroundLayout("lab", PlaygroundRoots(run=tmp_path))
+    layout = PlaygroundLayout("lab", PlaygroundRoots(run=tmp_path))
     with ExitStack() as stack:
         for host in HOSTS:
-            socket = site.host(host.name).socket
+            socket = layout.host(host.name).socket
             socket.parent.mkdir(parents=True)
             server = stack.enter_context(Server(str(socket), Handler))
             threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
             stack.callback(server.shutdown)
-        yield site
+        yield layout
 
 
-def test_every_host_becomes_a_node_of_its_role(site):
-    api_calls.form_cluster(site, HOSTS)
-    nodes = Client(site.host("m1").socket).get("/nodes")
-    found = {(n["Description"]["Hostname"], n["Spec"]["Role"]) for n in nodes}
-    assert found == {("m1", "manager"), ("m2", "manager"), ("w1", "worker")}
+def test_every_host_becomes_a_node_of_its_role(layout):
+    api_calls.form_cluster(layout, HOSTS)
+    nodes = Client(layout.host("m1").socket).get("/nodes")
+    roles = {(n["Description"]["Hostname"], n["Spec"]["Role"]) for n in nodes}
+    assert roles == {("m1", "manager"), ("m2", "manager"), ("w1", "worker")}
     assert {n["Status"]["Addr"] for n in nodes} == {host.address for host in HOSTS}

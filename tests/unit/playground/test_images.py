@@ -9,7 +9,7 @@ from swarmlet.errors import InvalidInput
 from swarmlet.playground import api_calls, images
 
 
-def test_equal_input_gives_equal_bytes():
+def test_the_image_archive_is_reproducible():
     assert images.build_archive(b"layer", ["a:1"]) == images.build_archive(b"layer", ["a:1"])
 
 

@@ -28,15 +28,15 @@ def test_names_that_would_not_fit_paths_and_links_are_refused(name):
 
 
 def test_link_names_fit_the_kernels_fifteen_characters_for_the_longest_name():
-    site = PlaygroundLayout(check_name("x" * 20))
-    names = [site.bridge, *[site.host(host).cable for host, _ in host_names(1, 63)]]
+    layout = PlaygroundLayout(check_name("x" * 20))
+    names = [layout.bridge, *[layout.host(host).cable for host, _ in host_names(1, 63)]]
     assert max(map(len, names)) <= 15
     assert len(set(names)) == len(names)
 
 
 def test_containerds_socket_fits_a_socket_address_for_the_longest_name():
-    spot = PlaygroundLayout("x" * 20).host("w63")
-    assert len(str(spot.run_dir / "exec/containerd/containerd-debug.sock")) < 108
+    host_layout = PlaygroundLayout("x" * 20).host("w63")
+    assert len(str(host_layout.run_dir / "exec/containerd/containerd-debug.sock")) < 108
 
 
 def test_a_playground_does_not_take_another_ones_namespaces_for_its_own():
@@ -48,6 +48,6 @@ def test_a_playground_does_not_take_another_ones_namespaces_for_its_own():
 
 
 def test_processes_and_containers_have_cgroups_of_their_own_below_the_host():
-    spot = PlaygroundLayout("lab").host("m1")
-    assert spot.processes_cgroup == "swarmlet-playground/lab/m1/system"
-    assert spot.containers_cgroup == "swarmlet-playground/lab/m1/containers"
+    host_layout = PlaygroundLayout("lab").host("m1")
+    assert host_layout.processes_cgroup == "swarmlet-playground/lab/m1/system"
+    assert host_layout.containers_cgroup == "swarmlet-playground/lab/m1/containers"

@@ -7,7 +7,7 @@ def test_a_machine_that_has_everything_is_not_refused():
     assert machine.preflight_error(0, [], namespaces=True) is None
 
 
-def test_missing_root_and_programs_are_told_in_one_error():
+def test_missing_root_and_programs_are_reported_in_one_error():
     error = machine.preflight_error(1000, ["dockerd", "nsenter", "unshare"], namespaces=True)
     assert error is not None
     assert error.message == (
@@ -17,7 +17,7 @@ def test_missing_root_and_programs_are_told_in_one_error():
     assert error.advice == "run it with sudo; sudo apt-get install docker.io util-linux"
 
 
-def test_root_without_the_right_to_make_namespaces_is_told_where_to_go():
+def test_root_without_namespaces_is_advised_to_use_a_privileged_container():
     error = machine.preflight_error(0, [], namespaces=False)
     assert error is not None
     assert "network and mount namespaces" in error.message

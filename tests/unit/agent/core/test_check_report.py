@@ -1,4 +1,4 @@
-"""What managers are told of a failing health check, and how often."""
+"""What a node reports to managers about a failing health check, and how often."""
 
 import itertools
 
@@ -37,7 +37,7 @@ def result(code: int, output: str = "", second: int = 0) -> HealthCheckResult:
     ],
     ids=range(7),
 )
-def test_a_failure_is_one_short_line(code, output, expected):
+def test_a_failed_check_is_described_in_one_short_line(code, output, expected):
     assert describe_failure(result(code, output), ()) == f"health check failed{expected}"
 
 
@@ -51,7 +51,7 @@ def test_a_failure_is_one_short_line(code, output, expected):
         ("postgres://app:other@db/x", "postgres://app:***@db/x"),
     ],
 )
-def test_secrets_are_masked(output, expected):
+def test_secrets_are_masked_in_the_output_of_a_check(output, expected):
     secrets = ["hunter22\n", "first-line\nsecond-line", "o"]
     assert describe_failure(result(1, output), secrets).endswith(f"): {expected}")
 
@@ -66,7 +66,7 @@ def test_variables_count_as_secrets_by_their_names():
 
 
 def reported(*containers: Container) -> list[str]:
-    """The texts that managers get, one after the other."""
+    """The sequence of distinct report texts that these container states produce."""
     reports = itertools.accumulate(
         containers, lambda r, c: next_report(r, c, lambda x: x.output), initial=CheckReport()
     )
@@ -74,7 +74,7 @@ def reported(*containers: Container) -> list[str]:
 
 
 def checked(*results: HealthCheckResult) -> list[Container]:
-    return [replace(RUNNING, last_check=one) for one in results]
+    return [replace(RUNNING, last_check=check_result) for check_result in results]
 
 
 def test_the_first_failure_and_the_recovery_are_reported_at_once():
@@ -93,7 +93,7 @@ def test_a_check_that_flaps_stays_reported_until_it_is_stable():
     assert reported(*flaps, *checked(result(0, "", 1120)))[-1] == ""
 
 
-def test_the_check_that_made_it_unhealthy_is_reported_and_stays():
+def test_the_check_that_made_a_container_unhealthy_stays_reported():
     first, verdict, late = checked(result(1, "a", 1), result(1, "b", 2), result(1, "stopping", 3))
     unhealthy = replace(verdict, health="unhealthy")
     assert reported(first, unhealthy, replace(late, health="unhealthy", state="exited")) == [
@@ -107,7 +107,7 @@ def test_a_program_that_exits_is_not_blamed_on_its_check():
     assert reported(failing, replace(failing, state="exited", health="")) == ["down", ""]
 
 
-def test_a_timeout_that_podman_records_without_words_is_named():
+def test_a_podman_check_timeout_without_output_gets_dockers_message():
     log = [{"ExitCode": 125, "Start": "2026-01-01T00:00:01Z", "End": "2026-01-01T00:00:03.1Z"}]
     config = {"Healthcheck": {"Test": ["CMD", "x"], "Timeout": 2 * SECOND}}
     last = parse_container(
@@ -128,7 +128,7 @@ def test_checks_of_an_earlier_process_do_not_count():
     ("health", "now", "seconds"),
     [("healthy", 11, 29.5), ("healthy", 41, 1), ("healthy", 9999, 30.5), ("starting", 11, 4.5)],
 )
-def test_the_engine_is_asked_when_the_next_check_should_have_ended(health, now, seconds):
+def test_a_container_is_inspected_when_its_next_check_should_have_ended(health, now, seconds):
     container = replace(RUNNING, health=health, last_check=result(0, "", 10))
     assert check_report.seconds_to_next_result(container, Instant(now * SECOND)) == seconds
 

@@ -1,4 +1,4 @@
-"""What the kernel's files, and an engine's answer, say of usage."""
+"""Parsing usage counters from the kernel's files and from an engine's statistics."""
 
 import pytest
 from swarmlet.agent.core import counters
@@ -16,7 +16,7 @@ V1 = f"""9:name=systemd:/docker/{ID}
 """
 
 
-def test_what_is_used_is_the_difference_in_a_second():
+def test_usage_is_the_difference_of_two_samples_per_second():
     before = UsageCounters(at=Seconds(10.0), cpu=5_000, memory=70, received=100, sent=1, read=8)
     after = UsageCounters(
         at=Seconds(12.0), cpu=9_000, memory=60, received=400, sent=1, read=9, written=2
@@ -25,14 +25,14 @@ def test_what_is_used_is_the_difference_in_a_second():
     assert counters.usage_between(before, after) == used
 
 
-def test_a_container_that_was_started_again_has_used_nothing_yet():
+def test_reset_counters_of_a_restarted_container_give_no_rates():
     before = UsageCounters(at=Seconds(10.0), cpu=5_000)
     after = UsageCounters(at=Seconds(12.0), cpu=10, memory=3)
     assert counters.usage_between(before, after) == ResourceUsage(memory=3)
     assert counters.usage_between(None, after) == ResourceUsage(memory=3)
 
 
-def test_a_host_with_both_versions_counts_in_the_first():
+def test_a_host_with_both_cgroup_versions_uses_version_1():
     group = counters.parse_cgroup(V1, ID)
     assert group is not None
     assert not group.unified
@@ -48,25 +48,25 @@ def test_a_host_with_both_versions_counts_in_the_first():
         (f"0::/docker/{ID}/init.scope\n", f"docker/{ID}"),
     ],
 )
-def test_a_container_is_its_whole_group(text, folder):
+def test_a_containers_cgroup_includes_its_child_groups(text, folder):
     group = counters.parse_cgroup(text, ID)
     assert group is not None
     assert group.unified
     assert group.cpu == f"{folder}/cpu.stat"
 
 
-def test_a_process_of_something_else_has_no_group_of_the_container():
+def test_a_process_outside_the_container_gives_no_cgroup():
     assert counters.parse_cgroup("0::/system.slice/sshd.service\n", ID) is None
 
 
-def test_memory_is_what_the_kernel_cannot_drop():
+def test_page_cache_is_parsed_in_both_cgroup_versions():
     unified = "anon 1000\ninactive_file 24\nactive_file 3\n"
     assert counters.parse_page_cache(unified, unified=True) == 24
     first = "inactive_file 1\ntotal_inactive_file 25\n"
     assert counters.parse_page_cache(first, unified=False) == 25
 
 
-def test_processors_count_in_their_own_units():
+def test_cpu_time_of_both_cgroup_versions_is_converted_to_nanoseconds():
     assert counters.parse_cpu_time("usage_usec 12\nuser_usec 9\n", unified=True) == 12_000
     assert counters.parse_cpu_time("12\n", unified=False) == 12
 
@@ -79,7 +79,7 @@ def test_bytes_of_all_disks_are_added_up():
     assert counters.parse_block_io("", unified=True) == (0, 0)
 
 
-def test_loopback_is_no_traffic():
+def test_loopback_traffic_is_not_counted():
     text = """Inter-|   Receive                                                |  Transmit
  face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop
     lo:    9000      10    0    0    0     0          0         0  9000 10 0 0 0 0 0 0
@@ -88,13 +88,12 @@ def test_loopback_is_no_traffic():
     assert counters.parse_network_io(text) == {"eth0": (1592, 77)}
 
 
-def test_a_host_that_waits_for_its_disk_does_not_work():
-    """Nor does one whose processors others have taken."""
+def test_iowait_and_steal_time_are_not_counted_as_cpu_usage():
     text = "cpu  100 10 20 5000 400 3 4 50 0 0\ncpu0 100 10 20 5000 400 3 4 50 0 0\n"
     assert counters.parse_host_cpu_time(text, tick=10) == 1370
 
 
-def test_an_engine_says_the_same():
+def test_engine_statistics_are_parsed_into_usage_counters():
     stats = {
         "cpu_stats": {"cpu_usage": {"total_usage": 12}},
         "memory_stats": {"usage": 100, "stats": {"total_inactive_file": 30, "inactive_file": 1}},
@@ -115,6 +114,6 @@ def test_an_engine_says_the_same():
     assert counters.parse_engine_stats(stats, at) == counted
 
 
-def test_an_engine_has_little_to_say_of_a_container_that_ended():
+def test_statistics_of_an_ended_container_give_zero_counters():
     stats = {"cpu_stats": {"cpu_usage": {"total_usage": 0}}, "memory_stats": {}, "networks": None}
     assert counters.parse_engine_stats(stats, Seconds(1.0)) == UsageCounters(at=Seconds(1.0))

@@ -1,4 +1,4 @@
-"""Health checks that an engine forgot: which, and what they say."""
+"""The agent runs the health checks that an old engine drops after its restart."""
 
 import itertools
 from collections.abc import Sequence
@@ -30,7 +30,7 @@ CHECK = HealthCheck(
     retries=2,
     start_period=Nanos(0),
 )
-ONE = Container(
+CONTAINER = Container(
     id="c1",
     task_id="t1",
     state="running",
@@ -42,32 +42,38 @@ ONE = Container(
 
 
 @pytest.mark.parametrize(
-    "one",
-    [ONE, replace(ONE, health="starting", checked_at=Instant(0)), replace(ONE, state="paused")],
+    "container",
+    [
+        CONTAINER,
+        replace(CONTAINER, health="starting", checked_at=Instant(0)),
+        replace(CONTAINER, state="paused"),
+    ],
 )
-def test_what_outlived_the_last_engine_is_forgotten(one):
-    assert unchecked_containers([one], ENGINE, OLD) == [one]
+def test_containers_that_outlived_an_old_engine_are_found_unchecked(container):
+    assert unchecked_containers([container], ENGINE, OLD) == [container]
 
 
 @pytest.mark.parametrize(
-    "one",
+    "container",
     [
-        replace(ONE, checked_at=AFTER),
-        replace(ONE, started_at=AFTER, checked_at=Instant(0)),  # its first check is still to come
-        replace(ONE, check=None),
-        replace(ONE, state="exited"),
+        replace(CONTAINER, checked_at=AFTER),
+        replace(
+            CONTAINER, started_at=AFTER, checked_at=Instant(0)
+        ),  # its first check is still to come
+        replace(CONTAINER, check=None),
+        replace(CONTAINER, state="exited"),
     ],
 )
-def test_others_are_not(one):
-    assert unchecked_containers([one], ENGINE, OLD) == []
+def test_checked_new_or_stopped_containers_are_not_found_unchecked(container):
+    assert unchecked_containers([container], ENGINE, OLD) == []
 
 
-def test_engines_that_remember_are_left_alone():
-    assert unchecked_containers([ONE], ENGINE, NEW) == []
+def test_engines_from_23_on_need_no_health_checks_by_the_agent():
+    assert unchecked_containers([CONTAINER], ENGINE, NEW) == []
 
 
-def test_without_its_start_nothing_is_known():
-    assert unchecked_containers([ONE], replace(ENGINE, started_at=Instant(0)), OLD) == []
+def test_no_container_is_found_unchecked_if_the_engines_start_time_is_unknown():
+    assert unchecked_containers([CONTAINER], replace(ENGINE, started_at=Instant(0)), OLD) == []
 
 
 @pytest.mark.parametrize(
@@ -80,12 +86,11 @@ def test_without_its_start_nothing_is_known():
         (ContainerHealth("starting", 1), False, ContainerHealth("unhealthy", 2)),
     ],
 )
-def test_a_check_says(health, expected, *, passed):
+def test_a_check_result_updates_health_status_and_failure_streak(health, expected, *, passed):
     assert health_after_check(health, CHECK, passed=passed, age=Nanos(0)) == expected
 
 
-def test_in_the_start_period_failures_do_not_count():
-    """Until the container was healthy once."""
+def test_failures_in_the_start_period_count_only_once_the_container_was_healthy():
     check = replace(CHECK, start_period=Nanos(10 * SECOND))
     young, old = Nanos(9 * SECOND), Nanos(10 * SECOND)
     assert health_after_check(
@@ -112,15 +117,15 @@ def test_in_the_start_period_failures_do_not_count():
         ({}, None),
     ],
 )
-def test_the_check_of_a_container(config, command):
-    found = convert.parse_container({"Id": "c1", "Config": config}).check
-    assert (found and found.command) == command
-    if found:
-        assert (found.interval, found.timeout, found.retries) == (30 * SECOND, 30 * SECOND, 3)
+def test_a_containers_health_check_is_parsed_with_defaults(config, command):
+    check = convert.parse_container({"Id": "c1", "Config": config}).check
+    assert (check and check.command) == command
+    if check:
+        assert (check.interval, check.timeout, check.retries) == (30 * SECOND, 30 * SECOND, 3)
 
 
-class Engine:
-    """Checks end as ``codes`` say, one after the other; None: it never ends."""
+class FakeExecEngine:
+    """An engine whose execs end with ``codes``, in order; None never ends."""
 
     def __init__(self, *codes: int | Exception | None) -> None:
         self.codes = list(codes)
@@ -156,47 +161,54 @@ class Engine:
         return code
 
 
-async def healths(engine: Engine, one: Container = ONE, **options) -> list[str]:
-    """How a container's health changes while it is checked."""
-    found: list[str] = []
-    prober = HealthChecker(
-        engine, lambda c: found.append(prober.with_health(c).health), clock=lambda: AFTER, **options
+async def health_changes(
+    engine: FakeExecEngine, container: Container = CONTAINER, **options
+) -> list[str]:
+    """Check a container for a minute, and return the changes of its health."""
+    changes: list[str] = []
+    checker = HealthChecker(
+        engine,
+        lambda c: changes.append(checker.with_health(c).health),
+        clock=lambda: AFTER,
+        **options,
     )
     with trio.move_on_after(60):
-        await prober.run([one])
-    return found
+        await checker.run([container])
+    return changes
 
 
-async def test_a_container_falls_ill_and_recovers(autojump_clock):
-    engine = Engine(0, 1, 0, 1, 1, 0)
-    assert await healths(engine) == ["unhealthy", "healthy"]
+async def test_a_container_becomes_unhealthy_after_its_retries_and_recovers(autojump_clock):
+    engine = FakeExecEngine(0, 1, 0, 1, 1, 0)
+    assert await health_changes(engine) == ["unhealthy", "healthy"]
     assert engine.commands[0] == ("c1", ("true",))
 
 
 async def test_checks_in_a_pause_do_not_count(autojump_clock):
-    assert await healths(Engine(1, 1, 1), was_paused=lambda *_: True) == []
+    assert await health_changes(FakeExecEngine(1, 1, 1), was_paused=lambda *_: True) == []
 
 
-async def test_one_that_was_starting_becomes_healthy(autojump_clock):
-    assert await healths(Engine(0), replace(ONE, health="starting")) == ["healthy"]
+async def test_a_starting_container_becomes_healthy_when_a_check_passes(autojump_clock):
+    assert await health_changes(FakeExecEngine(0), replace(CONTAINER, health="starting")) == [
+        "healthy"
+    ]
 
 
-async def test_a_check_that_does_not_end_is_a_failure_and_is_not_begun_again(autojump_clock):
-    engine = Engine(None)
-    assert await healths(engine) == ["unhealthy"]
+async def test_a_hanging_check_fails_and_is_not_started_again(autojump_clock):
+    engine = FakeExecEngine(None)
+    assert await health_changes(engine) == ["unhealthy"]
     assert len(engine.commands) == 1
 
 
-async def test_one_that_cannot_be_checked_now_is_checked_later(autojump_clock):
+async def test_a_check_that_the_engine_cannot_run_now_is_retried(autojump_clock):
     paused = EngineError("it is paused", status=409)
     slow = EngineUnavailable("no answer in time")
-    assert await healths(Engine(paused, slow, paused, 1, 1)) == ["unhealthy"]
+    assert await health_changes(FakeExecEngine(paused, slow, paused, 1, 1)) == ["unhealthy"]
 
 
-async def test_a_check_that_cannot_begin_has_failed(autojump_clock):
-    """An image without a shell, say: its engine would call the container unhealthy too."""
+async def test_a_check_whose_command_cannot_start_counts_as_failed(autojump_clock):
+    """The engine would report such a container as unhealthy too."""
     missing = EngineError('exec: "curl": executable file not found in $PATH', status=400)
-    assert await healths(Engine(missing, missing, 0)) == ["unhealthy", "healthy"]
+    assert await health_changes(FakeExecEngine(missing, missing, 0)) == ["unhealthy", "healthy"]
 
 
 def frame(text: bytes) -> bytes:
@@ -213,19 +225,19 @@ def frame(text: bytes) -> bytes:
     ],
 )
 async def test_the_result_of_a_check_is_kept(autojump_clock, code, output, expected):
-    engine = Engine(code)
+    engine = FakeExecEngine(code)
     engine.output = output
-    prober = HealthChecker(engine, lambda _: None, clock=lambda: AFTER)
+    checker = HealthChecker(engine, lambda _: None, clock=lambda: AFTER)
     with trio.move_on_after(60):
-        await prober.run([ONE])
-    result = prober.with_health(ONE).last_check
+        await checker.run([CONTAINER])
+    result = checker.with_health(CONTAINER).last_check
     assert (result.exit_code, result.output) == expected
 
 
-async def test_a_new_process_has_the_engines_word(autojump_clock):
-    prober = HealthChecker(Engine(1, 1), lambda _: None, clock=lambda: AFTER)
+async def test_a_restarted_container_keeps_the_health_that_the_engine_reports(autojump_clock):
+    checker = HealthChecker(FakeExecEngine(1, 1), lambda _: None, clock=lambda: AFTER)
     with trio.move_on_after(60):
-        await prober.run([ONE])
-    assert prober.with_health(ONE).health == "unhealthy"
-    assert prober.with_health(replace(ONE, started_at=AFTER)).health == "healthy"
-    assert prober.with_health(replace(ONE, id="c2")).health == "healthy"
+        await checker.run([CONTAINER])
+    assert checker.with_health(CONTAINER).health == "unhealthy"
+    assert checker.with_health(replace(CONTAINER, started_at=AFTER)).health == "healthy"
+    assert checker.with_health(replace(CONTAINER, id="c2")).health == "healthy"

@@ -8,52 +8,52 @@ START = 1_000_000 * SECOND
 NOW = Incarnation(name="second", started_at=Instant(START))
 
 
-def death(task: str, code: int, seconds: float, *, seen_in: str = "first") -> ContainerExit:
-    """A death so many seconds after the start of the present engine."""
+def exited(task: str, code: int, seconds: float, *, seen_in: str = "first") -> ContainerExit:
+    """A container's exit, ``seconds`` after the start of the current engine."""
     at = Instant(START + int(seconds * SECOND))
     return ContainerExit(task_id=task, exit_code=code, finished_at=at, seen_in=seen_in)
 
 
 def test_a_container_found_dead_after_a_power_cut_went_down_with_its_host():
-    assert ended_by_host([death("a", 255, 0.1)], NOW) == {"a"}
+    assert ended_by_host([exited("a", 255, 0.1)], NOW) == {"a"}
 
 
-def test_what_ended_by_itself_before_a_power_cut_did_not():
-    deaths = [death("a", 255, 0.1), death("b", 1, -5), death("c", 0, -0.5)]
-    assert ended_by_host(deaths, NOW) == {"a"}
+def test_an_exit_before_a_power_cut_is_not_blamed_on_the_host():
+    exits = [exited("a", 255, 0.1), exited("b", 1, -5), exited("c", 0, -0.5)]
+    assert ended_by_host(exits, NOW) == {"a"}
 
 
-def test_an_engine_that_stops_in_order_takes_its_containers_along_whatever_their_exit():
-    deaths = [death("a", 0, -14), death("b", 3, -14), death("c", 137, -4), death("d", 143, -1)]
-    assert ended_by_host(deaths, NOW) == {"a", "b", "c", "d"}
+def test_exits_during_an_orderly_engine_stop_are_blamed_on_the_host():
+    exits = [exited("a", 0, -14), exited("b", 3, -14), exited("c", 137, -4), exited("d", 143, -1)]
+    assert ended_by_host(exits, NOW) == {"a", "b", "c", "d"}
 
 
-def test_what_ended_long_before_the_last_end_did_so_by_itself():
-    assert ended_by_host([death("a", 0, -300), death("b", 137, -4)], NOW) == {"b"}
+def test_an_exit_long_before_the_engine_stopped_is_not_blamed_on_the_host():
+    assert ended_by_host([exited("a", 0, -300), exited("b", 137, -4)], NOW) == {"b"}
 
 
-def test_a_death_under_the_engine_that_ran_it_is_its_own():
-    assert ended_by_host([death("a", 137, 100, seen_in="second")], NOW) == frozenset()
+def test_an_exit_without_an_engine_restart_is_not_blamed_on_the_host():
+    assert ended_by_host([exited("a", 137, 100, seen_in="second")], NOW) == frozenset()
 
 
-def test_a_container_never_seen_running_is_judged_by_its_exit():
-    assert ended_by_host([death("a", 1, -1, seen_in="")], NOW) == frozenset()
+def test_the_exit_of_a_container_never_seen_running_is_not_blamed_on_the_host():
+    assert ended_by_host([exited("a", 1, -1, seen_in="")], NOW) == frozenset()
 
 
-def test_containers_killed_by_the_successor_of_a_killed_engine_count():
-    assert ended_by_host([death("a", 137, 0.5), death("b", 0, 0.4)], NOW) == {"a", "b"}
+def test_containers_that_the_next_engine_kills_went_down_with_the_host():
+    assert ended_by_host([exited("a", 137, 0.5), exited("b", 0, 0.4)], NOW) == {"a", "b"}
 
 
-def test_without_a_known_start_the_code_of_the_found_dead_still_tells():
+def test_exit_code_255_shows_a_power_cut_even_without_the_engines_start_time():
     unknown = Incarnation(name="second", started_at=Instant(0))
-    assert ended_by_host([death("a", 255, 0.1), death("b", 1, -1)], unknown) == {"a"}
+    assert ended_by_host([exited("a", 255, 0.1), exited("b", 1, -1)], unknown) == {"a"}
 
 
 def test_a_clock_that_was_set_while_the_host_booted_does_not_hide_a_power_cut():
-    assert ended_by_host([death("a", 255, -1)], NOW) == {"a"}
+    assert ended_by_host([exited("a", 255, -1)], NOW) == {"a"}
 
 
-def test_an_end_that_no_engine_saw_is_the_hosts():
-    """Whatever the others say of how the host went down."""
+def test_an_exit_without_a_finish_time_is_blamed_on_the_host():
+    """This holds however the other containers ended."""
     lost = ContainerExit(task_id="a", exit_code=255, finished_at=Instant(0), seen_in="first")
-    assert ended_by_host([lost, death("b", 0, -14), death("c", 0, -300)], NOW) == {"a", "b"}
+    assert ended_by_host([lost, exited("b", 0, -14), exited("c", 0, -300)], NOW) == {"a", "b"}

@@ -1,4 +1,4 @@
-"""The node's part in attached containers: the cluster hears first, then what the engine shows."""
+"""A node attaches plain containers, and keeps the managers' records in sync with its engine."""
 
 import random
 from collections.abc import Mapping, Sequence
@@ -44,7 +44,7 @@ IDENT = "c" * 25
 
 
 class FakeNetworks:
-    """The node's networks: what it was told, and an engine's copy of ``front``."""
+    """A fake NetworkManager: forwarding tables, and endpoints in the network ``front``."""
 
     def __init__(self) -> None:
         self.tables = ForwardingTables(me=1)
@@ -64,10 +64,10 @@ class FakeNetworks:
 
 
 class Rig:
-    """A node ``n1``, its engine, and managers that are one state machine.
+    """A node ``n1`` with its engine, and one state machine in place of the managers.
 
-    ``deaf``: no manager answers; ``wrong``: it answers something else. ``late``: what is committed
-    is not told to the node.
+    Faults: ``managers_down``, ``wrong_responses`` (of another type), and ``updates_delayed``
+    (committed changes do not reach the node).
     """
 
     def __init__(self, engine: FakeEngine) -> None:
@@ -76,8 +76,8 @@ class Rig:
         self.world.nodes(a_node("n1"), a_node("n2"))
         self.world.networks(a_network("front", subnet="10.9.0.0/24", attachable=True))
         self.networks = FakeNetworks()
-        self.asked: list[AttachmentRpcRequest] = []
-        self.deaf = self.late = self.wrong = False
+        self.requests: list[AttachmentRpcRequest] = []
+        self.managers_down = self.updates_delayed = self.wrong_responses = False
         self.attachments: AttachmentManager
         engine.networks["f" * 64] = {
             "Id": "f" * 64,
@@ -85,19 +85,19 @@ class Rig:
             "Labels": {NETWORK_LABEL: "id-front"},
         }
 
-    async def ask(self, request: AttachmentRpcRequest) -> RpcResponse:
+    async def call_manager(self, request: AttachmentRpcRequest) -> RpcResponse:
         await trio.lowlevel.checkpoint()
-        if self.deaf:
+        if self.managers_down:
             raise Unavailable("no manager answers")
-        self.asked.append(request)
-        if self.wrong:
+        self.requests.append(request)
+        if self.wrong_responses:
             return EmptyResponse()
         match request:
             case AttachRequest():
                 self._do(AttachContainer(container=request.container))
-                found = self.world.store.container(request.container.id)
-                assert found is not None
-                return ContainersResponse(containers=(found,))
+                container = self.world.store.container(request.container.id)
+                assert container is not None
+                return ContainersResponse(containers=(container,))
             case DetachRequest():
                 self._do(
                     DetachContainers(node_id="n1", ids=request.ids, network_id=request.network_id)
@@ -117,32 +117,32 @@ class Rig:
         (outcome,) = self.world.do(command)
         if outcome is not None:
             raise FailedPrecondition(outcome.message)
-        self.tell()
+        self.send_tables()
 
-    def tell(self) -> None:
-        """Tell the node what to forward by."""
-        if not self.late:
+    def send_tables(self) -> None:
+        """Send the current forwarding tables to the node."""
+        if not self.updates_delayed:
             self.networks.tables = self.tables()
             self.attachments.on_tables()
 
     def tables(self) -> ForwardingTables:
-        """What managers say now."""
+        """The forwarding tables by the managers' current state."""
         store = self.world.store
         records = [forwarding.container_record(store, c) for c in store.attached_containers()]
         return ForwardingTables(me=1, tasks={r.id: r for r in records if r is not None})
 
     @property
-    def known(self) -> dict[str, AttachedContainer]:
-        """What the cluster knows, by name."""
+    def recorded(self) -> dict[str, AttachedContainer]:
+        """The attached containers in the cluster's state, by name."""
         return {c.name: c for c in self.world.store.attached_containers()}
 
     async def create(self, name: str = "box", **labels: str) -> str:
-        """Create a container as the API does; its identifier at the engine."""
-        async with self.attachments.attaching(a_container(name), ("9.9.9.9",)) as [place]:
-            return await self.put(name, place.address, **{ATTACHED_LABEL: IDENT, **labels})
+        """Create and attach a container as the API does; returns the engine's ID."""
+        async with self.attachments.attaching(a_container(name), ("9.9.9.9",)) as [endpoint]:
+            return await self.put(name, endpoint.address, **{ATTACHED_LABEL: IDENT, **labels})
 
     async def put(self, name: str, address: str, **labels: str) -> str:
-        """Put a container into the engine's copy of the network, by itself."""
+        """Create a container in the engine's network ``front``, bypassing the managers."""
         engine = Engine(self.engine.socket_path)
         endpoint = {"IPAMConfig": {"IPv4Address": address}}
         return await engine.create(
@@ -154,7 +154,7 @@ class Rig:
             },
         )
 
-    def places(self, container_id: str) -> Json:
+    def endpoints_of(self, container_id: str) -> Json:
         return self.engine.containers[container_id]["NetworkSettings"]["Networks"]
 
     async def start(self, container_id: str) -> None:
@@ -165,8 +165,8 @@ class Rig:
 
 
 def a_container(name: str = "box", address: str = "") -> AttachedContainer:
-    places = (Attachment("id-front", address),)
-    return AttachedContainer(id=IDENT, node_id="n1", name=name, attachments=places)
+    attachments = (Attachment("id-front", address),)
+    return AttachedContainer(id=IDENT, node_id="n1", name=name, attachments=attachments)
 
 
 @pytest.fixture
@@ -177,110 +177,108 @@ async def rig(directory):
     ):
         rig = Rig(fake)
         rig.attachments = AttachmentManager(
-            Engine(fake.socket_path), rig.networks, rig.ask, rng=random.Random(1)
+            Engine(fake.socket_path), rig.networks, rig.call_manager, rng=random.Random(1)
         )
         nursery.start_soon(rig.attachments.run)
         yield rig
         nursery.cancel_scope.cancel()
 
 
-async def test_the_life_of_a_container_is_told(rig):
-    rig.tell()
+async def test_start_rename_exit_and_removal_of_a_container_reach_the_managers(rig):
+    rig.send_tables()
     container_id = await rig.create()
-    await eventually(lambda: rig.known["box"].container_id == container_id)
-    assert not rig.known["box"].running
+    await eventually(lambda: rig.recorded["box"].container_id == container_id)
+    assert not rig.recorded["box"].running
     await rig.start(container_id)
-    await eventually(lambda: rig.known["box"].running)
+    await eventually(lambda: rig.recorded["box"].running)
     rig.engine.rename(container_id, "new")
-    await eventually(lambda: "new" in rig.known)
+    await eventually(lambda: "new" in rig.recorded)
     rig.engine.end(container_id, 0)
-    await eventually(lambda: not rig.known["new"].running)
+    await eventually(lambda: not rig.recorded["new"].running)
     await rig.remove(container_id)
-    await eventually(lambda: rig.known == {})
+    await eventually(lambda: rig.recorded == {})
     assert rig.networks.nameservers == {IDENT: ("9.9.9.9",)}
 
 
-async def test_what_the_engine_refuses_gives_its_place_back_at_once(rig):
-    rig.tell()
+async def test_an_address_is_released_at_once_if_the_engine_refuses_the_container(rig):
+    rig.send_tables()
     with pytest.raises(EngineError):
         async with rig.attachments.attaching(a_container()):
             raise EngineError("no", status=409)
-    assert rig.known == {}
+    assert rig.recorded == {}
 
 
-async def test_when_the_engine_breaks_off_it_is_looked_at(rig):
-    """Nobody knows then whether it made the container."""
-    rig.tell()
+async def test_an_interrupted_create_keeps_its_address_only_if_the_container_exists(rig):
+    rig.send_tables()
 
     async def broken_off(*, made: bool) -> None:
-        async with rig.attachments.attaching(a_container()) as [place]:
+        async with rig.attachments.attaching(a_container()) as [endpoint]:
             if made:
-                await rig.put("box", place.address, **{ATTACHED_LABEL: IDENT})
+                await rig.put("box", endpoint.address, **{ATTACHED_LABEL: IDENT})
             raise EngineUnavailable("it went away")
 
     with pytest.raises(EngineUnavailable):
         await broken_off(made=False)
-    await eventually(lambda: rig.known == {})
+    await eventually(lambda: rig.recorded == {})
     with pytest.raises(EngineUnavailable):
         await broken_off(made=True)
-    await eventually(lambda: rig.known["box"].container_id)
+    await eventually(lambda: rig.recorded["box"].container_id)
 
 
-async def test_what_managers_refuse_reaches_the_user(rig):
-    rig.tell()
+async def test_an_attach_that_the_managers_refuse_raises_their_error(rig):
+    rig.send_tables()
     with pytest.raises(FailedPrecondition, match="is no address"):
         async with rig.attachments.attaching(a_container(address="10.9.0.1")):
             pytest.fail("it has no place")
-    assert rig.known == {}
+    assert rig.recorded == {}
 
 
-async def test_a_node_that_hears_nothing_attaches_nothing(rig, autojump_clock):
-    """What was committed all the same is found by comparing, later."""
-    rig.tell()
-    rig.late = True
+async def test_an_attach_times_out_if_its_record_does_not_reach_the_node(rig, autojump_clock):
+    """The next comparison releases the address that was committed anyway."""
+    rig.send_tables()
+    rig.updates_delayed = True
     with pytest.raises(Unavailable, match="did not receive it in time"):
         async with rig.attachments.attaching(a_container()):
             pytest.fail("its network is not ready")
-    rig.late = False
-    rig.tell()
-    await eventually(lambda: rig.known == {})
+    rig.updates_delayed = False
+    rig.send_tables()
+    await eventually(lambda: rig.recorded == {})
 
 
-async def test_a_bridge_that_cannot_be_made_gives_the_place_back(rig):
-    rig.tell()
+async def test_an_address_is_released_if_its_bridge_cannot_be_created(rig):
+    rig.send_tables()
     rig.networks.failure = EngineError("Pool overlaps", status=403)
     with pytest.raises(EngineError, match="Pool overlaps"):
         async with rig.attachments.attaching(a_container()):
             pytest.fail("it has no bridge")
-    assert rig.known == {}
+    assert rig.recorded == {}
 
 
-async def test_nobody_is_touched_before_managers_have_spoken(rig):
-    """A node that boots alone leaves its containers where they are."""
+async def test_no_container_is_disconnected_before_the_first_records_arrive(rig):
+    """A node that boots without managers leaves its containers in their networks."""
     container_id = await rig.put("box", "10.9.0.2", **{ATTACHED_LABEL: IDENT})
     await eventually(lambda: rig.engine.count("GET /events"))
     await rig.start(container_id)
     assert rig.engine.count("GET /containers/json") == 0
-    rig.tell()
-    await eventually(lambda: rig.places(container_id) == {})
+    rig.send_tables()
+    await eventually(lambda: rig.endpoints_of(container_id) == {})
 
 
-async def test_an_old_leaders_word_expels_nobody(rig):
-    """Its news lack a container that a quorum knows."""
-    rig.tell()
+async def test_stale_records_from_an_old_leader_disconnect_no_container(rig):
+    """The records lack a container that the quorum has."""
+    rig.send_tables()
     container_id = await rig.create()
-    await eventually(lambda: rig.known["box"].container_id)
+    await eventually(lambda: rig.recorded["box"].container_id)
     rig.networks.tables = ForwardingTables(me=1)
     rig.attachments.on_tables()
-    await eventually(lambda: ContainersRequest() in rig.asked)
-    rig.tell()
+    await eventually(lambda: ContainersRequest() in rig.requests)
+    rig.send_tables()
     await rig.start(container_id)
-    await eventually(lambda: rig.known["box"].running)
-    assert list(rig.places(container_id)) == ["front"]
+    await eventually(lambda: rig.recorded["box"].running)
+    assert list(rig.endpoints_of(container_id)) == ["front"]
 
 
-async def test_an_engine_that_keeps_an_intruder_does_not_keep_the_rest(rig):
-    """What is to be told is told meanwhile."""
+async def test_a_failing_disconnect_does_not_delay_other_reports(rig):
     rig.world.ok(AttachContainer(container=a_container()))
     stray = await rig.put("stray", "10.9.0.7")
 
@@ -288,93 +286,94 @@ async def test_an_engine_that_keeps_an_intruder_does_not_keep_the_rest(rig):
         raise Refusal(500, "no")
 
     with rig.engine.fault("POST /networks/front/disconnect", refuse):
-        rig.tell()
+        rig.send_tables()
         await eventually(lambda: rig.engine.count("disconnect"))
-        await eventually(lambda: rig.known == {})
-        assert rig.places(stray)
-    await eventually(lambda: rig.places(stray) == {})
+        await eventually(lambda: rig.recorded == {})
+        assert rig.endpoints_of(stray)
+    await eventually(lambda: rig.endpoints_of(stray) == {})
 
 
-async def test_a_task_is_nobodys_business(rig):
-    rig.tell()
+async def test_the_container_of_a_task_is_never_disconnected_as_an_intruder(rig):
+    rig.send_tables()
     task = await rig.put("web.1", "10.9.0.9", **{TASK_LABEL: "t1"})
     stray = await rig.put("stray", "10.9.0.7", **{ATTACHED_LABEL: "d" * 25})
     await rig.start(stray)
-    await eventually(lambda: rig.places(stray) == {})
-    assert list(rig.places(task)) == ["front"]
+    await eventually(lambda: rig.endpoints_of(stray) == {})
+    assert list(rig.endpoints_of(task)) == ["front"]
 
 
-async def test_managers_that_were_away_hear_of_it_later(rig):
-    rig.tell()
+async def test_a_removal_is_reported_when_the_managers_are_back(rig):
+    rig.send_tables()
     container_id = await rig.create()
-    await eventually(lambda: rig.known["box"].container_id)
-    rig.deaf = True
+    await eventually(lambda: rig.recorded["box"].container_id)
+    rig.managers_down = True
     await rig.remove(container_id)
     await rig.attachments.on_disconnect(IDENT, "id-front")
-    assert "box" in rig.known
-    rig.deaf = False
-    await eventually(lambda: rig.known == {})
+    assert "box" in rig.recorded
+    rig.managers_down = False
+    await eventually(lambda: rig.recorded == {})
 
 
-async def test_a_broken_stream_of_events_is_made_up_for(rig):
-    rig.tell()
+async def test_a_removal_during_a_gap_in_the_event_stream_is_noticed(rig):
+    rig.send_tables()
     container_id = await rig.create()
-    await eventually(lambda: rig.known["box"].container_id)
+    await eventually(lambda: rig.recorded["box"].container_id)
     streams = rig.engine.count("GET /events")
     rig.engine.cut_streams()
     del rig.engine.containers[container_id]
     await eventually(lambda: rig.engine.count("GET /events") > streams)
-    await eventually(lambda: rig.known == {})
+    await eventually(lambda: rig.recorded == {})
 
 
-async def test_one_that_was_just_removed_gives_its_address_to_the_next(rig):
-    """Before the engine's event of that has been heard."""
-    rig.tell()
+async def test_the_address_of_a_just_removed_container_can_be_reused(rig):
+    """The engine's event about the removal has not arrived yet."""
+    rig.send_tables()
     rig.world.ok(AttachContainer(container=replace(a_container(address="10.9.0.7"), id="a" * 25)))
     rig.networks.tables = rig.tables()
-    async with rig.attachments.attaching(a_container(address="10.9.0.7")) as [place]:
-        assert place.address == "10.9.0.7"
-        await rig.put("box", place.address, **{ATTACHED_LABEL: IDENT})
-    await eventually(lambda: rig.known["box"].container_id)
+    async with rig.attachments.attaching(a_container(address="10.9.0.7")) as [endpoint]:
+        assert endpoint.address == "10.9.0.7"
+        await rig.put("box", endpoint.address, **{ATTACHED_LABEL: IDENT})
+    await eventually(lambda: rig.recorded["box"].container_id)
 
 
 async def test_name_servers_are_known_again_after_a_restart(rig):
     rig.world.ok(AttachContainer(container=a_container()))
     labels = {ATTACHED_LABEL: IDENT, DNS_LABEL: "9.9.9.9,8.8.8.8"}
     await rig.put("box", "10.9.0.2", **labels)
-    rig.tell()
+    rig.send_tables()
     await eventually(lambda: rig.networks.nameservers == {IDENT: ("9.9.9.9", "8.8.8.8")})
 
 
-async def test_who_leaves_takes_its_containers_out(rig):
-    rig.tell()
+async def test_a_leaving_node_disconnects_all_its_containers(rig):
+    rig.send_tables()
     container_id = await rig.create()
     stray = await rig.put("stray", "10.9.0.7")
-    await eventually(lambda: rig.known["box"].container_id)
+    await eventually(lambda: rig.recorded["box"].container_id)
     await rig.attachments.detach_all(notify_managers=True)
-    assert rig.places(container_id) == rig.places(stray) == {}
-    assert rig.known == {}
+    assert rig.endpoints_of(container_id) == rig.endpoints_of(stray) == {}
+    assert rig.recorded == {}
 
 
-async def test_a_wrong_answer_ends_nothing(rig):
-    """It is an error like any, and asked for again."""
-    rig.wrong = True
+async def test_a_response_of_the_wrong_type_fails_the_call_but_not_the_agent(rig):
+    rig.wrong_responses = True
     await rig.put("intruder", "10.9.0.9")
-    rig.tell()
-    await eventually(lambda: sum(isinstance(one, ContainersRequest) for one in rig.asked) > 1)
+    rig.send_tables()
+    await eventually(
+        lambda: sum(isinstance(request, ContainersRequest) for request in rig.requests) > 1
+    )
     with pytest.raises(Unavailable, match="answered NetworkRequest with EmptyResponse"):
         await rig.attachments.find_network("front")
     with pytest.raises(Unavailable, match="answered AttachRequest with EmptyResponse"):
         async with rig.attachments.attaching(a_container()):
             pytest.fail("it has no place")
-    rig.wrong = False
-    async with rig.attachments.attaching(a_container()) as [place]:
-        assert place.address
+    rig.wrong_responses = False
+    async with rig.attachments.attaching(a_container()) as [endpoint]:
+        assert endpoint.address
 
 
-async def test_one_container_is_attached_once_at_a_time(rig):
-    """Two that connect it wait for each other; another container waits for nobody."""
-    rig.tell()
+async def test_attaches_of_the_same_container_run_one_at_a_time(rig):
+    """Another container's attach does not wait."""
+    rig.send_tables()
     inside: list[str] = []
     second = trio.Event()
 
@@ -389,6 +388,6 @@ async def test_one_container_is_attached_once_at_a_time(rig):
             await trio.testing.wait_all_tasks_blocked()
             async with rig.attachments.attaching(replace(a_container("other"), id="d" * 25)):
                 assert inside == []
-            asked = [one for one in rig.asked if isinstance(one, AttachRequest)]
-            assert len(asked) == 2
+            requests = [request for request in rig.requests if isinstance(request, AttachRequest)]
+            assert len(requests) == 2
         await second.wait()

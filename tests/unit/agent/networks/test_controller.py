@@ -1,4 +1,4 @@
-"""The node's part in networks: bridges in the engine, before containers, and gone afterwards."""
+"""The network manager creates bridges before containers start, and removes them afterwards."""
 
 import itertools
 import random
@@ -58,35 +58,35 @@ class FakeBridge(NamedTuple):
 
 
 class FakeForwarder:
-    """A kernel that forwards at once, unless ``stuck``."""
+    """A forwarder that applies tables at once, unless ``stuck``."""
 
     def __init__(self) -> None:
         self.tables = ForwardingTables()
-        self.adopted: list[str] = []
+        self.configured: list[str] = []
         self.discarded: list[str] = []
-        #: Bridges that were made for an engine that makes none.
+        #: Bridges that were created for an engine that creates none.
         self.built: set[str] = set()
-        #: What the next bridges are refused with.
+        #: Errors for the next calls of ``configure_bridge``.
         self.refusals: list[ForwardingFailed] = []
         self.stuck = False
         self.cleared = False
         self.failure = ""
         self.engine_has_rules = True
         self.engine_rules_gone = False
-        #: What each look at a task's connections will find; and how many looks there were.
+        #: The busy connections that each count will find, and the number of counts so far.
         self.busy: list[int] = []
-        self.looks = 0
-        self.trouble = self.inability = ""
-        #: What is not as it should be; a repair puts right what ends in "!".
-        self.wrong: list[str] = []
-        #: What only one look each finds, beside it.
-        self.passing: list[str] = []
+        self.count_calls = 0
+        self.tunnel_error = self.unsupported = ""
+        #: Differences from the plan; a repair removes those that end in "!".
+        self.drift: list[str] = []
+        #: Further differences, each of which only one comparison finds.
+        self.transient_drift: list[str] = []
 
     async def desired_plan(self) -> ForwardingPlan:
         return build_plan(self.tables, HostNetworkFacts())
 
     async def find_drift(self) -> list[str]:
-        return [*self.wrong, *(self.passing.pop(0) for _ in self.passing[:1])]
+        return [*self.drift, *(self.transient_drift.pop(0) for _ in self.transient_drift[:1])]
 
     async def firewall_blocks(
         self,
@@ -94,7 +94,7 @@ class FakeForwarder:
         return (), ()
 
     async def repair(self) -> None:
-        self.wrong = [one for one in self.wrong if not one.endswith("!")]
+        self.drift = [difference for difference in self.drift if not difference.endswith("!")]
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
@@ -112,14 +112,14 @@ class FakeForwarder:
         return FakeBridge(f"sl-{network.id}", 1450)
 
     async def connections(self, addresses: Collection[str]) -> dict[str, ConnectionCounts]:
-        self.looks += 1
+        self.count_calls += 1
         busy = self.busy.pop(0) if self.busy else 0
         return dict.fromkeys(addresses, ConnectionCounts(open=2, busy=busy))
 
     async def configure_bridge(self, network: NetworkRecord) -> None:
         if self.refusals:
             raise self.refusals.pop()
-        self.adopted.append(network.name)
+        self.configured.append(network.name)
 
     async def ensure_bridge(self, network: NetworkRecord) -> bool:
         missing = network.id not in self.built
@@ -145,14 +145,14 @@ class FakeForwarder:
         await trio.lowlevel.checkpoint()
 
     def tunnel_unsupported_reason(self) -> str:
-        return self.inability
+        return self.unsupported
 
     def tunnel_problem(self) -> str:
-        return self.inability or self.trouble
+        return self.unsupported or self.tunnel_error
 
 
-class FakeNames:
-    """Remembers what was published."""
+class FakeResolver:
+    """A DNS supervisor that records what was published."""
 
     def __init__(self) -> None:
         self.tables = ForwardingTables()
@@ -184,44 +184,44 @@ class FakeNames:
 class Node(NamedTuple):
     networking: NetworkManager
     forwarder: FakeForwarder
-    names: FakeNames
+    resolver: FakeResolver
     engine: FakeEngine
     directory: Path
 
-    def tell(
+    def send_records(
         self,
         *networks: NetworkRecord,
         tasks: tuple[TaskRecord, ...] = (),
         services: tuple[ServiceRecord, ...] = (),
     ) -> None:
-        """Everything that a manager says."""
+        """Apply a full forwarding update, as a manager would send it."""
         self.networking.apply_forwarding(
             ForwardingUpdate(
                 seq=1, full=True, me=1, networks=tuple(networks), tasks=tasks, services=services
             )
         )
 
-    def made(self) -> dict[str, str]:
+    def engine_networks(self) -> dict[str, str]:
         """The engine's networks by name, with the cluster's identifiers."""
         return {n["Name"]: n["Labels"][NETWORK_LABEL] for n in self.engine.networks.values()}
 
 
 @asynccontextmanager
 async def a_node(fake: FakeEngine, directory: Path) -> AsyncIterator[Node]:
-    forwarder, names = FakeForwarder(), FakeNames()
+    forwarder, resolver = FakeForwarder(), FakeResolver()
     engine = Engine(fake.socket_path)
     async with trio.open_nursery() as nursery:
-        part = NetworkManager(
+        manager = NetworkManager(
             engine,
             forwarder,
-            names,
+            resolver,
             relay=create_autospec(RelaySupervisor, instance=True, **{"problems.return_value": ()}),
             control_port=2377,
             directory=directory,
             rng=random.Random(1),
         )
-        await nursery.start(part.run)
-        yield Node(part, forwarder, names, fake, directory)
+        await nursery.start(manager.run)
+        yield Node(manager, forwarder, resolver, fake, directory)
         nursery.cancel_scope.cancel()
 
 
@@ -236,8 +236,8 @@ def attached(*places: tuple[NetworkRecord, str], dns: DnsConfig | None = None) -
     return replace(task(dns_config=dns), attachments=attachments)
 
 
-def is_serving(names: FakeNames, ident: str, *, expected: bool) -> bool:
-    task = names.tables.tasks.get(ident)
+def is_serving(resolver: FakeResolver, ident: str, *, expected: bool) -> bool:
+    task = resolver.tables.tasks.get(ident)
     return task is not None and task.serving is expected
 
 
@@ -252,37 +252,37 @@ def as_record(assignment: Assignment) -> TaskRecord:
 
 
 async def test_a_task_gets_a_bridge_for_each_of_its_networks(node):
-    node.tell(FRONT, BACK)
+    node.send_records(FRONT, BACK)
     first, second = await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
     assert (first.address, first.gateway) == ("10.9.1.5", "10.9.1.1")
     assert (second.address, second.gateway) == ("10.9.2.7", "10.9.2.1")
-    made = node.engine.networks[first.network]
-    assert made["Name"] == "front"
-    assert made["IPAM"]["Config"] == [{"Subnet": "10.9.1.0/24", "Gateway": "10.9.1.1"}]
-    assert made["Options"]["com.docker.network.bridge.name"] == "sl-net1"
-    assert node.forwarder.adopted == ["front", "back"]
+    engine_network = node.engine.networks[first.network]
+    assert engine_network["Name"] == "front"
+    assert engine_network["IPAM"]["Config"] == [{"Subnet": "10.9.1.0/24", "Gateway": "10.9.1.1"}]
+    assert engine_network["Options"]["com.docker.network.bridge.name"] == "sl-net1"
+    assert node.forwarder.configured == ["front", "back"]
 
 
-async def test_the_second_task_finds_the_bridge_there(node):
-    node.tell(FRONT)
-    (one,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
-    (two,) = await node.networking.prepare(attached((FRONT, "10.9.1.6")))
-    assert one.network == two.network
+async def test_a_second_task_reuses_the_existing_bridge(node):
+    node.send_records(FRONT)
+    (first,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
+    (second,) = await node.networking.prepare(attached((FRONT, "10.9.1.6")))
+    assert first.network == second.network
     assert node.engine.count("POST /networks/create") == 1
 
 
-async def test_a_network_of_another_mtu_is_made_anew_unless_a_container_needs_it(node):
-    """It is there since a release that did not look at that option."""
-    node.tell(FRONT)
+async def test_a_network_with_the_wrong_mtu_is_recreated_unless_a_container_uses_it(node):
+    """An earlier version, which ignored that option, created it."""
+    node.send_records(FRONT)
     (old,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     node.engine.networks[old.network]["Options"]["com.docker.network.driver.mtu"] = "1500"
     (same,) = await node.networking.prepare(attached((FRONT, "10.9.1.6")))
     assert same.network == old.network
-    node.tell(replace(FRONT, mtu=1450))
+    node.send_records(replace(FRONT, mtu=1450))
     (new,) = await node.networking.prepare(attached((FRONT, "10.9.1.7")))
-    made = node.engine.networks[new.network]
-    assert made["Options"]["com.docker.network.driver.mtu"] == "1450"
-    made["Options"]["com.docker.network.driver.mtu"] = "1500"
+    engine_network = node.engine.networks[new.network]
+    assert engine_network["Options"]["com.docker.network.driver.mtu"] == "1450"
+    engine_network["Options"]["com.docker.network.driver.mtu"] = "1500"
     node.engine.images.add("web:1")
     body = {"Image": "web:1", "Labels": {}, "NetworkingConfig": {"EndpointsConfig": {"front": {}}}}
     await node.networking._bridges._engine.create("web.1", body)
@@ -290,28 +290,28 @@ async def test_a_network_of_another_mtu_is_made_anew_unless_a_container_needs_it
     assert kept.network == new.network
 
 
-async def test_a_bridge_that_was_not_set_up_is_set_up_for_the_next(node):
-    node.tell(FRONT)
+async def test_a_bridge_whose_setup_failed_is_configured_for_the_next_task(node):
+    node.send_records(FRONT)
     node.forwarder.refusals = [ForwardingFailed("bridge sl-net1", "busy")]
     with pytest.raises(ForwardingFailed):
         await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     for _ in range(2):
         await node.networking.prepare(attached((FRONT, "10.9.1.5")))
-    assert node.forwarder.adopted == ["front"]
+    assert node.forwarder.configured == ["front"]
     assert node.engine.count("POST /networks/create") == 1
 
 
-async def test_networks_that_are_gone_are_forgotten(node):
-    node.tell(FRONT, BACK)
+async def test_the_locks_of_removed_networks_are_dropped(node):
+    node.send_records(FRONT, BACK)
     await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
-    made = node.networking._bridges
-    assert set(made._creation_locks) == {FRONT.id, BACK.id}
-    node.tell(BACK)
-    await eventually(lambda: set(made._creation_locks) == {BACK.id})
+    bridges = node.networking._bridges
+    assert set(bridges._creation_locks) == {FRONT.id, BACK.id}
+    node.send_records(BACK)
+    await eventually(lambda: set(bridges._creation_locks) == {BACK.id})
 
 
 async def test_many_tasks_at_once_make_one_bridge(node):
-    node.tell(FRONT)
+    node.send_records(FRONT)
     async with trio.open_nursery() as nursery:
         for number in range(5, 15):
             nursery.start_soon(node.networking.prepare, attached((FRONT, f"10.9.1.{number}")))
@@ -319,38 +319,38 @@ async def test_many_tasks_at_once_make_one_bridge(node):
 
 
 async def test_a_network_of_an_earlier_cluster_is_replaced(node):
-    node.tell(replace(FRONT, subnet="10.8.1.0/24", gateway="10.8.1.1"))
+    node.send_records(replace(FRONT, subnet="10.8.1.0/24", gateway="10.8.1.1"))
     await node.networking.prepare(attached((FRONT, "10.8.1.5")))
-    node.tell(FRONT)
-    (place,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
-    (made,) = node.engine.networks.values()
-    assert made["Id"] == place.network
-    assert made["IPAM"]["Config"][0]["Subnet"] == "10.9.1.0/24"
+    node.send_records(FRONT)
+    (endpoint,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
+    (engine_network,) = node.engine.networks.values()
+    assert engine_network["Id"] == endpoint.network
+    assert engine_network["IPAM"]["Config"][0]["Subnet"] == "10.9.1.0/24"
 
 
-async def test_a_network_that_was_made_anew_under_its_name_gets_a_bridge_of_its_own(node):
-    node.tell(FRONT)
+async def test_a_network_recreated_under_the_same_name_gets_a_new_bridge(node):
+    node.send_records(FRONT)
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     again = replace(FRONT, id="net9")
-    node.tell(again)
+    node.send_records(again)
     await node.networking.prepare(attached((again, "10.9.1.5")))
-    assert node.made() == {"front": "net9"}
+    assert node.engine_networks() == {"front": "net9"}
 
 
 async def test_a_network_may_have_the_addresses_of_one_that_was_removed(node):
-    node.tell(FRONT)
+    node.send_records(FRONT)
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     other = replace(FRONT, id="net9", name="other")
-    node.tell(other)
+    node.send_records(other)
     await node.networking.prepare(attached((other, "10.9.1.5")))
-    assert node.made() == {"other": "net9"}
+    assert node.engine_networks() == {"other": "net9"}
 
 
-async def test_a_foreign_network_of_that_name_is_left_alone_and_named(node):
+async def test_a_foreign_network_with_the_same_name_is_kept_and_reported(node):
     node.engine.networks["x"] = {"Id": "x", "Name": "front", "Labels": {}}
-    node.tell(FRONT)
-    said = r"network front \(10.9.1.0/24\) cannot be made on this node: network with name front"
-    with pytest.raises(EngineError, match=said) as caught:
+    node.send_records(FRONT)
+    message = r"network front \(10.9.1.0/24\) cannot be made on this node: network with name front"
+    with pytest.raises(EngineError, match=message) as caught:
         await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     assert "x" in node.engine.networks
     assert (await node.networking.check()).unmade == (caught.value.message,)
@@ -359,19 +359,19 @@ async def test_a_foreign_network_of_that_name_is_left_alone_and_named(node):
     assert (await node.networking.check()).unmade == ()
 
 
-async def test_an_engine_without_its_rules_is_waited_for_and_named(node):
-    """It makes no bridge before it is restarted: the fault of no task."""
+async def test_an_engine_without_its_firewall_rules_is_retried_and_reported(node):
+    """It creates no bridge until it is restarted, which is not the task's fault."""
 
     def refuse() -> None:
         raise Refusal(500, f"Unable to enable NAT rule: iptables: {NO_CHAIN}. (exit status 1)")
 
-    node.tell(FRONT)
-    one = attached((FRONT, "10.9.1.5"))
+    node.send_records(FRONT)
+    assignment = attached((FRONT, "10.9.1.5"))
     with (
         node.engine.fault("POST /networks/create", refuse),
         pytest.raises(EngineUnavailable, match=NO_CHAIN) as caught,
     ):
-        await node.networking.prepare(one)
+        await node.networking.prepare(assignment)
     assert "systemctl restart docker" in caught.value.advice
     assert node.forwarder.discarded == [FRONT.id]  # the engine leaves a part of it behind
     node.forwarder.engine_has_rules = False
@@ -379,86 +379,86 @@ async def test_an_engine_without_its_rules_is_waited_for_and_named(node):
     node.forwarder.engine_has_rules = True  # whether or not anything was made since
     assert (await node.networking.check()).engine == ""
     node.forwarder.engine_has_rules = False
-    await node.networking.prepare(one)
+    await node.networking.prepare(assignment)
     assert (await node.networking.check()).engine == ""
     node.forwarder.engine_rules_gone = True
     assert "firewall rules" in (await node.networking.check()).engine
 
 
-async def test_an_engine_that_makes_no_bridges_gets_them(directory):
-    """Podman is told to plug containers into what is there, and to leave it alone."""
+async def test_the_agent_creates_and_removes_the_bridges_for_podman(directory):
+    """Podman's network is unmanaged: it only connects containers to the existing bridge."""
     podman = FakePodman(directory / "podman.sock")
     async with podman.serve(), a_node(podman, directory) as node:
-        node.tell(FRONT)
-        (place,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
-        made = podman.networks[place.network]["own"]
-        assert made["network_interface"] == "sl-net1"
-        assert made["options"] == {"mode": "unmanaged", "mtu": "1450"}
-        assert (node.forwarder.built, node.forwarder.adopted) == ({FRONT.id}, ["front"])
-        node.tell()
+        node.send_records(FRONT)
+        (endpoint,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
+        engine_network = podman.networks[endpoint.network]["own"]
+        assert engine_network["network_interface"] == "sl-net1"
+        assert engine_network["options"] == {"mode": "unmanaged", "mtu": "1450"}
+        assert (node.forwarder.built, node.forwarder.configured) == ({FRONT.id}, ["front"])
+        node.send_records()
         await eventually(lambda: not podman.networks and not node.forwarder.built)
 
 
-async def test_podman_gets_a_network_while_the_host_has_no_bridge_of_it(directory):
+async def test_a_leftover_bridge_is_removed_before_podman_creates_its_network(directory):
     """Podman 5.4 refuses a subnet of the host. A user's prune leaves the bridge behind."""
     podman = FakePodman(directory / "podman.sock")
     async with podman.serve(), a_node(podman, directory) as node:
         podman.bridged = node.forwarder.built
-        node.tell(FRONT)
+        node.send_records(FRONT)
         for _ in range(2):
-            (place,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
+            (endpoint,) = await node.networking.prepare(attached((FRONT, "10.9.1.5")))
             assert node.forwarder.built == {FRONT.id}
-            del podman.networks[place.network]
+            del podman.networks[endpoint.network]
 
 
-async def test_a_bridge_that_a_boot_took_is_made_anew(directory):
-    """For the next task, and for a container that somebody may start."""
+async def test_podmans_bridge_is_recreated_after_a_boot(directory):
+    """This happens for the next task, and after an update, for plain containers."""
     podman = FakePodman(directory / "podman.sock")
     async with podman.serve(), a_node(podman, directory) as node:
-        node.tell(FRONT)
-        one = attached((FRONT, "10.9.1.5"))
-        (place,) = await node.networking.prepare(one)
+        node.send_records(FRONT)
+        assignment = attached((FRONT, "10.9.1.5"))
+        (endpoint,) = await node.networking.prepare(assignment)
         node.forwarder.built.clear()
-        assert await node.networking.prepare(one) == [place]
-        assert node.forwarder.adopted == ["front", "front"]
+        assert await node.networking.prepare(assignment) == [endpoint]
+        assert node.forwarder.configured == ["front", "front"]
         node.forwarder.built.clear()
-        node.tell(FRONT, BACK)
-        await eventually(lambda: node.forwarder.adopted == ["front", "front", "front"])
+        node.send_records(FRONT, BACK)
+        await eventually(lambda: node.forwarder.configured == ["front", "front", "front"])
         assert node.forwarder.built_mtu == 1450, "that of the copy, whatever fits by now"
 
 
-async def test_a_network_that_nobody_told_of_is_waited_for(node):
+async def test_preparing_a_task_in_an_unknown_network_fails_temporarily(node):
     with pytest.raises(EngineUnavailable, match="not known on this node yet"):
         await node.networking.prepare(attached((FRONT, "10.9.1.5")))
 
 
 async def test_a_node_that_cannot_encrypt_runs_no_task_of_an_encrypted_network(node):
-    """It says why, and what is to be done; other networks are none the worse for it."""
+    """The error gives the reason, and other networks still work."""
     secret = replace(FRONT, encrypted=True)
-    node.tell(secret, BACK)
-    node.forwarder.inability = "wg is not installed"
+    node.send_records(secret, BACK)
+    node.forwarder.unsupported = "wg is not installed"
     with pytest.raises(EngineError, match=r"network front.*wg is not installed"):
         await node.networking.prepare(attached((secret, "10.9.1.5")))
-    node.forwarder.inability, node.forwarder.trouble = "", "the program ended"
+    node.forwarder.unsupported, node.forwarder.tunnel_error = "", "the program ended"
     with pytest.raises(EngineUnavailable, match=r"network front.*the program ended"):
         await node.networking.prepare(attached((secret, "10.9.1.5")))
     await node.networking.prepare(attached((BACK, "10.9.2.5")))
-    assert node.made() == {"back": "net2"}
+    assert node.engine_networks() == {"back": "net2"}
 
 
-async def test_no_container_begins_before_the_kernel_forwards(node, autojump_clock):
-    node.tell(FRONT)
+async def test_no_container_starts_before_the_kernel_has_its_forwarding_rules(node, autojump_clock):
+    node.send_records(FRONT)
     node.forwarder.stuck = True
     with pytest.raises(EngineUnavailable, match="network is not ready"):
         await node.networking.prepare(attached((FRONT, "10.9.1.5")))
 
 
-async def test_what_lost_its_process_is_told_to_the_kernel(node):
-    """Whatever managers say meanwhile; and it is not kept for the next boot."""
-    node.tell(FRONT)
+async def test_halted_tasks_are_passed_to_the_forwarder(node):
+    """They survive updates from managers, and are not saved for the next boot."""
+    node.send_records(FRONT)
     node.networking.set_halted(frozenset({"t1"}))
     assert node.forwarder.tables.halted == {"t1"}
-    node.tell(FRONT, BACK)
+    node.send_records(FRONT, BACK)
     assert node.forwarder.tables.halted == {"t1"}
     assert node.networking.tables.halted == frozenset()
     node.networking.set_halted(frozenset())
@@ -466,43 +466,41 @@ async def test_what_lost_its_process_is_told_to_the_kernel(node):
 
 
 async def test_a_node_that_does_not_answer_is_avoided_until_it_does(node):
-    """By packets and by names, whatever managers said last."""
+    """Both the forwarder and DNS avoid it, although the managers' records say that it serves."""
     peers = tuple(PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2))
     tasks = tuple(
         TaskRecord(id=f"t{n}", service_id="web", name="web", node=n, serving=True) for n in (1, 2)
     )
-    told = ForwardingUpdate(seq=1, full=True, me=1, networks=(FRONT,), peers=peers, tasks=tasks)
-    node.networking.apply_forwarding(told)
+    update = ForwardingUpdate(seq=1, full=True, me=1, networks=(FRONT,), peers=peers, tasks=tasks)
+    node.networking.apply_forwarding(update)
     for silent in ({2}, set[int]()):
         node.networking.set_unreachable(frozenset(silent))
         assert [task.serving for task in node.forwarder.tables.tasks.values()] == [True, not silent]
-        await eventually(partial(is_serving, node.names, "t2", expected=not silent))
+        await eventually(partial(is_serving, node.resolver, "t2", expected=not silent))
         assert node.networking.tables.tasks["t2"].serving
 
 
-async def test_names_are_answered_before_a_container_begins(node):
-    """At the gateways of the networks here; the task's own servers are asked for the rest."""
-    one = attached((FRONT, "10.9.1.5"), dns=DnsConfig(nameservers=("10.0.0.53",)))
-    node.tell(FRONT, BACK, tasks=(as_record(one),))
-    await node.networking.prepare(one)
-    assert node.names.listen == ["10.9.1.1"]
-    assert node.names.nameservers == {one.task_id: ("10.0.0.53",)}
-    assert one.task_id in node.names.tables.tasks
+async def test_dns_is_published_before_a_container_starts(node):
+    """The resolver listens at the local gateways, and uses the task's own upstream servers."""
+    assignment = attached((FRONT, "10.9.1.5"), dns=DnsConfig(nameservers=("10.0.0.53",)))
+    node.send_records(FRONT, BACK, tasks=(as_record(assignment),))
+    await node.networking.prepare(assignment)
+    assert node.resolver.listen == ["10.9.1.1"]
+    assert node.resolver.nameservers == {assignment.task_id: ("10.0.0.53",)}
+    assert assignment.task_id in node.resolver.tables.tasks
 
 
-async def test_networks_that_are_gone_leave_the_engine(node):
-    node.tell(FRONT, BACK)
+async def test_deleted_networks_are_removed_from_the_engine(node):
+    node.send_records(FRONT, BACK)
     await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
     node.networking.apply_forwarding(ForwardingUpdate(seq=2, me=1, gone=("net1",)))
-    await eventually(lambda: node.made() == {"back": "net2"}, what="front is gone")
+    await eventually(lambda: node.engine_networks() == {"back": "net2"}, what="front is gone")
 
 
-async def test_a_network_that_is_gone_leaves_the_engine_once_its_last_container_did(
-    node, monkeypatch
-):
-    """Without another word of managers: they have nothing more to say."""
+async def test_a_deleted_network_is_removed_once_its_last_container_is_gone(node, monkeypatch):
+    """The removal is retried without a further update from the managers."""
     monkeypatch.setattr(controller, "SWEEP_EVERY", 0.01)
-    node.tell(FRONT, BACK)
+    node.send_records(FRONT, BACK)
     await node.networking.prepare(attached((FRONT, "10.9.1.5"), (BACK, "10.9.2.7")))
     tries = itertools.count(1)
 
@@ -512,7 +510,7 @@ async def test_a_network_that_is_gone_leaves_the_engine_once_its_last_container_
 
     with node.engine.fault("DELETE /networks", in_use):
         node.networking.apply_forwarding(ForwardingUpdate(seq=2, me=1, gone=("net1",)))
-        await eventually(lambda: node.made() == {"back": "net2"}, what="front is gone")
+        await eventually(lambda: node.engine_networks() == {"back": "net2"}, what="front is gone")
 
 
 async def test_an_engine_that_is_away_for_long_is_logged_once(node):
@@ -523,41 +521,41 @@ async def test_an_engine_that_is_away_for_long_is_logged_once(node):
         raise Refusal(500, "not now")
 
     with node.engine.fault("networks", refuse), capture_logs() as logs:
-        node.tell(FRONT)
+        node.send_records(FRONT)
         await eventually(lambda: len(asked) > 3, what="it is asked again")
     assert [entry["event"] for entry in logs] == ["networks-not-reconciled"]
 
 
-async def test_a_node_without_managers_forwards_by_what_it_knew(fake, directory):
+async def test_a_node_without_managers_uses_its_saved_forwarding_records(fake, directory):
     async with a_node(fake, directory) as node:
         kept = directory / "forwarding"
-        node.tell(FRONT)
+        node.send_records(FRONT)
         await eventually(lambda: kept.exists() and b"front" in kept.read_bytes(), what="it is kept")
     async with a_node(fake, directory) as again:
         assert again.forwarder.tables.networks == {"net1": FRONT}
         assert again.forwarder.tables.me == 1
 
 
-async def test_a_damaged_file_costs_no_more_than_asking_again(fake, directory):
+async def test_a_damaged_forwarding_file_is_treated_as_empty(fake, directory):
     (directory / "forwarding").write_bytes(b"\x01\xc1rubbish")
     async with a_node(fake, directory) as node:
         assert node.networking.tables == ForwardingTables()
 
 
-async def test_leaving_takes_everything_away(node):
-    node.tell(FRONT)
+async def test_leaving_removes_networks_dns_rules_and_saved_records(node):
+    node.send_records(FRONT)
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
     await node.networking.leave()
     assert node.engine.networks == {}
-    assert node.names.stopped
+    assert node.resolver.stopped
     assert node.forwarder.cleared
     assert not (node.directory / "forwarding").exists()
 
 
 @pytest.mark.parametrize("engine", ["away", "hung"])
 async def test_leaving_does_not_depend_on_the_engine(node, autojump_clock, engine):
-    """Its networks are its own; the kernel's state and the resolver are ours."""
-    node.tell(FRONT)
+    """The kernel's rules and the resolver are removed even if the engine's networks cannot be."""
+    node.send_records(FRONT)
     await node.networking.prepare(attached((FRONT, "10.9.1.5")))
 
     def refuse() -> None:
@@ -565,22 +563,22 @@ async def test_leaving_does_not_depend_on_the_engine(node, autojump_clock, engin
 
     with node.engine.fault("networks", refuse if engine == "away" else trio.sleep_forever):
         await node.networking.leave()
-    assert node.names.stopped
+    assert node.resolver.stopped
     assert node.forwarder.cleared
     assert not (node.directory / "forwarding").exists()
 
 
-async def test_what_managers_say_to_a_node_that_leaves_changes_nothing(node):
-    node.tell(FRONT)
+async def test_a_node_that_has_left_ignores_forwarding_updates(node):
+    node.send_records(FRONT)
     await node.networking.leave()
-    node.names.tables = ForwardingTables()
-    node.tell(FRONT, BACK)
+    node.resolver.tables = ForwardingTables()
+    node.send_records(FRONT, BACK)
     await trio.testing.wait_all_tasks_blocked()
-    assert node.names.tables == ForwardingTables()
+    assert node.resolver.tables == ForwardingTables()
     assert not (node.directory / "forwarding").exists()
 
 
-def test_a_change_in_pieces_counts_when_it_is_whole():
+def test_an_update_in_pieces_applies_only_after_its_last_piece():
     records = ForwardingReceiver()
     assert not records.apply(
         ForwardingUpdate(seq=1, full=True, last=False, me=1, networks=(FRONT,))
@@ -594,7 +592,7 @@ def test_a_change_in_pieces_counts_when_it_is_whole():
     assert records.tables == ForwardingTables(me=1)
 
 
-def test_later_pieces_win_and_earlier_tables_stay_as_they_were():
+def test_later_pieces_of_an_update_win_and_unchanged_tables_are_not_copied():
     records = ForwardingReceiver()
     records.apply(ForwardingUpdate(seq=1, full=True, me=1, networks=(FRONT,)))
     before = records.tables
@@ -605,61 +603,62 @@ def test_later_pieces_win_and_earlier_tables_stay_as_they_were():
 
 
 @pytest.mark.parametrize("tasks", [0, 3, 1500])
-async def test_the_file_has_the_same_bytes_however_many_tasks_it_holds(tasks, tmp_path):
+async def test_the_forwarding_file_has_one_encoding_for_small_and_large_tables(tasks, tmp_path):
     tables, file = large_service(tasks, nodes=5), ForwardingFile(tmp_path)
     await file.save(tables)
     assert (tmp_path / "forwarding").read_bytes() == b"\x01" + msgspec.msgpack.encode(tables)
     assert file.load() == tables
 
 
-async def test_a_check_that_repairs_renews_a_resolver_that_is_no_good(node):
-    node.tell(FRONT)
-    node.names.stopped = True
+async def test_a_check_with_fix_restarts_a_broken_resolver(node):
+    node.send_records(FRONT)
+    node.resolver.stopped = True
     assert (await node.networking.check()).resolver == "it does not run"
     assert (await node.networking.check(fix=True)).resolver == ""
 
 
-async def test_a_check_names_what_is_wrong_and_repairs_nothing(fake, directory, autojump_clock):
-    """Unless it is asked to; then it says what is right again, and what is not."""
+async def test_a_network_check_lists_differences_and_repairs_only_with_fix(
+    fake, directory, autojump_clock
+):
     async with a_node(fake, directory) as node:
         assert "no manager has sent" in (await node.networking.check()).failure
-        node.tell(FRONT)
-        well = await node.networking.check()
-        assert (well.differences, well.failure, well.resolver, well.mtu) == ((), "", "", 1450)
-        node.forwarder.wrong = ["route gone!", "rule gone"]
-        looked = await node.networking.check()
-        assert (looked.differences, looked.repaired) == (("route gone!", "rule gone"), ())
+        node.send_records(FRONT)
+        clean = await node.networking.check()
+        assert (clean.differences, clean.failure, clean.resolver, clean.mtu) == ((), "", "", 1450)
+        node.forwarder.drift = ["route gone!", "rule gone"]
+        unfixed = await node.networking.check()
+        assert (unfixed.differences, unfixed.repaired) == (("route gone!", "rule gone"), ())
         fixed = await node.networking.check(fix=True)
         assert (fixed.differences, fixed.repaired) == (("rule gone",), ("route gone!",))
-        node.forwarder.wrong = [f"route {n}" for n in range(60)]
+        node.forwarder.drift = [f"route {n}" for n in range(60)]
         many = await node.networking.check()
         assert (len(many.differences), many.more) == (50, 10)
 
 
-async def test_a_check_names_nothing_that_is_only_on_its_way(fake, directory, autojump_clock):
-    """The kernel is always a little behind tasks that come and go, each moment in another thing."""
+async def test_a_network_check_ignores_transient_differences(fake, directory, autojump_clock):
+    """The kernel always lags a little behind tasks that come and go."""
     async with a_node(fake, directory) as node:
-        node.tell(FRONT)
-        node.forwarder.passing = ["port of one", "port of another"]
-        found = await node.networking.check()
-        assert (found.differences, found.repaired) == ((), ())
-        node.forwarder.wrong = ["route gone"]
-        node.forwarder.passing = ["port of one", "port of another"]
+        node.send_records(FRONT)
+        node.forwarder.transient_drift = ["port of one", "port of another"]
+        report = await node.networking.check()
+        assert (report.differences, report.repaired) == ((), ())
+        node.forwarder.drift = ["route gone"]
+        node.forwarder.transient_drift = ["port of one", "port of another"]
         assert (await node.networking.check()).differences == ("route gone",)
 
 
-async def test_a_check_says_why_kernel_and_names_lag_behind(fake, directory):
+async def test_a_network_check_reports_failures_of_forwarder_and_resolver(fake, directory):
     async with a_node(fake, directory) as node:
-        node.tell(FRONT)
-        node.forwarder.failure, node.names.stopped = "nft: out of memory", True
-        found = await node.networking.check()
-        assert (found.failure, found.resolver) == ("nft: out of memory", "it does not run")
+        node.send_records(FRONT)
+        node.forwarder.failure, node.resolver.stopped = "nft: out of memory", True
+        report = await node.networking.check()
+        assert (report.failure, report.resolver) == ("nft: out of memory", "it does not run")
         assert (await node.networking.check(fix=True)).failure == "nft: out of memory"
         assert (await node.networking.desired_plan())[1] == "nft: out of memory"
 
 
-async def test_a_network_that_is_made_during_a_sweep_stays(node):
-    """The sweep began before anybody knew of it, and finds it without a container in it."""
+async def test_a_network_that_is_created_during_a_prune_is_kept(node):
+    """The prune began before the network was known, and finds it without containers."""
     reached, release = trio.Event(), trio.Event()
 
     async def first_waits() -> None:
@@ -668,25 +667,25 @@ async def test_a_network_that_is_made_during_a_sweep_stays(node):
             await release.wait()
 
     with node.engine.fault("GET /networks", first_waits):
-        node.tell(FRONT)
+        node.send_records(FRONT)
         await reached.wait()
-        node.tell(FRONT, BACK)
+        node.send_records(FRONT, BACK)
         await node.networking.prepare(attached((BACK, "10.9.2.5")))
         listed = node.engine.count("GET /networks")
         release.set()
         await eventually(lambda: node.engine.count("GET /networks") > listed)
-    assert "back" in node.made()
+    assert "back" in node.engine_networks()
 
 
 def stopping(node: Node, *others: TaskRecord, drain: str = "") -> Assignment:
-    """A task that is to stop, of a service that has others too."""
+    """Set up a task that is about to stop, in a service that also has the ``others``."""
     labels = {DRAIN.name: drain} if drain else {}
-    ours = replace(
+    assignment = replace(
         task(labels=labels), attachments=(Attachment("net1", "10.9.1.5"),), service_id="web"
     )
     service = ServiceRecord(id="web", name="web", attachments=(Attachment("net1", "10.9.1.2"),))
-    node.tell(FRONT, tasks=(as_record(ours), *others), services=(service,))
-    return ours
+    node.send_records(FRONT, tasks=(as_record(assignment), *others), services=(service,))
+    return assignment
 
 
 OTHER = TaskRecord(
@@ -700,14 +699,13 @@ OTHER = TaskRecord(
 
 
 async def test_a_task_is_not_stopped_while_clients_use_their_connections(node, autojump_clock):
-    ours = stopping(node, OTHER)
+    assignment = stopping(node, OTHER)
     node.forwarder.busy = [2, 1, 1]
-    await node.networking.drain_connections(ours)
-    assert node.forwarder.looks == 4
+    await node.networking.drain_connections(assignment)
+    assert node.forwarder.count_calls == 4
 
 
-async def test_clients_that_never_leave_are_not_waited_for_for_ever(node, autojump_clock):
-    """But for some seconds, or as long as the service says."""
+async def test_draining_ends_after_the_drain_period_of_the_service(node, autojump_clock):
     for drain, seconds in (("", 15.0), ("3", 3.0), ("0", 0.0)):
         node.forwarder.busy = [1] * 1000
         began = trio.current_time()
@@ -722,41 +720,41 @@ async def test_clients_that_never_leave_are_not_waited_for_for_ever(node, autoju
         (replace(OTHER, serving=False),),
         (replace(OTHER, weight=0),),
         (replace(OTHER, service_id="else"),),
-        (replace(OTHER, node=9),),  # of which this node knows nothing
+        (replace(OTHER, node=9),),  # an unknown node
     ],
 )
-async def test_nobody_waits_for_clients_that_have_no_other_task_to_go_to(node, others):
-    ours = stopping(node, *others)
+async def test_a_task_is_not_drained_if_its_service_has_no_other_backend(node, others):
+    assignment = stopping(node, *others)
     node.forwarder.busy = [1] * 1000
-    await node.networking.drain_connections(ours)
-    assert node.forwarder.looks == 0
+    await node.networking.drain_connections(assignment)
+    assert node.forwarder.count_calls == 0
 
 
 @pytest.mark.parametrize(
     ("desired", "others", "seconds"),
     [(TaskState.REMOVE, (), 15), (TaskState.SHUTDOWN, (), 0), (TaskState.REMOVE, (OTHER,), 0)],
 )
-async def test_only_a_task_that_falls_asleep_waits_for_silent_connections(
+async def test_only_a_task_that_scales_to_zero_waits_for_idle_connections(
     node, autojump_clock, desired, others, seconds
 ):
-    ours = replace(stopping(node), desired=desired)
+    assignment = replace(stopping(node), desired=desired)
     service = ServiceRecord(id="web", name="web", on_demand=True)
-    node.tell(FRONT, tasks=(as_record(ours), *others), services=(service,))
+    node.send_records(FRONT, tasks=(as_record(assignment), *others), services=(service,))
     began = trio.current_time()
-    await node.networking.drain_connections(ours)
+    await node.networking.drain_connections(assignment)
     assert trio.current_time() - began == pytest.approx(seconds)
 
 
-async def test_a_removed_service_is_not_waited_for(node):
-    ours = stopping(node, OTHER)
-    node.tell(FRONT, tasks=(as_record(ours), OTHER))
-    await node.networking.drain_connections(ours)
-    assert node.forwarder.looks == 0
+async def test_the_task_of_a_removed_service_is_not_drained(node):
+    assignment = stopping(node, OTHER)
+    node.send_records(FRONT, tasks=(as_record(assignment), OTHER))
+    await node.networking.drain_connections(assignment)
+    assert node.forwarder.count_calls == 0
 
 
 async def test_connections_are_counted_by_task(node):
-    """In all of its networks; what is not here has none to tell of."""
+    """All its networks count; remote and unknown tasks are left out."""
     both = (Attachment("net1", "10.9.1.5"), Attachment("net2", "10.9.2.5"))
     near = replace(OTHER, id="near", attachments=both)
-    node.tell(FRONT, BACK, tasks=(near, replace(OTHER, id="far", node=2)))
+    node.send_records(FRONT, BACK, tasks=(near, replace(OTHER, id="far", node=2)))
     assert await node.networking.connections(["near", "far", "unknown"]) == {"near": 4}

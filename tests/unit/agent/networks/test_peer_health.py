@@ -49,14 +49,14 @@ def test_a_peer_that_relapses_must_answer_for_longer():
     assert silent_after(history, "--++") == ".SS."
 
 
-def test_a_peer_of_an_older_release_is_judged_only_if_it_has_answered_before():
+def test_a_peer_of_an_older_version_can_be_silent_only_if_it_has_answered_before():
     history = PeerProbeHistory()
     history.record_round({2: True, 3: None})
     history.record_round({2: None, 3: None})
     assert history.record_round({2: None, 3: None}) == {2}
 
 
-def test_a_partial_round_keeps_what_is_known_of_other_peers():
+def test_a_partial_probe_round_keeps_the_state_of_other_peers():
     history = PeerProbeHistory()
     history.record_round({2: False, 3: True})
     history.record_round({2: False, 3: False})
@@ -82,13 +82,13 @@ def test_probes_never_take_the_last_backends_of_a_service(silent, peer, task, ex
         for name in ("web1", "web2", "db2", "api2", "api3")
     }
     peers["n3"], tasks["api3"] = replace(peers["n3"], **peer), replace(tasks["api3"], **task)
-    left = avoid_silent(ForwardingTables(me=1, peers=peers, tasks=tasks), silent)
-    assert left.peers == peers
-    assert {task.id for task in left.tasks.values() if task.serving} == {"web1", "db2", *expected}
+    result = avoid_silent(ForwardingTables(me=1, peers=peers, tasks=tasks), silent)
+    assert result.peers == peers
+    assert {task.id for task in result.tasks.values() if task.serving} == {"web1", "db2", *expected}
 
 
 def with_tasks(**networks: str) -> ForwardingTables:
-    """Node 1 of three. The task ``web2`` is of ``web``, on node 2; ``shop`` is published."""
+    """Tables of node 1. Task ``web2`` belongs to ``web``, on node 2; ``shop`` is published."""
     return ForwardingTables(
         me=1,
         peers={
@@ -128,14 +128,13 @@ def test_only_tunnels_that_both_ends_have_built_are_probed(tasks, probed):
     assert separate_tunnels(with_tasks(**tasks)) == probed
 
 
-def test_a_silent_tunnel_costs_neither_plain_networks_nor_last_backends():
+def test_a_silent_tunnel_does_not_affect_plain_networks_or_last_backends():
     tables = with_tasks(web2="open", web3="open", api2="hidden", api3="hidden", db2="hidden")
-    left = avoid_silent(tables, {tunnel_of(2)})
-    assert [task.id for task in left.tasks.values() if not task.serving] == ["api2"]
+    result = avoid_silent(tables, {tunnel_of(2)})
+    assert [task.id for task in result.tasks.values() if not task.serving] == ["api2"]
 
 
-async def test_a_node_without_a_descriptor_to_ask_with_judges_nobody(monkeypatch):
-    """And its daemon does not end."""
+async def test_probing_without_free_file_descriptors_gives_no_results(monkeypatch):
 
     def none_left(*_: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
@@ -146,25 +145,25 @@ async def test_a_node_without_a_descriptor_to_ask_with_judges_nobody(monkeypatch
 
 
 class Node:
-    """A node with one other, and perhaps a manager."""
+    """A peer monitor with one simulated peer, and with or without a manager."""
 
     def __init__(self) -> None:
         self.alone_since: float | None = None
         self.answers = True
-        self.asked = 0
+        self.probes = 0
         self.silent: frozenset[int] = frozenset()
-        self.lookout = PeerMonitor(self.alone, self.ask, self.tell)
+        self.monitor = PeerMonitor(self.alone, self.probe, self.on_change)
 
     def alone(self) -> Seconds:
         since = self.alone_since
         return Seconds(0 if since is None else trio.current_time() - since)
 
-    async def ask(self, _only) -> dict[int, bool]:
+    async def probe(self, _only) -> dict[int, bool]:
         await trio.lowlevel.checkpoint()
-        self.asked += 1
+        self.probes += 1
         return {2: self.answers}
 
-    def tell(self, numbers: frozenset[int]) -> None:
+    def on_change(self, numbers: frozenset[int]) -> None:
         self.silent = numbers
 
 
@@ -172,41 +171,41 @@ class Node:
 async def test_a_silent_peer_is_avoided_until_it_answers(nursery, autojump_clock, is_alone, within):
     node = Node()
     node.alone_since = trio.current_time() if is_alone else None
-    nursery.start_soon(node.lookout.run)
+    nursery.start_soon(node.monitor.run)
     await trio.sleep(60)
     for answers, silent in ((False, {2}), (True, set())):
         node.answers = answers
         await trio.sleep(within)
         assert node.silent == silent
-        asked = node.asked
+        probes = node.probes
         await trio.sleep(100)
-        assert is_alone or silent or node.asked - asked <= 100 / IDLE_ROUND + 1
+        assert is_alone or silent or node.probes - probes <= 100 / IDLE_ROUND + 1
 
 
-async def test_idle_questions_do_not_grow_with_the_cluster(autojump_clock):
-    async def questions(peers: int) -> int:
+async def test_the_rate_of_idle_probes_does_not_grow_with_the_cluster(autojump_clock):
+    async def count_probes(peers: int) -> int:
         rounds = []
 
-        async def ask(_only) -> dict[int, bool]:
+        async def probe(_only) -> dict[int, bool]:
             rounds.append(peers)
             return dict.fromkeys(range(peers), True)
 
         with trio.move_on_after(1200):
-            await PeerMonitor(lambda: Seconds(0), ask, lambda _: None).run()
+            await PeerMonitor(lambda: Seconds(0), probe, lambda _: None).run()
         return sum(rounds[1:])
 
-    assert 0 < await questions(600) <= 1.1 * await questions(60)
+    assert 0 < await count_probes(600) <= 1.1 * await count_probes(60)
 
 
-async def test_a_silent_peer_of_a_large_cluster_is_asked_before_the_next_round(autojump_clock):
-    changes, asked = [], []
+async def test_a_silent_peer_of_a_large_cluster_is_probed_between_full_rounds(autojump_clock):
+    changes, probes = [], []
 
-    async def ask(only) -> dict[int, bool]:
-        asked.append(only)
-        return {n: n != 2 or len(asked) > 5 for n in only or range(500)}
+    async def probe(only) -> dict[int, bool]:
+        probes.append(only)
+        return {n: n != 2 or len(probes) > 5 for n in only or range(500)}
 
     with trio.move_on_after(60):
-        await PeerMonitor(lambda: Seconds(0), ask, changes.append).run()
-    assert asked.count(None) == 1
+        await PeerMonitor(lambda: Seconds(0), probe, changes.append).run()
+    assert probes.count(None) == 1
     assert {2} in changes
     assert not changes[-1]

@@ -1,4 +1,4 @@
-"""Who is behind a port: the engine is asked, and nobody who may be another is believed."""
+"""Finding the container behind a bridge port, from the engine's data only."""
 
 import os
 import random
@@ -21,12 +21,12 @@ MAC = "02:42:0a:09:01:05"
 OWNER = PortOwner("10.9.1.5", MAC)
 
 
-class FakeKernel:
-    """Remembers who was named, and by which namespace."""
+class FakeForwarder:
+    """A forwarder that records the port owners that it gets, with their namespaces."""
 
     def __init__(self) -> None:
         self.ports: Mapping[str, BridgePort] = {}
-        self.met: list[tuple[int, Mapping[str, PortOwner]]] = []
+        self.identified: list[tuple[int, Mapping[str, PortOwner]]] = []
         self._changed = trio.Event()
 
     def plug(self, *ports: BridgePort) -> None:
@@ -39,99 +39,101 @@ class FakeKernel:
 
     async def set_port_owners(self, containers: Sequence[Sandbox]) -> None:
         await trio.lowlevel.checkpoint()
-        self.met += [(os.fstat(one.namespace).st_ino, one.endpoints) for one in containers]
+        self.identified += [
+            (os.fstat(sandbox.namespace).st_ino, sandbox.endpoints) for sandbox in containers
+        ]
 
 
 class Rig:
-    def __init__(self, fake: FakeEngine, kernel: FakeKernel) -> None:
-        self.fake, self.kernel = fake, kernel
+    def __init__(self, fake: FakeEngine, forwarder: FakeForwarder) -> None:
+        self.fake, self.forwarder = fake, forwarder
 
-    def container(self, name: str, **place: str) -> dict[str, Any]:
-        """One whose process is this one, in network net1."""
-        endpoint = {"NetworkID": "n1", "IPAddress": "10.9.1.5", "MacAddress": MAC} | place
+    def container(self, name: str, **overrides: str) -> dict[str, Any]:
+        """Add a container in network net1 whose process is the test's own."""
+        endpoint = {"NetworkID": "n1", "IPAddress": "10.9.1.5", "MacAddress": MAC} | overrides
         state = {"Status": "running", "Running": True, "Pid": os.getpid()}
-        made = {
+        container = {
             "Id": name,
             "Name": f"/{name}",
             "Config": {"Labels": {}, "Healthcheck": None},
             "State": state,
             "NetworkSettings": {"Networks": {"front": endpoint}},
         }
-        self.fake.containers[name] = made
-        return made
+        self.fake.containers[name] = container
+        return container
 
 
 @pytest.fixture
 async def rig(fake, nursery):
     fake.networks["n1"] = {"Id": "n1", "Name": "front", "Labels": {NETWORK_LABEL: "net1"}}
     fake.networks["n2"] = {"Id": "n2", "Name": "bridge", "Labels": {}}
-    kernel = FakeKernel()
+    forwarder = FakeForwarder()
     engine = Engine(fake.socket_path)
-    part = PortOwnerResolver(engine, kernel, rng=random.Random(1))
-    nursery.start_soon(part.run)
+    resolver = PortOwnerResolver(engine, forwarder, rng=random.Random(1))
+    nursery.start_soon(resolver.run)
     await eventually(lambda: fake.count("GET /events") == 1)
-    yield Rig(fake, kernel)
+    yield Rig(fake, forwarder)
     nursery.cancel_scope.cancel()
 
 
-def here() -> int:
+def own_namespace() -> int:
     return os.stat("/proc/self/ns/net").st_ino  # noqa: PTH116  # followed, it is no path
 
 
-async def test_a_container_is_named_when_it_starts(rig):
-    """Before anybody looked at ports: with its namespace, and what it was given at our bridges."""
-    made = rig.container("web", MacAddress=MAC.upper())
-    made["NetworkSettings"]["Networks"]["other"] = {
+async def test_a_containers_port_is_identified_when_it_starts(rig):
+    """The forwarder gets its namespace and its addresses on the cluster's bridges."""
+    container = rig.container("web", MacAddress=MAC.upper())
+    container["NetworkSettings"]["Networks"]["other"] = {
         "NetworkID": "n2", "IPAddress": "172.17.0.2", "MacAddress": "02:42:ac:11:00:02",
     }  # fmt: skip
-    rig.fake._emit("start", made)
-    await eventually(lambda: rig.kernel.met == [(here(), {"sl-net1": OWNER})])
+    rig.fake._emit("start", container)
+    await eventually(lambda: rig.forwarder.identified == [(own_namespace(), {"sl-net1": OWNER})])
 
 
-async def test_a_port_that_nobody_named_has_the_engine_asked_until_it_is_known(rig, monkeypatch):
-    """For those of whom it is not known; in the beginning a process may not be there yet."""
+async def test_the_owner_of_an_unknown_port_is_searched_until_it_is_found(rig, monkeypatch):
+    """Only unidentified containers are inspected; a process may not exist at first."""
     monkeypatch.setattr(port_owners, "SEARCH_INTERVAL", 0)
     rig.container("known")
-    made = rig.container("late", IPAddress="10.9.1.6")
-    state = made["State"] | {}
-    made["State"] |= {"Running": False, "Pid": 0}
-    rig.kernel.plug(BridgePort("sl-net1", 7, 1, OWNER), BridgePort("sl-net1", 8, 2))
+    container = rig.container("late", IPAddress="10.9.1.6")
+    state = container["State"] | {}
+    container["State"] |= {"Running": False, "Pid": 0}
+    rig.forwarder.plug(BridgePort("sl-net1", 7, 1, OWNER), BridgePort("sl-net1", 8, 2))
     await eventually(lambda: rig.fake.count("GET /containers/late/json") >= 2)
-    assert rig.kernel.met == []
-    made["State"] = state
-    await eventually(lambda: bool(rig.kernel.met))
-    assert rig.kernel.met[0][1] == {"sl-net1": PortOwner("10.9.1.6", MAC)}
+    assert rig.forwarder.identified == []
+    container["State"] = state
+    await eventually(lambda: bool(rig.forwarder.identified))
+    assert rig.forwarder.identified[0][1] == {"sl-net1": PortOwner("10.9.1.6", MAC)}
     assert rig.fake.count("GET /containers/known/json") == 0
 
 
-async def test_a_process_that_may_be_anothers_is_not_believed(rig):
-    """It ended, and its number was given to another one, while it was looked at."""
-    made = rig.container("web")
-    asked = 0
+async def test_a_namespace_is_discarded_if_the_containers_pid_changed_meanwhile(rig):
+    """The process may have ended, and its PID been reused."""
+    container = rig.container("web")
+    inspections = 0
 
     def restart() -> None:
-        nonlocal asked
-        asked += 1
-        made["State"]["Pid"] = os.getpid() if asked == 1 else os.getppid()
+        nonlocal inspections
+        inspections += 1
+        container["State"]["Pid"] = os.getpid() if inspections == 1 else os.getppid()
 
     with rig.fake.fault("GET /containers/web/json", restart):
-        rig.fake._emit("start", made)
-        await eventually(lambda: asked == 2)
+        rig.fake._emit("start", container)
+        await eventually(lambda: inspections == 2)
     rig.container("next")
     rig.fake._emit("start", rig.fake.containers["next"])
-    await eventually(lambda: bool(rig.kernel.met))
-    assert len(rig.kernel.met) == 1
+    await eventually(lambda: bool(rig.forwarder.identified))
+    assert len(rig.forwarder.identified) == 1
 
 
-@pytest.mark.parametrize("place", [{"IPAddress": ""}, {"MacAddress": "} drop"}])
-async def test_what_is_no_address_is_left_out(rig, place):
-    rig.fake._emit("start", rig.container("odd", **place))
+@pytest.mark.parametrize("overrides", [{"IPAddress": ""}, {"MacAddress": "} drop"}])
+async def test_a_container_with_an_invalid_address_is_skipped(rig, overrides):
+    rig.fake._emit("start", rig.container("odd", **overrides))
     rig.fake._emit("start", rig.container("even"))
-    await eventually(lambda: bool(rig.kernel.met))
-    assert rig.kernel.met == [(here(), {"sl-net1": OWNER})]
+    await eventually(lambda: bool(rig.forwarder.identified))
+    assert rig.forwarder.identified == [(own_namespace(), {"sl-net1": OWNER})]
 
 
-async def test_an_engine_that_fails_is_asked_again(rig):
+async def test_the_search_for_port_owners_is_retried_after_an_engine_error(rig):
     rig.container("web")
     failures = [Refusal(500, "busy"), Refusal(500, "busy")]
 
@@ -140,15 +142,15 @@ async def test_an_engine_that_fails_is_asked_again(rig):
             raise failures.pop()
 
     with rig.fake.fault("GET /networks", fail):
-        rig.kernel.plug(BridgePort("sl-net1", 8, 2))
-        await eventually(lambda: bool(rig.kernel.met))
+        rig.forwarder.plug(BridgePort("sl-net1", 8, 2))
+        await eventually(lambda: bool(rig.forwarder.identified))
 
 
-async def test_a_start_does_not_repeat_the_search(rig, monkeypatch):
+async def test_a_container_start_does_not_repeat_the_search_for_port_owners(rig, monkeypatch):
     monkeypatch.setattr(port_owners, "SEARCH_INTERVAL", 1000)
     rig.container("first")
-    rig.kernel.plug(BridgePort("sl-net1", 8, 2))
-    await eventually(lambda: len(rig.kernel.met) == 1)
+    rig.forwarder.plug(BridgePort("sl-net1", 8, 2))
+    await eventually(lambda: len(rig.forwarder.identified) == 1)
     rig.fake._emit("start", rig.container("second"))
-    await eventually(lambda: len(rig.kernel.met) >= 2)
+    await eventually(lambda: len(rig.forwarder.identified) >= 2)
     assert rig.fake.count("GET /containers/json") == 1

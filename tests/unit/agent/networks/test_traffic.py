@@ -1,4 +1,4 @@
-"""What a node reports of its kernel's counters, and when."""
+"""What a node reports about the traffic of its tasks, and when."""
 
 import pytest
 import trio
@@ -86,7 +86,7 @@ async def test_totals_add_up_over_addresses_and_reloaded_rules(node, autojump_cl
     assert node.sent[-1].tasks["task"] == TaskTraffic(opened=35, failed=4, idle=10)
 
 
-async def test_open_connections_and_datagrams_are_traffic(node, autojump_clock):
+async def test_open_connections_and_datagrams_keep_a_task_from_being_idle(node, autojump_clock):
     node.open = 1
     await node.follow(AWAKE, 201)
     assert node.latest.tasks["task"] == TaskTraffic(open=1)
@@ -97,7 +97,7 @@ async def test_open_connections_and_datagrams_are_traffic(node, autojump_clock):
     assert [report.tasks["task"] for report in node.sent[1:]] == [TaskTraffic()] * 2
 
 
-async def test_figures_that_cannot_be_read_are_withdrawn(node, autojump_clock):
+async def test_traffic_figures_are_withdrawn_if_the_counters_cannot_be_read(node, autojump_clock):
     await node.follow(AWAKE, 1)
     node.counts = None
     await trio.sleep(10)
@@ -105,7 +105,7 @@ async def test_figures_that_cannot_be_read_are_withdrawn(node, autojump_clock):
 
 
 @pytest.mark.parametrize(("plan", "seconds"), [(AWAKE, 0), (ASLEEP, 80)])
-async def test_a_client_waits_until_a_task_serves_or_it_gives_up(
+async def test_a_client_counts_as_waiting_until_a_task_serves_or_it_times_out(
     node, autojump_clock, plan, seconds
 ):
     await node.follow(ASLEEP, 1)
@@ -117,7 +117,9 @@ async def test_a_client_waits_until_a_task_serves_or_it_gives_up(
     assert node.sent[-1].waiting == {}
 
 
-async def test_the_leader_hears_when_the_log_fails_and_when_it_works_again(node, autojump_clock):
+async def test_failure_and_recovery_of_client_detection_are_reported_to_the_leader(
+    node, autojump_clock
+):
     for node.has_log in (False, True):
         await node.follow(ASLEEP, 35)
     assert node.sent == [TrafficReport(cannot_wake=True), TrafficReport()]

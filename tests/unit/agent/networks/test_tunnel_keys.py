@@ -1,4 +1,4 @@
-"""Keys of tunnels: when they are replaced, where they are kept, and who hears of them."""
+"""Tunnel keys: when they are rotated, how they are stored, and what is announced."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -25,7 +25,7 @@ from swarmlet.model.tunnels import TunnelKeys, is_key
 from swarmlet.net.plan.facts import LocalTunnel
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
-PACE = RotationSchedule()
+SCHEDULE = RotationSchedule()
 HOUR = Nanos(3600 * SECOND)
 START = Instant(1_000_000 * SECOND)
 OLD, NEW = tunnel_keys.new_key(), tunnel_keys.new_key()
@@ -40,12 +40,12 @@ def at(seconds: float) -> int:
     return after(seconds) // SECOND
 
 
-def coming() -> TunnelKeyring:
+def ring_with_new_key() -> TunnelKeyring:
     return with_new_key(RING, NEW, START)
 
 
-def taken(ring: TunnelKeyring, step: RotationStep, key: str, now: Instant) -> TunnelKeyring:
-    """What comes of a step."""
+def apply_step(ring: TunnelKeyring, step: RotationStep, key: str, now: Instant) -> TunnelKeyring:
+    """The keyring after a rotation step."""
     match step:
         case RotationStep.WAIT | RotationStep.BLOCKED:
             return ring
@@ -57,55 +57,70 @@ def taken(ring: TunnelKeyring, step: RotationStep, key: str, now: Instant) -> Tu
             return without_old_key(ring)
 
 
-def test_a_key_serves_for_its_period():
-    assert next_rotation_step(RING, ({}, {}), after(12 * 3600 - 1), PACE) is RotationStep.WAIT
-    assert next_rotation_step(RING, ({}, {}), after(12 * 3600), PACE) is RotationStep.MAKE
+def test_a_new_tunnel_key_is_created_after_the_rotation_period():
+    assert next_rotation_step(RING, ({}, {}), after(12 * 3600 - 1), SCHEDULE) is RotationStep.WAIT
+    assert next_rotation_step(RING, ({}, {}), after(12 * 3600), SCHEDULE) is RotationStep.MAKE
 
 
-def test_a_new_key_is_used_when_all_who_exchange_packets_have_it():
-    """Who is silent for longer than a session lasts loses nothing."""
+def test_a_new_key_is_used_when_all_active_peers_have_it():
+    """A peer without a handshake for longer than a session lasts is not waited for."""
     talking, silent = {2: at(20), 3: at(35)}, {4: at(20 - 181)}
     for known, step in (
         ({}, RotationStep.WAIT),
         ({2: at(39)}, RotationStep.WAIT),
         ({2: at(39), 3: at(39)}, RotationStep.SWITCH),
     ):
-        assert next_rotation_step(coming(), (talking | silent, known), after(40), PACE) is step
-    assert next_rotation_step(coming(), ({}, {}), after(29), PACE) is RotationStep.WAIT
-    assert next_rotation_step(coming(), ({}, {}), after(30), PACE) is RotationStep.SWITCH
+        assert (
+            next_rotation_step(ring_with_new_key(), (talking | silent, known), after(40), SCHEDULE)
+            is step
+        )
+    assert (
+        next_rotation_step(ring_with_new_key(), ({}, {}), after(29), SCHEDULE) is RotationStep.WAIT
+    )
+    assert (
+        next_rotation_step(ring_with_new_key(), ({}, {}), after(30), SCHEDULE)
+        is RotationStep.SWITCH
+    )
 
 
 def test_a_handshake_by_an_earlier_key_of_the_lane_does_not_count():
     assert (
-        next_rotation_step(coming(), ({2: at(35)}, {2: at(-5)}), after(40), PACE)
+        next_rotation_step(ring_with_new_key(), ({2: at(35)}, {2: at(-5)}), after(40), SCHEDULE)
         is RotationStep.WAIT
     )
 
 
-def test_one_that_hears_of_nothing_does_not_keep_the_others_from_new_keys():
-    assert next_rotation_step(coming(), ({2: at(1799)}, {}), after(1799), PACE) is RotationStep.WAIT
+def test_a_peer_that_is_not_ready_delays_a_key_rotation_only_for_a_while():
     assert (
-        next_rotation_step(coming(), ({2: at(1799)}, {}), after(1800), PACE) is RotationStep.SWITCH
+        next_rotation_step(ring_with_new_key(), ({2: at(1799)}, {}), after(1799), SCHEDULE)
+        is RotationStep.WAIT
+    )
+    assert (
+        next_rotation_step(ring_with_new_key(), ({2: at(1799)}, {}), after(1800), SCHEDULE)
+        is RotationStep.SWITCH
     )
 
 
 def test_an_old_key_is_kept_while_it_is_used():
-    ring = with_lane_switched(coming(), START)
+    ring = with_lane_switched(ring_with_new_key(), START)
     assert ring.lanes[ring.lane] == NEW
-    assert next_rotation_step(ring, ({}, {}), after(599), PACE) is RotationStep.WAIT
-    assert next_rotation_step(ring, ({2: at(500)}, {}), after(600), PACE) is RotationStep.WAIT
-    assert next_rotation_step(ring, ({2: at(500)}, {}), after(681), PACE) is RotationStep.FORGET
+    assert next_rotation_step(ring, ({}, {}), after(599), SCHEDULE) is RotationStep.WAIT
+    assert next_rotation_step(ring, ({2: at(500)}, {}), after(600), SCHEDULE) is RotationStep.WAIT
+    assert next_rotation_step(ring, ({2: at(500)}, {}), after(681), SCHEDULE) is RotationStep.FORGET
     assert (
-        next_rotation_step(ring, ({2: at(12 * 3600)}, {}), after(12 * 3600), PACE)
+        next_rotation_step(ring, ({2: at(12 * 3600)}, {}), after(12 * 3600), SCHEDULE)
         is RotationStep.FORGET
     )
     assert without_old_key(ring).lanes == ("", NEW)
 
 
-@pytest.mark.parametrize("ring", [RING, coming(), with_lane_switched(coming(), START)])
-def test_a_clock_that_was_set_back_keeps_no_key_for_ever(ring):
+@pytest.mark.parametrize(
+    "ring", [RING, ring_with_new_key(), with_lane_switched(ring_with_new_key(), START)]
+)
+def test_a_clock_that_was_set_back_does_not_block_key_rotation(ring):
     assert (
-        next_rotation_step(ring, ({2: at(0)}, {2: at(0)}), after(-1), PACE) is not RotationStep.WAIT
+        next_rotation_step(ring, ({2: at(0)}, {2: at(0)}), after(-1), SCHEDULE)
+        is not RotationStep.WAIT
     )
 
 
@@ -114,34 +129,37 @@ def test_a_clock_that_was_set_back_keeps_no_key_for_ever(ring):
         st.tuples(st.integers(0, 20_000), st.sets(st.integers(0, 5)), st.sets(st.integers(0, 5)))
     )
 )
-def test_no_lane_that_is_in_use_is_changed_before_its_time(moments):
-    """Whatever happens: the key by which the node sends stays, and an idle one that is used."""
+def test_key_rotation_never_changes_a_lane_that_is_in_use_too_early(moments):
+    """The sending lane's key always stays, and the idle lane's key stays while it is used."""
     ring, now = RING, START
     for number, (pause, first, second) in enumerate(moments):
         now = Instant(now + pause * SECOND)
         seen = [dict.fromkeys(nodes, now // SECOND) for nodes in (first, second)]
-        step = next_rotation_step(ring, seen, now, PACE)
-        new = taken(ring, step, f"key{number}", now)
+        step = next_rotation_step(ring, seen, now, SCHEDULE)
+        new = apply_step(ring, step, f"key{number}", now)
         assert new.lanes[ring.lane] == ring.lanes[ring.lane]
         if step is RotationStep.SWITCH:
             assert new.lanes[new.lane]
-            assert set(seen[ring.lane]) <= set(seen[ring.idle_lane]) or now - ring.made >= PACE.most
+            assert (
+                set(seen[ring.lane]) <= set(seen[ring.idle_lane])
+                or now - ring.made >= SCHEDULE.most
+            )
         if step is RotationStep.FORGET:
-            assert not seen[ring.idle_lane] or now - ring.since >= PACE.period
+            assert not seen[ring.idle_lane] or now - ring.since >= SCHEDULE.period
         ring = new
 
 
-class FakeTunnels:
-    """A forwarder that takes keys."""
+class FakeForwarder:
+    """A forwarder that records the keys that it gets."""
 
     def __init__(self) -> None:
-        self.unable = ""
+        self.unsupported = ""
         self.given: list[tuple[LocalTunnel | None, dict[str, str], str]] = []
         self.seen: tuple[dict[int, int], dict[int, int]] = ({}, {})
 
     async def encryption_unsupported_reason(self) -> str:
         await trio.lowlevel.checkpoint()
-        return self.unable
+        return self.unsupported
 
     def set_tunnel(
         self, tunnel: LocalTunnel | None, private: Mapping[str, str], reason: str = ""
@@ -157,24 +175,24 @@ class Rig:
     def __init__(self, directory: Path) -> None:
         self.now = START
         self.directory = directory
-        self.tunnels = FakeTunnels()
+        self.forwarder = FakeForwarder()
         self.tables = ForwardingTables()
-        self.heard: list[TunnelKeys | None] = []
+        self.announced: list[TunnelKeys | None] = []
 
-    async def hear(self, times: int) -> None:
-        """Until others were told so often; the file is written in a thread, in real time."""
-        while len(self.heard) < times:  # noqa: ASYNC110  # the clock moves by sleeping
+    async def wait_announced(self, times: int) -> None:
+        """Wait for this many announcements; the file is written in a thread, in real time."""
+        while len(self.announced) < times:  # noqa: ASYNC110  # the clock moves by sleeping
             await trio.sleep(1)
 
-    def keeper(self) -> TunnelKeyManager:
-        keeper = TunnelKeyManager(
+    def key_manager(self) -> TunnelKeyManager:
+        key_manager = TunnelKeyManager(
             self.directory,
-            self.tunnels,
-            lambda: self.heard.append(keeper.public),
+            self.forwarder,
+            lambda: self.announced.append(key_manager.public),
             clock=lambda: self.now,
             tables=lambda: self.tables,
         )
-        return keeper
+        return key_manager
 
 
 @pytest.fixture
@@ -182,13 +200,13 @@ def rig(tmp_path):
     return Rig(tmp_path / "forwarding")
 
 
-async def test_only_public_keys_are_told(rig, nursery):
-    """The private one is for the tunnels, and for a file that only its owner may read."""
-    keeper = rig.keeper()
-    await nursery.start(keeper.run)
-    ((own, private, _),) = rig.tunnels.given
+async def test_only_public_keys_are_announced(rig, nursery):
+    """The private key goes to the tunnels, and into a file that only its owner may read."""
+    key_manager = rig.key_manager()
+    await nursery.start(key_manager.run)
+    ((own, private, _),) = rig.forwarder.given
     assert own is not None
-    assert rig.heard == [own.keys] == [keeper.public]
+    assert rig.announced == [own.keys] == [key_manager.public]
     (secret,) = filter(None, private.values())
     assert tunnel_keys.public_key(secret) == own.keys.lanes[0]
     assert is_key(own.keys.lanes[0])
@@ -197,101 +215,99 @@ async def test_only_public_keys_are_told(rig, nursery):
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-async def test_a_restart_keeps_the_keys(rig, nursery):
-    """And a damaged file costs new ones, no more."""
-    await nursery.start(rig.keeper().run)
-    again = rig.keeper()
+async def test_tunnel_keys_survive_a_restart_and_a_damaged_file_gives_new_ones(rig, nursery):
+    await nursery.start(rig.key_manager().run)
+    again = rig.key_manager()
     await nursery.start(again.run)
-    assert again.public == rig.heard[0]
+    assert again.public == rig.announced[0]
     (rig.directory / FILE).write_text('{"lanes": ["nonsense", ""], "lane": 0, "since": 0}')
-    anew = rig.keeper()
+    anew = rig.key_manager()
     await nursery.start(anew.run)
     assert anew.public is not None
     assert anew.public != again.public
 
 
-async def test_a_key_is_replaced_step_by_step(rig, nursery, autojump_clock):
-    """Announced, used, and the old one forgotten; each is kept and told before it counts."""
-    keeper = rig.keeper()
-    await nursery.start(keeper.run)
+async def test_a_key_rotation_announces_switches_and_deletes_in_turn(rig, nursery, autojump_clock):
+    key_manager = rig.key_manager()
+    await nursery.start(key_manager.run)
     rig.now = Instant(START + 12 * HOUR)
-    await rig.hear(2)
-    assert keeper.public is not None
-    assert all(keeper.public.lanes)
-    assert keeper.public.lane == 0
-    assert rig.tunnels.given[-1][0] == LocalTunnel(keeper.public, warming=True)
-    rig.now = Instant(rig.now + PACE.least)
-    await rig.hear(3)
-    assert keeper.public.lane == 1
-    rig.now = Instant(rig.now + PACE.keep)
-    await rig.hear(4)
-    assert keeper.public.lanes[0] == ""
-    assert [keys.lane for keys in rig.heard if keys] == [0, 0, 1, 1]
+    await rig.wait_announced(2)
+    assert key_manager.public is not None
+    assert all(key_manager.public.lanes)
+    assert key_manager.public.lane == 0
+    assert rig.forwarder.given[-1][0] == LocalTunnel(key_manager.public, warming=True)
+    rig.now = Instant(rig.now + SCHEDULE.least)
+    await rig.wait_announced(3)
+    assert key_manager.public.lane == 1
+    rig.now = Instant(rig.now + SCHEDULE.keep)
+    await rig.wait_announced(4)
+    assert key_manager.public.lanes[0] == ""
+    assert [keys.lane for keys in rig.announced if keys] == [0, 0, 1, 1]
 
 
 async def test_a_node_that_cannot_encrypt_has_no_key_until_it_can(rig, nursery, autojump_clock):
-    """Somebody may install what is missing."""
-    rig.tunnels.unable = "wg is not installed"
-    keeper = rig.keeper()
-    await nursery.start(keeper.run)
-    assert keeper.public is None
-    assert rig.tunnels.given == [(None, {}, "wg is not installed")]
+    """The missing programs may be installed later."""
+    rig.forwarder.unsupported = "wg is not installed"
+    key_manager = rig.key_manager()
+    await nursery.start(key_manager.run)
+    assert key_manager.public is None
+    assert rig.forwarder.given == [(None, {}, "wg is not installed")]
     assert not (rig.directory / FILE).exists()
-    rig.tunnels.unable = ""
-    await rig.hear(1)
-    assert rig.heard == [keeper.public]
-    assert keeper.public is not None
+    rig.forwarder.unsupported = ""
+    await rig.wait_announced(1)
+    assert rig.announced == [key_manager.public]
+    assert key_manager.public is not None
 
 
-async def test_who_leaves_forgets_its_keys(rig, nursery, autojump_clock):
-    """And makes no others, however long that takes."""
-    keeper = rig.keeper()
-    await nursery.start(keeper.run)
-    keeper.discard_keys()
+async def test_a_leaving_node_deletes_its_keys_and_creates_no_new_ones(
+    rig, nursery, autojump_clock
+):
+    key_manager = rig.key_manager()
+    await nursery.start(key_manager.run)
+    key_manager.discard_keys()
     await trio.sleep(IDLE_POLL + 1)
-    assert keeper.public is None
+    assert key_manager.public is None
     assert not (rig.directory / FILE).exists()
 
 
-async def test_keys_that_are_forgotten_during_a_look_stay_forgotten(rig):
-    keeper = rig.keeper()
-    await keeper._try_start()
-    rig.now = Instant(rig.now + PACE.period)
-    heard = len(rig.heard)
+async def test_keys_discarded_during_a_rotation_step_stay_discarded(rig):
+    key_manager = rig.key_manager()
+    await key_manager._try_start()
+    rig.now = Instant(rig.now + SCHEDULE.period)
+    announced = len(rig.announced)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(keeper.rotate_if_due)
+        nursery.start_soon(key_manager.rotate_if_due)
         await trio.testing.wait_all_tasks_blocked()
-        keeper.discard_keys()
-    assert keeper.public is None
-    assert len(rig.heard) == heard
+        key_manager.discard_keys()
+    assert key_manager.public is None
+    assert len(rig.announced) == announced
     assert not (rig.directory / FILE).exists()
 
 
-def test_a_ring_keeps_its_other_fields():
-    """Made, switched, forgot: what is not named stays."""
-    ring = replace(coming(), since=after(-5))
+def test_adding_or_deleting_a_key_keeps_the_time_of_the_last_switch():
+    ring = replace(ring_with_new_key(), since=after(-5))
     assert ring.since == after(-5)
     assert with_new_key(ring, OLD, START).since == after(-5)
     assert without_old_key(ring).since == after(-5)
 
 
 @pytest.mark.parametrize("is_opened", [True, False])
-async def test_a_closed_port_of_the_new_lane_keeps_the_old_key_and_is_named(
+async def test_a_closed_port_of_the_new_lane_blocks_the_rotation_and_is_reported(
     rig, nursery, is_opened
 ):
-    """Until the port is opened, or the peer is no longer ready."""
+    """The rotation continues when the port is opened, or the peer is no longer ready."""
     peer = PeerRecord(id="n2", number=2, addr="192.0.2.2", hostname="w1")
     rig.tables = ForwardingTables(peers={"n2": peer})
-    keeper = rig.keeper()
-    await nursery.start(keeper.run)
+    key_manager = rig.key_manager()
+    await nursery.start(key_manager.run)
     for hours in (12, 13):
-        rig.now, rig.tunnels.seen = after(hours * 3600), ({2: at(hours * 3600)}, {})
-        await keeper.rotate_if_due()
-    assert keeper.public.lane == 0
-    assert "with w1 through 4794/udp" in keeper.problem
+        rig.now, rig.forwarder.seen = after(hours * 3600), ({2: at(hours * 3600)}, {})
+        await key_manager.rotate_if_due()
+    assert key_manager.public.lane == 0
+    assert "with w1 through 4794/udp" in key_manager.problem
     if is_opened:
-        rig.tunnels.seen[1][2] = at(13 * 3600)
+        rig.forwarder.seen[1][2] = at(13 * 3600)
     else:
         rig.tables.peers["n2"] = replace(peer, reach=Reachability.LOST)
-    await keeper.rotate_if_due()
-    assert (keeper.public.lane, keeper.problem) == (1, "")
+    await key_manager.rotate_if_due()
+    assert (key_manager.public.lane, key_manager.problem) == (1, "")

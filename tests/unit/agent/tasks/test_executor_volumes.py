@@ -1,4 +1,4 @@
-"""What counts as a changed option of a volume that exists."""
+"""Which options of an existing volume count as different from its mount's."""
 
 import pytest
 from swarmlet.agent.tasks.executor import mismatched_options
@@ -22,15 +22,15 @@ SHOP = {STACK_LABEL: "shop"}
         (None, "local", NFS, []),
     ],
 )
-def test_what_differs_is_named_without_its_value(wanted, driver, options, different):
+def test_mismatched_volume_options_are_listed_by_name_only(wanted, driver, options, different):
     mount = Mount(type="volume", source="data", volume_options=VolumeOptions(driver_config=wanted))
     volume = {"Driver": driver, "Options": options, "Labels": {"made": "by hand"}}
     assert mismatched_options(mount, volume) == different
 
 
 @pytest.mark.parametrize(("stack", "different"), [("shop", ["device", "o", "type"]), ("other", [])])
-def test_options_that_a_stack_file_has_no_more_are_named(stack, different):
-    """A volume that somebody else made for it is another matter."""
+def test_options_removed_from_a_stack_file_are_listed_as_mismatched(stack, different):
+    """This applies only to a volume that the same stack created."""
     mount = Mount(type="volume", source="data", volume_options=VolumeOptions(labels=SHOP))
     volume = {"Driver": "local", "Options": NFS, "Labels": {STACK_LABEL: stack}}
     assert mismatched_options(mount, volume) == different

@@ -1,4 +1,4 @@
-"""Whether an engine lives: what its silence, and failed looks at its containers, amount to."""
+"""How unanswered pings and failed container listings add up to an engine's downtime."""
 
 import pytest
 import trio
@@ -8,8 +8,8 @@ from swarmlet.errors import EngineError, EngineUnavailable
 from tests.waiting import eventually
 
 
-class Patient:
-    """An engine that answers pings as the test says."""
+class FakeEngine:
+    """An engine whose pings can be delayed or made to fail."""
 
     def __init__(self) -> None:
         self.pings = 0
@@ -26,105 +26,104 @@ class Patient:
             raise self.error
 
 
-class Ward:
-    """An engine, its pulse, and how often the pulse was missed."""
+class Rig:
+    """A fake engine, its monitor, and the number of missed pings."""
 
     def __init__(self) -> None:
-        self.engine = Patient()
+        self.engine = FakeEngine()
         self.misses = 0
-        self.pulse = EngineMonitor(self.engine, missed=self._missed)
+        self.monitor = EngineMonitor(self.engine, missed=self._missed)
 
     def _missed(self) -> None:
         self.misses += 1
 
 
 @pytest.fixture
-async def ward(nursery):
-    """An engine that is watched, and has answered once."""
-    ward = Ward()
-    nursery.start_soon(ward.pulse.watch)
+async def rig(nursery):
+    """A monitored engine that has answered once."""
+    rig = Rig()
+    nursery.start_soon(rig.monitor.watch)
     await trio.sleep(1)
-    return ward
+    return rig
 
 
-async def test_an_engine_that_answers_is_asked_rarely_and_never_away(ward, autojump_clock):
+async def test_a_healthy_engine_is_pinged_rarely_and_has_no_downtime(rig, autojump_clock):
     await trio.sleep(600)
-    assert not ward.pulse.downtime()
-    assert ward.engine.pings <= 600 / PROBE_EVERY + 2
-    assert ward.misses == 0
+    assert not rig.monitor.downtime()
+    assert rig.engine.pings <= 600 / PROBE_EVERY + 2
+    assert rig.misses == 0
 
 
-async def test_an_engine_that_takes_connections_and_never_answers_is_away(ward, autojump_clock):
-    """From the first question that it did not answer; the one that it answers ends it."""
-    ward.engine.delay = 1e9
-    await eventually(lambda: ward.pulse.downtime() > 0)
-    assert ward.misses == 1
-    assert ward.pulse.downtime() >= PROBE_TIMEOUT
+async def test_a_hung_engine_is_down_until_it_answers_a_ping(rig, autojump_clock):
+    """The downtime counts from the first unanswered ping."""
+    rig.engine.delay = 1e9
+    await eventually(lambda: rig.monitor.downtime() > 0)
+    assert rig.misses == 1
+    assert rig.monitor.downtime() >= PROBE_TIMEOUT
     await trio.sleep(30)
-    assert ward.pulse.downtime() >= 30
-    ward.engine.delay = 0
+    assert rig.monitor.downtime() >= 30
+    rig.engine.delay = 0
     await trio.sleep(PROBE_TIMEOUT + 2)
-    assert not ward.pulse.downtime()
+    assert not rig.monitor.downtime()
 
 
-async def test_a_busy_engine_is_not_taken_for_a_hung_one(ward, autojump_clock):
-    """Answers that take seconds are answers."""
-    ward.engine.delay = PROBE_TIMEOUT * 0.9
+async def test_a_busy_engine_is_not_taken_for_a_hung_one(rig, autojump_clock):
+    rig.engine.delay = PROBE_TIMEOUT * 0.9
     for _ in range(600):
         await trio.sleep(1)
-        assert not ward.pulse.downtime()
-    assert ward.misses == 0
+        assert not rig.monitor.downtime()
+    assert rig.misses == 0
 
 
-async def test_an_engine_that_is_gone_is_away_at_once_and_asked_more_often(ward, autojump_clock):
-    ward.engine.gone = True
-    await eventually(lambda: ward.pulse.downtime() > 0)
-    assert ward.pulse.downtime() < 1
-    asked = ward.engine.pings
+async def test_an_unreachable_engine_is_down_at_once_and_pinged_more_often(rig, autojump_clock):
+    rig.engine.gone = True
+    await eventually(lambda: rig.monitor.downtime() > 0)
+    assert rig.monitor.downtime() < 1
+    pings_before = rig.engine.pings
     await trio.sleep(PROBE_EVERY)
-    assert ward.engine.pings > asked + 2
+    assert rig.engine.pings > pings_before + 2
 
 
-async def test_a_stream_that_broke_is_a_reason_to_ask_at_once(ward, autojump_clock):
-    asked = ward.engine.pings
-    ward.pulse.mark_suspect()
+async def test_a_broken_event_stream_triggers_a_ping_at_once(rig, autojump_clock):
+    pings_before = rig.engine.pings
+    rig.monitor.mark_suspect()
     await trio.sleep(0.1)
-    assert ward.engine.pings == asked + 1
-    assert not ward.pulse.downtime()
+    assert rig.engine.pings == pings_before + 1
+    assert not rig.monitor.downtime()
 
 
-async def test_an_error_is_an_answer(ward, autojump_clock):
-    ward.engine.error = EngineError("a plugin is missing", status=500)
+async def test_an_error_response_to_a_ping_is_no_downtime(rig, autojump_clock):
+    rig.engine.error = EngineError("a plugin is missing", status=500)
     await trio.sleep(60)
-    assert not ward.pulse.downtime()
+    assert not rig.monitor.downtime()
 
 
-async def test_an_engine_that_answers_pings_and_shows_no_containers_is_away(ward, autojump_clock):
-    """A deadlock inside the engine: nothing can be run there."""
+async def test_an_engine_that_answers_pings_but_cannot_list_containers_is_down(rig, autojump_clock):
+    """This happens with a deadlock inside the engine, which can then run nothing."""
     began = trio.current_time()
     await trio.sleep(30)
-    ward.pulse.record_failure(began)
+    rig.monitor.record_failure(began)
     await trio.sleep(30)
-    assert ward.pulse.downtime() >= 60
-    ward.pulse.record_success()
-    assert not ward.pulse.downtime()
+    assert rig.monitor.downtime() >= 60
+    rig.monitor.record_success()
+    assert not rig.monitor.downtime()
 
 
-async def test_looks_that_fail_because_the_engine_is_gone_count_as_its_absence(
-    ward, autojump_clock
+async def test_listings_that_failed_during_an_outage_do_not_prolong_the_downtime(
+    rig, autojump_clock
 ):
-    """Else a restart of many containers would be held against the engine that is back."""
-    ward.engine.gone = True
-    await eventually(lambda: ward.pulse.downtime() > 0)
-    ward.pulse.record_failure(trio.current_time())
-    ward.engine.gone = False
-    await eventually(lambda: not ward.pulse.downtime())
+    """Otherwise the time that a restarted engine needs for many containers would count too."""
+    rig.engine.gone = True
+    await eventually(lambda: rig.monitor.downtime() > 0)
+    rig.monitor.record_failure(trio.current_time())
+    rig.engine.gone = False
+    await eventually(lambda: not rig.monitor.downtime())
 
 
-async def test_a_daemon_that_stood_still_itself_does_not_blame_the_engine(ward, autojump_clock):
-    """Its question was out while it was stopped: the engine had no more than its time."""
-    ward.engine.delay = 1e9
-    await eventually(lambda: ward.engine.pings > 1)
+async def test_a_suspension_of_the_daemon_does_not_count_as_engine_downtime(rig, autojump_clock):
+    """The ping was in flight meanwhile, so only its timeout counts."""
+    rig.engine.delay = 1e9
+    await eventually(lambda: rig.engine.pings > 1)
     autojump_clock.jump(60)
-    await eventually(lambda: ward.pulse.downtime() > 0)
-    assert ward.pulse.downtime() < PROBE_TIMEOUT + 1
+    await eventually(lambda: rig.monitor.downtime() > 0)
+    assert rig.monitor.downtime() < PROBE_TIMEOUT + 1

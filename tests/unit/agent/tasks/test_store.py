@@ -12,7 +12,7 @@ from swarmlet.runtime.clock import Instant
 from tests.rig import task
 
 
-def kept() -> list[StoredTask]:
+def stored_tasks() -> list[StoredTask]:
     status = TaskStatus(
         state=TaskState.RUNNING, at=Instant(7), container=ContainerStatus(container_id="c", pid=3)
     )
@@ -24,17 +24,17 @@ def kept() -> list[StoredTask]:
     ]
 
 
-def test_what_is_saved_is_loaded(tmp_path):
-    saved = kept()
+def test_saved_tasks_are_loaded_unchanged(tmp_path):
+    saved = stored_tasks()
     TaskStorage(tmp_path / "deep" / "er").save(saved)
     assert TaskStorage(tmp_path / "deep" / "er").load() == saved
 
 
-def test_no_file_is_no_tasks(tmp_path):
+def test_a_missing_task_file_gives_no_tasks(tmp_path):
     assert TaskStorage(tmp_path).load() == []
 
 
-def test_no_disk_has_logins_for_registries(tmp_path):
+def test_registry_logins_are_not_saved_to_disk(tmp_path):
     login = "eyJ1c2VybmFtZSI6ICJtZSJ9"
     TaskStorage(tmp_path).save([StoredTask(task=replace(task(), registry_auth=login))])
     (loaded,) = TaskStorage(tmp_path).load()
@@ -42,10 +42,10 @@ def test_no_disk_has_logins_for_registries(tmp_path):
     assert login.encode() not in TaskStorage(tmp_path).path.read_bytes()
 
 
-def test_only_root_reads_it(tmp_path):
+def test_the_task_file_is_readable_only_by_its_owner(tmp_path):
     """Environments may hold secrets."""
     storage = TaskStorage(tmp_path)
-    storage.save(kept())
+    storage.save(stored_tasks())
     assert storage.path.stat().st_mode & 0o777 == 0o600
     assert [p.name for p in tmp_path.iterdir()] == [storage.path.name]
 
@@ -59,23 +59,23 @@ def test_a_damaged_file_is_set_aside(tmp_path, damage):
     assert storage.load() == []
 
 
-def test_a_disk_that_cannot_be_read_keeps_no_node_from_its_start(tmp_path, unreadable):
-    """The file is a cache: managers say it again."""
+def test_an_unreadable_task_file_gives_no_tasks(tmp_path, unreadable):
+    """The file is only a cache: managers send the tasks again."""
     storage = TaskStorage(tmp_path)
     storage.path.symlink_to(unreadable)
     assert storage.load() == []
 
 
-def test_a_file_cut_anywhere_is_never_half_believed(tmp_path):
+def test_a_truncated_task_file_gives_no_tasks(tmp_path):
     storage = TaskStorage(tmp_path)
-    storage.save(kept())
+    storage.save(stored_tasks())
     raw = storage.path.read_bytes()
     for length in range(len(raw)):
         storage.path.write_bytes(raw[:length])
         assert storage.load() == []
 
 
-def test_a_disk_that_fails_is_named(tmp_path):
+def test_a_failed_save_raises_an_error_with_the_path(tmp_path):
     (tmp_path / "assignments.msgpack.tmp").mkdir()
     with pytest.raises(DiskFailed, match=os.fspath(tmp_path)):
-        TaskStorage(tmp_path).save(kept())
+        TaskStorage(tmp_path).save(stored_tasks())

@@ -5,7 +5,7 @@ from swarmlet.model.host_access import PRIVILEGED
 from swarmlet.model.specs import ContainerSpec, Driver, Mount, VolumeOptions
 
 
-def test_it_can_write_only_to_the_restored_volumes_and_to_empty_ones():
+def test_a_verification_container_writes_only_to_restored_and_empty_volumes():
     nfs = VolumeOptions(driver_config=Driver(options={"type": "nfs"}))
     mounts = (
         Mount(type="volume", source="data", target="/a", volume_options=VolumeOptions(subpath="x")),

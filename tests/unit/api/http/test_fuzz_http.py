@@ -83,11 +83,11 @@ REQUESTS = st.builds(
     BODIES,
 )
 
-#: How a client ends: by its own end, without a word, or never.
+#: How a client ends: with a half-close, with an abrupt close, or never.
 ENDS = st.sampled_from(["half", "gone", "silent"])
 
 
-#: Where the engine takes the connection over, in the oldest version that it speaks and the newest.
+#: The paths that hijack the connection, in the engine's oldest and newest API version.
 STREAMS = [
     f"/{version}/{path}"
     for path in ("exec/e/start", "containers/c/attach", "session")
@@ -96,7 +96,7 @@ STREAMS = [
 
 
 async def stream(visit: Visit) -> None:
-    """An engine that takes the connection over, and answers what comes until that ends."""
+    """An engine script that hijacks the connection and echoes its input until EOF."""
     raw = await visit.hijack(
         b"HTTP/1.1 101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp\r\n\r\n"
         if b"upgrade" in visit.headers
@@ -111,7 +111,7 @@ async def no_networks(visit: Visit) -> None:
 
 
 class Rig:
-    """The API with an engine in memory, whose clock costs nothing."""
+    """The API with an in-memory engine, so that the mock clock can skip all waits."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.engine = FakeEngine(Path("/nonexistent"))
@@ -124,7 +124,7 @@ class Rig:
         self._nursery = nursery
 
     def streams(self) -> bool:
-        """Whether the engine has taken a connection over."""
+        """Whether the engine has hijacked a connection."""
         return any(v.target.partition("?")[0] in STREAMS for v in self.engine.visits)
 
     async def _connect(self) -> trio.abc.HalfCloseableStream:
@@ -138,7 +138,7 @@ class Rig:
 
 
 async def converse(rig: Rig, pieces: list[bytes], end: str) -> bytes:
-    """Send the pieces, end in one way, and return what comes back."""
+    """Send the pieces, end the connection as ``end`` says, and return the received bytes."""
     near, far = trio.testing.memory_stream_pair()
     received = bytearray()
 
@@ -168,9 +168,9 @@ async def converse(rig: Rig, pieces: list[bytes], end: str) -> bytes:
 
 
 def talk(pieces: list[bytes], end: str) -> tuple[bytes, list[Visit]]:
-    """One connection from its first byte to its last; nothing is left of it, here or at the engine.
+    """Run one whole connection, and assert that nothing crashed or stayed open.
 
-    Returns what came back, and what the engine was asked.
+    Returns the received bytes, and the requests that reached the engine.
     """
 
     async def main() -> tuple[bytes, list[Visit]]:
@@ -178,9 +178,9 @@ def talk(pieces: list[bytes], end: str) -> tuple[bytes, list[Visit]]:
             async with trio.open_nursery() as nursery:
                 rig = Rig(nursery)
                 received = await converse(rig, pieces, end)
-        counted = rig.api.http.statistics()
-        assert (counted.broken_handlers, counted.broken_connections) == (0, 0)
-        assert (counted.connections, counted.idle) == (0, 0)
+        statistics = rig.api.http.statistics()
+        assert (statistics.broken_handlers, statistics.broken_connections) == (0, 0)
+        assert (statistics.connections, statistics.idle) == (0, 0)
         return received, rig.engine.visits
 
     return trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -203,8 +203,8 @@ def first_status(received: bytes) -> int:
 @settings(suppress_health_check=[HealthCheck.too_slow])
 def test_any_bytes_on_a_connection_are_answered_or_refused(requests, cuts, end):
     whole = b"".join(requests)
-    places = sorted({0, *cuts, len(whole)})
-    pieces = [whole[a:b] for a, b in pairwise(places)]
+    offsets = sorted({0, *cuts, len(whole)})
+    pieces = [whole[a:b] for a, b in pairwise(offsets)]
     received, _ = talk(pieces, end)
     if received:
         status = first_status(received)
@@ -212,8 +212,8 @@ def test_any_bytes_on_a_connection_are_answered_or_refused(requests, cuts, end):
     assert not re.search(rb"HTTP/1.1 500", received) or b"out of sequence" in received
 
 
-#: Of answers: any bytes, what frames a body, and what handlers send.
-ANSWER_HEADERS = st.tuples(
+#: Response headers: arbitrary bytes, framing headers, and typical ones.
+RESPONSE_HEADERS = st.tuples(
     st.one_of(
         st.sampled_from(
             [b"Connection", b"CONTENT-Length", b"transfer-encoding", b"X-y_z", b"A: b"]
@@ -231,21 +231,21 @@ ANSWER_HEADERS = st.tuples(
 
 @given(
     st.sampled_from([200, 201, 204, 304, 404, 500, 503]),
-    st.lists(ANSWER_HEADERS, max_size=4),
+    st.lists(RESPONSE_HEADERS, max_size=4),
     st.integers(0, 10**9),
 )
-def test_the_head_of_a_last_answer_is_the_one_that_h11_writes(status, headers, length):
+def test_the_fast_path_for_a_last_response_writes_the_same_head_as_h11(status, headers, length):
     http = h11.Connection(h11.SERVER)
     http.receive_data(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     assert isinstance(http.next_event(), h11.Request)
     assert isinstance(http.next_event(), h11.EndOfMessage)
     head = final_response_head(status, headers, length)
-    if head:  # h11 was not asked
+    if head:  # the fast path applied
         sized = [*headers, (b"content-length", b"%d" % length)]
         assert head == http.send(response_head(status, sized))
 
 
-def test_h11_is_not_asked_for_the_head_of_a_usual_last_answer():
+def test_a_typical_last_response_takes_the_fast_path():
     headers = [(b"Content-Type", b"application/json"), (b"Server", b"swarmlet/1 (linux)")]
     assert final_response_head(200, headers, 2).endswith(
         b"\r\ncontent-length: 2\r\nConnection: close\r\n\r\n"

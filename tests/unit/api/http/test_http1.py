@@ -22,7 +22,7 @@ async def echo(exchange: Exchange) -> None:
 
 
 async def exchange_bytes(server: HttpServer, *pieces: bytes) -> bytes:
-    """Send these pieces one by one, end, and return everything that comes back."""
+    """Send these pieces one by one, half-close, and return all bytes of the responses."""
     near, far = trio.testing.memory_stream_pair()
     received = bytearray()
 
@@ -42,8 +42,8 @@ async def exchange_bytes(server: HttpServer, *pieces: bytes) -> bytes:
 
 
 def replies(data: bytes, methods: list[bytes]) -> list[tuple[int, bytes]]:
-    """The answers in ``data``."""
-    found = []
+    """Parse ``data`` into the status and body of one response for each method."""
+    responses = []
     for method in methods:
         http = h11.Connection(h11.CLIENT)
         http.send(h11.Request(method=method, target="/", headers=[("Host", "x")]))
@@ -55,10 +55,10 @@ def replies(data: bytes, methods: list[bytes]) -> list[tuple[int, bytes]]:
                 status = event.status_code
             elif isinstance(event, h11.Data):
                 body += bytes(event.data)
-        found.append((status, body))
+        responses.append((status, body))
         data = http.trailing_data[0]
     assert data == b""
-    return found
+    return responses
 
 
 POST = b"POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello"
@@ -112,7 +112,7 @@ async def test_http_1_0_closes_after_the_answer():
 
 
 @pytest.mark.parametrize("version", [b"1.0", b"1.1"])
-async def test_the_status_line_has_its_words(version):
+async def test_the_status_line_has_a_reason_phrase(version):
     """Scripts look for "200 OK" in what ``curl -i`` or ``nc`` show them."""
     data = await exchange_bytes(HttpServer(echo), b"GET / HTTP/%s\r\nHost: x\r\n\r\n" % version)
     assert data.startswith(b"HTTP/1.1 200 OK\r\n")
@@ -180,7 +180,7 @@ CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n"
         (b"GET / HTTP/1.1\r\nHost: x\r\nBad Header: y\r\n\r\n", 400),
         (b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: -1\r\n\r\n", 400),
         (b"POST / HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: gzip\r\n\r\n", 501),
-        # Of two lengths another server may believe the other one, and take a body for a request.
+        # With two lengths, another server may use the other, and read a body as a request.
         (b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n" + CHUNKED + b"0\r\n\r\n", 400),
         (b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n", 400),
         (b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length : 1\r\n\r\n", 400),
@@ -189,15 +189,15 @@ CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n"
         (b"GET / HTTP/1.1\r\nHost: x\r\nX: " + b"a" * 2000 + b"\r\n\r\n", 431),
     ],
 )
-async def test_what_is_not_http_is_refused(data, status):
+async def test_malformed_requests_are_refused(data, status):
     server = HttpServer(echo, limits=HttpLimits(header_bytes=1000))
     answered = await exchange_bytes(server, data[:1500], data[1500:])
     assert replies(answered, [b"POST"])[0][0] == status
     assert server.statistics().bad_requests == 1
 
 
-async def test_headers_are_counted_before_they_are_read():
-    """Reading 50,000 short ones would keep everybody else waiting for half a second."""
+async def test_too_many_headers_are_refused_before_they_are_parsed():
+    """Parsing 50,000 short headers would block the event loop for half a second."""
     many = b"GET / HTTP/1.1\r\nHost: x\r\n" + b"a:b\r\n" * 2000 + b"\r\n"
     server = HttpServer(echo)
     assert replies(await exchange_bytes(server, many), [b"GET"])[0][0] == 431
@@ -205,7 +205,7 @@ async def test_headers_are_counted_before_they_are_read():
     assert len(replies(await exchange_bytes(server, pipelined), [b"GET"] * 1000)) == 1000
 
 
-async def test_a_body_in_tiny_pieces_keeps_nobody_waiting():
+async def test_a_body_in_tiny_chunks_does_not_block_other_tasks():
     turns = 0
 
     async def others() -> None:
@@ -278,7 +278,7 @@ async def test_a_broken_body_of_a_head_request_is_refused_without_a_body():
     assert server.statistics().broken_connections == 0
 
 
-async def test_too_many_connections_are_told_so():
+async def test_connections_over_the_limit_get_503():
     server = HttpServer(echo, limits=HttpLimits(connections=1))
     async with connected(server) as first:
         await first.ask("GET", "/")
@@ -289,7 +289,7 @@ async def test_too_many_connections_are_told_so():
     assert server.statistics().refused == 1
 
 
-async def test_a_want_of_descriptors_passes(autojump_clock):
+async def test_accept_is_retried_when_file_descriptors_run_out(autojump_clock):
     class Exhausted(MemoryListener):
         refused = 0
 
@@ -309,8 +309,8 @@ async def test_a_want_of_descriptors_passes(autojump_clock):
     assert [entry["event"] for entry in logs] == ["accept-failed"], "once, however long it lasts"
 
 
-async def test_many_refusals_are_few_lines_of_the_log(autojump_clock):
-    """Whoever floods the socket must not flood the log as well; the count tells how many."""
+async def test_many_refused_connections_cause_few_log_entries(autojump_clock):
+    """A flood of connections must not flood the log; each entry has the count."""
     server = HttpServer(echo, limits=HttpLimits(connections=0))
     with structlog.testing.capture_logs() as logs:
         for _ in range(100):
@@ -323,13 +323,13 @@ async def test_many_refusals_are_few_lines_of_the_log(autojump_clock):
 @pytest.mark.parametrize(
     ("descriptors", "connections"), [(64, 64), (1024, 256), (20_000, 4096), (1 << 30, 4096)]
 )
-def test_connections_are_as_many_as_the_process_can_hold(descriptors, connections):
-    """A proxied one takes two descriptors; half of them are for Raft, agents and the engine."""
+def test_the_connection_limit_follows_the_file_descriptor_limit(descriptors, connections):
+    """A proxied connection takes two descriptors; half are for Raft, agents and the engine."""
     assert HttpLimits.for_descriptor_limit(descriptors).connections == connections
 
 
 async def test_a_client_that_closes_after_the_answer_may_still_send_its_body():
-    """Refused before its body has left it, it must find the refusal, not a broken connection."""
+    """A client that is refused early must read the refusal, not get a broken connection."""
 
     async def refuse(exchange: Exchange) -> None:
         await exchange.respond(401, [])
@@ -357,7 +357,7 @@ async def test_a_long_unread_body_ends_the_connection_a_short_one_does_not():
 # --- isolation, drain ---
 
 
-async def test_a_broken_handler_is_a_500_with_a_number_that_the_log_has():
+async def test_a_crashed_handler_gives_500_with_the_request_number_from_the_log():
     async def broken(exchange: Exchange) -> None:
         raise ZeroDivisionError(exchange.request.target)
 
@@ -373,7 +373,7 @@ async def test_a_broken_handler_is_a_500_with_a_number_that_the_log_has():
     assert server.statistics().broken_handlers == 2
 
 
-async def test_a_handler_that_breaks_in_the_middle_cuts_its_answer():
+async def test_a_handler_that_crashes_midway_truncates_its_response():
     async def broken(exchange: Exchange) -> None:
         await exchange.start(200, [])
         await exchange.send(b"half")
@@ -386,7 +386,7 @@ async def test_a_handler_that_breaks_in_the_middle_cuts_its_answer():
                 await client.reply()
 
 
-async def test_a_connection_that_cannot_be_answered_ends_alone():
+async def test_a_connection_with_a_broken_http_state_does_not_affect_others():
     """Its handler broke h11's state, so that not even the 500 can be sent."""
 
     async def broken(exchange: Exchange) -> None:
@@ -438,7 +438,7 @@ async def test_drain_lets_a_request_finish_and_closes_idle_connections(autojump_
     assert trio.current_time() < HttpLimits().drain_seconds
 
 
-async def test_drain_cuts_what_does_not_end(autojump_clock):
+async def test_drain_cuts_an_endless_response_at_its_deadline(autojump_clock):
     async def endless(exchange: Exchange) -> None:
         await exchange.start(200, [])
         await exchange.send(b"x")
@@ -469,7 +469,7 @@ async def _serve(
 
 
 class MemoryListener(trio.abc.Listener[trio.SocketStream]):
-    """Accepts what :meth:`connect` makes."""
+    """A listener for the in-memory connections that :meth:`connect` creates."""
 
     def __init__(self) -> None:
         self._send, self._receive = trio.open_memory_channel[trio.SocketStream](8)

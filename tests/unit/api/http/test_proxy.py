@@ -17,7 +17,7 @@ def last(engine: FakeEngine) -> Visit:
     return engine.visits[-1]
 
 
-async def test_the_version_is_the_lower_of_the_asked_and_the_engines(api, engine):
+async def test_the_proxy_lowers_the_api_version_to_the_engines(api, engine):
     for target in ("/v1.44/images/json?all=1&filters=%7B%7D", "/images/json?all=1"):
         reply = await ask(api, "GET", target)
         query = target.partition("?")[2]
@@ -37,7 +37,7 @@ async def test_an_unknown_path_status_and_header_are_passed_on(api, engine):
     assert b"connection" not in last(engine).headers
 
 
-async def test_a_head_keeps_its_headers(api, engine):
+async def test_a_proxied_head_response_keeps_its_headers(api, engine):
     async def stat(visit: Visit) -> None:
         await visit.answer(200, b"12345", headers=[("X-Docker-Container-Path-Stat", "e30=")])
 
@@ -48,7 +48,7 @@ async def test_a_head_keeps_its_headers(api, engine):
 
 
 async def test_an_upload_is_streamed(api, engine):
-    """The engine has a piece before the next one is sent, and its answer begins before the end."""
+    """Each chunk reaches the engine before the next is sent, and the response begins early."""
 
     async def build(visit: Visit) -> None:
         await visit.send(h11.Response(status_code=200, headers=[("Api-Version", "1.41")]))
@@ -72,7 +72,7 @@ async def test_an_upload_is_streamed(api, engine):
         assert list(end.headers) == [(b"x-trailer", b"t")]
 
 
-async def test_an_engine_that_refuses_an_upload_early_is_heard(api, engine):
+async def test_an_engines_early_refusal_of_an_upload_reaches_the_client(api, engine):
     async def refuse(visit: Visit) -> None:
         await visit.answer(400, b"no")
 
@@ -110,8 +110,8 @@ async def test_a_slow_reader_holds_the_engine_back(api, engine):
         nursery.cancel_scope.cancel()
 
 
-async def test_a_body_that_stops_coming_is_given_up(api, engine, autojump_clock):
-    """It would hold a connection of ours and one of the engine for ever."""
+async def test_a_stalled_request_body_times_out(api, engine, autojump_clock):
+    """Otherwise it would hold a connection here and another at the engine for ever."""
 
     async def load(visit: Visit) -> None:
         await visit.read_body()
@@ -126,7 +126,7 @@ async def test_a_body_that_stops_coming_is_given_up(api, engine, autojump_clock)
 
 
 async def attach(visit: Visit) -> None:
-    """Send back in capitals what comes; after its end say what came, and end."""
+    """An attach script that echoes its input in upper case, then sends the byte count."""
     stream = await visit.hijack(
         b"HTTP/1.1 101 UPGRADED\r\nContent-Type: application/vnd.docker.raw-stream\r\n"
         b"Connection: Upgrade\r\nUpgrade: tcp\r\n\r\nWELCOME"
@@ -169,7 +169,7 @@ def _fields(lines: list[str]) -> list[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("upgrade", [True, False])
-async def test_a_hijack_joins_both_connections_and_passes_each_end_on(api, engine, upgrade):
+async def test_a_hijack_splices_both_connections_and_passes_half_closes_on(api, engine, upgrade):
     engine.scripts["/v1.41/exec/e/start"] = attach
     async with connected(api.http) as client:
         reply, rest = await hijacked(client, upgrade=upgrade, early=b"early")
@@ -229,7 +229,7 @@ async def test_a_client_that_leaves_ends_the_engines_stream(api, engine):
     assert api.http.statistics().clients_gone == 1
 
 
-async def test_the_engine_learns_that_the_client_of_a_post_has_ended(api, engine):
+async def test_the_half_close_of_a_posts_client_reaches_the_engine(api, engine):
     """``docker wait`` that was killed must not hold connections until its container ends."""
 
     async def wait(visit: Visit) -> None:
@@ -257,7 +257,7 @@ async def test_an_answer_that_the_engine_cuts_is_cut_for_the_client(api, engine)
     assert api.http.statistics().broken_handlers == 0
 
 
-async def test_no_engine_is_a_503_that_says_so_and_ends_when_it_is_back(tmp_path):
+async def test_a_missing_engine_gives_503_with_advice_until_it_is_back(tmp_path):
     path = tmp_path / "engine.sock"
     api = Api(FakeBackend(), EngineHttpClient(unix_connector(path)))
     reply = await ask(api, "GET", "/images/json")
@@ -273,7 +273,7 @@ async def test_no_engine_is_a_503_that_says_so_and_ends_when_it_is_back(tmp_path
         assert last(engine).target == "/v1.41/images/json"
 
 
-async def test_a_network_of_the_engine_is_created_there_with_its_body(api, engine):
+async def test_creating_a_bridge_network_is_proxied_with_its_body(api, engine):
     async def created(visit: Visit) -> None:
         await visit.read_body()
         await visit.answer(201, visit.body)

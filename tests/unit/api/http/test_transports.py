@@ -33,7 +33,7 @@ async def test_a_dead_socket_is_replaced_a_live_one_is_not(tmp_path):
     await listener.aclose()
 
 
-async def test_a_file_is_not_overwritten(tmp_path):
+async def test_a_regular_file_at_the_socket_path_is_not_overwritten(tmp_path):
     path = tmp_path / "api.sock"
     path.write_text("precious")
     with pytest.raises(FailedPrecondition, match="not a socket"):
@@ -41,7 +41,7 @@ async def test_a_file_is_not_overwritten(tmp_path):
     assert path.read_text() == "precious"
 
 
-async def test_an_empty_directory_of_the_engine_gives_way_a_full_one_does_not(tmp_path):
+async def test_only_an_empty_directory_at_the_socket_path_is_replaced(tmp_path):
     path = tmp_path / "api.sock"
     path.mkdir()
     listener = open_unix_listener(path)
@@ -51,7 +51,7 @@ async def test_an_empty_directory_of_the_engine_gives_way_a_full_one_does_not(tm
         open_unix_listener(tmp_path)
 
 
-async def test_who_connects_before_it_is_served_is_answered_then(tmp_path):
+async def test_a_client_that_connects_before_serving_begins_is_answered(tmp_path):
     path = tmp_path / "api.sock"
     api = Api(FakeBackend(), EngineHttpClient(unix_connector(tmp_path / "engine.sock")))
     with listening(path) as listener:
@@ -64,8 +64,8 @@ async def test_who_connects_before_it_is_served_is_answered_then(tmp_path):
     assert not path.exists()
 
 
-async def test_hundreds_may_connect_at_once(tmp_path):
-    """A client that does not block is not told "try again" before anybody could accept it."""
+async def test_hundreds_of_clients_may_connect_at_once(tmp_path):
+    """A non-blocking client must not get EAGAIN while the server has not accepted yet."""
     path = tmp_path / "api.sock"
     listener = open_unix_listener(path)
     with contextlib.ExitStack() as stack:

@@ -1,4 +1,4 @@
-"""Plain containers as an engine is asked for them, and as it shows them."""
+"""Rewriting the create requests of plain containers, and parsing the engine's list of them."""
 
 from typing import Any
 
@@ -39,21 +39,21 @@ BACK = Endpoint("b" * 64, "10.9.1.5", "10.9.1.1", "back")
         ({"NetworkingConfig": {"EndpointsConfig": {"front": {}}}}, ["front"]),
     ],
 )
-def test_a_create_names_its_networks_that_of_its_mode_first(body, names):
+def test_requested_networks_begin_with_that_of_the_network_mode(body, names):
     assert attachments.requested_networks(body) == names
 
 
-def test_what_is_asked_for_in_a_network_is_read():
+def test_the_requested_address_and_aliases_are_parsed():
     config = {"IPAMConfig": {"IPv4Address": "10.9.0.7"}, "Aliases": ["a", "b"]}
     body = {"NetworkingConfig": {"EndpointsConfig": {"front": config, "back": None}}}
-    asked = attachments.requested_endpoint(body, "front")
-    assert (asked.address, asked.aliases) == ("10.9.0.7", ("a", "b"))
-    asked = attachments.requested_endpoint(body, "back")
-    assert (asked.address, asked.aliases) == ("", ())
+    request = attachments.requested_endpoint(body, "front")
+    assert (request.address, request.aliases) == ("10.9.0.7", ("a", "b"))
+    request = attachments.requested_endpoint(body, "back")
+    assert (request.address, request.aliases) == ("", ())
 
 
-def test_a_body_for_the_engine_has_the_address_the_resolver_and_who_it_is():
-    """All else stays as it was asked for; further networks are connected later."""
+def test_a_create_body_gets_the_address_the_resolver_and_the_id_label():
+    """Everything else is unchanged; further networks are connected later."""
     body: Json = {
         "Image": "i",
         "labels": {"a": "b"},
@@ -66,13 +66,13 @@ def test_a_body_for_the_engine_has_the_address_the_resolver_and_who_it_is():
             }
         },
     }
-    own, further = attachments.create_body(
+    engine_body, further = attachments.create_body(
         body,
         ident="c1",
         names={"f-id": "front", "back": "back", "own": "own"},
         endpoints={"front": FRONT, "back": BACK},
     )
-    assert own == {
+    assert engine_body == {
         "Image": "i",
         "Labels": {"a": "b", ATTACHED_LABEL: "c1", DNS_LABEL: "9.9.9.9,8.8.8.8"},
         "HostConfig": {"NetworkMode": "front", "Dns": ["10.9.0.1", "10.9.1.1"], "Memory": 7},
@@ -91,16 +91,16 @@ def test_a_body_for_the_engine_has_the_address_the_resolver_and_who_it_is():
     }
 
 
-def test_without_a_mode_the_first_network_becomes_it():
+def test_without_a_network_mode_the_first_network_becomes_the_mode():
     body: Json = {"NetworkingConfig": {"EndpointsConfig": {"front": {}}}}
-    own, _ = attachments.create_body(
+    engine_body, _ = attachments.create_body(
         body, ident="c1", names={"front": "front"}, endpoints={"front": FRONT}
     )
-    assert own["HostConfig"] == {"NetworkMode": "front", "Dns": ["10.9.0.1"]}
-    assert own["Labels"] == {ATTACHED_LABEL: "c1"}
+    assert engine_body["HostConfig"] == {"NetworkMode": "front", "Dns": ["10.9.0.1"]}
+    assert engine_body["Labels"] == {ATTACHED_LABEL: "c1"}
 
 
-def test_a_listed_container_is_read_and_a_tasks_is_not():
+def test_a_listed_plain_container_is_parsed_and_a_task_container_is_skipped():
     listed = {
         "Id": "0123",
         "Names": ["/box"],
@@ -114,16 +114,16 @@ def test_a_listed_container_is_read_and_a_tasks_is_not():
             }
         },
     }
-    found = attachments.parse_listed_container(listed)
-    assert found == PlainContainer(
+    container = attachments.parse_listed_container(listed)
+    assert container == PlainContainer(
         label="c1",
         container_id="0123",
         name="box",
         places={"front": "10.9.0.5", "bridge": "172.17.0.2", "none": ""},
         nameservers=("9.9.9.9",),
     )
-    seen = {"Name": "/new", "State": {"Status": "paused"}}
-    assert found is not None
-    assert attachments.with_inspection(found, seen).running
-    assert attachments.with_inspection(found, seen).name == "new"
+    details = {"Name": "/new", "State": {"Status": "paused"}}
+    assert container is not None
+    assert attachments.with_inspection(container, details).running
+    assert attachments.with_inspection(container, details).name == "new"
     assert attachments.parse_listed_container({**listed, "Labels": {TASK_LABEL: "t1"}}) is None

@@ -1,4 +1,4 @@
-"""Assignments as container bodies, and containers read back."""
+"""Converting assignments to container-create bodies, and parsing inspected containers."""
 
 import base64
 from typing import Any
@@ -64,11 +64,13 @@ def test_an_empty_spec_leaves_everything_to_the_image_and_the_engine():
     ],
 )
 def test_swap_comes_on_top_of_the_memory(memory, swap, swappiness, sent):
-    needs = ResourceRequirements(
+    resources = ResourceRequirements(
         limits=Resources(memory_bytes=memory), swap_bytes=swap, memory_swappiness=swappiness
     )
     task = assignment()
-    task = msgspec.structs.replace(task, spec=msgspec.structs.replace(task.spec, resources=needs))
+    task = msgspec.structs.replace(
+        task, spec=msgspec.structs.replace(task.spec, resources=resources)
+    )
     assert create_body(task)["HostConfig"] == {"RestartPolicy": {"Name": "no"}, **sent}
 
 
@@ -77,8 +79,8 @@ def test_generic_resources_are_in_the_environment():
     assert create_body(held)["Env"] == ["A=b", "DOCKER_RESOURCE_GPU=x"]
 
 
-def test_who_mounts_dockers_socket_gets_the_daemons():
-    """Other files stay as they are, and all do where the daemon has no socket."""
+def test_a_mount_of_dockers_socket_gets_the_daemons_socket():
+    """Other paths are unchanged, and so is Docker's socket if the daemon has none."""
     dockers = ("/var/run/docker.sock", "/run/docker.sock", "//var/run/docker.sock")
     sources = (*dockers, "/run/docker.sock.d")
     task = assignment(mounts=tuple(Mount(type="bind", source=s, target="/t") for s in sources))
@@ -95,8 +97,8 @@ def test_who_mounts_dockers_socket_gets_the_daemons():
         (("ndots:2",), ["front", "back", "example.org"]),
     ],
 )
-def test_names_of_services_are_found_with_ndots(options, search):
-    """An engine that is given this option answers a name without a dot itself: with nothing."""
+def test_ndots_adds_the_networks_as_search_domains(options, search):
+    """With this option, an engine answers names without a dot itself, and finds nothing."""
     endpoints = [
         Endpoint("n1", "10.9.1.5", "10.9.1.1", "front"),
         Endpoint("n2", "10.9.2.5", "10.9.2.1", "back"),
@@ -121,16 +123,16 @@ def test_a_command_drops_the_images_arguments():
 
 
 @pytest.mark.parametrize(("given", "sent"), [(None, None), (True, True), (False, False)])
-def test_init_has_three_values(given, sent):
+def test_init_is_passed_on_as_true_false_or_unset(given, sent):
     assert create_body(assignment(init=given))["HostConfig"].get("Init") is sent
 
 
-def test_hosts_are_turned_around():
+def test_hosts_lines_are_converted_to_name_colon_address():
     body = create_body(assignment(hosts=("1.2.3.4 a b", "fd00::1 c", "d:5.6.7.8")))
     assert body["HostConfig"]["ExtraHosts"] == ["a:1.2.3.4", "b:1.2.3.4", "c:fd00::1", "d:5.6.7.8"]
 
 
-def test_security_options():
+def test_privileges_become_security_options():
     profile = base64.b64encode(b'{"x":1}').decode()
     body = create_body(
         assignment(
@@ -151,7 +153,7 @@ def test_security_options():
     ]
 
 
-def test_only_host_ports_are_bound_here():
+def test_only_host_mode_ports_become_port_bindings():
     ports = (
         PortConfig(target_port=80, published_port=8080, publish_mode="host"),
         PortConfig(target_port=80, published_port=8081, publish_mode="host", protocol="tcp"),
@@ -188,27 +190,27 @@ def test_a_health_check_of_none_is_passed_on():
     assert body["Healthcheck"] == {"Test": ["NONE"]}
 
 
-def test_the_hosts_own_network_is_a_mode_of_the_container():
-    one = assignment()
-    spec = msgspec.structs.replace(one.spec, networks=(NetworkAttachment(target="host"),))
-    body = create_body(msgspec.structs.replace(one, spec=spec))
+def test_the_host_network_becomes_the_containers_network_mode():
+    task = assignment()
+    spec = msgspec.structs.replace(task.spec, networks=(NetworkAttachment(target="host"),))
+    body = create_body(msgspec.structs.replace(task, spec=spec))
     assert body["HostConfig"]["NetworkMode"] == "host"
 
 
-def test_labels_that_say_whose_it_is_cannot_be_forged():
-    marks = convert.container_labels(assignment(labels={convert.TASK_LABEL: "other", "mine": "1"}))
-    assert marks[convert.TASK_LABEL] == "taskid"
-    assert marks["mine"] == "1"
+def test_user_labels_cannot_override_the_task_label():
+    labels = convert.container_labels(assignment(labels={convert.TASK_LABEL: "other", "mine": "1"}))
+    assert labels[convert.TASK_LABEL] == "taskid"
+    assert labels["mine"] == "1"
 
 
 @pytest.mark.parametrize(("slot", "place"), [(3, "3"), (0, "nodeid")])
-def test_a_strangers_slot_is_read_from_its_labels(slot, place):
+def test_an_orphans_slot_is_read_from_its_labels(slot, place):
     listed = {"Labels": convert.container_labels(assignment(slot=slot))}
     assert convert.task_id_of(listed) == "taskid"
     assert convert.orphan_slot(listed) == ("serviceid", "web.blue", place)
 
 
-def test_containers_of_others_have_no_task():
+def test_foreign_containers_have_no_task_id():
     assert convert.task_id_of({"Labels": {"com.docker.swarm.task.id": "x"}}) == ""
     assert convert.task_id_of({"Labels": None}) == ""
 
@@ -230,7 +232,7 @@ def test_times_keep_their_nanoseconds(text, nanos):
 
 
 def test_a_container_is_read_from_its_inspection():
-    found = parse_container(
+    container = parse_container(
         {
             "Id": "c1",
             "Config": {"Labels": {convert.TASK_LABEL: "t1"}},
@@ -244,33 +246,35 @@ def test_a_container_is_read_from_its_inspection():
             },
         }
     )
-    assert (found.task_id, found.running, found.health) == ("t1", False, "")
-    assert found.status.exit_code == 137
-    assert found.status.oom_killed
-    assert found.memory_limit == 4096
+    assert (container.task_id, container.running, container.health) == ("t1", False, "")
+    assert container.status.exit_code == 137
+    assert container.status.oom_killed
+    assert container.memory_limit == 4096
 
 
 def test_a_running_container_has_no_exit_code():
-    found = parse_container({"Id": "c", "State": {"Status": "running", "Pid": 7, "ExitCode": 0}})
-    assert found.status.exit_code is None
-    assert found.status.pid == 7
+    container = parse_container(
+        {"Id": "c", "State": {"Status": "running", "Pid": 7, "ExitCode": 0}}
+    )
+    assert container.status.exit_code is None
+    assert container.status.pid == 7
 
 
 @pytest.mark.parametrize(("code", "known"), [(0, None), (127, 127)])
 def test_a_container_has_an_exit_code_if_its_start_failed(code, known):
-    found = parse_container({"Id": "c", "State": {"Status": "created", "ExitCode": code}})
-    assert found.status.exit_code == known
+    container = parse_container({"Id": "c", "State": {"Status": "created", "ExitCode": code}})
+    assert container.status.exit_code == known
 
 
-def test_a_bind_that_must_be_read_only_below_too_needs_an_engine_that_knows_how():
+def test_a_recursively_read_only_bind_needs_engine_25():
     strict = BindOptions(read_only_force_recursive=True)
     mount = Mount(type="bind", source="/srv", target="/srv", read_only=True, bind_options=strict)
-    one = assignment(mounts=(mount,))
-    assert convert.too_new(one, (1, 44)) == ""
-    assert "Docker Engine 25.0" in convert.too_new(one, (1, 43))
+    task = assignment(mounts=(mount,))
+    assert convert.too_new(task, (1, 44)) == ""
+    assert "Docker Engine 25.0" in convert.too_new(task, (1, 43))
 
 
-def test_labels_give_power_over_the_host():
+def test_host_access_labels_set_privileges_devices_and_gpus():
     labels = {
         "swarmlet.privileged": "true",
         "swarmlet.devices": "/dev/fuse, /dev/sda:/dev/xvda:r",
@@ -297,7 +301,7 @@ def test_labels_give_power_over_the_host():
     }
 
 
-def test_a_label_that_was_never_accepted_grants_nothing():
-    """Services of an older version may have any."""
+def test_an_invalid_host_access_label_grants_nothing():
+    """A service that an older version accepted may have any value in these labels."""
     labels = {"swarmlet.privileged": "1", "swarmlet.devices": "fuse"}
     assert create_body(assignment(labels=labels))["HostConfig"].keys() == {"RestartPolicy"}

@@ -1,4 +1,4 @@
-"""From facts to verdicts: each thing that is wrong is named, with a way out."""
+"""The host checks turn facts into results, and each problem comes with a fix."""
 
 import re
 
@@ -32,7 +32,7 @@ DAY = 86_400 * SECOND
 NOW = Instant(1_000 * DAY)
 GIB = 1024**3
 
-#: A machine with which all is well, before it is a node.
+#: A healthy machine that is not a node yet.
 WELL = HostFacts(
     hostname="m1",
     kernel="6.1.0",
@@ -59,20 +59,22 @@ MANAGER = MembershipFacts(
 )
 
 
-def judged(facts: HostFacts) -> dict[str, HostCheckResult]:
-    return {one.check: one for one in run_checks(CheckContext(facts, NOW, "1.0"))}
+def results_of(facts: HostFacts) -> dict[str, HostCheckResult]:
+    return {outcome.check: outcome for outcome in run_checks(CheckContext(facts, NOW, "1.0"))}
 
 
-def troubles(facts: HostFacts) -> dict[str, str]:
-    return {name: one.result for name, one in judged(facts).items() if one.result != OK}
+def failures_of(facts: HostFacts) -> dict[str, str]:
+    return {
+        name: outcome.result for name, outcome in results_of(facts).items() if outcome.result != OK
+    }
 
 
-def test_of_a_machine_that_is_well_each_check_says_what_it_found():
-    found = judged(replace(WELL, member=MANAGER))
-    assert set(found) == CHECKS.keys() - {"root", "roles", "peers", "encryption", "ipv6-clients"}
-    assert {one.result for one in found.values()} == {OK}
-    assert not [one for one in found.values() if one.fix or not one.detail]
-    assert found["certificate"].detail.startswith("it is valid for another 80 days")
+def test_on_a_healthy_machine_every_check_is_ok_and_has_a_detail():
+    results = results_of(replace(WELL, member=MANAGER))
+    assert set(results) == CHECKS.keys() - {"root", "roles", "peers", "encryption", "ipv6-clients"}
+    assert {outcome.result for outcome in results.values()} == {OK}
+    assert not [outcome for outcome in results.values() if outcome.fix or not outcome.detail]
+    assert results["certificate"].detail.startswith("it is valid for another 80 days")
 
 
 @pytest.mark.parametrize(
@@ -133,100 +135,102 @@ def test_of_a_machine_that_is_well_each_check_says_what_it_found():
         ("quorum", PROBLEM, {"member": replace(MANAGER, has_leader=False)}),
     ],
 )
-def test_what_is_wrong_is_named_and_nothing_else(check, result, change):
+def test_each_host_fault_fails_only_its_own_check_and_has_a_fix(check, result, change):
     facts = replace(WELL, **change)
-    assert troubles(facts) == {check: result}
-    assert judged(facts)[check].fix
-    # Nothing is advised that the machine does not have: the service, Debian's package manager.
-    other = judged(replace(facts, unit=False, packager="dnf"))[check].fix
+    assert failures_of(facts) == {check: result}
+    assert results_of(facts)[check].fix
+    # The advice names no systemd unit or package manager that the machine lacks.
+    other = results_of(replace(facts, unit=False, packager="dnf"))[check].fix
     assert other
     assert not re.search("apt-get|(systemctl|journalctl)[^;]* swarmletd", other)
 
 
-def test_an_engine_that_hangs_is_not_to_be_started():
+def test_the_fix_for_a_hung_engine_does_not_suggest_starting_it():
     hanging = EngineFacts(error="it does not answer", advice="restart it", hangs=True)
-    assert judged(replace(WELL, engine=hanging))["engine"].fix == "restart it"
+    assert results_of(replace(WELL, engine=hanging))["engine"].fix == "restart it"
 
 
 def test_every_full_disk_is_named():
-    """The engine's and swarmlet's may be two: room on the one is no help to the other."""
+    """The engine and swarmlet may use different disks, and both need room."""
     disks = (
         DiskFacts(path="/var/lib/swarmlet", free=1000),
         DiskFacts(path="/var/lib/docker", free=0),
     )
-    found = judged(replace(WELL, disks=disks))["disk"].detail
-    assert "/var/lib/swarmlet is full" in found
-    assert "/var/lib/docker is full" in found
+    detail = results_of(replace(WELL, disks=disks))["disk"].detail
+    assert "/var/lib/swarmlet is full" in detail
+    assert "/var/lib/docker is full" in detail
 
 
-def test_what_was_not_looked_at_is_no_finding():
-    assert set(judged(HostFacts(kernel="6.1", cgroups=1))) == {
+def test_checks_whose_facts_were_not_probed_are_skipped():
+    assert set(results_of(HostFacts(kernel="6.1", cgroups=1))) == {
         *("kernel", "programs", "control-port", "data-port", "addresses"),
     }
 
 
-def test_nobody_is_told_to_leave_for_an_expired_certificate():
+def test_the_fix_for_an_expired_certificate_never_suggests_leaving():
     """On a manager that would end the cluster."""
     for member in (MANAGER, MembershipFacts(state="locked"), MembershipFacts(state="active")):
         expired = replace(member, expires=NOW)
-        found = judged(replace(WELL, member=expired))["certificate"]
-        assert found.result == PROBLEM
-        assert "leave" not in found.fix
+        outcome = results_of(replace(WELL, member=expired))["certificate"]
+        assert outcome.result == PROBLEM
+        assert "leave" not in outcome.fix
 
 
-def test_a_worker_that_reaches_no_leader_is_told_where_it_looks():
+def test_a_worker_without_a_leader_lists_the_addresses_that_it_tries():
     lost = MembershipFacts(state="active", seeks_leader_at=("10.0.0.1:2377", "10.0.0.2:2377"))
-    found = judged(replace(WELL, member=lost))["membership"]
-    assert found.result == PROBLEM
-    assert "10.0.0.1:2377, 10.0.0.2:2377" in found.detail
-    assert "managers = " in found.fix
+    outcome = results_of(replace(WELL, member=lost))["membership"]
+    assert outcome.result == PROBLEM
+    assert "10.0.0.1:2377, 10.0.0.2:2377" in outcome.detail
+    assert "managers = " in outcome.fix
 
 
 def test_each_incomplete_change_of_role_is_named_with_its_direction():
     member = replace(MANAGER, changing_roles={"w1": "manager", "m3": "worker"})
-    assert judged(replace(WELL, member=member))["roles"].detail == (
+    assert results_of(replace(WELL, member=member))["roles"].detail == (
         "m3 was demoted but is still a manager; w1 was promoted but does not vote"
     )
 
 
 def test_logs_that_were_set_aside_are_named_and_are_no_problem():
     member = MembershipFacts(state="active", set_aside=("/var/lib/swarmlet/set-aside/1",))
-    found = judged(replace(WELL, member=member))["membership"]
-    assert found.result == OK
-    assert "/var/lib/swarmlet/set-aside/1" in found.detail
+    outcome = results_of(replace(WELL, member=member))["membership"]
+    assert outcome.result == OK
+    assert "/var/lib/swarmlet/set-aside/1" in outcome.detail
 
 
 def test_a_lone_node_needs_no_second_manager():
-    assert not troubles(replace(WELL, member=replace(MANAGER, managers=1, reachable=1, nodes=1)))
+    assert not failures_of(replace(WELL, member=replace(MANAGER, managers=1, reachable=1, nodes=1)))
 
 
-def test_ports_of_a_node_are_its_own():
+def test_a_members_own_control_port_is_no_conflict():
     facts = replace(WELL, member=MANAGER, control_port=PortFacts(number=2399, taken_by="swarmletd"))
-    assert judged(facts)["control-port"].detail == "this node uses 2399/tcp"
+    assert results_of(facts)["control-port"].detail == "this node uses 2399/tcp"
 
 
-def test_only_what_no_cluster_can_live_with_keeps_a_machine_out():
+def test_only_required_checks_keep_a_machine_from_joining():
     assert blocking_problems(WELL) == []
     poor = replace(WELL, clock_synchronized=False, ip_forward=False, memory_free=1, daemon="0.1")
     assert blocking_problems(poor) == []
     broken = replace(WELL, refused={"vxlan": "no", "wireguard": "no"}, missing=("ip",))
-    assert [one.check for one in blocking_problems(broken)] == ["programs", "vxlan"]
+    assert [outcome.check for outcome in blocking_problems(broken)] == ["programs", "vxlan"]
 
 
-def test_a_firewall_is_opened_in_its_own_words():
-    fix = judged(replace(WELL, suspects=("ufw",)))["firewall"].fix
+def test_the_firewall_fix_uses_the_commands_of_ufw_or_firewalld():
+    fix = results_of(replace(WELL, suspects=("ufw",)))["firewall"].fix
     assert fix == "sudo ufw allow 2377/tcp && sudo ufw allow 4789/udp"
     refusals = (
         FirewallBlock(chain="nft table inet firewalld, chain x", traffic=TrafficKind.CONTROL),
     )
-    fix = judged(replace(WELL, refusals=refusals))["firewall"].fix
+    fix = results_of(replace(WELL, refusals=refusals))["firewall"].fix
     assert fix.startswith("sudo firewall-cmd --permanent --add-port=2377/tcp && ")
     assert "--zone=trusted" in fix
 
 
-def test_what_a_fix_promises_can_be_mended():
+def test_every_suggested_doctor_fix_exists():
     poor = replace(WELL, clock_synchronized=False, ip_forward=False, daemon="")
-    promised = [one.fix.split()[-1] for one in judged(poor).values() if "--fix" in one.fix]
+    promised = [
+        outcome.fix.split()[-1] for outcome in results_of(poor).values() if "--fix" in outcome.fix
+    ]
     assert promised == ["ip-forward", "clock", "daemon"]
     assert set(promised) <= FIXES.keys() <= CHECKS.keys()
 
@@ -249,25 +253,25 @@ REACHED = ReachFacts(tried_at="10.0.0.3:2377", reached=True, peers=2, answering=
     ],
 )
 def test_a_member_is_called_reachable_only_by_probes(reach, suspects, expected):
-    assert troubles(replace(WELL, member=MANAGER, reach=reach, suspects=suspects)) == expected
+    assert failures_of(replace(WELL, member=MANAGER, reach=reach, suspects=suspects)) == expected
 
 
-def test_a_private_node_that_a_public_one_does_not_answer_is_told_of_its_address():
+def test_a_private_node_with_a_silent_public_peer_is_advised_to_advertise_an_address():
     reach = replace(REACHED, data_address="172.31.0.11", silent=("m1",), public=("m1",))
-    assert "--advertise-addr" in judged(replace(WELL, member=MANAGER, reach=reach))["peers"].fix
+    assert "--advertise-addr" in results_of(replace(WELL, member=MANAGER, reach=reach))["peers"].fix
 
 
 @pytest.mark.parametrize(("field", "result"), [("not_ready", "warning"), ("outdated", "problem")])
-def test_encryption_is_not_ok_beside_a_node_that_may_not_follow_it(field, result):
+def test_the_encryption_check_names_peers_that_may_send_unencrypted(field, result):
     reach = ReachFacts(encryption=Encryption.ON, **{field: ("w2",)})
-    verdict = judged(replace(WELL, member=MANAGER, reach=reach))["encryption"]
+    verdict = results_of(replace(WELL, member=MANAGER, reach=reach))["encryption"]
     assert verdict.result == result
     assert "w2" in verdict.detail
 
 
-def test_with_encryption_a_firewall_is_to_open_the_ports_of_tunnels():
+def test_with_encryption_the_firewall_fix_opens_the_tunnel_ports():
     reach = ReachFacts(encryption=Encryption.ON)
-    fix = judged(replace(WELL, member=MANAGER, reach=reach, suspects=("ufw",)))["firewall"].fix
+    fix = results_of(replace(WELL, member=MANAGER, reach=reach, suspects=("ufw",)))["firewall"].fix
     assert "4793/udp" in fix
     assert "4794/udp" in fix
     assert "4789" not in fix
@@ -275,23 +279,25 @@ def test_with_encryption_a_firewall_is_to_open_the_ports_of_tunnels():
 
 @pytest.mark.parametrize(("table", "result"), [("inet firewalld", PROBLEM), ("ip filter", OK)])
 def test_probes_that_pass_do_not_excuse_a_firewall_that_refuses_tasks(table, result):
-    """But for iptables, which the node opens itself."""
+    """The exception is iptables, which the node opens itself."""
     refusal = FirewallBlock(chain=f"nft table {table}, chain x", traffic=TrafficKind.TASKS)
-    found = judged(replace(WELL, member=MANAGER, reach=REACHED, refusals=(refusal,)))["firewall"]
-    assert found.result == result
-    assert ("--zone=trusted" in found.fix) == (result == PROBLEM)
+    outcome = results_of(replace(WELL, member=MANAGER, reach=REACHED, refusals=(refusal,)))[
+        "firewall"
+    ]
+    assert outcome.result == result
+    assert ("--zone=trusted" in outcome.fix) == (result == PROBLEM)
 
 
-def test_an_address_that_nobody_could_try_is_not_called_reached():
-    assert "not tried" in judged(replace(WELL, member=MANAGER))["advertised"].detail
+def test_an_advertised_address_that_no_peer_probed_is_reported_as_not_tried():
+    assert "not tried" in results_of(replace(WELL, member=MANAGER))["advertised"].detail
 
 
-def test_ipv6_clients_that_pass_the_operators_rules_are_warned_of():
-    found = judged(replace(WELL, past_firewall=("db",)))["ipv6-clients"]
-    assert (found.result, found.detail[-5:]) == (WARNING, "of db")
-    assert "swarmlet.publish.allow" in found.fix
-    assert "swarmlet.publish.ipv6=false" in found.fix
+def test_ipv6_clients_that_bypass_docker_user_rules_cause_a_warning():
+    outcome = results_of(replace(WELL, past_firewall=("db",)))["ipv6-clients"]
+    assert (outcome.result, outcome.detail[-5:]) == (WARNING, "of db")
+    assert "swarmlet.publish.allow" in outcome.fix
+    assert "swarmlet.publish.ipv6=false" in outcome.fix
 
 
-def test_a_node_that_is_no_router_says_so():
-    assert "containers only" in judged(replace(WELL, blocks_transit=True))["ip-forward"].detail
+def test_the_ip_forward_check_mentions_that_only_containers_are_forwarded():
+    assert "containers only" in results_of(replace(WELL, blocks_transit=True))["ip-forward"].detail

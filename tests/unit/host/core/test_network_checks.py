@@ -1,4 +1,4 @@
-"""What is wrong, from what nodes found: each fact has its sentence and its way out."""
+"""The network checks turn the reports of nodes into problems, each with a fix."""
 
 from typing import Any
 
@@ -51,13 +51,13 @@ def report(*peers: Json, **more: Json) -> Json:
     } | more
 
 
-def bad(found: list[CheckResult]) -> list[CheckResult]:
-    return [one for one in found if one.result == network_checks.PROBLEM]
+def problems(results: list[CheckResult]) -> list[CheckResult]:
+    return [result for result in results if result.result == network_checks.PROBLEM]
 
 
-def test_all_well():
-    found = evaluate_network_checks([B, A], {A.id: report(peer(B)), B.id: report(peer(A))}, {})
-    assert found == [
+def test_healthy_nodes_pass_all_network_checks():
+    results = evaluate_network_checks([B, A], {A.id: report(peer(B)), B.id: report(peer(A))}, {})
+    assert results == [
         CheckResult("a", "forwarding", "ok", "the kernel is as planned"),
         CheckResult("a", "names"),
         CheckResult("b", "forwarding", "ok", "the kernel is as planned"),
@@ -67,7 +67,7 @@ def test_all_well():
         CheckResult("a <-> b", "control port"),
         CheckResult("a <-> b", "vxlan", "ok", "1450 bytes pass"),
     ]
-    assert network_checks.format_problem_count(found) == "0 problems"
+    assert network_checks.format_problem_count(results) == "0 problems"
 
 
 @pytest.mark.parametrize(
@@ -81,40 +81,42 @@ def test_all_well():
         ("none", ("problem", "a receives no answer", "allow udp 4793 and 4794 in both directions")),
     ],
 )
-def test_encrypted_networks_are_judged_where_they_lead(passage, finding):
+def test_the_encrypted_networks_check_follows_the_tunnel_probes(passage, finding):
     reports = {A.id: report(peer(B) | {"Encrypted": passage}), B.id: report(peer(A))}
-    (found,) = (
-        one
-        for one in evaluate_network_checks([A, B], reports, {})
-        if one.check == "encrypted networks"
+    (result,) = (
+        candidate
+        for candidate in evaluate_network_checks([A, B], reports, {})
+        if candidate.check == "encrypted networks"
     )
-    assert found.where == "a <-> b"
-    assert (found.result, found.detail) == finding[:2]
-    assert found.fix.startswith(finding[2])
+    assert result.where == "a <-> b"
+    assert (result.result, result.detail) == finding[:2]
+    assert result.fix.startswith(finding[2])
 
 
-def test_what_a_node_cannot_forward_is_named():
-    (found,) = bad(evaluate_network_checks([A], {A.id: report(Problems=["node b has no key"])}, {}))
-    assert (found.where, found.detail) == ("a", "node b has no key")
+def test_a_nodes_forwarding_problems_are_reported():
+    (result,) = problems(
+        evaluate_network_checks([A], {A.id: report(Problems=["node b has no key"])}, {})
+    )
+    assert (result.where, result.detail) == ("a", "node b has no key")
 
 
-def test_each_difference_is_named_with_its_way_out():
+def test_each_forwarding_difference_is_reported_with_a_fix():
     wrong = report(Differences=["route x is missing"], MoreDifferences=3, Resolver="it is gone")
-    found = evaluate_network_checks([A], {A.id: wrong}, {})
+    results = evaluate_network_checks([A], {A.id: wrong}, {})
     fix, log = (
         "swarmlet network doctor --fix",
         "the log of swarmletd on a says why (of a service: journalctl -u swarmletd)",
     )
-    assert found == [
+    assert results == [
         CheckResult("a", "forwarding", "problem", "route x is missing", fix),
         CheckResult("a", "forwarding", "problem", "3 more differences", fix),
         CheckResult("a", "names", "problem", "it is gone", fix),
     ]
-    (lame,) = bad(
+    (engine_problem,) = problems(
         evaluate_network_checks([A], {A.id: report(Engine="its rules are gone")}, {}, fixed=True)
     )
-    assert (lame.check, lame.detail) == ("engine", "its rules are gone")
-    assert lame.fix.startswith("run systemctl restart docker on a")
+    assert (engine_problem.check, engine_problem.detail) == ("engine", "its rules are gone")
+    assert engine_problem.fix.startswith("run systemctl restart docker on a")
     after = evaluate_network_checks(
         [A], {A.id: report(Differences=["y"], Repaired=["x"])}, {}, fixed=True
     )
@@ -127,41 +129,43 @@ def test_each_difference_is_named_with_its_way_out():
     assert failed[0] == CheckResult("a", "forwarding", "problem", "nft: no", log)
 
 
-def test_a_lost_node_is_removed_by_what_names_only_it():
+def test_the_fix_for_a_lost_node_uses_its_id_if_its_name_is_ambiguous():
     """A new machine often has the name of the one that it replaces."""
     lost = B._replace(up=False)
     reports = {A.id: report()}
-    [found] = bad(evaluate_network_checks([A, lost], reports, {}))
-    assert found.fix.endswith("swarmlet node rm b")
+    [result] = problems(evaluate_network_checks([A, lost], reports, {}))
+    assert result.fix.endswith("swarmlet node rm b")
     lost = lost._replace(name=A.name)
-    [found] = bad(evaluate_network_checks([A, lost], reports, {}))
-    assert found.fix.endswith(f"swarmlet node rm {lost.id}")
+    [result] = problems(evaluate_network_checks([A, lost], reports, {}))
+    assert result.fix.endswith(f"swarmlet node rm {lost.id}")
 
 
-def test_a_lost_manager_is_demoted_first():
+def test_the_fix_for_a_lost_manager_demotes_it_first():
     lost = B._replace(up=False, manager=True)
-    [found] = bad(evaluate_network_checks([A, lost], {A.id: report()}, {}))
-    assert found.fix.endswith("is permanently lost: swarmlet node demote b && swarmlet node rm b")
+    [result] = problems(evaluate_network_checks([A, lost], {A.id: report()}, {}))
+    assert result.fix.endswith("is permanently lost: swarmlet node demote b && swarmlet node rm b")
 
 
-def test_a_node_that_only_some_do_not_hear_is_not_to_be_removed():
-    """Neither one that the leader hears and nobody reaches, nor one that only others heard."""
+def test_removal_is_not_advised_for_a_node_whose_heartbeats_arrive():
+    """The heartbeats may reach the leader only, or other nodes only."""
     for up, way in ((True, "b runs, because the leader"), (False, "allow tcp")):
         node, silent = B._replace(up=up, heard=True, manager=True), {}
         if up:
             silent = {B.id: QueryFailure("b:2377 timed out", "")}
-        [found] = bad(evaluate_network_checks([A, node], {A.id: report(peer(B, "none"))}, silent))
-        assert found.where == "b"
-        assert found.fix.startswith(way)
-        assert "node rm" not in found.fix
+        [result] = problems(
+            evaluate_network_checks([A, node], {A.id: report(peer(B, "none"))}, silent)
+        )
+        assert result.where == "b"
+        assert result.fix.startswith(way)
+        assert "node rm" not in result.fix
 
 
-def test_a_node_that_is_down_or_silent_is_one_problem_and_its_pairs_are_none():
-    """What others found on their way to the silent one is said with it."""
+def test_a_down_or_silent_node_is_one_problem_without_pair_checks():
+    """Its problem includes which other nodes can reach it."""
     down, silent = C._replace(up=False), {B.id: QueryFailure("b:2377 timed out", "look at it")}
-    found = evaluate_network_checks([A, B, down], {A.id: report(peer(B, "none"))}, silent)
+    results = evaluate_network_checks([A, B, down], {A.id: report(peer(B, "none"))}, silent)
     detail = "b:2377 timed out; a cannot reach it"
-    assert bad(found) == [
+    assert problems(results) == [
         CheckResult("b", "control port", "problem", detail, "look at it"),
         CheckResult(
             *("c", "control port", "problem", "the node is down"),
@@ -170,7 +174,7 @@ def test_a_node_that_is_down_or_silent_is_one_problem_and_its_pairs_are_none():
     ]
     silent = {B.id: QueryFailure("b:2377 timed out", "")}
     reports = {A.id: report(peer(B, "none")), C.id: report(peer(B))}
-    [only] = bad(evaluate_network_checks([A, B, C], reports, silent))
+    [only] = problems(evaluate_network_checks([A, B, C], reports, silent))
     assert only.detail == "b:2377 timed out; a cannot reach it; c can reach it"
 
 
@@ -189,11 +193,11 @@ def test_a_node_that_is_down_or_silent_is_one_problem_and_its_pairs_are_none():
         ("unknown", "well", "a does not know b yet", "if this does not change, the log"),
     ],
 )
-def test_what_does_not_pass_between_two(there, back, detail, fix):
+def test_failed_vxlan_probes_between_two_nodes_are_explained(there, back, detail, fix):
     reports = {A.id: report(peer(B, overlay=there)), B.id: report(peer(A, overlay=back))}
-    [found] = bad(evaluate_network_checks([A, B], reports, {}))
-    assert (found.where, found.check, found.detail) == ("a <-> b", "vxlan", detail)
-    assert found.fix.startswith(fix)
+    [result] = problems(evaluate_network_checks([A, B], reports, {}))
+    assert (result.where, result.check, result.detail) == ("a <-> b", "vxlan", detail)
+    assert result.fix.startswith(fix)
 
 
 @pytest.mark.parametrize(
@@ -211,7 +215,7 @@ def test_what_does_not_pass_between_two(there, back, detail, fix):
             *("none", "none", "none", "no packet passes in either direction"),
             "allow udp 4789 in both directions between 10.0.0.1 and 10.0.0.2",
         ),
-        # A node of an older version does not say what it heard.
+        # A node of an older version does not report which probes it received.
         ("none", "none", "untried", "no packet comes back", "allow udp 4789 in both directions"),
         (
             *("small", "small", "well", "packets of 1450 bytes do not pass from b to a, small"),
@@ -219,15 +223,15 @@ def test_what_does_not_pass_between_two(there, back, detail, fix):
         ),
     ],
 )
-def test_the_way_that_is_broken_is_named(overlay, at_a, at_b, detail, fix):
-    """When one node heard the other's question, and its answer was not heard."""
+def test_the_blocked_direction_between_two_nodes_is_named(overlay, at_a, at_b, detail, fix):
+    """It shows when one node receives the other's probe, but its reply is lost."""
     reports = {
         A.id: report(peer(B, overlay=overlay, heard=at_a)),
         B.id: report(peer(A, overlay=overlay, heard=at_b)),
     }
-    [found] = bad(evaluate_network_checks([A, B], reports, {}))
-    assert found.detail.startswith(detail)
-    assert found.fix.startswith(fix)
+    [result] = problems(evaluate_network_checks([A, B], reports, {}))
+    assert result.detail.startswith(detail)
+    assert result.fix.startswith(fix)
 
 
 @pytest.mark.parametrize(
@@ -265,30 +269,32 @@ def test_the_way_that_is_broken_is_named(overlay, at_a, at_b, detail, fix):
         ),
     ],
 )
-def test_a_firewall_that_refuses_is_named_with_what_opens_it(chain, traffic, detail, fix):
-    found = evaluate_network_checks(
+def test_a_blocking_firewall_is_named_with_the_command_that_opens_it(chain, traffic, detail, fix):
+    results = evaluate_network_checks(
         [A], {A.id: report(Refusals=[{"Chain": chain, "Traffic": traffic}])}, {}
     )
-    [one] = bad(found)
-    assert (one.where, one.check) == ("a", "firewall")
-    assert one.detail.startswith(detail)
-    assert one.fix.startswith(fix)
+    [result] = problems(results)
+    assert (result.where, result.check) == ("a", "firewall")
+    assert result.detail.startswith(detail)
+    assert result.fix.startswith(fix)
 
 
-def test_a_network_that_the_engine_refuses_to_make_is_named_with_a_way_out():
-    said = "network red (10.0.1.0/24) cannot be made on this node: Pool overlaps"
-    [found] = bad(evaluate_network_checks([A], {A.id: report(Unmade=[said])}, {}))
-    assert (found.where, found.check, found.detail) == ("a", "forwarding", said)
-    assert found.fix.startswith("run docker network ls on a, and remove the network that has these")
+def test_a_network_that_the_engine_cannot_create_is_reported_with_a_fix():
+    message = "network red (10.0.1.0/24) cannot be made on this node: Pool overlaps"
+    [result] = problems(evaluate_network_checks([A], {A.id: report(Unmade=[message])}, {}))
+    assert (result.where, result.check, result.detail) == ("a", "forwarding", message)
+    assert result.fix.startswith(
+        "run docker network ls on a, and remove the network that has these"
+    )
 
 
-def test_who_may_refuse_packets_is_named_where_none_arrive():
+def test_the_firewall_of_the_node_that_receives_no_packets_is_named():
     reports = {
         A.id: report(peer(B, overlay="none", heard="none"), Suspects=["ufw"]),
         B.id: report(peer(A, overlay="none", heard="well"), Suspects=["firewalld"]),
     }
-    [found] = bad(evaluate_network_checks([A, B], reports, {}))
-    assert found.fix.endswith("; on a, check ufw (sudo ufw allow 4789/udp)")
+    [result] = problems(evaluate_network_checks([A, B], reports, {}))
+    assert result.fix.endswith("; on a, check ufw (sudo ufw allow 4789/udp)")
 
 
 @pytest.mark.parametrize(
@@ -296,26 +302,26 @@ def test_who_may_refuse_packets_is_named_where_none_arrive():
     [
         ((0.0, 0.9, -0.1), {}),
         ((0.0, 2.5, 0.1), {"b": "it is 2.4 s ahead of the others"}),
-        # The asker's own clock is wrong: it is the one to blame.
+        # The first node's own clock is wrong, so it is blamed.
         ((0.0, 3.0, 3.0), {"a": "it is 3.0 s behind the others"}),
-        # No single one is far from the middle.
+        # No single clock is far from the median.
         ((0.0, 0.8, -0.8), {"c <-> b": "b is 1.6 s ahead of c"}),
         ((0.0, 2.0), {"a <-> b": "b is 2.0 s ahead of a"}),
     ],
 )
-def test_clocks_that_differ_by_more_than_a_second(offsets, named):
+def test_clocks_that_differ_by_more_than_a_second_are_a_problem(offsets, named):
     nodes = [A, B, C][: len(offsets)]
     reports = {n.id: report(ClockOffset=o) for n, o in zip(nodes, offsets, strict=True)}
-    found = bad(evaluate_network_checks(nodes, reports, {}))
-    assert {one.where: one.detail for one in found} == named
-    assert {one.check for one in found} <= {"clock"}
+    results = problems(evaluate_network_checks(nodes, reports, {}))
+    assert {result.where: result.detail for result in results} == named
+    assert {result.check for result in results} <= {"clock"}
 
 
-def test_what_was_not_tried_is_no_check():
-    """As on a worker, which knows no control port of other workers."""
+def test_paths_that_were_not_probed_give_no_result():
+    """A worker, for example, does not know the control ports of other workers."""
     stranger = B._replace(addr="", asked=False)
-    found = evaluate_network_checks([A, stranger], {A.id: report(peer(B, "untried", "well"))}, {})
-    assert [(one.where, one.check) for one in found] == [
+    results = evaluate_network_checks([A, stranger], {A.id: report(peer(B, "untried", "well"))}, {})
+    assert [(result.where, result.check) for result in results] == [
         ("a", "forwarding"),
         ("a", "names"),
         ("a <-> b", "vxlan"),
@@ -323,10 +329,10 @@ def test_what_was_not_tried_is_no_check():
 
 
 @pytest.mark.parametrize("tunnelled", [False, True])
-def test_a_silent_pair_of_a_private_and_a_public_address_is_told_of_nat_first(tunnelled):
+def test_the_fix_for_a_silent_private_and_public_pair_mentions_the_address_first(tunnelled):
     far = B._replace(addr="203.0.113.10")
     there, back = (peer(node, "none", "none") | {"Tunnelled": tunnelled} for node in (far, A))
     reports = {A.id: report(there), B.id: report(back)}
-    control, data = bad(evaluate_network_checks([A, far], reports, {}))
+    control, data = problems(evaluate_network_checks([A, far], reports, {}))
     for finding in (control, data):
         assert "--advertise-addr" in finding.fix.partition("allow")[0]
