@@ -46,7 +46,7 @@ EXAMPLE = """examples:
 
 
 class Bench(msgspec.Struct, frozen=True):
-    """A group of figures: how often it is measured, and on what."""
+    """A benchmark: its function, its default number of trials, and the setup that it needs."""
 
     name: str
     measure: Callable[..., list[Figure]]
@@ -55,7 +55,7 @@ class Bench(msgspec.Struct, frozen=True):
 
     @property
     def needs_root(self) -> bool:
-        """Whether it makes hosts, or a network namespace."""
+        """Whether the benchmark creates playground hosts or a network namespace."""
         return self.on != "nothing"
 
 
@@ -90,7 +90,7 @@ def _means(word: str, bench: Bench) -> bool:
 
 
 class Run:
-    """Benches one after the other; those on a cluster share it, until one fails on it."""
+    """Runs benchmarks in turn. They share one cluster, which is replaced after a failure."""
 
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
@@ -99,7 +99,7 @@ class Run:
         self.failed: list[str] = []
 
     def all(self, benches: Sequence[Bench]) -> None:
-        """Measure; what fails is told and does not keep the others from being measured."""
+        """Run the benchmarks. A failure is reported and does not stop the others."""
         clustered = [bench for bench in benches if bench.on == "cluster"]
         for bench in benches:
             if bench.on in {"nothing", "namespace"}:
@@ -127,7 +127,7 @@ class Run:
 
 
 def machine() -> dict[str, Any]:
-    """What the figures were measured on."""
+    """Return the processor, kernel, Python version and load of this machine."""
     lines = Path("/proc/cpuinfo").read_text().splitlines()
     model = next((line.split(":")[1].strip() for line in lines if "model name" in line), "?")
     return {
@@ -140,7 +140,7 @@ def machine() -> dict[str, Any]:
 
 
 def refuse_without_root(benches: Sequence[Bench]) -> None:
-    """End with one error where no playground can run."""
+    """Exit with an error if a benchmark needs a playground and none can run here."""
     if not any(bench.needs_root for bench in benches):
         return
     try:
@@ -151,7 +151,7 @@ def refuse_without_root(benches: Sequence[Bench]) -> None:
 
 
 def end(number: int, frame: FrameType | None) -> None:
-    """Leave through every ``with``: the playground is taken down, whatever is signalled then."""
+    """Signal handler: exit, and ignore further signals while the playground is taken down."""
     del frame
     for further in (signal.SIGTERM, signal.SIGINT):
         signal.signal(further, lambda *_: None)
@@ -200,9 +200,9 @@ def report(run: Run, before: dict[str, Any], target: Path | None) -> None:
     if run.failed:
         print(f"\nnot measured, see above: {', '.join(run.failed)}")
     if target is not None:
-        found = {"machine": before | {"load_at_end": now}, "failed": run.failed}
-        found["figures"] = [figure.as_json() for figure in run.figures]
-        target.write_text(json.dumps(found, indent=1) + "\n")
+        results = {"machine": before | {"load_at_end": now}, "failed": run.failed}
+        results["figures"] = [figure.as_json() for figure in run.figures]
+        target.write_text(json.dumps(results, indent=1) + "\n")
 
 
 if __name__ == "__main__":

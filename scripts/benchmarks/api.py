@@ -1,4 +1,4 @@
-"""The HTTP API: lists, writes side by side, and how long updates of a service take."""
+"""Benchmarks of the HTTP API: lists, concurrent writes and service updates."""
 
 import time
 from base64 import b64encode
@@ -53,21 +53,21 @@ def reads(lab: Lab, trials: int) -> list[Figure]:
 
 
 def writes(lab: Lab, trials: int) -> list[Figure]:
-    """Secrets a second that clients at the same time create, each over connections of its own."""
+    """Measure how many secrets per second concurrent clients create."""
     leader = lab.settle()
     rates: list[float] = []
-    theirs: list[float] = []
+    swarm_rates: list[float] = []
     with swarm.up() as peer:
         for trial in range(trials):
             rates.append(_write(_calls(lab, leader), trial))
-            theirs.append(_write(Calls(peer), trial))
-            say(f"   {rates[-1]:,.0f} secrets a second; Docker Swarm {theirs[-1]:,.0f}")
+            swarm_rates.append(_write(Calls(peer), trial))
+            say(f"   {rates[-1]:,.0f} secrets a second; Docker Swarm {swarm_rates[-1]:,.0f}")
             for secret in lab.client(leader).get("/secrets"):
                 lab.client(leader).delete(f"/secrets/{secret['ID']}")
     name = f"secrets created by {WRITERS} clients"
     return [
         Figure(name, "/s", tuple(rates), at_least(1_000)),
-        Figure(f"{name}, Docker Swarm", "/s", tuple(theirs)),
+        Figure(f"{name}, Docker Swarm", "/s", tuple(swarm_rates)),
     ]
 
 
@@ -89,7 +89,7 @@ def _write(calls: Calls, trial: int) -> float:
 
 
 def updates(lab: Lab, trials: int) -> list[Figure]:
-    """Replace ten replicas, one at a time: until all new ones run and no old one does."""
+    """Time a rolling update of ten replicas, until only new tasks run."""
     leader = lab.settle()
     figures = []
     for order, target in (("stop-first", 12.0), ("start-first", 8.0)):
@@ -108,11 +108,11 @@ def updates(lab: Lab, trials: int) -> list[Figure]:
 
 
 def _update(lab: Lab, leader: str, service: str, order: str) -> None:
-    found = lab.client(leader).get(f"/services/{service}")
-    spec = found["Spec"]
+    current = lab.client(leader).get(f"/services/{service}")
+    spec = current["Spec"]
     spec["TaskTemplate"]["ContainerSpec"]["Env"] = ["VERSION=2"]
     spec["UpdateConfig"] = {"Parallelism": 1, "Order": order}
-    version = {"version": str(found["Version"]["Index"])}
+    version = {"version": str(current["Version"]["Index"])}
     lab.client(leader).post(f"/services/{service}/update", spec, version)
 
 

@@ -1,4 +1,4 @@
-"""What beginning costs: a cluster, a node, a service."""
+"""Benchmarks of the time to create a cluster, join a node and start a service."""
 
 import time
 from typing import Any
@@ -15,7 +15,7 @@ LISTEN = "0.0.0.0:2377"
 
 
 def forming(lab: Lab, trials: int) -> list[Figure]:
-    """Init and joins, each from the call until its node is ready; a manager must be reachable."""
+    """Time init and join until the node is ready and, if it is a manager, reachable."""
     took: dict[str, list[float]] = {"init": [], "manager": [], "worker": []}
     for trial in range(trials):
         if trial > 0:
@@ -56,23 +56,23 @@ def _enter(lab: Lab, host: str, kind: str) -> float:
 
 
 def replicas(lab: Lab, trials: int) -> list[Figure]:
-    """Create a service until all its tasks run, against the same containers made by hand.
+    """Time the start of a service, compared with starting its containers directly.
 
-    By hand: the same create bodies sent straight to the engines by turns, all at once, from
-    the first call until the last start returned. Which of the two comes first changes by turns.
+    For the comparison, the same create requests go straight to the engines, all at once, timed from
+    the first call to the last start. The two measurements alternate in order.
     """
     figures = []
     for count, target in ((1, None), (10, None), (50, at_most(1.1))):
-        ours, raw = [], []
+        managed, raw = [], []
         for trial in range(trials):
             lab.settle()
-            for measure, took in [(_service, ours), (_by_hand, raw)][:: 1 if trial % 2 else -1]:
+            for measure, took in [(_service, managed), (_by_hand, raw)][:: 1 if trial % 2 else -1]:
                 took.append(measure(lab, count))
-            say(f"   {trial + 1}: {count} replicas {ours[-1]:.2f} s, by hand {raw[-1]:.2f} s")
-        ratios = tuple(a / b for a, b in zip(ours, raw, strict=True))
+            say(f"   {trial + 1}: {count} replicas {managed[-1]:.2f} s, by hand {raw[-1]:.2f} s")
+        ratios = tuple(a / b for a, b in zip(managed, raw, strict=True))
         noun = "replica" if count == 1 else "replicas"
         figures += [
-            Figure(f"{count} {noun}: create → all run", "s", tuple(ours)),
+            Figure(f"{count} {noun}: create → all run", "s", tuple(managed)),
             Figure(f"{count} by hand at the engines", "s", tuple(raw)),
             Figure(f"{count} {noun}: ratio to by hand", "x", ratios, target),
         ]
@@ -97,7 +97,7 @@ def _by_hand(lab: Lab, count: int) -> float:
         task = _assignment(template, number)
         host = HOSTS[number % len(HOSTS)]
         engine, body = lab.engine(host), convert.create_body(task)
-        del body["Labels"][convert.TASK_LABEL]  # agents remove strangers that have it
+        del body["Labels"][convert.TASK_LABEL]  # agents remove unknown containers with this label
         container = engine.post("/containers/create", body, {"name": task.name})["Id"]
         engine.post(f"/containers/{container}/start")
         made.append((host, container))
@@ -111,7 +111,7 @@ def _by_hand(lab: Lab, count: int) -> float:
 
 
 def _assignment(template: TaskSpec, number: int) -> Assignment:
-    """A task as an agent gets it."""
+    """Build the assignment that an agent would receive for a task."""
     return Assignment(
         task_id=f"raw{number}",
         service_id="raw",

@@ -1,7 +1,7 @@
 #!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../../.venv/bin/python" "$0" "$@"'
-"""What a board costs a manager with many tasks, in memory: processor time, and bytes.
+"""Measure a manager's processor time and bytes for the dashboard's data stream.
 
-The tasks are hollow: rows that were proposed and nobody runs. Sending is not part of it.
+The tasks exist only in an in-memory store. Sending is not measured.
 """
 
 import argparse
@@ -47,7 +47,7 @@ RUNNING = TaskStatus(state=TaskState.RUNNING, at=NOW, message="started")
 
 
 class Cluster:
-    """A store with tasks that run, as far as it knows."""
+    """An in-memory store with nodes, services and tasks that are marked as running."""
 
     def __init__(self, tasks: int) -> None:
         self.store = Store()
@@ -58,7 +58,7 @@ class Cluster:
             self._service(f"service{number}")
 
     def apply(self, command: AnyCommand) -> None:
-        """Apply one entry."""
+        """Apply a command to the store as the next log entry."""
         fsm.apply(self.store, Batch(1, NOW, (command,)), self.store.index + 1)
 
     def _service(self, name: str) -> None:
@@ -77,7 +77,7 @@ class Cluster:
 
 
 def measure(act: Callable[[], bytes], repeat: int) -> tuple[float, int]:
-    """Median of milliseconds on a processor, and bytes."""
+    """Return the median processor time of ``act`` in ms, and the size of its result."""
     times, size = [], 0
     for _ in range(repeat):
         began = time.thread_time()
@@ -86,10 +86,10 @@ def measure(act: Callable[[], bytes], repeat: int) -> tuple[float, int]:
     return statistics.median(times), size
 
 
-def encoded(news: BoardDelta) -> bytes:
-    """The rows of a line."""
+def encoded(delta: BoardDelta) -> bytes:
+    """Encode the changed rows as one line of the dashboard's stream."""
     return join_fragments(
-        json_object({table: json_array(rows) for table, rows in news.rows.items()})
+        json_object({table: json_array(rows) for table, rows in delta.rows.items()})
     )
 
 

@@ -1,4 +1,4 @@
-"""Calls that cost next to nothing here: what is measured is who answers, and not this client."""
+"""A minimal HTTP client, so that benchmarks measure the server and not the client."""
 
 import json
 import socket
@@ -13,7 +13,7 @@ class Calls:
         self._path = str(path)
 
     def get(self, path: str) -> None:
-        """GET; what comes is thrown away."""
+        """Send a GET request and discard the response."""
         self._call("GET", path, b"")
 
     def post(self, path: str, body: Any) -> None:
@@ -21,7 +21,7 @@ class Calls:
         self._call("POST", path, json.dumps(body).encode())
 
     def _call(self, method: str, path: str, body: bytes) -> None:
-        """Raises ConnectionError for anything but success."""
+        """Send a request. Raises ConnectionError unless the status is 2xx."""
         head = (
             f"{method} {path} HTTP/1.1\r\nHost: bench\r\nConnection: close\r\n"
             f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"

@@ -1,4 +1,4 @@
-"""What ``swarmlet top`` costs with 5,000 tasks: a frame, a line of the board, and doing nothing."""
+"""Benchmarks of ``swarmlet top`` with 5,000 tasks: a frame, a data update, and idling."""
 
 import tempfile
 import time
@@ -21,16 +21,16 @@ from tests.fakes.terminal import seat
 
 TASKS = 5_000
 SIZE = (120, 40)
-#: Steps of which one trial is the mean.
+#: Each trial is the mean of this many steps.
 STEPS = 50
-#: Lines of the board that are made before, since that costs more than to take them.
+#: Data updates to build in advance, since building one costs more than applying it.
 LINES = 10
 IDLE_SECONDS = 20.0
 VIEWS = {"1": "overview", "4": "tasks"}
 
 
 def measure(trials: int) -> list[Figure]:
-    """Processor time; the screens are drawn as for a terminal."""
+    """Measure the dashboard's processor time, including rendering for a terminal."""
     figures = []
     for key, name in VIEWS.items():
         state, painter = _opened(key), ScreenRenderer(Theme())
@@ -47,8 +47,8 @@ def measure(trials: int) -> list[Figure]:
     def hear(state: DashboardState, number: int) -> DashboardState:
         return update.update(state, BoardReceived(lines[number % LINES], 0.0))[0]
 
-    heard = _milliseconds(trials, _opened("4"), hear)
-    figures.append(Figure("top, tasks: a line of the board", "ms", heard, at_most(10)))
+    update_times = _milliseconds(trials, _opened("4"), hear)
+    figures.append(Figure("top, tasks: a line of the board", "ms", update_times, at_most(10)))
     idle = tuple(_idle() for _ in range(min(trials, 2)))
     figures.append(Figure("top, tasks: while one only looks", "%", idle, at_most(2)))
     return figures
@@ -81,7 +81,7 @@ def _milliseconds(
 
 
 def _idle() -> float:
-    """Percent of a core that the program takes, with a line every two seconds."""
+    """Return the dashboard's CPU use in percent, with one data update every two seconds."""
 
     def told() -> Iterator[bytes]:
         board = boards.crowd(TASKS)

@@ -1,4 +1,4 @@
-"""An image goes to many nodes: through the cluster's store, and through one docker-registry."""
+"""Benchmark of distributing an image to many nodes: the cluster's store against a registry."""
 
 import argparse
 import os
@@ -75,7 +75,7 @@ def _limit_links(playground: Playground, mbit: int) -> None:
 
 
 def _pieces(*, random: bool) -> Iterator[bytes]:
-    """Programs and libraries compress as images do."""
+    """Yield content for image layers: random bytes, or binaries, which compress realistically."""
     while random:
         yield os.urandom(MIB)
     files = sorted([*Path("/usr/bin").iterdir(), *Path("/usr/lib").glob("*/*.so*")])
@@ -104,13 +104,17 @@ class ImageRace:
         self._build(name, range(LAYERS))
         sides = [self._through_store, self._through_registry]
         times = {side: side(name) for side in (sides[::-1] if number % 2 else sides)}
-        ours, theirs = (times[side] for side in sides)
-        for label, (push, pulls) in (("store", ours), ("docker-registry", theirs)):
+        store_times, registry_times = (times[side] for side in sides)
+        for label, (push, pulls) in (("store", store_times), ("docker-registry", registry_times)):
             say(f"   {label}: push {push:.1f} s, pulls {pulls:.1f} s")
             self.values[f"push, {label}", "s"].append(push)
             self.values[f"pulls, {label}", "s"].append(pulls)
-        self.values["pulls, store / docker-registry", "×"].append(ours[1] / theirs[1])
-        self.values["push and pulls, store / docker-registry", "×"].append(sum(ours) / sum(theirs))
+        self.values["pulls, store / docker-registry", "×"].append(
+            store_times[1] / registry_times[1]
+        )
+        self.values["push and pulls, store / docker-registry", "×"].append(
+            sum(store_times) / sum(registry_times)
+        )
         self._docker("m1", "image", "prune", "--all", "--force")
 
     def _through_registry(self, name: str) -> tuple[float, float]:
@@ -181,7 +185,7 @@ class ImageRace:
 
 
 def _timed(work: Callable[[], object]) -> float:
-    os.sync()  # the other side's bytes are not written in this side's time
+    os.sync()  # flush the previous measurement's writes first
     started = time.monotonic()
     work()
     return time.monotonic() - started

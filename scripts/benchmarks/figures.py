@@ -10,14 +10,14 @@ _HEADER = ("figure", "target", "median", "min", "max", "n", "")
 
 
 class Target(msgspec.Struct, frozen=True):
-    """A bound of the median, and one that no value may pass."""
+    """A bound for the median, and optionally one for the worst value."""
 
     kind: Literal["at most", "at least"]
     median: float
     worst: float | None = None
 
     def met(self, values: Sequence[float]) -> bool:
-        """Whether the values keep both bounds."""
+        """Whether the values are within both bounds."""
         sign = 1 if self.kind == "at most" else -1
         middle, worst = statistics.median(values), max(sign * value for value in values)
         return sign * middle <= sign * self.median and (
@@ -31,17 +31,17 @@ class Target(msgspec.Struct, frozen=True):
 
 
 def at_most(median: float, *, worst: float | None = None) -> Target:
-    """Less is better."""
+    """Return an upper bound for the median, and optionally for the worst value."""
     return Target("at most", median, worst)
 
 
 def at_least(median: float) -> Target:
-    """More is better."""
+    """Return a lower bound for the median."""
     return Target("at least", median)
 
 
 class Figure(msgspec.Struct, frozen=True):
-    """What was measured, once or more often. Figures without a target are there to compare."""
+    """The measured values of one quantity, with an optional target."""
 
     name: str
     unit: str
@@ -50,18 +50,18 @@ class Figure(msgspec.Struct, frozen=True):
 
     @property
     def median(self) -> float:
-        """The middle value."""
+        """The median of the measured values."""
         return statistics.median(self.values)
 
     @property
     def verdict(self) -> str:
-        """Whether it keeps its target."""
+        """``met`` or ``MISSED``; empty for a figure without a target."""
         if self.target is None:
             return ""
         return "met" if self.target.met(self.values) else "MISSED"
 
     def as_json(self) -> dict[str, Any]:
-        """What ``--json`` writes."""
+        """Return the figure as ``--json`` writes it."""
         return {
             "name": self.name,
             "unit": self.unit,
@@ -76,12 +76,12 @@ class Figure(msgspec.Struct, frozen=True):
 
 
 def number(value: float) -> str:
-    """Three digits that count; whole numbers from a hundred on."""
+    """Format with three significant digits, or as a whole number from 100 on."""
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
 
 
 def table(figures: Sequence[Figure]) -> str:
-    """Lines of columns, numbers flush right."""
+    """Format the figures as a table with right-aligned numbers."""
     rows = [_HEADER, *map(_row, figures)]
     widths = [max(len(row[column]) for row in rows) for column in range(len(_HEADER))]
     return "\n".join(_line(row, widths) for row in rows)

@@ -1,6 +1,6 @@
-"""An image of programs of this machine: a web server and a load generator, for measuring networks.
+"""A container image with this machine's nginx and wrk, for network benchmarks.
 
-Their files and the libraries that ldd names, on top of the machine's static busybox.
+It contains the programs, their shared libraries and a static busybox.
 """
 
 import io
@@ -29,7 +29,7 @@ http { access_log off; keepalive_requests 1000000;
 
 
 def build(target: Path, programs: Iterable[str] = PROGRAMS) -> None:
-    """Write the archive. Raises FailedPrecondition when a program is not installed."""
+    """Write the image archive. Raises FailedPrecondition if a program is not installed."""
     files = {Path("/bin/busybox")}
     for program in programs:
         files |= _with_libraries(program)
@@ -66,4 +66,4 @@ def _with_libraries(program: str) -> set[Path]:
             advice="apt-get install nginx-light wrk haproxy",
         )
     listed = subprocess.run(["ldd", where], check=True, capture_output=True, text=True).stdout
-    return {where, *(Path(found) for found in re.findall(r"(/\S+) \(0x", listed))}
+    return {where, *(Path(library) for library in re.findall(r"(/\S+) \(0x", listed))}

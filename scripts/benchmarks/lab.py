@@ -1,4 +1,4 @@
-"""A playground to measure on, and how events on it are waited for."""
+"""The playground that benchmarks run on, and helpers that wait for events in it."""
 
 import itertools
 import os
@@ -17,13 +17,13 @@ from swarmlet.playground import api_calls
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.playground.progress import ConsoleStepReporter
 
-#: Seconds between two looks: what is measured is known to within this.
+#: Polling interval in seconds, and so the resolution of measured times.
 POLL: Final = 0.02
 
-#: Seconds between two writes to one host while a first accepted one is waited for.
+#: Seconds between write attempts to one host, until one is accepted.
 WRITE_EVERY: Final = 0.1
 
-#: Seconds for what should take a few; past this the measurement has failed.
+#: Timeout in seconds after which a measurement has failed.
 PATIENCE: Final = 120.0
 
 IMAGE: Final = "busybox:lab"
@@ -37,23 +37,23 @@ Json = Any  # the Engine API's objects
 
 
 class TooLate(SwarmletError):
-    """Something that was waited for did not happen."""
+    """A wait timed out."""
 
 
 def say(text: str) -> None:
-    """Tell the user how far it is."""
+    """Print a progress message to stderr."""
     print(text, file=sys.stderr, flush=True)
 
 
 def until(
-    look: Callable[[], T | None], what: str, *, poll: float = POLL, patience: float = PATIENCE
+    probe: Callable[[], T | None], what: str, *, poll: float = POLL, patience: float = PATIENCE
 ) -> T:
-    """Look until there is something to see, and return it; a daemon may be away meanwhile."""
+    """Poll until the result is truthy, and return it. API errors are retried."""
     deadline = time.monotonic() + patience
     reason = ""
     while time.monotonic() < deadline:
         try:
-            if seen := look():
+            if seen := probe():
                 return seen
         except (RemoteError, DaemonUnreachable) as exc:
             reason = f": {exc.message}"
@@ -71,7 +71,7 @@ class Lab:
     @classmethod
     @contextmanager
     def up(cls, *, init: bool = True) -> Iterator["Lab"]:
-        """Make one for the length of a ``with`` block; its name is this process's own."""
+        """Run a playground, named after this process, for the length of a ``with`` block."""
         playground = Playground.create(
             f"bench-{os.getpid()}",
             managers=len(MANAGERS),
@@ -87,11 +87,11 @@ class Lab:
     # -- looking ---------------------------------------------------------------------------------
 
     def client(self, host: str) -> Client:
-        """Calls to a host's daemon."""
+        """Return an API client for a host's daemon."""
         return Client(self.playground.layout.host(host).socket, timeout=10.0)
 
     def engine(self, host: str) -> Client:
-        """Calls straight to a host's Docker Engine: its API is of the same shape."""
+        """Return an API client for a host's Docker Engine."""
         return Client(self.playground.layout.host(host).engine_socket)
 
     def leader(self) -> str:
@@ -121,11 +121,11 @@ class Lab:
     # -- services --------------------------------------------------------------------------------
 
     def name(self) -> str:
-        """A name that nothing has."""
+        """Return a new, unused service name."""
         return f"bench{next(self._numbers)}"
 
     def create(self, host: str, replicas: int, *, delay: float | None = None) -> str:
-        """Create a service that sleeps; returns its id."""
+        """Create a service whose tasks run ``sleep``; returns its id."""
         created = self.client(host).post("/services/create", spec(self.name(), replicas, delay))
         return str(created["ID"])
 
@@ -138,7 +138,7 @@ class Lab:
     def wait_running(
         self, host: str, service: str, count: int, ok: Callable[[Json], bool] = bool
     ) -> list[Json]:
-        """Wait for so many tasks that run and are ``ok``; returns them."""
+        """Wait for ``count`` running tasks that satisfy ``ok``, and return them."""
 
         def look() -> list[Json] | None:
             wanted = encode_filters(service=[service], **{"desired-state": ["running"]})
@@ -149,13 +149,13 @@ class Lab:
         return until(look, f"{count} tasks of {service} run")
 
     def wait_count(self, host: str, service: str, count: int) -> None:
-        """Wait until a service says that so many tasks run: cheaper to ask than for all of them."""
+        """Wait for ``count`` running tasks, by the service's status: cheaper than listing tasks."""
         query = encode_filters(id=[service]) | {"status": "true"}
 
         def look() -> bool:
-            (found,) = self.client(host).get("/services", query)
-            missing: int = count - found["ServiceStatus"]["RunningTasks"]
-            # Each look takes processor time from the engines. Only the last ones have to be prompt.
+            (listed,) = self.client(host).get("/services", query)
+            missing: int = count - listed["ServiceStatus"]["RunningTasks"]
+            # Polling takes processor time from the engines, so poll fast only near the end.
             time.sleep(POLL * max(0, min(missing, 10) - 2))
             return missing == 0
 
@@ -168,13 +168,13 @@ class Lab:
         until(lambda: self.containers() == 0, "all containers are gone", poll=0.1)
 
     def containers(self) -> int:
-        """Containers on all engines, stopped ones too."""
+        """Count the containers on all engines, including stopped ones."""
         return sum(len(self.engine(host).get("/containers/json", {"all": "1"})) for host in HOSTS)
 
     # -- writes ----------------------------------------------------------------------------------
 
     def first_write(self, hosts: Sequence[str]) -> tuple[float, str]:
-        """Send writes to hosts until one is accepted; returns when it was, and by whom."""
+        """Send writes to the hosts until one is accepted; returns the time and the host."""
         accepted: queue.Queue[tuple[float, str]] = queue.Queue()
 
         def write(host: str) -> None:
@@ -203,7 +203,7 @@ class Lab:
 
 
 def spec(name: str, replicas: int, delay: float | None = None) -> Json:
-    """A service of tasks that sleep and die at once when told to."""
+    """Return the spec of a service whose tasks run ``sleep`` and are stopped by SIGKILL."""
     policy: Json = {"Condition": "any"}
     if delay is not None:
         policy["Delay"] = int(delay * 1e9)
@@ -216,6 +216,6 @@ def spec(name: str, replicas: int, delay: float | None = None) -> Json:
 
 
 def at_once(act: Callable[[int], T], count: int) -> list[T]:
-    """Do something so many times at the same time."""
+    """Call ``act(0)`` to ``act(count - 1)`` in parallel threads; returns the results."""
     with ThreadPoolExecutor(count) as pool:
         return list(pool.map(act, range(count)))

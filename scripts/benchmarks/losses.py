@@ -1,7 +1,7 @@
-"""What a loss costs: of the leader, of a worker, of the quorum, of a container.
+"""Benchmarks of recovery after losing the leader, a worker, the quorum or a container.
 
-Clocks start just before the power is cut or the signal is sent, by ``Playground.kill``: nothing
-of the host runs on, and its connections are not closed but silent.
+Clocks start just before the kill. ``Playground.kill`` is like a power cut: all of the host's
+processes end, and its connections go silent without being closed.
 """
 
 import threading
@@ -15,7 +15,7 @@ TASKS = 10
 
 
 def lost_leader(lab: Lab, trials: int) -> list[Figure]:
-    """SIGKILL of the leader's host until another manager has accepted a write."""
+    """Time from killing the leader's host until another manager accepts a write."""
     took = []
     for trial in range(trials):
         leader = lab.settle()
@@ -32,7 +32,7 @@ def lost_leader(lab: Lab, trials: int) -> list[Figure]:
 
 
 def lost_worker(lab: Lab, trials: int) -> list[Figure]:
-    """SIGKILL of a worker's host until its node is down, and until its tasks run elsewhere."""
+    """Time from killing a worker until its node is down, and until its tasks run elsewhere."""
     times = [_lose_worker(lab, trial) for trial in range(trials)]
     down, moved = zip(*times, strict=True)
     return [
@@ -45,7 +45,7 @@ def _lose_worker(lab: Lab, trial: int) -> tuple[float, float]:
     leader, victim = lab.settle(), WORKERS[trial % len(WORKERS)]
     lost = lab.node_ids(leader)[victim]
     service = lab.create_running(leader, TASKS)
-    time.sleep(0.3 * trial)  # heartbeats have a phase: not always the same one
+    time.sleep(0.3 * trial)  # vary the phase of the heartbeats
     killed = time.monotonic()
     lab.playground.kill(victim)
     until(lambda: _state(lab, leader, lost) == "down", f"{victim} is down")
@@ -64,10 +64,10 @@ def _state(lab: Lab, host: str, node_id: str) -> str:
 
 
 def quorum_back(lab: Lab, trials: int) -> list[Figure]:
-    """Two of three managers lose power; one of them boots: until a write is accepted.
+    """Time until a write is accepted after two of three managers die and one boots again.
 
-    Its engine's start is not swarmlet's: clocks start when its daemon is launched, and when it
-    answers its first ping. The survivor is the old leader, or not, by turns.
+    The engine's start is excluded: clocks start when the daemon is launched, and when it first
+    answers. The survivor alternates between the old leader and a follower.
     """
     launched, answered = [], []
     for trial in range(trials):
@@ -118,7 +118,7 @@ class _Boot(threading.Thread):
 
 
 def container_killed(lab: Lab, trials: int) -> list[Figure]:
-    """SIGKILL of a container until its replacement runs, above the delay that was asked for."""
+    """Time from killing a container until its replacement runs, minus the restart delay."""
     figures = []
     for delay in (0.0, 1.0):
         took = [_kill_container(lab, delay) for _ in range(trials)]

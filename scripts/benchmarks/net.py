@@ -1,10 +1,9 @@
-"""Networks: requests a second through the mesh, to Docker's own published port and to HAProxy.
+"""Network benchmarks: the routing mesh against Docker's own published port and HAProxy.
 
-Everything is compared within one run: short rounds of all kinds follow each other, every other one
-backwards, and each figure is a ratio to the same round's base. A shared machine's speed changes
-within seconds: what is compared must be measured within them, and often. The load generator runs
-in a container of host w2's engine, or on this machine for published ports; one server each, so that
-the path is measured and not the load.
+A shared machine's speed changes within seconds. So all variants run in short rounds, in alternating
+order, and each figure is a ratio within one round. The load generator runs in a container, or on
+this machine for published ports. Each variant has one server, so that the path is measured and not
+the load.
 """
 
 import re
@@ -40,7 +39,7 @@ Json = Any
 
 
 def traffic(lab: Lab, trials: int) -> list[Figure]:
-    """Requests a second: ingress to a published port, VIP to a direct address, HAProxy beside."""
+    """Measure requests per second through ingress, a virtual address and HAProxy."""
     leader = lab.settle()
     with tempfile.TemporaryDirectory(prefix="swarmlet-bench-") as folder:
         archive = Path(folder, "image.tar")
@@ -79,7 +78,7 @@ def _rounds(lab: Lab, trials: int, *, backend: str, vip: str, client: str) -> li
     for number in range(trials):
         for name in (list(ways), list(reversed(ways)))[number % 2]:
             rates[name].append(ways[name]())
-        row = ", ".join(f"{name} {found[-1]:,.0f}" for name, found in rates.items())
+        row = ", ".join(f"{name} {values[-1]:,.0f}" for name, values in rates.items())
         say(f"   round {number + 1}: requests/s {row}")
 
     def ratio(of: str, to: str, target: float | None = None) -> Figure:
@@ -104,11 +103,11 @@ def _rounds(lab: Lab, trials: int, *, backend: str, vip: str, client: str) -> li
 
 
 def services(lab: Lab, trials: int) -> list[Figure]:
-    """Ten replicas on an overlay, to ten containers straight at the engines; removal.
+    """Time the start and removal of ten replicas on an overlay, against plain containers.
 
-    These are on the engines' default bridges, or each in a new network of its engine: that is what
-    an overlay's tasks are in, and the engine itself does more for each of them. The order is
-    reversed in every other trial, and each part begins when the hosts are quiet again.
+    The plain containers are on the engines' default bridges, or in a new network on each engine.
+    The latter is what overlay tasks use, and costs the engine more. The order alternates, and each
+    part begins when the hosts are idle again.
     """
     leader = lab.settle()
     lab.client(leader).post("/networks/create", {"Name": "bench", "Driver": "overlay"})
@@ -158,7 +157,7 @@ def services(lab: Lab, trials: int) -> list[Figure]:
 
 
 def _by_hand(lab: Lab, *, network: str = "bridge") -> float:
-    """Start so many containers, spread over the hosts, all at once; in networks that are made."""
+    """Time starting containers directly on all engines at once, with creating their network."""
     hosts = [host.name for host in lab.playground.status()]
     body = {
         "Image": IMAGE,
@@ -217,7 +216,7 @@ def _client(host: str) -> Json:
 
 @contextmanager
 def _ipv6(lab: Lab) -> Iterator[None]:
-    """IPv6 between this machine and the workers. Other measurements run without the relay."""
+    """Set up IPv6 between this machine and the workers, only for the ``with`` block."""
     site, record = lab.playground.layout, lab.playground.record
     links = [(["ip"], record.gateway, site.bridge)]
     links += [(["ip", "-n", site.host(h).netns], _host_address(lab, h), "eth0") for h in WORKERS]
@@ -239,7 +238,7 @@ def _answers(address: str) -> bool:
 
 @contextmanager
 def _plain(lab: Lab, host: str) -> Iterator[None]:
-    """A container with a published port of the engine's own."""
+    """Run a server container whose port the engine itself publishes."""
     engine = lab.engine(host)
     body = {
         "Image": image.NAME,
@@ -257,7 +256,7 @@ def _plain(lab: Lab, host: str) -> Iterator[None]:
 
 @contextmanager
 def _proxies(lab: Lab, folder: Path, backend: str) -> Iterator[None]:
-    """HAProxy as a mesh in user space: beside the backend, and on another host."""
+    """Run HAProxy for comparison with the mesh: on the backend's host, and on another host."""
     processes = []
     try:
         for where, host in (("local", NEAR), ("remote", FAR)):
@@ -296,18 +295,18 @@ def _wrk(url: str) -> list[str]:
 
 
 def _rate(argv: list[str]) -> float:
-    """Requests a second of the time that this machine had: virtual ones are not given all."""
+    """Run wrk and return its requests per second, corrected for stolen processor time."""
     before = _processor_time()
     done = subprocess.run(
         argv, check=True, capture_output=True, text=True, timeout=SECONDS + 60
     ).stdout
     total, stolen = (now - then for now, then in zip(_processor_time(), before, strict=True))
-    found = re.search(r"Requests/sec:\s+([\d.]+)", done)
-    return float(found[1]) * total / max(1, total - stolen) if found else 0.0
+    match = re.search(r"Requests/sec:\s+([\d.]+)", done)
+    return float(match[1]) * total / max(1, total - stolen) if match else 0.0
 
 
 def _processor_time() -> tuple[int, int]:
-    """Ticks of all processors since boot, and those that other machines got (proc(5))."""
+    """Return the total and the stolen ticks of all processors since boot (proc(5))."""
     ticks = [int(word) for word in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:]]
     return sum(ticks[:8]), ticks[7]
 
@@ -328,6 +327,6 @@ def _vip(service: Json) -> str:
 
 
 def _container(lab: Lab, host: str, service: str) -> str:
-    found = lab.engine(host).get("/containers/json")
+    containers = lab.engine(host).get("/containers/json")
     label = "com.docker.swarm.service.id"
-    return next(str(c["Id"]) for c in found if c["Labels"].get(label) == service)
+    return next(str(c["Id"]) for c in containers if c["Labels"].get(label) == service)

@@ -1,5 +1,5 @@
 #!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../../.venv/bin/python" "$0" "$@"'
-"""What a node's forwarding costs: 100 services of 10 tasks from scratch, and one task that changes.
+"""Measure programming a node's forwarding: 100 services of 10 tasks, and one changed task.
 
 The last case is one task that changes in a service of 50,000 on 500 nodes.
 In a network namespace of its own: ``unshare --net python scripts/benchmarks/plan.py`` (as root).
@@ -37,7 +37,7 @@ LARGE_NODES: Final = 500
 
 
 def cluster(services: int, replicas: int, nodes: int) -> ForwardingTables:
-    """One network, whose services each have a virtual address and a published port."""
+    """Build the tables of one network whose services have a virtual address and a port each."""
     return ForwardingTables(
         me=1,
         peers={
@@ -72,13 +72,13 @@ def cluster(services: int, replicas: int, nodes: int) -> ForwardingTables:
 
 
 def without_one(tables: ForwardingTables, name: str) -> ForwardingTables:
-    """One backend fewer than all."""
+    """Return the tables with one task no longer serving."""
     gone = replace(tables.tasks[name], serving=False)
     return replace(tables, tasks=tables.tasks | {name: gone})
 
 
 async def cost(forwarder: Forwarder, tables: ForwardingTables) -> float:
-    """What it takes until the kernel forwards by these."""
+    """Return the processor time in ms that applying the tables to the kernel takes."""
     used = _cpu()
     forwarder.set_tables(tables)
     await forwarder.wait_applied()
@@ -91,28 +91,28 @@ def _cpu() -> float:
 
 
 async def measure(trials: int) -> dict[str, list[float]]:
-    """From scratch, and then one backend at a time."""
+    """Measure applying the tables from scratch, then changing one backend at a time."""
     tables = cluster(SERVICES, REPLICAS, NODES)
-    found: dict[str, list[float]] = {"whole": [], "one": [], "large": []}
+    times: dict[str, list[float]] = {"whole": [], "one": [], "large": []}
     with tempfile.TemporaryDirectory(prefix="swarmlet-bench-") as folder:
         forwarder = Forwarder(Path(folder))
         async with trio.open_nursery() as nursery:
             await nursery.start(forwarder.run)
             for _ in range(trials):
                 await cost(forwarder, replace(tables, services={}, tasks={}))
-                found["whole"].append(await cost(forwarder, tables))
+                times["whole"].append(await cost(forwarder, tables))
                 for number in range(10):
                     for changed in (without_one(tables, f"s{number}t0"), tables):
-                        found["one"].append(await cost(forwarder, changed))
+                        times["one"].append(await cost(forwarder, changed))
             tables = cluster(1, LARGE_REPLICAS, LARGE_NODES)
             await cost(forwarder, tables)
             await forwarder.repair()  # or the comparison that follows a start would be counted
             for number in range(2 * trials):
                 for changed in (without_one(tables, f"s0t{number}"), tables):
-                    found["large"].append(await cost(forwarder, changed))
+                    times["large"].append(await cost(forwarder, changed))
             await forwarder.clear()
             nursery.cancel_scope.cancel()
-    return found
+    return times
 
 
 def main() -> None:
@@ -123,11 +123,11 @@ def main() -> None:
     options = parser.parse_args()
     lines = "link set lo up\nlink add eth0 type bridge\naddr add 192.0.2.1/24 dev eth0\n"
     subprocess.run(["ip", "-batch", "-"], input=f"{lines}link set eth0 up\n", text=True, check=True)
-    found = trio.run(measure, options.trials)
+    times = trio.run(measure, options.trials)
     if options.json:
-        print(json.dumps(found))
+        print(json.dumps(times))
         return
-    for name, values in found.items():
+    for name, values in times.items():
         print(f"{name}: median {statistics.median(values):.1f} ms, of {len(values)}")
 
 

@@ -119,7 +119,7 @@ async def wait_leading(node: SyncObjConsensus) -> None:
 
 
 async def fail_over(node: SyncObjConsensus) -> None:
-    """Whenever this member leads: one write, said aloud, then a trickle."""
+    """Whenever this member becomes leader, report its first commit and keep writing slowly."""
     while True:
         await wait_leading(node)
         try:
@@ -183,11 +183,11 @@ async def writers(node: SyncObjConsensus, count: int, seconds: float) -> dict[st
 
 
 class Cluster:
-    """Three processes and what they say."""
+    """Three Raft member processes, with a queue of the events that they print."""
 
     def __init__(self, directory: Path, mode: str, seconds: float = 0.0) -> None:
         self.directory, self.mode, self.seconds = directory, mode, seconds
-        self.said: queue.Queue[tuple[str, dict[str, Any]]] = queue.Queue()
+        self.events: queue.Queue[tuple[str, dict[str, Any]]] = queue.Queue()
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
             self.port = probe.getsockname()[1] % 20_000 + 40_000
@@ -206,13 +206,13 @@ class Cluster:
 
     def _listen(self, i: str, process: subprocess.Popen[str]) -> None:
         for line in process.stdout or ():
-            self.said.put((i, json.loads(line)))
+            self.events.put((i, json.loads(line)))
 
     def wait(self, event: str, *, since: float = 0.0, other_than: str = "") -> tuple[str, Any]:
         while True:
-            i, said = self.said.get(timeout=120)
-            if said["event"] == event and said["at"] > since and i != other_than:
-                return i, said
+            i, message = self.events.get(timeout=120)
+            if message["event"] == event and message["at"] > since and i != other_than:
+                return i, message
 
     def close(self) -> None:
         for process in self.processes.values():
@@ -239,7 +239,7 @@ def measure_load(seconds: float) -> dict[str, Any]:
 
 
 def measure_failover(trials: int) -> dict[str, Any]:
-    """Kill the leader, wait for the first commit of another one, start the dead one again."""
+    """Repeatedly kill the leader, time the next leader's first commit, and restart the first."""
     took = []
     with tempfile.TemporaryDirectory(dir=Path.cwd()) as directory:
         cluster = Cluster(Path(directory), "failover")
@@ -247,14 +247,14 @@ def measure_failover(trials: int) -> dict[str, Any]:
             leader, _ = cluster.wait("commit")
             for _ in range(trials):
                 time.sleep(2.0)
-                while not cluster.said.empty():
-                    leader = cluster.said.get()[0]
+                while not cluster.events.empty():
+                    leader = cluster.events.get()[0]
                 killed = time.time()
                 cluster.processes[leader].send_signal(signal.SIGKILL)
                 cluster.processes[leader].wait()
                 dead = leader
-                leader, said = cluster.wait("commit", since=killed, other_than=dead)
-                took.append(said["at"] - killed)
+                leader, message = cluster.wait("commit", since=killed, other_than=dead)
+                took.append(message["at"] - killed)
                 cluster.processes[dead] = cluster.spawn(dead)
         finally:
             cluster.close()

@@ -1,4 +1,4 @@
-"""How soon clients are back at the old version: blue-green, beside an ordinary rollback."""
+"""Benchmark of a blue-green rollback, compared with an ordinary one."""
 
 import time
 import urllib.request
@@ -11,7 +11,7 @@ PORT = 8097
 
 
 def rollback(lab: Lab, trials: int) -> list[Figure]:
-    """From the call until the old version answers on every node."""
+    """Time from the rollback call until the old version answers on every node."""
     warm = tuple(_roll_back(lab, {STEPS.name: "100%:1h"}) for _ in range(trials))
     cold = tuple(_roll_back(lab, {}) for _ in range(trials))
     return [

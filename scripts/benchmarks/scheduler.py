@@ -1,8 +1,8 @@
 #!/usr/bin/env -S sh -c 'exec "$(dirname "$0")/../../.venv/bin/python" "$0" "$@"'
-"""Decisions a second of the scheduler, in memory; swarmkit's benchmark is the model.
+"""Measure the scheduler's decisions per second in memory, modelled on swarmkit's benchmark.
 
-One service with a spec version on N nodes, all tasks waiting; the node set is built outside of the
-measured time (a leader keeps it), encoding and Raft are not part of it either.
+One service has all its tasks pending on N nodes. Building the node set (a leader keeps it),
+encoding and Raft are not measured.
 """
 
 import argparse
@@ -56,7 +56,7 @@ TEMPLATES = {
 
 
 def cluster(nodes: int, tasks: int, template: TaskSpec) -> Store:
-    """A store with a service whose tasks all wait."""
+    """Build a store with a service whose tasks are all pending."""
     store = Store()
     spec = ServiceSpec(
         name="bench",
@@ -86,7 +86,7 @@ def _node(number: int) -> Node:
 
 
 def measure(nodes: int, tasks: int, template: TaskSpec) -> float:
-    """Decisions in a second of processor time."""
+    """Return the scheduler's decisions per second of processor time."""
     store = cluster(nodes, tasks, template)
     node_set = NodeSet.from_view(store)
     start = time.process_time()

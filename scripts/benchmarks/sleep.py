@@ -1,4 +1,4 @@
-"""How long the first client of a sleeping service waits, beside the start of a container."""
+"""Benchmark of waking a sleeping service, compared with starting a container directly."""
 
 import socket
 import time
@@ -12,7 +12,7 @@ SERVER: Final = ["httpd", "-f"]
 
 
 def wake(lab: Lab, trials: int) -> list[Figure]:
-    """Both end with the first byte of an answer. One repetition of TCP takes a second."""
+    """Time both until the first byte of a response. A TCP retransmission adds a second."""
     leader = lab.settle()
     body = spec(lab.name(), 1)
     body["TaskTemplate"]["ContainerSpec"]["Command"] = SERVER

@@ -1,4 +1,4 @@
-"""What runs all the time: memory and processor of idle daemons, and the cores alone."""
+"""Benchmarks of idle daemons, and of Raft, the scheduler and forwarding in isolation."""
 
 import json
 import os
@@ -66,7 +66,7 @@ def autoscaler(lab: Lab, trials: int) -> list[Figure]:
 
 
 def _idle_swarm(trials: int) -> Figure:
-    """The same for the engine of Docker Swarm's leader."""
+    """Measure the idle processor use of a Docker Swarm leader, for comparison."""
     with swarm.up(len(WORKERS)) as socket:
         client = Client(socket)
         client.post("/services/create", spec("idle", TASKS))
@@ -94,12 +94,12 @@ def cpu_seconds(pid: int | None) -> float:
 
 
 def _resident_mb(pid: int | None) -> float:
-    found = re.search(r"VmRSS:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return int(found[1]) / 1024 if found else 0.0
+    match = re.search(r"VmRSS:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(match[1]) / 1024 if match else 0.0
 
 
 def raft(trials: int) -> list[Figure]:
-    """Replicated writes a second of the core: three processes, TLS, fsync."""
+    """Measure Raft's replicated writes per second: three processes, TLS, fsync."""
     rounds = [_run("raft.py", "--only", "writes")["writes"] for _ in range(trials)]
     figures = []
     for writers, target in ((256, 4_000), (16, 1_000)):
@@ -113,7 +113,7 @@ def raft(trials: int) -> list[Figure]:
 
 
 def scheduler(trials: int) -> list[Figure]:
-    """Decisions a second of the scheduler, in memory."""
+    """Measure the scheduler's decisions per second, in memory."""
     return [
         Figure(
             f"scheduler, {row['nodes']} nodes x {row['tasks']} tasks, {row['template']}",
@@ -128,13 +128,13 @@ def scheduler(trials: int) -> list[Figure]:
 def forwarding(trials: int) -> list[Figure]:
     """Processor time of one node's forwarding, in a network namespace of its own."""
     alone = ("unshare", "--net")
-    found = _run("plan.py", "--trials", str(trials), within=alone)
+    times = _run("plan.py", "--trials", str(trials), within=alone)
     return [
         Figure(
-            "100 services x 10 backends from scratch", "ms", tuple(found["whole"]), at_most(100)
+            "100 services x 10 backends from scratch", "ms", tuple(times["whole"]), at_most(100)
         ),
-        Figure("one backend of 1000 changes", "ms", tuple(found["one"]), at_most(5)),
-        Figure("one backend of a service of 50,000 changes", "ms", tuple(found["large"])),
+        Figure("one backend of 1000 changes", "ms", tuple(times["one"]), at_most(5)),
+        Figure("one backend of a service of 50,000 changes", "ms", tuple(times["large"])),
     ]
 
 

@@ -1,4 +1,4 @@
-"""Docker Swarm to compare with: the same engines, the same machine, the same minute."""
+"""A real Docker Swarm on the same machine and engines, for comparison."""
 
 import os
 from collections.abc import Iterator
@@ -17,7 +17,7 @@ _PORT: Final = 2377
 
 @contextmanager
 def up(workers: int = 0) -> Iterator[Path]:
-    """Have a Docker Swarm with three managers meanwhile; yields the socket of their leader."""
+    """Run a Docker Swarm with three managers; yields the leader's socket."""
     playground = Playground.create(
         f"bench-swarm-{os.getpid()}",
         managers=MANAGERS,
@@ -33,8 +33,8 @@ def up(workers: int = 0) -> Iterator[Path]:
         tokens = first.get("/swarm")["JoinTokens"]
         for host, engine in zip(hosts[1:], others, strict=True):
             addr = f"{host.address}:{_PORT}"
-            wish = {"ListenAddr": addr, "AdvertiseAddr": addr, "RemoteAddrs": [seed]}
-            engine.post("/swarm/join", wish | {"JoinToken": tokens[host.role.title()]})
+            body = {"ListenAddr": addr, "AdvertiseAddr": addr, "RemoteAddrs": [seed]}
+            engine.post("/swarm/join", body | {"JoinToken": tokens[host.role.title()]})
         until(lambda: len(first.get("/nodes")) == len(hosts), "Docker Swarm has its nodes")
         say(f" ✓ formed a Docker Swarm of {len(hosts)} nodes")
         yield playground.layout.host(hosts[0].name).engine_socket

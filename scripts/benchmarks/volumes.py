@@ -18,7 +18,7 @@ from swarmlet.playground.playground import DATA_VARIABLE, Playground
 from tests.e2e import postgres
 from tests.e2e.cluster import Cluster
 
-#: The last one has no reflinks, and is there to compare.
+#: The last one has no reflinks, and serves as a comparison.
 FILE_SYSTEMS: Final = ("xfs", "btrfs", "ext4")
 
 #: Four rows fill a page of 8 KiB, so these make 2 GiB.
@@ -39,7 +39,7 @@ _WRITES: Final = (
 
 
 def pauses(trials: int) -> list[Figure]:
-    """A pause lasts from before the freeze until after the thaw, as the node has recorded it."""
+    """Measure how long the database is frozen for copies and backups, as its node records it."""
     needed = ("restic", f"{postgres.HOME}/bin/postgres", *(f"mkfs.{k}" for k in FILE_SYSTEMS))
     if not all(map(shutil.which, needed)):
         raise SwarmletError("needs: apt-get install restic postgresql-15 xfsprogs btrfs-progs")
@@ -79,7 +79,7 @@ def _hosts(folder: Path, kind: str) -> Iterator[Cluster]:
 
 
 def _fragment(hosts: Cluster, psql: list[str]) -> None:
-    """Age the database: write a fifth of its pages while a clone exists, as many copies would."""
+    """Fragment the database's files: rewrite a fifth of its pages while a clone exists."""
     folder = hosts.engine("w1", "volume", "inspect", "-f{{.Mountpoint}}", "data").stdout.strip()
     clone = Path(folder).with_name("clone")
     subprocess.run([*psql, "checkpoint"], check=True)
