@@ -1,4 +1,4 @@
-"""Hypothesis profiles: ``HYPOTHESIS_PROFILE=explore pytest tests/property``."""
+"""Shared pytest hooks and fixtures, and the Hypothesis profiles (``HYPOTHESIS_PROFILE``)."""
 
 import fcntl
 import gc
@@ -75,7 +75,7 @@ def pytest_collection_finish():
 
 @pytest.fixture
 def unreadable():
-    """A file of which the kernel says EIO, as it does of one on a disk that fails."""
+    """A file whose reads fail with EIO, like a file on a failing disk."""
     return Path("/proc/self/mem")
 
 

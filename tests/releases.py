@@ -22,7 +22,7 @@ TODAY: Final = Path(__file__).parents[1]
 
 
 def unpacked(commit: str, folder: Path) -> Path:
-    """Write the package and the pages of a release below a folder; returns its PYTHONPATH.
+    """Unpack a release's package and docs from git into a folder; returns its PYTHONPATH.
 
     It runs with the libraries of this environment, so the extra ``dev`` keeps those that only a
     release needs. Skips where the history is missing.

@@ -1,4 +1,4 @@
-"""A worker on an engine, its reports, and tasks to give it."""
+"""A test rig for the agent's task worker: it assigns tasks and records their reports."""
 
 import contextlib
 import itertools
@@ -37,7 +37,7 @@ def task(
     image: str = "busybox:lab",
     **spec: Any,
 ) -> Assignment:
-    # As the first process of its container, sleep(1) is deaf to SIGTERM.
+    # As the first process of its container, sleep(1) ignores SIGTERM.
     spec.setdefault("stop_grace_period", 0)
     container = ContainerSpec(image=image, args=args or FOREVER, **spec)
     return Assignment(
@@ -58,7 +58,7 @@ def wanting(assignment: Assignment, desired: TaskState) -> Assignment:
 
 
 class NoPlaces:
-    """A node without networks."""
+    """A fake of the worker's network interface, for tasks without networks."""
 
     def __init__(self) -> None:
         self.halted: frozenset[str] = frozenset()
@@ -80,7 +80,7 @@ class NoPlaces:
 
 
 class Rig:
-    """What a manager sees and says."""
+    """A task worker with a stand-in for its manager, which assigns tasks and records reports."""
 
     def __init__(
         self,
@@ -94,7 +94,7 @@ class Rig:
         self.engine = engine
         self.places = places or NoPlaces()
         self.reports: list[tuple[str, TaskStatus]] = []
-        #: The API version of each engine that has shown its containers.
+        #: The engine's API version, once for each time that the engine came back.
         self.engine_lives: list[str] = []
         self.worker = Worker(
             engine,
@@ -108,7 +108,8 @@ class Rig:
             engine_back=lambda: self.engine_lives.append(engine.api_version),
             alone_after=Seconds(alone_after),
         )
-        #: Whether a leader is there that has not taken this node, and how often that was asked.
+        #: Whether a leader exists that has not accepted this node yet, and how often the worker
+        #: checked.
         self.undecided = False
         self.asked = 0
 
@@ -132,7 +133,7 @@ class Rig:
         return self.worker.statuses().get(task_id)
 
     async def until(self, task: Assignment, state: TaskState) -> TaskStatus:
-        """The status of a task once it is in ``state``."""
+        """Wait until a task is in ``state``, and return its status. Fails if it ends otherwise."""
 
         def reached() -> TaskStatus | None:
             status = self.status(task.task_id)
@@ -166,7 +167,7 @@ async def running(
     places: NoPlaces | None = None,
     files: PayloadStore | None = None,
 ) -> AsyncIterator[Rig]:
-    """A rig whose worker runs; leaving cancels it, as a stop of the daemon does."""
+    """Run a task worker for the ``with`` block; the exit cancels it like a daemon stop."""
     engine = Engine(socket)
     async with trio.open_nursery() as nursery:
         rig = Rig(engine, directory, alone_after=alone_after, places=places, files=files)

@@ -16,10 +16,10 @@ async def eventually(
 ) -> T:
     """Return the first true result of ``check``."""
 
-    async def asked() -> T | None:
+    async def check_async() -> T | None:
         return check()
 
-    return await eventually_async(asked, what=what, patience=patience)
+    return await eventually_async(check_async, what=what, patience=patience)
 
 
 async def eventually_async(

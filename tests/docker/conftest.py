@@ -10,13 +10,13 @@ from tests.docker.host import EngineHost
 
 @pytest.fixture(scope="session")
 def engine_host():
-    """One engine for the tests that do not break it."""
+    """A Docker Engine shared by the tests that do not break it."""
     yield from _host()
 
 
 @pytest.fixture
 def doomed_host():
-    """An engine of its own for a test that kills it."""
+    """A separate Docker Engine for a test that kills it."""
     yield from _host()
 
 

@@ -20,7 +20,7 @@ START_PATIENCE = 60.0
 
 
 def require() -> None:
-    """Skip where no engine can be started."""
+    """Skip the test if this machine cannot start a Docker Engine."""
     if os.geteuid() != 0:
         pytest.skip("needs root")
     for tool in ("dockerd", "docker", "unshare", "ip"):
@@ -29,7 +29,7 @@ def require() -> None:
 
 
 class EngineHost:
-    """One engine below ``directory`` (short: unix socket paths are bounded)."""
+    """A Docker Engine with its files in ``directory``, which must be short for socket paths."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -39,7 +39,7 @@ class EngineHost:
         (directory / "resolv.conf").write_text("nameserver 127.0.0.1\n")
 
     def boot(self) -> None:
-        """Start the engine as after a boot: what a host keeps in /run is gone."""
+        """Start the engine as after a reboot, with its runtime directory emptied."""
         shutil.rmtree(self.directory / "exec", ignore_errors=True)
         (self.directory / "pid").unlink(missing_ok=True)
         self.start()
@@ -84,19 +84,19 @@ class EngineHost:
         self.docker("import", *options, "-", name, stdin=busybox())
 
     def stop(self) -> None:
-        """End the engine in order: it stops its containers first."""
+        """Stop the engine gracefully, which stops its containers first."""
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
         self.process.wait(START_PATIENCE)
 
     def kill_engine(self) -> None:
-        """SIGKILL dockerd alone."""
+        """SIGKILL dockerd, but not its containers."""
         assert self.process is not None
         self.process.kill()
         self.process.wait(START_PATIENCE)
 
     def kill(self) -> None:
-        """SIGKILL everything, as a power cut does."""
+        """SIGKILL the engine and its containers, as in a power cut."""
         if self.process is not None:
             self.kill_engine()  # first, or it may record how its containers end
         while pids := self.pids():
@@ -106,9 +106,9 @@ class EngineHost:
             time.sleep(0.02)
 
     def pids(self) -> set[int]:
-        """This engine's processes: those that name its directory, and what descends from them."""
+        """Return the engine's processes: dockerd, containerd and their descendants."""
         children: dict[int, set[int]] = {}
-        found: list[int] = []
+        pending: list[int] = []
         mark = f"{self.directory}/".encode()
         for entry in Path("/proc").iterdir():
             if not entry.name.isdigit():
@@ -121,13 +121,13 @@ class EngineHost:
                 children.setdefault(int(parent), set()).add(int(entry.name))
                 name = (entry / "comm").read_text()
                 if mark in words and name.startswith(("dockerd", "containerd")):
-                    found.append(int(entry.name))
+                    pending.append(int(entry.name))
         seen: set[int] = set()
-        while found:
-            pid = found.pop()
+        while pending:
+            pid = pending.pop()
             if pid not in seen:
                 seen.add(pid)
-                found += children.get(pid, ())
+                pending += children.get(pid, ())
         return seen - {os.getpid()}
 
     def destroy(self) -> None:

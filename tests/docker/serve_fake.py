@@ -1,4 +1,4 @@
-"""The API on a unix socket, with a fake cluster behind it: ``python -m … ENGINE_SOCKET SOCKET``."""
+"""Serve the API of a fake cluster on a unix socket: ``python -m … ENGINE_SOCKET SOCKET``."""
 
 import sys
 from pathlib import Path

@@ -28,7 +28,7 @@ REPOSITORY = Path(__file__).parents[2]
 IMAGE = "busybox:lab"
 APPLETS = ("sh", "cat", "echo", "sleep", "true", "false", "tty", "stty")
 
-#: The engine runs in namespaces of its own, and asks no name server for registries.
+#: The engine runs in its own namespaces, and has no name server to resolve registries.
 START_ENGINE = """
 mount --bind "$0/resolv.conf" /etc/resolv.conf
 ip link set lo up
@@ -36,12 +36,12 @@ exec dockerd --data-root "$0/data" --exec-root "$0/exec" -H "unix://$0/docker.so
   -p "$0/pid" --bridge=none --iptables=false
 """
 
-#: Seconds for anything here; a machine that is busy with other tests needs some.
+#: Timeout in seconds for every wait; generous, because other tests load the machine.
 PATIENCE = 60.0
 
 
 def wait_for(what: str, ready: Callable[[], bool]) -> None:
-    """Poll something of another process."""
+    """Poll until ``ready`` returns true; fails after a timeout."""
     deadline = time.monotonic() + PATIENCE
     while not ready():
         assert time.monotonic() < deadline, f"{what} did not come"
@@ -58,7 +58,7 @@ def stop(process: subprocess.Popen[bytes]) -> None:
 
 
 class Docker:
-    """The stock client on one socket."""
+    """Runs the stock docker client against one socket."""
 
     def __init__(self, socket: Path) -> None:
         self.socket = socket
@@ -124,7 +124,7 @@ def engine(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def docker(engine, tmp_path_factory):
-    """The client on our socket."""
+    """The stock docker client, connected to swarmlet's API with a fake cluster behind it."""
     path = tmp_path_factory.mktemp("api") / "s.sock"
     process = subprocess.Popen(
         [sys.executable, "-m", "tests.docker.serve_fake", str(engine.socket), str(path)],
@@ -183,7 +183,7 @@ def test_exec_with_a_terminal(docker):
     try:
         while data := os.read(parent, 4096):
             output += data
-    except OSError:  # how a terminal ends
+    except OSError:  # reading a closed terminal raises EIO
         pass
     assert process.wait(PATIENCE) == 3
     os.close(parent)
@@ -204,7 +204,7 @@ def test_files_and_images_are_streamed_both_ways(docker, tmp_path):
     assert "Loaded image" in docker("load", "-i", str(tmp_path / "saved.tar"))
 
 
-def test_nodes(docker):
+def test_docker_client_lists_labels_and_inspects_nodes(docker):
     assert "Leader" in docker("node", "ls")
     docker("node", "update", "--label-add", "zone=a", "n1")
     labels = docker("node", "inspect", "--format", "{{json .Spec.Labels}}", "self")
@@ -234,14 +234,14 @@ def test_create_update_and_rollback_wait_until_they_converge(docker):
     assert docker("service", "rm", "wait") == "wait"
 
 
-def test_wrong_services_are_refused_in_words(docker, service):
+def test_invalid_services_are_refused_with_a_clear_message(docker, service):
     text = docker.refused("service", "create", "-d", "--network", "nowhere", IMAGE)
     assert "network nowhere not found" in text
     taken = docker.refused("service", "create", "-d", "--name", service, IMAGE)
     assert "name conflicts with an existing object: service web already exists" in taken
 
 
-def test_swarm_commands(docker):
+def test_docker_swarm_commands_rotate_tokens_update_and_refuse(docker):
     before = docker("swarm", "join-token", "-q", "worker")
     assert docker("swarm", "join-token", "--rotate", "-q", "worker") != before
     docker("swarm", "update", "--task-history-limit", "2")
@@ -255,7 +255,7 @@ def test_swarm_commands(docker):
     assert docker.refused("swarm", "init") == messages.ALREADY_IN_SWARM
 
 
-def test_polled_lists_are_there(docker):
+def test_docker_client_lists_secrets_configs_stacks_and_networks(docker):
     for noun in ("secret", "config", "stack"):
         assert len(docker(noun, "ls").splitlines()) == 1
     assert "host" in docker("network", "ls")

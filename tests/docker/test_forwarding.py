@@ -1,4 +1,4 @@
-"""Our rules beside a real engine's: networks as the agent makes them, FORWARD policy DROP."""
+"""swarmlet's forwarding rules beside a real engine's, with the FORWARD policy DROP."""
 
 import subprocess
 import tempfile
@@ -64,7 +64,7 @@ class Node:
         self.engine.docker("run", "-d", *options, "busybox:lab", "sh", "-c", script)
 
     def state(self) -> list[str]:
-        """What the host's network is made of, without counters."""
+        """Return the host's links, firewall rules and routes, without counters."""
         links = [line.split()[1] for line in self.run("ip", "-o", "link").splitlines()]
         return [
             *links,
@@ -76,23 +76,23 @@ class Node:
         ]
 
     def ask(self, asker: str, address: str, port: int = 80) -> str:
-        """Who answers a container; nothing if nobody does."""
+        """Send an HTTP request from a container; returns the response body, or "" on failure."""
         words = ["nc", "-w", "3", address, str(port)]
-        asked = self.engine.docker("exec", "-i", asker, *words, stdin=QUESTION, check=False)
-        return asked.stdout.decode().rpartition("\r\n")[2].strip()
+        done = self.engine.docker("exec", "-i", asker, *words, stdin=QUESTION, check=False)
+        return done.stdout.decode().rpartition("\r\n")[2].strip()
 
     def ask_here(self, address: str, port: int = 80) -> str:
-        """Who answers the node itself."""
+        """Send an HTTP request from the node itself; returns the response body."""
         words = ["nsenter", f"--net={self.forwarder.path}", "busybox", "nc", "-w", "3"]
-        asked = subprocess.run(
+        done = subprocess.run(
             [*words, address, str(port)], input=QUESTION, capture_output=True, check=False
         )
-        return asked.stdout.decode().rpartition("\r\n")[2].strip()
+        return done.stdout.decode().rpartition("\r\n")[2].strip()
 
 
 @pytest.fixture
 def node():
-    """An engine of its own: what is counted afterwards must be all there is."""
+    """A node with a separate engine, so that no other test changes its network state."""
     host.require()
     engine = EngineHost(Path(tempfile.mkdtemp(prefix="swlt-")))
     try:
@@ -135,8 +135,8 @@ def records() -> ForwardingTables:
     )
 
 
-def test_tasks_of_a_real_engine(node):
-    """Virtual address, published port, isolation; and when it is over, nothing is left."""
+def test_real_containers_are_balanced_published_and_isolated(node):
+    """Clearing the forwarder afterwards restores the host's network state."""
     assert "-P FORWARD DROP" in node.run("iptables", "-S", "FORWARD")
     before = node.state()
     tables = records()
@@ -168,8 +168,8 @@ def test_tasks_of_a_real_engine(node):
     assert node.state() == before
 
 
-def test_an_engine_whose_rules_were_flushed_says_so(node):
-    """Ours come back; its own it makes when it starts, and until then it makes no bridge."""
+def test_flushed_engine_firewall_rules_are_logged(node):
+    """Our own rules are restored. The engine creates no bridge until it is restarted."""
     red, blue = NETWORKS.values()
     node.forwarder.order("tables", records())
     node.network(red)
@@ -180,7 +180,7 @@ def test_an_engine_whose_rules_were_flushed_says_so(node):
     option = f"com.docker.network.bridge.name={bridge}"
     words = ["network", "create", "--subnet", blue.subnet, "-o", option, "blue"]
     assert b"No chain/target/match by that name" in node.engine.docker(*words, check=False).stderr
-    # What it has made of it stays, and would for ever: it removes only what it made in one go.
+    # The engine never removes the half-created bridge by itself.
     assert bridge in node.run("ip", "-br", "link")
     node.forwarder.order("discard", blue.id)
     assert bridge not in node.run("ip", "-br", "link")

@@ -1,4 +1,4 @@
-"""Names as a container sees them, through the engine's own resolver, which forwards to ours."""
+"""DNS lookups from a container, through the engine's resolver, which forwards to swarmlet's."""
 
 import os
 import subprocess
@@ -85,8 +85,8 @@ def named_host(engine_host, tmp_path_factory):
         ("front", "example.com", "SERVFAIL"),
     ],
 )
-def test_container_asks_its_engine_and_the_engine_asks_us(engine_host, where, name, expected):
-    """On an internal network as well, where engines since 26 forward nothing to the host's."""
+def test_container_resolves_cluster_names_through_its_engine(engine_host, where, name, expected):
+    """Also on an internal network, where engines since 26 do not forward to the host's DNS."""
     command = ("exec", f"names-{where}", "busybox", "nslookup", name)
-    said = engine_host.docker(*command, check=False).stdout.decode()
-    assert expected in said.split("\n", 2)[2], said
+    output = engine_host.docker(*command, check=False).stdout.decode()
+    assert expected in output.split("\n", 2)[2], output

@@ -1,6 +1,6 @@
-"""What the stock client prints, and what it is refused, verb by verb: no engine is needed for that.
+"""Output and errors of the stock docker client for each command, without an engine.
 
-One daemon for all, with the fake cluster behind it. Texts are those of a real Swarm.
+All tests share one daemon with a fake cluster. The expected texts are those of a real Swarm.
 """
 
 import re
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("docker"), reason="needs the do
 
 ID = r"\w{25}"
 
-#: What all commands below find.
+#: Commands that create the objects that the tests use.
 MADE = (
     "network create -d overlay --attachable --label a=b --subnet 10.77.1.0/24 ov",
     "secret create -l a=b key {data}",
@@ -129,19 +129,19 @@ def docker(tmp_path_factory):
 
 
 @pytest.mark.parametrize("command", PRINTED)
-def test_the_client_prints(docker, command):
+def test_docker_client_prints_the_same_output_as_with_swarm(docker, command):
     printed = docker(*command.split())
     assert re.search(PRINTED[command], printed, re.DOTALL), printed
 
 
 @pytest.mark.parametrize("command", REFUSED)
-def test_the_client_is_refused(docker, command):
+def test_docker_client_prints_the_same_errors_as_with_swarm(docker, command):
     data = str(docker.socket.parent / "data")
-    said = docker.refused(*command.replace("{data}", data).split())
-    assert re.search(REFUSED[command], said), said
+    error = docker.refused(*command.replace("{data}", data).split())
+    assert re.search(REFUSED[command], error), error
 
 
-def test_the_client_speaks_any_version_that_is_offered(docker):
+def test_docker_client_works_with_every_supported_api_version(docker):
     for minor in (24, 35, *range(40, 56)):
         docker.environment["DOCKER_API_VERSION"] = f"1.{minor}"
         assert re.search(r"web +replicated +2/2", docker("service", "ls"))

@@ -1,4 +1,4 @@
-"""The worker on a real engine."""
+"""The agent's task worker, tested against a real Docker Engine."""
 
 import contextlib
 import json
@@ -49,63 +49,63 @@ def output(host: EngineHost, container: str) -> str:
 
 
 async def test_a_task_becomes_a_running_container_step_by_step(rig):
-    one = task()
-    rig.assign(one)
-    status = await rig.until(one, TaskState.RUNNING)
-    assert rig.states(one.task_id) == [
+    assignment = task()
+    rig.assign(assignment)
+    status = await rig.until(assignment, TaskState.RUNNING)
+    assert rig.states(assignment.task_id) == [
         TaskState.ACCEPTED,
         TaskState.PREPARING,
         TaskState.READY,
         TaskState.STARTING,
         TaskState.RUNNING,
     ]
-    shown = await rig.inspect(one)
+    shown = await rig.inspect(assignment)
     assert status.container is not None
     assert (status.container.container_id, status.container.pid) == (
         shown["Id"],
         shown["State"]["Pid"],
     )
-    assert shown["Name"] == f"/web.{one.slot}.{one.task_id}"
+    assert shown["Name"] == f"/web.{assignment.slot}.{assignment.task_id}"
     assert shown["HostConfig"]["RestartPolicy"]["Name"] == "no"
     assert {k: v for k, v in shown["Config"]["Labels"].items() if k.startswith("com.docker")} == {
         "com.docker.swarm.task": "",
-        "com.docker.swarm.task.id": one.task_id,
-        "com.docker.swarm.task.name": one.name,
-        "com.docker.swarm.node.id": one.node_id,
-        "com.docker.swarm.service.id": one.service_id,
+        "com.docker.swarm.task.id": assignment.task_id,
+        "com.docker.swarm.task.name": assignment.name,
+        "com.docker.swarm.node.id": assignment.node_id,
+        "com.docker.swarm.service.id": assignment.service_id,
         "com.docker.swarm.service.name": "web",
     }
 
 
-async def test_a_task_held_at_ready_starts_when_wanted(rig):
-    one = task(desired=TaskState.READY)
-    rig.assign(one)
-    await rig.until(one, TaskState.READY)
-    assert (await rig.inspect(one))["State"]["Status"] == "created"
-    rig.assign(wanting(one, TaskState.RUNNING))
-    await rig.until(one, TaskState.RUNNING)
+async def test_a_task_held_at_ready_starts_when_its_desired_state_is_running(rig):
+    assignment = task(desired=TaskState.READY)
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.READY)
+    assert (await rig.inspect(assignment))["State"]["Status"] == "created"
+    rig.assign(wanting(assignment, TaskState.RUNNING))
+    await rig.until(assignment, TaskState.RUNNING)
 
 
 # --- the container spec ---------------------------------------------------------------------------
 
 
 async def shown(rig: Rig, *args: str, **spec: Any) -> tuple[Any, Any]:
-    one = task(*args, **spec)
-    rig.assign(one)
-    await rig.until(one, TaskState.RUNNING)
-    inspected = await rig.inspect(one)
+    assignment = task(*args, **spec)
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.RUNNING)
+    inspected = await rig.inspect(assignment)
     return inspected["Config"], inspected["HostConfig"]
 
 
 async def said(rig: Rig, host: EngineHost, *args: str, **spec: Any) -> str:
-    """What a container that completes wrote."""
-    one = task(*args, **spec)
-    rig.assign(one)
-    await rig.until(one, TaskState.COMPLETE)
-    return output(host, one.name)
+    """Run a task to completion and return its container's output."""
+    assignment = task(*args, **spec)
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.COMPLETE)
+    return output(host, assignment.name)
 
 
-async def test_process_settings(rig, engine_host):
+async def test_user_hostname_environment_and_ulimits_reach_the_process(rig, engine_host):
     text = await said(
         rig,
         engine_host,
@@ -136,7 +136,7 @@ async def test_arguments_follow_the_images_entry_point_and_a_command_replaces_it
     assert text == "a b\n"
 
 
-async def test_limits_and_isolation(rig):
+async def test_resource_limits_and_isolation_settings_reach_the_container(rig):
     limits = Resources(nano_cpus=500_000_000, memory_bytes=64 << 20, pids=50)
     _, host = await shown(
         rig,
@@ -164,7 +164,7 @@ async def test_limits_and_isolation(rig):
     assert host["ExtraHosts"] == ["db:10.9.8.7", "db.lab:10.9.8.7"]
 
 
-async def test_labels_give_power_over_the_host(rig, engine_host):
+async def test_labels_set_devices_shm_size_and_security_options(rig, engine_host):
     text = await said(
         rig,
         engine_host,
@@ -184,20 +184,20 @@ async def test_labels_give_power_over_the_host(rig, engine_host):
     assert loops == "0"
 
 
-async def test_labels_terminal_and_log_driver(rig):
-    one = task(
+async def test_labels_tty_and_log_driver_reach_the_container(rig):
+    assignment = task(
         labels={"team": "x", "com.docker.swarm.task.id": "forged"}, tty=True, open_stdin=True
     )
     spec = msgspec.structs.replace(
-        one.spec, log_driver=Driver(name="json-file", options={"max-size": "1m"})
+        assignment.spec, log_driver=Driver(name="json-file", options={"max-size": "1m"})
     )
-    one = msgspec.structs.replace(one, spec=spec)
-    rig.assign(one)
-    await rig.until(one, TaskState.RUNNING)
-    inspected = await rig.inspect(one)
+    assignment = msgspec.structs.replace(assignment, spec=spec)
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.RUNNING)
+    inspected = await rig.inspect(assignment)
     config = inspected["Config"]
     assert config["Labels"]["team"] == "x"
-    assert config["Labels"]["com.docker.swarm.task.id"] == one.task_id
+    assert config["Labels"]["com.docker.swarm.task.id"] == assignment.task_id
     assert config["Tty"]
     assert config["OpenStdin"]
     assert inspected["HostConfig"]["LogConfig"] == {
@@ -206,7 +206,7 @@ async def test_labels_terminal_and_log_driver(rig):
     }
 
 
-async def test_mounts(rig, engine_host, tmp_path):
+async def test_bind_volume_and_tmpfs_mounts_work(rig, engine_host, tmp_path):
     (tmp_path / "shared").mkdir()
     (tmp_path / "shared/hello").write_text("from outside")
     volume = Mount(
@@ -254,13 +254,13 @@ async def test_mounts(rig, engine_host, tmp_path):
 
 async def test_host_ports_are_bound_and_a_taken_port_fails_the_task(rig, engine_host):
     port = PortConfig(target_port=80, published_port=18080, publish_mode="host", protocol="tcp")
-    one, two = task(ports=(port,)), task(ports=(port,))
-    rig.assign(one)
-    await rig.until(one, TaskState.RUNNING)
-    bound = (await rig.inspect(one))["HostConfig"]["PortBindings"]
+    first, second = task(ports=(port,)), task(ports=(port,))
+    rig.assign(first)
+    await rig.until(first, TaskState.RUNNING)
+    bound = (await rig.inspect(first))["HostConfig"]["PortBindings"]
     assert bound == {"80/tcp": [{"HostIp": "", "HostPort": "18080"}]}
-    rig.assign(two)
-    status = await rig.until(two, TaskState.FAILED)
+    rig.assign(second)
+    status = await rig.until(second, TaskState.FAILED)
     assert "port is already allocated" in status.err
 
 
@@ -268,7 +268,7 @@ async def test_host_ports_are_bound_and_a_taken_port_fails_the_task(rig, engine_
 
 
 @pytest.mark.parametrize("check", [None, HealthConfig(test=("CMD", "true"))])
-async def test_exit_codes(rig, check):
+async def test_exit_code_decides_between_complete_and_failed(rig, check):
     """With a health check too, though the engine then calls both containers unhealthy."""
     good = task("true", healthcheck=check)
     bad = task("sh", "-c", "exit 3", healthcheck=check)
@@ -281,10 +281,10 @@ async def test_exit_codes(rig, check):
     assert status.container.exit_code == 3
 
 
-async def test_a_program_that_is_not_there_has_the_exit_code_of_shells(rig):
-    one = task("/nope")
-    rig.assign(one)
-    status = await rig.until(one, TaskState.FAILED)
+async def test_a_missing_program_gives_exit_code_127(rig):
+    assignment = task("/nope")
+    rig.assign(assignment)
+    status = await rig.until(assignment, TaskState.FAILED)
     assert status.message == "starting"
     assert status.err.startswith("starting container failed: ")
     assert status.container is not None
@@ -292,24 +292,32 @@ async def test_a_program_that_is_not_there_has_the_exit_code_of_shells(rig):
 
 
 async def test_a_killed_container_is_reported_at_once(rig):
-    one = task()
-    rig.assign(one)
-    await rig.until(one, TaskState.RUNNING)
-    await rig.kill(one)
-    status = await rig.until(one, TaskState.FAILED)
+    assignment = task()
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.RUNNING)
+    await rig.kill(assignment)
+    status = await rig.until(assignment, TaskState.FAILED)
     assert status.err == "task: non-zero exit (137)"
 
 
-async def test_memory_limit_is_named_when_it_kills(rig, engine_host):
+async def test_an_out_of_memory_kill_is_named_in_the_task_error(rig, engine_host):
     """The engine misses a kill that comes together with the container's start or end."""
-    one = task(resources=ResourceRequirements(limits=Resources(memory_bytes=32 << 20)))
-    rig.assign(one)
-    await rig.until(one, TaskState.RUNNING)
-    engine_host.docker("exec", one.name, "tail", "/dev/zero", check=False)
-    events = ("events", "--since=10m", "--until=0s", "-f=event=oom", f"-f=container={one.name}")
+    assignment = task(resources=ResourceRequirements(limits=Resources(memory_bytes=32 << 20)))
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.RUNNING)
+    engine_host.docker("exec", assignment.name, "tail", "/dev/zero", check=False)
+    events = (
+        "events",
+        "--since=10m",
+        "--until=0s",
+        "-f=event=oom",
+        f"-f=container={assignment.name}",
+    )
     await eventually(lambda: engine_host.docker(*events).stdout)
-    engine_host.docker("kill", one.name, check=False)  # unless the kernel took both processes
-    status = await rig.until(one, TaskState.FAILED)
+    engine_host.docker(
+        "kill", assignment.name, check=False
+    )  # unless the kernel took both processes
+    status = await rig.until(assignment, TaskState.FAILED)
     assert "out of memory" in status.err
     assert status.container is not None
     assert status.container.oom_killed
@@ -317,51 +325,51 @@ async def test_memory_limit_is_named_when_it_kills(rig, engine_host):
 
 async def test_stop_sends_the_signal_and_waits_for_the_end(rig, engine_host):
     trap = 'trap "echo asked; exit 0" USR1; echo up; while :; do sleep 0.05; done'
-    one = task("sh", "-c", trap, stop_signal="SIGUSR1", stop_grace_period=20_000_000_000)
-    rig.assign(one)
-    await rig.until(one, TaskState.RUNNING)
-    await eventually(lambda: "up" in output(engine_host, one.name))
-    rig.assign(wanting(one, TaskState.SHUTDOWN))
-    status = await rig.until(one, TaskState.SHUTDOWN)
+    assignment = task("sh", "-c", trap, stop_signal="SIGUSR1", stop_grace_period=20_000_000_000)
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.RUNNING)
+    await eventually(lambda: "up" in output(engine_host, assignment.name))
+    rig.assign(wanting(assignment, TaskState.SHUTDOWN))
+    status = await rig.until(assignment, TaskState.SHUTDOWN)
     assert status.container is not None
     assert status.container.exit_code == 0
-    assert "asked" in output(engine_host, one.name), "ended containers stay for their logs"
+    assert "asked" in output(engine_host, assignment.name), "ended containers stay for their logs"
 
 
-async def test_grace_period_ends_by_force(rig):
+async def test_a_container_is_killed_after_its_grace_period(rig):
     deaf = 'trap "" TERM; while :; do sleep 0.05; done'
-    one = task("sh", "-c", deaf, stop_grace_period=1_000_000_000)
-    rig.assign(one)
-    await rig.until(one, TaskState.RUNNING)
-    rig.assign(wanting(one, TaskState.SHUTDOWN))
-    status = await rig.until(one, TaskState.SHUTDOWN)
+    assignment = task("sh", "-c", deaf, stop_grace_period=1_000_000_000)
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.RUNNING)
+    rig.assign(wanting(assignment, TaskState.SHUTDOWN))
+    status = await rig.until(assignment, TaskState.SHUTDOWN)
     assert status.container is not None
     assert status.container.exit_code == 137
 
 
-async def test_a_task_that_is_gone_leaves_nothing(rig):
-    one = task(stop_grace_period=0, mounts=(Mount(type="volume", target="/anonymous"),))
-    rig.assign(one)
-    await rig.until(one, TaskState.RUNNING)
-    (mount,) = (await rig.inspect(one))["Mounts"]
-    rig.assign(gone=(one.task_id,))
-    await eventually(lambda: one.task_id not in rig.worker.tasks() and not rig.worker.busy)
+async def test_an_unassigned_task_loses_its_container(rig):
+    assignment = task(stop_grace_period=0, mounts=(Mount(type="volume", target="/anonymous"),))
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.RUNNING)
+    (mount,) = (await rig.inspect(assignment))["Mounts"]
+    rig.assign(gone=(assignment.task_id,))
+    await eventually(lambda: assignment.task_id not in rig.worker.tasks() and not rig.worker.busy)
     with pytest.raises(NotFound):
-        await rig.inspect(one)
+        await rig.inspect(assignment)
     assert mount["Name"]
 
 
-async def test_running_means_healthy(rig, engine_host):
+async def test_a_task_is_reported_running_only_once_it_is_healthy(rig, engine_host):
     check = HealthConfig(
         test=("CMD", "ls", "/tmp/well"), interval=100_000_000, retries=1000, timeout=5_000_000_000
     )
-    one = task(healthcheck=check)
-    rig.assign(one)
-    await rig.until(one, TaskState.STARTING)
-    await eventually_async(lambda: _probed(rig, one.name))
-    assert TaskState.RUNNING not in rig.states(one.task_id)
-    engine_host.docker("exec", one.name, "sh", "-c", "echo > /tmp/well")
-    await rig.until(one, TaskState.RUNNING)
+    assignment = task(healthcheck=check)
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.STARTING)
+    await eventually_async(lambda: _probed(rig, assignment.name))
+    assert TaskState.RUNNING not in rig.states(assignment.task_id)
+    engine_host.docker("exec", assignment.name, "sh", "-c", "echo > /tmp/well")
+    await rig.until(assignment, TaskState.RUNNING)
 
 
 async def _probed(rig: Rig, name: str) -> bool:
@@ -374,101 +382,103 @@ async def test_an_unhealthy_container_is_stopped_and_its_task_fails(rig):
     check = HealthConfig(
         test=("CMD", "false"), interval=100_000_000, retries=2, timeout=5_000_000_000
     )
-    one = task("sh", "-c", TRAP, healthcheck=check)
-    rig.assign(one)
-    status = await rig.until(one, TaskState.FAILED)
+    assignment = task("sh", "-c", TRAP, healthcheck=check)
+    rig.assign(assignment)
+    status = await rig.until(assignment, TaskState.FAILED)
     assert status.err.endswith("dockerexec: unhealthy container")
     assert status.failed_check.startswith("health check failed (exit code 1)")
-    assert not (await rig.inspect(one))["State"]["Running"]
+    assert not (await rig.inspect(assignment))["State"]["Running"]
 
 
 # --- refusals -------------------------------------------------------------------------------------
 
 
 async def test_a_missing_image_rejects_the_task(rig):
-    one = task(image="nobody/has-this:1")
-    rig.assign(one)
-    status = await rig.until(one, TaskState.REJECTED)
+    assignment = task(image="nobody/has-this:1")
+    rig.assign(assignment)
+    status = await rig.until(assignment, TaskState.REJECTED)
     assert status.err.startswith("No such image: nobody/has-this:1")
 
 
 async def test_a_bad_mount_rejects_the_task(rig):
-    one = task(mounts=(Mount(type="bind", source="/does/not/exist", target="/x"),))
-    rig.assign(one)
-    status = await rig.until(one, TaskState.REJECTED)
+    assignment = task(mounts=(Mount(type="bind", source="/does/not/exist", target="/x"),))
+    rig.assign(assignment)
+    status = await rig.until(assignment, TaskState.REJECTED)
     assert "bind source path does not exist" in status.err
 
 
-async def test_a_command_that_is_not_there_fails_the_task(rig):
-    one = task("no-such-program")
-    rig.assign(one)
-    status = await rig.until(one, TaskState.FAILED)
+async def test_a_missing_command_fails_the_task(rig):
+    assignment = task("no-such-program")
+    rig.assign(assignment)
+    status = await rig.until(assignment, TaskState.FAILED)
     assert "no-such-program" in status.err
 
 
 # --- restarts of the daemon -----------------------------------------------------------------------
 
 
-async def test_a_new_daemon_adopts_what_runs(engine_host, tmp_path):
-    one = task()
+async def test_a_restarted_daemon_adopts_running_containers(engine_host, tmp_path):
+    assignment = task()
     async with running(engine_host.socket, tmp_path) as rig:
-        rig.assign(one)
-        await rig.until(one, TaskState.RUNNING)
-        before = await rig.inspect(one)
+        rig.assign(assignment)
+        await rig.until(assignment, TaskState.RUNNING)
+        before = await rig.inspect(assignment)
     async with running(engine_host.socket, tmp_path, full=False) as rig:
-        rig.assign(one, full=True)
-        await rig.until(one, TaskState.RUNNING)
-        after = await rig.inspect(one)
+        rig.assign(assignment, full=True)
+        await rig.until(assignment, TaskState.RUNNING)
+        after = await rig.inspect(assignment)
         assert after["Id"] == before["Id"]
         assert after["State"]["StartedAt"] == before["State"]["StartedAt"]
         await _clear(rig)
 
 
-async def test_a_daemon_without_memory_adopts_by_labels(engine_host, tmp_path):
-    one, made, unknown = task(), task(), task(stop_grace_period=0)
+async def test_a_daemon_without_stored_state_adopts_containers_by_their_labels(
+    engine_host, tmp_path
+):
+    assignment, made, unknown = task(), task(), task(stop_grace_period=0)
     async with running(engine_host.socket, tmp_path / "a") as rig:
-        rig.assign(one, unknown, wanting(made, TaskState.READY))
-        await rig.until(one, TaskState.RUNNING)
+        rig.assign(assignment, unknown, wanting(made, TaskState.READY))
+        await rig.until(assignment, TaskState.RUNNING)
         await rig.until(unknown, TaskState.RUNNING)
         await rig.until(made, TaskState.READY)
-        before = await rig.inspect(one)
+        before = await rig.inspect(assignment)
     async with running(engine_host.socket, tmp_path / "b", full=False, alone_after=0.1) as rig:
-        rig.assign(one)
-        await rig.until(one, TaskState.RUNNING)
+        rig.assign(assignment)
+        await rig.until(assignment, TaskState.RUNNING)
         assert (await rig.inspect(unknown))["State"]["Running"], "only a full set may end it"
-        rig.assign(one, made, full=True)
+        rig.assign(assignment, made, full=True)
         await rig.until(made, TaskState.RUNNING)
         await eventually_async(lambda: _absent(rig, unknown.name))
-        after = await rig.inspect(one)
+        after = await rig.inspect(assignment)
         assert after["State"]["StartedAt"] == before["State"]["StartedAt"]
         await _clear(rig)
 
 
-async def test_a_container_that_ended_while_away_is_reported_truthfully(engine_host, tmp_path):
-    one = task("sh", "-c", 'trap "exit 5" TERM; echo up; while :; do sleep 0.05; done')
+async def test_an_exit_while_the_daemon_was_down_is_reported_with_its_code(engine_host, tmp_path):
+    assignment = task("sh", "-c", 'trap "exit 5" TERM; echo up; while :; do sleep 0.05; done')
     async with running(engine_host.socket, tmp_path) as rig:
-        rig.assign(one)
-        await rig.until(one, TaskState.RUNNING)
-    await eventually(lambda: "up" in output(engine_host, one.name))
-    engine_host.docker("kill", "-s", "TERM", one.name)
-    engine_host.docker("wait", one.name)
+        rig.assign(assignment)
+        await rig.until(assignment, TaskState.RUNNING)
+    await eventually(lambda: "up" in output(engine_host, assignment.name))
+    engine_host.docker("kill", "-s", "TERM", assignment.name)
+    engine_host.docker("wait", assignment.name)
     async with running(engine_host.socket, tmp_path, full=False) as rig:
-        rig.assign(one, full=True)
-        status = await rig.until(one, TaskState.FAILED)
+        rig.assign(assignment, full=True)
+        status = await rig.until(assignment, TaskState.FAILED)
         assert status.err == "task: non-zero exit (5)"
         await _clear(rig)
 
 
-async def test_others_containers_are_left_alone(engine_host, tmp_path):
+async def test_containers_not_created_by_swarmlet_are_left_alone(engine_host, tmp_path):
     name = "others"
     engine_host.docker(
         "run", "-d", "--name", name, "--label", "com.docker.swarm.task.id=x", "busybox:lab",
         "sleep", "1000000",
     )  # fmt: skip
-    one = task(stop_grace_period=0)
+    assignment = task(stop_grace_period=0)
     async with running(engine_host.socket, tmp_path) as rig:
-        rig.assign(one, full=True)
-        await rig.until(one, TaskState.RUNNING)
+        rig.assign(assignment, full=True)
+        await rig.until(assignment, TaskState.RUNNING)
         await _clear(rig)
         assert (await rig.engine.inspect(name))["State"]["Running"]
     engine_host.docker("rm", "-f", name)
@@ -501,17 +511,17 @@ async def _clear(rig: Rig) -> None:
     await eventually(lambda: not rig.worker.tasks() and not rig.worker.busy)
 
 
-async def test_a_second_create_of_the_same_task_takes_over_the_first(engine_host, tmp_path):
-    """The daemon was killed between the engine's create and its own note of it."""
-    one = task()
-    # No manager has named all tasks yet, as after a boot: the container is nobody's so far.
+async def test_a_task_adopts_the_container_that_was_already_created_for_it(engine_host, tmp_path):
+    """The daemon was killed after the engine created the container, and before recording it."""
+    assignment = task()
+    # As after a boot, no full assignment has arrived yet, so the container has no owner.
     async with running(engine_host.socket, tmp_path, full=False) as rig:
-        container_id = await rig.engine.create(one.name, create_body(one))
+        container_id = await rig.engine.create(assignment.name, create_body(assignment))
         with pytest.raises(EngineError):
-            await rig.engine.create(one.name, create_body(one))
-        rig.assign(one, full=True)
-        await rig.until(one, TaskState.RUNNING)
-        assert rig.container_id(one) == container_id
+            await rig.engine.create(assignment.name, create_body(assignment))
+        rig.assign(assignment, full=True)
+        await rig.until(assignment, TaskState.RUNNING)
+        assert rig.container_id(assignment) == container_id
         await _clear(rig)
 
 
@@ -519,21 +529,21 @@ async def test_a_second_create_of_the_same_task_takes_over_the_first(engine_host
 
 
 async def test_tasks_of_a_host_that_lost_power_start_again_in_place(doomed_host, tmp_path):
-    one, done = task(), task("true")
+    assignment, done = task(), task("true")
     ended = task()
     async with running(doomed_host.socket, tmp_path) as rig:
-        rig.assign(one, done, ended)
-        await rig.until(one, TaskState.RUNNING)
+        rig.assign(assignment, done, ended)
+        await rig.until(assignment, TaskState.RUNNING)
         await rig.until(done, TaskState.COMPLETE)
         await rig.until(ended, TaskState.RUNNING)
         await rig.kill(ended)
         await rig.until(ended, TaskState.FAILED)
-        before = await rig.inspect(one)
+        before = await rig.inspect(assignment)
     doomed_host.kill()
     doomed_host.boot()
     async with running(doomed_host.socket, tmp_path, full=False, alone_after=0) as rig:
-        await eventually_async(lambda: _runs_anew(rig, one.name, before))
-        await rig.until(one, TaskState.RUNNING)
+        await eventually_async(lambda: _runs_anew(rig, assignment.name, before))
+        await rig.until(assignment, TaskState.RUNNING)
         assert rig.status(done.task_id).state is TaskState.COMPLETE
         assert rig.status(ended.task_id).state is TaskState.FAILED
         assert not (await rig.inspect(ended))["State"]["Running"]
@@ -548,7 +558,7 @@ async def _runs_anew(rig: Rig, name: str, before: Any) -> bool:
 
 @pytest.mark.parametrize("how", ["stop", "kill_engine", "kill"])
 async def test_an_engine_that_comes_back_gets_its_tasks_started_again(doomed_host, tmp_path, how):
-    """The daemon watches while its engine goes down, and comes back."""
+    """The daemon keeps running while its engine goes down and comes back."""
     quick = task("sh", "-c", TRAP)
     deaf = task(stop_grace_period=1_000_000_000)
     async with running(doomed_host.socket, tmp_path) as rig:

@@ -1,7 +1,7 @@
-"""A cluster as the end-to-end tests see it: stock client, our command line, and conditions.
+"""Helpers for end-to-end tests: run commands on a cluster, and wait for conditions.
 
-Nothing here measures time: :func:`eventually` waits for a condition and has a deadline only so that
-a test that hangs says what it waited for and what it saw.
+Nothing here measures time. :func:`eventually` has a deadline only so that a hanging test reports
+what it waited for and what it saw.
 """
 
 import json
@@ -26,19 +26,19 @@ from swarmlet.errors import SwarmletError
 from swarmlet.playground import cgroups
 from swarmlet.playground.playground import Playground
 
-#: Seconds after which a condition is given up: machines may be slow.
+#: Default timeout in seconds for a condition; generous, because machines may be slow.
 PATIENCE: Final = float(os.environ.get("SWARMLET_TEST_PATIENCE", "45"))
 
 #: An image that every host of a playground has.
 IMAGE: Final = "busybox:lab"
 
-#: Runs until it is told to stop, and then ends at once (a shell as process 1 would ignore SIGTERM).
+#: Runs until SIGTERM and then exits at once (a plain shell as process 1 would ignore it).
 FOREVER: Final = ("sh", "-c", "trap 'exit 0' TERM; while :; do sleep 1000 & wait $!; done")
 
 #: For tests of placement and pace: a network namespace is half of the cost of a container.
 HOST_NETWORK: Final = "--network=host"
 
-#: What a claim may raise while it is not true yet.
+#: Exceptions that mean that a polled condition is not true yet.
 NOT_YET: Final = (
     SwarmletError,
     AssertionError,
@@ -59,23 +59,23 @@ def eventually(
     within: float = PATIENCE,
     seen: Callable[[], object] | None = None,
 ) -> T:
-    """Wait until a claim is true (not failing counts too); return what it returned."""
+    """Poll until ``claim`` returns a truthy value, and return it. Common errors are retried."""
     deadline = time.monotonic() + within
     trouble = ""
     while True:
         asked_at = time.monotonic()
         try:
-            found: T | None = claim()
-            trouble = f"it is {found!r}"
+            result: T | None = claim()
+            trouble = f"it is {result!r}"
         except NOT_YET as exc:
-            found = None
+            result = None
             trouble = f"{type(exc).__name__}: {exc}"
-        if found:
-            return found
+        if result:
+            return result
         if time.monotonic() > deadline:
             view = seen() if seen is not None else ""
             pytest.fail(f"not within {within:g} s: {what}; {trouble}\n{view}")
-        # A costly question must leave the processor to what it waits for.
+        # Poll an expensive condition less often, to leave the processor to the cluster.
         time.sleep(min(max(0.1, time.monotonic() - asked_at), 0.5))
 
 
@@ -92,7 +92,7 @@ class Cluster:
         return _run(["docker", "-H", f"unix://{self._spot(host).socket}", *words], check, stdin)
 
     def engine(self, host: str, *words: str, check: bool = True) -> Done:
-        """Run the stock client on the engine of a host, past swarmlet."""
+        """Run the stock docker client directly against a host's engine."""
         return _run(["docker", "-H", f"unix://{self._spot(host).engine_socket}", *words], check)
 
     def swarmlet(
@@ -107,7 +107,7 @@ class Cluster:
         return Client(self._spot(host).socket, timeout=timeout)
 
     def get(self, host: str, path: str, **filters: str) -> Json:
-        """GET with filters."""
+        """GET a list from a host's API, with keyword arguments as Docker filters."""
         query = {"filters": json.dumps({k.replace("_", "-"): [v] for k, v in filters.items()})}
         return self.client(host).get(path, query if filters else None)
 
@@ -129,24 +129,24 @@ class Cluster:
         return [host.name for host in self.playground.record.hosts if host.role == "manager"]
 
     def processes(self, host: str, *words: str) -> list[int]:
-        """Processes of a host, containers left out, whose command line has all of some words."""
-        found: list[int] = []
+        """Return the pids of a host's own processes whose command line has all the ``words``."""
+        pids: list[int] = []
         for pid in sorted(cgroups.list_pids(self._spot(host).processes_cgroup)):
             with suppress(OSError):
                 line = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
-                found += [pid] if set(words) <= set(line) else []
-        return found
+                pids += [pid] if set(words) <= set(line) else []
+        return pids
 
     def log(self, host: str) -> str:
-        """What the daemon of a host wrote."""
+        """Return the log of a host's daemon."""
         return self.playground.host(host).log.read_text()
 
     # -- nodes -----------------------------------------------------------------------------------
 
     def nodes(self, host: str = "m1") -> dict[str, Json]:
-        """Nodes by hostname (by identifier while the hostname is not known).
+        """Return the nodes by hostname, or by id while the hostname is unknown.
 
-        A host that left and joined again is two nodes: the one that is not down is meant.
+        A host that left and rejoined has two nodes; the one that is not down is returned.
         """
         nodes = sorted(
             self.client(host).get("/nodes"), key=lambda n: n["Status"]["State"] != "down"
@@ -154,11 +154,11 @@ class Cluster:
         return {node["Description"].get("Hostname") or node["ID"]: node for node in nodes}
 
     def states(self, host: str = "m1") -> dict[str, str]:
-        """``ready``, ``down``... by hostname."""
+        """Return each node's state, such as ``ready`` or ``down``, by hostname."""
         return {name: node["Status"]["State"] for name, node in self.nodes(host).items()}
 
     def wait_state(self, node: str, state: str, *, at: str = "m1") -> None:
-        """Wait until a manager says that a node is in a state."""
+        """Wait until the manager ``at`` reports a node in the given state."""
         eventually(
             lambda: self.states(at).get(node) == state,
             f"{node} is {state}, says {at}",
@@ -166,7 +166,7 @@ class Cluster:
         )
 
     def is_located(self, at: str) -> bool:
-        """Whether a manager knows all hosts by the addresses that they have now."""
+        """Whether the manager ``at`` has the current address of every host."""
         for host, node in self.nodes(at).items():
             known = {node["Status"]["Addr"], (node.get("ManagerStatus") or {}).get("Addr", "")}
             address = self.address(host)
@@ -182,7 +182,7 @@ class Cluster:
         return {name for name, node in self.nodes(host).items() if node.get("ManagerStatus")}
 
     def wait_voters(self, *names: str, at: str = "m1") -> None:
-        """Wait until just these hosts are managers, says one of them."""
+        """Wait until the manager ``at`` lists exactly these hosts as managers."""
         eventually(
             lambda: self.voters(at) == set(names), f"{sorted(names)} are the managers, says {at}"
         )
@@ -195,7 +195,7 @@ class Cluster:
         return ""
 
     def wait_leader(self, host: str = "m1", *, other_than: str = "") -> str:
-        """Wait until a manager knows a leader (other than one that was)."""
+        """Wait until a manager reports a leader that is not ``other_than``; returns its name."""
         return eventually(
             lambda: name if (name := self.leader(host)) != other_than else "",
             f"{host} knows a leader other than {other_than or 'nobody'}",
@@ -249,15 +249,15 @@ class Cluster:
         return list(self.get(host, "/tasks", service=service))
 
     def wanted(self, service: str, host: str = "m1") -> list[Json]:
-        """The tasks of a service that shall run."""
+        """Return a service's tasks whose desired state is running or ready."""
         return [t for t in self.tasks(service, host) if t["DesiredState"] in {"running", "ready"}]
 
     def running(self, service: str, host: str = "m1") -> list[Json]:
-        """The tasks of a service that shall run, and do."""
+        """Return a service's tasks whose desired and actual states are both running."""
         return list(filter(_is_running, self.tasks(service, host)))
 
     def wait_running(self, service: str, count: int, host: str = "m1") -> list[Json]:
-        """Wait until just so many tasks are wanted, and run."""
+        """Wait until a service has exactly ``count`` desired tasks, and all of them run."""
 
         def settled() -> list[Json]:
             wanted = self.wanted(service, host)
@@ -280,9 +280,9 @@ class Cluster:
         return Counter(names[task["NodeID"]] for task in self.running(service, host))
 
     def wait_moved(self, service: str, count: int, gone: str, host: str = "m1") -> None:
-        """Wait until a host has no part any more of what runs, and the others have all of it.
+        """Wait until ``count`` tasks of a service run, and none of them on the host ``gone``.
 
-        That a node is down is known a moment before its tasks are replaced.
+        A node is reported as down a moment before its tasks are replaced.
         """
         eventually(
             lambda: self.places(service, host)[gone] == 0, f"no task of {service} is on {gone}"
@@ -305,7 +305,7 @@ class Cluster:
             self.remove(*names, host=host)
 
     def reset_nodes(self, host: str = "m1") -> None:
-        """Take labels and availability from nodes."""
+        """Remove all node labels, and make all nodes active."""
         for name, node in self.nodes(host).items():
             if node["Spec"]["Availability"] != "active":
                 self.docker(host, "node", "update", "--availability=active", name)
@@ -313,7 +313,7 @@ class Cluster:
                 self.docker(host, "node", "update", "--label-rm", label, name)
 
     def remove_networks(self, host: str = "m1") -> None:
-        """Remove every overlay but the first one, once their last tasks have stopped."""
+        """Remove every overlay network except ingress, once its last tasks have stopped."""
 
         def removed(name: str) -> bool:
             self.client(host).call("DELETE", f"/networks/{name}")
@@ -326,11 +326,11 @@ class Cluster:
     # -- containers ------------------------------------------------------------------------------
 
     def containers(self, service: str = "", *, running: bool = True) -> list[Json]:
-        """What the engines of all hosts that are on have of services: the truth."""
-        found = []
+        """List service containers directly from the engines of all running hosts."""
+        containers = []
         for host in self.hosts:
-            found += self.containers_on(host, service, running=running)
-        return found
+            containers += self.containers_on(host, service, running=running)
+        return containers
 
     def containers_on(self, host: str, service: str = "", *, running: bool = True) -> list[Json]:
         """Containers of services on one host, with ``Host`` added."""
@@ -338,25 +338,25 @@ class Cluster:
         filters = {"label": [f"{label}={service}" if service else label]}
         query = {"filters": json.dumps(filters), "all": "0" if running else "1"}
         with suppress(DaemonUnreachable):
-            found = Client(self._spot(host).engine_socket).get("/containers/json", query)
-            return [{**container, "Host": host} for container in found]
+            containers = Client(self._spot(host).engine_socket).get("/containers/json", query)
+            return [{**container, "Host": host} for container in containers]
         return []
 
     def started(self, service: str = "", *, running: bool = True) -> dict[str, str]:
-        """When each running container, or each that is there, last started, by its identifier."""
+        """Return the start time of each container, by container id."""
         return {
             item["Id"]: self.inspect(item["Host"], item["Id"])["State"]["StartedAt"]
             for item in self.containers(service, running=running)
         }
 
     def inspect(self, host: str, container: str) -> Json:
-        """A container, as its engine knows it."""
+        """Inspect a container directly at its engine."""
         return Client(self._spot(host).engine_socket).get(f"/containers/{container}/json")
 
     def wait_containers(self, service: str, count: int) -> list[Json]:
-        """Wait until just so many containers of a service run, on all hosts together."""
+        """Wait until exactly ``count`` containers of a service run across all hosts."""
         return eventually(
-            lambda: found if len(found := self.containers(service)) == count else [],
+            lambda: containers if len(containers := self.containers(service)) == count else [],
             f"{count} containers of {service} run",
             seen=lambda: [(c["Host"], c["Names"], c["State"]) for c in self.containers(service)],
         )
@@ -403,7 +403,7 @@ class Cluster:
         self.playground.start_daemon(host)
 
     def bounce_engine(self, host: str, program: str = "") -> None:
-        """Stop an engine as its service manager would, and start it, or another one, again."""
+        """Restart a host's engine gracefully, optionally as another engine ``program``."""
         pid = self.playground.host(host).engine_pid
         assert pid is not None, f"{host} has no engine"
         os.kill(pid, signal.SIGTERM)
@@ -415,18 +415,18 @@ class Cluster:
         self.playground.start(host)
 
     def other_managers(self, *hosts: str) -> list[str]:
-        """Managers but for these."""
+        """Return the names of all manager hosts except the given ones."""
         return [name for name in self.hosts if name.startswith("m") and name not in hosts]
 
 
 def holds(place: Path, text: str) -> bool:
-    """Whether any file below a directory holds a text."""
+    """Whether any file below a directory contains the text."""
     argv = ["grep", "-rqsaF", "-D", "skip", "-e", text, str(place)]
     return subprocess.run(argv, check=False, timeout=60).returncode == 0
 
 
 def has_on_disk(cluster: Cluster, host: str, text: str) -> bool:
-    """Whether anything that a host keeps on its disk, or has in its /run, holds a text."""
+    """Whether any file on a host's disk or in its /run contains the text."""
     spot = cluster.playground.layout.host(host)
     return holds(spot.data_dir, text) or holds(spot.run_dir, text)
 

@@ -1,7 +1,7 @@
-"""Real hosts for end-to-end tests: network namespaces with real Docker Engines.
+"""Fixtures for end-to-end tests, whose hosts are network namespaces with real Docker Engines.
 
-``make_playground(managers=3, workers=2)`` gives a cluster of the code under test, taken down when
-the test ends. Names carry those of the run and of its process, so that several do not meet.
+``make_playground(managers=3, workers=2)`` starts a cluster of the code under test, and takes it
+down when the test ends. Its name includes the run and the process, so that names do not collide.
 """
 
 import itertools
@@ -38,7 +38,7 @@ class MakePlayground(Protocol):
     """Makes a playground that lives as long as the fixture."""
 
     def __call__(
-        self, *, managers: int = 3, workers: int = 2, wish: PlaygroundOptions | None = None
+        self, *, managers: int = 3, workers: int = 2, options: PlaygroundOptions | None = None
     ) -> Playground: ...
 
 
@@ -50,7 +50,7 @@ def unique_name() -> str:
 
 @pytest.fixture(scope="session")
 def capable():
-    """Skip where no playground can run, and say why."""
+    """Skip the test, with the reason, if this machine cannot run a playground."""
     try:
         machine.check_requirements()
     except machine.CannotRunHere as exc:
@@ -58,9 +58,9 @@ def capable():
 
 
 def engines_of(which: str) -> dict[str, str]:
-    """Which of :data:`ENGINES` hosts run on; skips where there is no other one.
+    """Return the hosts' engine programs for one of :data:`ENGINES`; skips if one is missing.
 
-    With two, a manager and a worker get the other one.
+    With two engines, one manager and one worker get the second one.
     """
     if which == ENGINES[0]:
         return {}
@@ -72,14 +72,14 @@ def engines_of(which: str) -> dict[str, str]:
 
 def _maker(stack: ExitStack) -> MakePlayground:
     def make(
-        *, managers: int = 3, workers: int = 2, wish: PlaygroundOptions | None = None
+        *, managers: int = 3, workers: int = 2, options: PlaygroundOptions | None = None
     ) -> Playground:
-        wish = wish or PlaygroundOptions()
-        wish = replace(wish, engine_args=wish.engine_args or NO_SECCOMP)
-        if wish.daemon == provision.DAEMON and os.environ.get("SWARMLET_TEST_LAG"):
-            wish = replace(wish, daemon=LAGGING_DAEMON)
+        options = options or PlaygroundOptions()
+        options = replace(options, engine_args=options.engine_args or NO_SECCOMP)
+        if options.daemon == provision.DAEMON and os.environ.get("SWARMLET_TEST_LAG"):
+            options = replace(options, daemon=LAGGING_DAEMON)
         return stack.enter_context(
-            Playground.up(unique_name(), managers=managers, workers=workers, options=wish)
+            Playground.up(unique_name(), managers=managers, workers=workers, options=options)
         )
 
     return make
@@ -103,18 +103,19 @@ def make_shared_playground(capable):
 def hosts(request, make_shared_playground):
     """A cluster for all tests of a module.
 
-    Its ``HOSTS`` says how many managers and workers, its ``WISH``, if there is one, the rest.
+    The module's ``HOSTS`` gives the numbers of managers and workers, and its optional ``OPTIONS``
+    the other playground options.
     """
     managers, workers = request.module.HOSTS
-    wish = getattr(request.module, "WISH", None)
-    playground = make_shared_playground(managers=managers, workers=workers, wish=wish)
+    options = getattr(request.module, "OPTIONS", None)
+    playground = make_shared_playground(managers=managers, workers=workers, options=options)
     with diagnosed(playground):
         yield Cluster(playground)
 
 
 @pytest.fixture
 def cluster(hosts):
-    """The same; when the test ends, all nodes are ready and nothing that it made is left."""
+    """The module's cluster. After the test, its services, networks and node labels are removed."""
     yield hosts
     hosts.wait_all_ready()
     hosts.remove_all()

@@ -1,11 +1,11 @@
-"""Threads that ask something for the length of a ``with`` block."""
+"""A base class for client threads that run for the length of a ``with`` block."""
 
 import threading
 from typing import Self
 
 
 class Crowd:
-    """``_threads`` are a subclass's; each ends soon after ``_stop`` is set."""
+    """Starts and joins a subclass's ``_threads``, which must end soon after ``_stop`` is set."""
 
     def __init__(self) -> None:
         self._stop = threading.Event()

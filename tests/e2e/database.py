@@ -60,7 +60,7 @@ class Database:
 
     @contextmanager
     def writes(self):
-        """Inside, a client inserts rows for as long as the present task runs."""
+        """Insert rows from a background client during the block, while the current task runs."""
         engine = self.cluster.playground.layout.host(self.host).engine_socket
         script = "echo 'insert into t default values returning id \\watch 0.05' | psql -qAt"
         argv = ["docker", "-H", f"unix://{engine}", "exec", self.container, "sh", "-c", script]
@@ -68,7 +68,9 @@ class Database:
             clients = []
 
             def has_written():
-                if not clients or clients[-1].poll():  # a pause has kept it out
+                if (
+                    not clients or clients[-1].poll()
+                ):  # the exec failed because the container was paused
                     clients.append(stack.enter_context(subprocess.Popen(argv, stdout=log)))
                     stack.callback(clients[-1].kill)
                 return self.acknowledged()
@@ -83,7 +85,7 @@ class Database:
 
     def wait_locations(self, *expected):
         def is_reached():
-            time.sleep(0.5)  # each look costs a TLS handshake with each node
+            time.sleep(0.5)  # each poll costs a TLS handshake with each node
             return self.locations() == list(expected)
 
         eventually(
@@ -95,7 +97,7 @@ class Database:
 
 
 def deploy(hosts, tmp_path, monkeypatch):
-    """The example's database on w1, with an empty table whose rows are times in microseconds."""
+    """Deploy the example database on w1, with an empty table of times in microseconds."""
     postgres.write_root(root := tmp_path / "root.tar")
     for host in hosts.hosts:
         hosts.engine(host, "import", *postgres.CHANGES, str(root), postgres.IMAGE)

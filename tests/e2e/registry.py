@@ -17,7 +17,7 @@ from tests.e2e.cluster import IMAGE, Cluster, eventually
 
 PROGRAM: Final = "docker-registry"
 USER: Final = "reader"
-PASSWORD: Final = "pass:word"  # a colon, for readers who split too often
+PASSWORD: Final = "pass:word"  # a colon, to catch parsers that split at each one
 
 
 class Registry:
@@ -27,18 +27,18 @@ class Registry:
         self.address = address
 
     def push(self, cluster: Cluster, name: str, word: str) -> str:
-        """Push busybox with ``word`` in the file /word under a name; returns the digest.
+        """Push a busybox image with ``word`` in the file /word; returns the digest.
 
-        No engine keeps it: whoever runs it must pull it.
+        The image is removed from the engine, so a task must pull it.
         """
         image = f"{self.address}/{name}"
         cluster.engine("m1", "run", "--name=draft", IMAGE, "sh", "-c", f"echo {word} >/word")
         cluster.engine("m1", "commit", "draft", image)
         cluster.engine("m1", "rm", "draft")
-        said = cluster.engine("m1", "push", image).stdout
+        output = cluster.engine("m1", "push", image).stdout
         cluster.engine("m1", "rmi", image)
-        found = re.search(r"digest: (sha256:[0-9a-f]{64})", said)
-        assert found, said
+        found = re.search(r"digest: (sha256:[0-9a-f]{64})", output)
+        assert found, output
         return found[1]
 
     def login(self, folder: Path) -> Path:
@@ -52,7 +52,7 @@ class Registry:
 
 @contextmanager
 def running(host: str, folder: Path, *, login: bool = False) -> Iterator[Registry]:
-    """Run a registry while the context lasts; with ``login`` it knows our user only."""
+    """Run a registry during the ``with`` block; with ``login`` it requires our test user."""
     with socket.socket() as probe:  # the usual port may be that of a registry of the machine
         probe.bind((host, 0))
         port = probe.getsockname()[1]

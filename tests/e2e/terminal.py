@@ -1,4 +1,4 @@
-"""Clients on a pseudo terminal: the stock one, and ours."""
+"""Runs the docker or swarmlet client on a pseudo terminal."""
 
 import os
 import pty
@@ -15,9 +15,9 @@ def exit_status_of_a_shell(
     environment: Mapping[str, str] | None = None,
     client: Sequence[str] = ("docker", "exec", "-it"),
 ) -> int:
-    """Have a shell in a container find out that it has a terminal, and exit with status 5.
+    """Exec a shell that confirms its terminal and exits with 5; returns the client's status.
 
-    ``environment`` tells the client of another way to the host than its socket.
+    ``environment`` points the client to another endpoint than the host's socket.
     """
     near, far = pty.openpty()
     socket = f"unix://{cluster.client(host).path}"

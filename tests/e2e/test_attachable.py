@@ -23,7 +23,7 @@ def hosts(make_shared_playground):
 
 @pytest.fixture
 def cluster(hosts):
-    """The same with an attachable network ``ov``, and without plain containers."""
+    """The module's cluster with an attachable network ``ov``; removes containers afterwards."""
     hosts.docker("m1", "network", "create", "-d", "overlay", "--attachable", "ov")
     yield hosts
     hosts.remove_all()
@@ -36,33 +36,33 @@ def cluster(hosts):
 
 
 def run(cluster: Cluster, host: str, name: str, *options: str, network: str = "ov") -> str:
-    """Start a container that stays; its identifier."""
+    """Start a long-running plain container; returns its id."""
     words = ("run", "-d", "--name", name, "--network", network, *options, IMAGE, *FOREVER)
     return cluster.docker(host, *words).stdout.strip()
 
 
 def attached(cluster: Cluster, host: str = "m1", network: str = "ov") -> dict[str, str]:
-    """Addresses by name: what the cluster knows."""
+    """Return the cluster's record of plain containers in a network: addresses by name."""
     shown = json.loads(cluster.docker(host, "network", "inspect", "-v", network).stdout)[0]
     plain = shown["Services"].get("", {"Tasks": []})["Tasks"]
     return {task["Name"]: task["EndpointIP"] for task in plain}
 
 
 def address(cluster: Cluster, host: str, name: str, network: str = "ov") -> str:
-    """The address that the engine says the container has."""
+    """Return a container's address in a network, as its engine reports it."""
     template = f"{{{{(index .NetworkSettings.Networks {json.dumps(network)}).IPAddress}}}}"
     return cluster.docker(host, "inspect", "-f", template, name).stdout.strip()
 
 
 def finds(cluster: Cluster, host: str, asker: str, *names: str) -> str:
-    """The addresses that a container is told for names, separated by spaces."""
+    """Resolve names inside a container; returns the addresses, separated by spaces."""
     words = ("exec", asker, "sh", "-c", "; ".join(f"nslookup {name}" for name in names))
-    said = cluster.engine(host, *words, check=False).stdout
-    return " ".join(re.findall(r"Name:.*\nAddress: (\S+)", said))
+    output = cluster.engine(host, *words, check=False).stdout
+    return " ".join(re.findall(r"Name:.*\nAddress: (\S+)", output))
 
 
 def wait_known(cluster: Cluster, host: str, asker: str, name: str, place: str) -> None:
-    """Wait until a container is told this address; "" that there is none."""
+    """Wait until a name resolves to ``place`` in a container; "" means no address."""
     eventually(
         lambda: finds(cluster, host, asker, name) == place, f"on {host} {name} is {place or None}"
     )
@@ -120,7 +120,7 @@ def test_tasks_and_containers_reach_each_other(cluster):
         wait_reaches(cluster, "w1", "box", place["IPAddress"])
 
 
-def test_a_container_has_names_while_it_runs_and_its_address_while_it_is_there(cluster):
+def test_a_container_resolves_while_it_runs_and_keeps_its_address_until_removed(cluster):
     run(cluster, "m1", "box-asker")
     run(cluster, "w1", "box")
     own = address(cluster, "w1", "box")
@@ -143,7 +143,7 @@ def test_a_container_has_names_while_it_runs_and_its_address_while_it_is_there(c
     cluster.docker("m1", "network", "rm", "ov")
 
 
-def test_an_address_that_is_asked_for_must_be_free_and_of_the_network(cluster):
+def test_a_requested_address_must_be_free_and_in_the_subnet(cluster):
     def refused(host: str, *words: str) -> str:
         words = ("run", "--rm", "--network", "ov", *words, IMAGE, "true")
         return cluster.docker(host, *words, check=False).stderr
@@ -164,7 +164,7 @@ def test_an_address_that_is_asked_for_must_be_free_and_of_the_network(cluster):
     run(cluster, "m1", "box", "--ip", f"{subnet}.77")
 
 
-def test_what_is_not_attachable_is_refused_in_dockers_words(cluster):
+def test_a_network_that_is_not_attachable_is_refused_with_dockers_message(cluster):
     for host in HOSTS:
         words = ("run", "--rm", "--network", "ingress", IMAGE, "true")
         refused = cluster.docker(host, *words, check=False)
@@ -187,7 +187,7 @@ def test_containers_are_connected_and_disconnected_while_they_run(cluster):
         eventually(lambda: finds(cluster, "m1", "box-asker", "box"), "it is known again")
 
 
-def test_a_container_in_two_networks_has_its_places_in_both(cluster):
+def test_a_container_in_two_networks_is_reachable_in_both(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "--attachable", "ov2")
     run(cluster, "w1", "box", "--network", "ov2")
     for network in ("ov", "ov2"):
@@ -198,7 +198,7 @@ def test_a_container_in_two_networks_has_its_places_in_both(cluster):
         wait_reaches(cluster, "m1", f"box-{network}", "box")
 
 
-def test_what_comes_to_nothing_gives_its_address_back(cluster):
+def test_failed_removed_and_pruned_containers_release_their_addresses(cluster):
     run(cluster, "w1", "box")
     own = attached(cluster)
     words = ("create", "--name", "box", "--network", "ov", IMAGE, "true")
@@ -212,7 +212,7 @@ def test_what_comes_to_nothing_gives_its_address_back(cluster):
     eventually(lambda: attached(cluster) == own, "a prune gives the address back")
 
 
-def test_a_published_port_of_a_container_leads_to_it(cluster):
+def test_a_plain_containers_published_port_is_reachable_from_another_host(cluster):
     words = ("--name", "box", "--network", "ov", "-p", "18090:80", IMAGE)
     cluster.docker("w1", "run", "-d", *words, "httpd", "-f", "-p", "80", "-h", "/bin")
     at = f"http://{cluster.address('w1')}:18090/busybox"
@@ -223,8 +223,8 @@ def test_a_published_port_of_a_container_leads_to_it(cluster):
     )
 
 
-def test_what_happens_while_the_daemon_is_away_is_put_right(cluster):
-    """A container is removed, and one enters the engine's copy of the network by itself."""
+def test_attachments_changed_while_the_daemon_was_down_are_reconciled(cluster):
+    """One container is removed, and another is attached directly at the engine."""
     run(cluster, "w1", "box")
     run(cluster, "w1", "box-gone")
     own = address(cluster, "w1", "box")
@@ -242,7 +242,7 @@ def test_what_happens_while_the_daemon_is_away_is_put_right(cluster):
     wait_reaches(cluster, "m1", "box-asker", own)
 
 
-def test_a_container_comes_back_with_its_host(cluster):
+def test_a_container_keeps_its_address_after_its_host_reboots(cluster):
     run(cluster, "m1", "box-asker")
     run(cluster, "w1", "box", "--restart", "always")
     own = address(cluster, "w1", "box")
@@ -255,8 +255,8 @@ def test_a_container_comes_back_with_its_host(cluster):
     wait_reaches(cluster, "w1", "box", "box-asker")
 
 
-def test_a_node_that_goes_takes_its_containers_out(cluster):
-    """By force, and while they run: their addresses are others' from then on.
+def test_containers_of_a_removed_node_are_disconnected_and_release_their_addresses(cluster):
+    """One node is removed by force and one leaves, while their containers run.
 
     It is the last test, because the workers do not return.
     """

@@ -24,7 +24,7 @@ def key(cluster: Cluster, *words: str) -> str:
 
 
 def lock(cluster: Cluster, *, on: bool) -> str:
-    """Turn autolock on or off, and wait until all managers that are there have followed."""
+    """Turn autolock on or off, and wait until all managers have applied the change."""
     cluster.docker("m1", "swarm", "update", f"--autolock={str(on).lower()}")
     for host in cluster.managers:
         eventually(partial(follows, cluster, host, on=on), f"{host} follows")
@@ -32,7 +32,7 @@ def lock(cluster: Cluster, *, on: bool) -> str:
 
 
 def sealed(cluster: Cluster, host: str) -> bool:
-    """Whether a manager's keys are sealed, all of them or none."""
+    """Whether a manager's keys are encrypted on disk; fails if only some are."""
     directory = cluster.playground.layout.host(host).state_dir
     opens = {
         b"BEGIN PRIVATE KEY" in (directory / "identity" / "node.pem").read_bytes(),
@@ -43,13 +43,13 @@ def sealed(cluster: Cluster, host: str) -> bool:
 
 
 def follows(cluster: Cluster, host: str, *, on: bool) -> bool:
-    """Whether a host is a manager by now, and its keys are sealed or not as they should be."""
+    """Whether a host is a manager, with its keys encrypted if and only if ``on``."""
     keyring = cluster.playground.layout.host(host).state_dir / "raft.key"
     return keyring.exists() and sealed(cluster, host) == on
 
 
 def followed(cluster: Cluster, host: str) -> int:
-    """How often a manager has finished to follow a change."""
+    """Count the autolock changes that a manager has applied."""
     return cluster.log(host).count("autolock-changed")
 
 
@@ -60,8 +60,8 @@ def certificate(cluster: Cluster, host: str) -> x509.Certificate:
 
 def started(cluster: Cluster, host: str) -> dict[str, str]:
     """When the containers on a host began to run."""
-    found = (item["Id"] for item in cluster.containers_on(host))
-    return {ident: cluster.inspect(host, ident)["State"]["StartedAt"] for ident in found}
+    ids = (item["Id"] for item in cluster.containers_on(host))
+    return {ident: cluster.inspect(host, ident)["State"]["StartedAt"] for ident in ids}
 
 
 def restart(cluster: Cluster, host: str) -> None:
@@ -70,7 +70,7 @@ def restart(cluster: Cluster, host: str) -> None:
 
 
 def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster):
-    """Its containers go on, and others do its work meanwhile. Wrong keys do no harm."""
+    """Its containers keep running and get replacements meanwhile. A wrong key is refused."""
     cluster.docker("m1", "swarm", "update", "--cert-expiry=2h")
     unlock_key = lock(cluster, on=True)
     for host in cluster.managers:
@@ -85,11 +85,11 @@ def test_a_locked_manager_takes_no_part_until_it_is_unlocked(cluster):
 
     restart(cluster, "m3")
 
-    for said in (
+    for error in (
         cluster.docker("m3", "node", "ls", check=False).stderr,
         cluster.docker("m3", "swarm", "unlock-key", check=False).stderr,
     ):
-        assert messages.LOCKED in said
+        assert messages.LOCKED in error
     assert "sudo swarmlet unlock" in cluster.swarmlet("m3", "node", "ls", check=False).stderr
     assert "Swarm: locked" in cluster.docker("m3", "info").stdout
     assert started(cluster, "m3") == began != {}
@@ -122,8 +122,8 @@ def test_a_manager_that_was_off_while_the_key_was_rotated_still_has_the_old_one(
     cluster.wait_connected()
 
 
-def test_all_managers_come_back_from_a_power_cut(cluster):
-    """And lie open again once autolock is off."""
+def test_locked_managers_recover_from_a_power_cut_of_all_of_them(cluster):
+    """After autolock is turned off, a manager restarts without a key."""
     unlock_key = lock(cluster, on=True)
     cluster.playground.kill(*cluster.managers)
     cluster.playground.start(*cluster.managers)
@@ -136,9 +136,9 @@ def test_all_managers_come_back_from_a_power_cut(cluster):
 
 
 def test_a_locked_manager_can_leave(cluster):
-    """By force only; it takes its containers along.
+    """Leaving needs --force, and removes the manager's containers.
 
-    Who makes a locked swarm, or joins one, is locked by the time that the command returns.
+    A node that creates or joins a locked swarm has encrypted its keys when the command returns.
     """
     lock(cluster, on=True)
     cluster.wait_connected()
@@ -152,10 +152,10 @@ def test_a_locked_manager_can_leave(cluster):
     assert not cluster.containers_on("m3", running=False)
 
     advertised = f"--advertise-addr={cluster.address('m3')}"
-    said = cluster.docker("m3", "swarm", "init", "--autolock", advertised).stdout
+    output = cluster.docker("m3", "swarm", "init", "--autolock", advertised).stdout
     assert sealed(cluster, "m3")
     restart(cluster, "m3")
-    cluster.docker("m3", "swarm", "unlock", stdin=re.findall("SWMKEY-1-[^ \n]*", said)[0])
+    cluster.docker("m3", "swarm", "unlock", stdin=re.findall("SWMKEY-1-[^ \n]*", output)[0])
     cluster.docker("m3", "swarm", "leave", "--force")
 
     cluster.wait_leader(other_than="m3")
@@ -168,7 +168,7 @@ def test_a_locked_manager_can_leave(cluster):
 
 
 def test_a_manager_that_is_demoted_is_not_locked_any_more(cluster):
-    """Workers never are; made a manager again, it is at once."""
+    """Workers are never locked. A node that is promoted again is locked at once."""
     lock(cluster, on=True)
     cluster.docker("m1", "node", "demote", "m3")
     eventually(lambda: not swarm(cluster, "m3")["ControlAvailable"], "m3 is a worker")

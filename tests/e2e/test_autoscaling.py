@@ -1,4 +1,4 @@
-"""Services follow real connections, real CPU and a real Prometheus, over the loss of a leader."""
+"""Autoscaling on real connections, CPU use and Prometheus queries, also across a failover."""
 
 import shutil
 import subprocess
@@ -33,7 +33,7 @@ services:
 
 @pytest.fixture(scope="module", autouse=True)
 def _busy(hosts):
-    """It starts first, because its figures take 20 seconds."""
+    """Start the CPU-bound service first, because its metrics take 20 seconds."""
     hosts.swarmlet("m1", "update", "--down-after", "30s")
     labels = ("max=2", "cpu=10%", "warmup=0s", "interval=1s")
     options = [f"--label=swarmlet.scale.{label}" for label in labels]
@@ -65,7 +65,7 @@ def answers(url):
 
 @contextmanager
 def load(url):
-    """Ten requests a second; none may fail."""
+    """Send ten requests per second during the block; none may fail."""
     done = threading.Event()
 
     def ask():
@@ -82,7 +82,7 @@ def load(url):
     client.result()
 
 
-def test_a_service_follows_its_connections_over_deploys_and_a_lost_leader(hosts):
+def test_autoscaling_by_connections_survives_a_redeploy_and_a_lost_leader(hosts):
     deploy = ("stack", "deploy", "--detach", "--resolve-image=never", "-c", "-", "auto")
     hosts.docker("m1", *deploy, stdin=STACK)
     with load(f"http://{hosts.address('m2')}:8010"):
@@ -104,7 +104,7 @@ def test_a_service_follows_its_connections_over_deploys_and_a_lost_leader(hosts)
 
 
 @pytest.mark.skipif(not shutil.which("prometheus"), reason="needs prometheus")
-def test_a_service_follows_a_query_and_stays_when_that_fails(hosts, tmp_path, defer):
+def test_autoscaling_by_query_keeps_the_replicas_when_the_query_fails(hosts, tmp_path, defer):
     address = f"{hosts.address('m1')}:9090"
     server = subprocess.Popen(
         [
@@ -131,6 +131,6 @@ def test_a_service_follows_a_query_and_stays_when_that_fails(hosts, tmp_path, de
     assert replicas(hosts, "worker") == 2
 
 
-def test_a_service_follows_its_cpu(hosts):
+def test_a_service_scales_up_with_its_cpu_use(hosts):
     wait_for_note(hosts, "busy", "1 -> 2: cpu")
     hosts.wait_running("busy", 2)

@@ -1,6 +1,6 @@
-"""The cluster's CA is replaced while a node is down, a leader dies, and another joins.
+"""CA rotation while a node is down, the leader dies, and a node joins.
 
-And what a node's identity is good for when it has expired, or is on two machines.
+Also expired certificates, and one node identity copied to a second machine.
 """
 
 import re
@@ -46,7 +46,7 @@ def join(cluster: Cluster, host: str, secret: str, *, via: str, check: bool = Tr
 
 
 def behind(cluster: Cluster, host: str) -> set[str]:
-    """Nodes whose certificates are not yet what the cluster wants."""
+    """Return the nodes whose certificates are not yet from the cluster's current CA."""
     wanted = state(cluster, host)["TLSInfo"]
     nodes = cluster.nodes(host).items()
     return {name for name, node in nodes if node["Description"]["TLSInfo"] != wanted}
@@ -57,7 +57,7 @@ def state_dir(cluster: Cluster, host: str) -> Path:
 
 
 def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(cluster, tmp_path):
-    """With its containers, and nobody does anything for it."""
+    """The cluster recovers without an operator, and restarts no container."""
     cluster.create("kept", "--mode", "global", HOST_NETWORK)
     cluster.wait_running("kept", 5)
     before = cluster.started("kept")
@@ -83,8 +83,8 @@ def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(cluste
     assert cluster.started("kept") == before
 
 
-def test_a_copy_of_a_node_runs_nothing_and_says_the_way_out(cluster):
-    """The node itself notices nothing."""
+def test_a_cloned_node_runs_nothing_and_reports_how_to_recover(cluster):
+    """The original node is not affected."""
     cluster.create("single", "--mode", "global", HOST_NETWORK)
     cluster.wait_running("single", 5)
     before = {c["Id"] for c in cluster.containers_on("w1", "single")}
@@ -95,9 +95,10 @@ def test_a_copy_of_a_node_runs_nothing_and_says_the_way_out(cluster):
     cluster.playground.start_daemon("w2")
     eventually(lambda: "leave --force" in info(cluster, "w2")["Error"], "w2 says what it is")
     eventually(lambda: not cluster.containers_on("w2"), "it runs nothing")
-    told = f"refused a copy of this node at {cluster.address('w2')}"
+    message = f"refused a copy of this node at {cluster.address('w2')}"
     eventually(
-        lambda: told in cluster.nodes()["w1"]["Status"].get("Message", ""), "the leader says where"
+        lambda: message in cluster.nodes()["w1"]["Status"].get("Message", ""),
+        "the leader says where",
     )
     cluster.swarmlet("w2", "leave", "--force")
     cluster.wait_state("w2", "down")
@@ -108,11 +109,11 @@ def test_a_copy_of_a_node_runs_nothing_and_says_the_way_out(cluster):
 
 
 def test_the_stock_client_replaces_the_ca(cluster):
-    """It waits for every node, and shows the new root; old join tokens say what became of them."""
+    """The client waits for all nodes and prints the new root. Old tokens get a clear error."""
     before, old = root(cluster), token(cluster)
-    said = cluster.docker("m2", "swarm", "ca", "--rotate").stdout
-    assert "desired root digest" in said
-    assert said.strip().endswith(root(cluster))
+    output = cluster.docker("m2", "swarm", "ca", "--rotate").stdout
+    assert "desired root digest" in output
+    assert output.strip().endswith(root(cluster))
     assert root(cluster).startswith("-----BEGIN CERTIFICATE-----")
     assert root(cluster) != before
     assert token(cluster).split("-")[2] != old.split("-")[2]
@@ -122,8 +123,8 @@ def test_the_stock_client_replaces_the_ca(cluster):
     join(cluster, "w2", token(cluster), via="m1")
 
 
-def test_a_rotation_outlives_its_leader_and_waits_for_who_is_down(cluster):
-    """Meanwhile the cluster works, takes nodes in, and no container is touched."""
+def test_a_ca_rotation_survives_a_lost_leader_and_waits_for_a_down_node(cluster):
+    """Meanwhile the cluster works, accepts joins, and restarts no container."""
     cluster.create("web", "--replicas", "4", "--constraint", "node.role==manager", HOST_NETWORK)
     cluster.create("everywhere", "--mode", "global", HOST_NETWORK)
     cluster.wait_running("web", 4)
@@ -163,11 +164,11 @@ def test_a_rotation_outlives_its_leader_and_waits_for_who_is_down(cluster):
     cluster.wait_running("web", 5)
 
 
-def test_who_was_removed_and_missed_two_rotations_says_so_and_goes_on(cluster):
-    """Nobody can prove to it that it was removed; its way back is the usual one."""
+def test_a_removed_node_that_missed_two_ca_rotations_reports_it_and_keeps_its_containers(cluster):
+    """The node cannot verify its removal. It can leave and join again as usual."""
     cluster.create("steady", "--mode", "global", HOST_NETWORK)
     cluster.wait_running("steady", 5)
-    itself = info(cluster, "w2")["NodeID"]  # its name is also that of who left before
+    itself = info(cluster, "w2")["NodeID"]  # an earlier node had the same hostname
     cluster.playground.stop_daemon("w2", kill=True)
     cluster.docker("m1", "node", "rm", "--force", itself)
     for _ in range(2):

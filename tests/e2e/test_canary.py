@@ -1,4 +1,4 @@
-"""Releases in steps on real hosts, counted at a published port."""
+"""Canary releases on real hosts, measured by requests to a published port."""
 
 import json
 import socket
@@ -38,11 +38,11 @@ def release(cluster, steps, *words):
     return cluster.swarmlet("m1", *argv, check=False)
 
 
-def test_one_replica_keeps_its_share_through_failures_and_the_stock_client_promotes(web):
+def test_a_canary_keeps_its_traffic_share_through_failures_until_it_is_promoted(web):
     (old,) = web.containers("web")
-    said = release(web, "5%:1s,20%:manual,100%")
-    assert said.returncode == 0, said
-    assert "step 2 of 2 (20%) waits for promotion" in said.stderr
+    done = release(web, "5%:1s,20%:manual,100%")
+    assert done.returncode == 0, done
+    assert "step 2 of 2 (20%) waits for promotion" in done.stderr
     filters = json.dumps({"service": ["web"], "_up-to-date": ["true"]})
     assert web.client("m1").get("/tasks", {"filters": filters}) == [], "the stock client waits"
 
@@ -72,7 +72,7 @@ def test_a_version_that_refuses_connections_is_rolled_back_with_the_reason(web):
     eventually(lambda: visit(web) == {"1": 20}, "only the old version answers")
 
 
-def test_blue_green_goes_back_to_the_same_container(web):
+def test_a_blue_green_rollback_returns_to_the_same_container(web):
     before = web.started("web")
     release(web, "0%:manual,100%:1h")
     assert visit(web) == {"1": 20}

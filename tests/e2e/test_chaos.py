@@ -1,8 +1,8 @@
-"""Random faults under random writes and constant load; when all is healed, all is as it shall be.
+"""Random faults under random writes and constant load; after healing, all invariants hold.
 
-The oldest release founds the cluster. In the first round, hosts change between the releases and
-today's code while they lose power and cables. Then all are upgraded, and every kind of fault may
-happen. docs/playground.md has the faults, the checks and the settings.
+The oldest release creates the cluster. In the first round, hosts switch between the releases and
+the current code while they lose power and network. Then all are upgraded, and every kind of fault
+may happen. docs/playground.md lists the faults, the checks and the settings.
 """
 
 import os
@@ -46,7 +46,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 #: Seconds of faults in all rounds together.
 SECONDS: Final = float(os.environ.get("SWARMLET_CHAOS_SECONDS", "80"))
 
-#: Seconds of faults after which all is healed and looked at, before it goes on.
+#: Seconds of faults in a round, after which all are healed and the cluster is checked.
 ROUND: Final = 300.0
 
 #: Seconds of the first round, in which managers run different releases.
@@ -68,9 +68,9 @@ EXEMPT: Final = {
 
 @pytest.fixture
 def cluster(make_playground):
-    """Hosts without daemons yet. Every other seed's engines leave containers running."""
+    """A playground whose daemons are not started yet. Odd seeds turn on live-restore."""
     options = PlaygroundOptions(daemon=None, engine_args=("--live-restore",) if SEED % 2 else ())
-    playground = make_playground(managers=3, workers=2, wish=options)
+    playground = make_playground(managers=3, workers=2, options=options)
     with diagnosed(playground):
         yield Cluster(playground)
 
@@ -86,9 +86,9 @@ def packages(tmp_path):
 
 @pytest.mark.timeout(SECONDS * 3 + 900)
 def test_the_cluster_survives_random_faults(cluster, packages, tmp_path):
-    """After each round: nothing acknowledged is lost, all runs as planned, nothing is left over.
+    """After each round, no acknowledged write is lost, all tasks run, and nothing is left over.
 
-    Requests to services that fail during a round are counted and told, with what may excuse them.
+    Failed requests to services are only counted and logged, with the faults that may explain them.
     """
     versions = Versions(cluster, packages)
     found_cluster(cluster)
@@ -122,7 +122,7 @@ def test_the_cluster_survives_random_faults(cluster, packages, tmp_path):
                     seconds = min(ROUND, SECONDS - past)
                     rampage(monkey, all_faults(versions, rollbacks), EXEMPT, seconds)
                 notes = [note for note in traffic.notes() if note.at >= began]
-                monkey.say(load.told(notes, monkey.culprits, is_wish))
+                monkey.say(load.summary(notes, monkey.culprits, is_wish))
                 check_writes(cluster, monkey, writer, clients)
                 audit.audit(cluster, monkey, history)
                 failed = traffic.wait_calm()
@@ -146,14 +146,14 @@ def found_cluster(cluster: Cluster) -> None:
 
 
 def faults_of_mixed_releases(versions: Versions) -> dict[str, Fault]:
-    """What may happen while managers run releases."""
+    """Return the faults that are injected while managers run earlier releases."""
     of_hosts = faults.OF_HOSTS | faults.OF_NETWORKS
     kinds = {kind: of_hosts[kind] for kind in SURVIVED_BY_RELEASES}
     return kinds | {"install": versions.install, "rotate-secret": vault.rotate_secret}
 
 
 def all_faults(versions: Versions, rollbacks: disks.Rollbacks) -> dict[str, Fault]:
-    """What may happen once all hosts were upgraded."""
+    """Return the faults that are injected once all hosts are upgraded."""
     kinds = faults.OF_HOSTS | faults.OF_NETWORKS | wishes.WISHES
     kinds |= wishes.SLOW_WISHES if SECONDS > ROUND else {}
     return kinds | {
@@ -174,7 +174,7 @@ def rampage(
     exempt: Mapping[str, Collection[str]],
     seconds: float,
 ) -> None:
-    """Let the monkey act for a while, with the kinds that the environment names, and mend all."""
+    """Inject random faults for a while, then heal all. SWARMLET_CHAOS_FAULTS limits the kinds."""
     if named := os.environ.get("SWARMLET_CHAOS_FAULTS"):
         kinds = {kind: fault for kind, fault in kinds.items() if kind in named.split(",")}
     until = time.monotonic() + seconds
@@ -184,11 +184,11 @@ def rampage(
 
 
 def furnish(cluster: Cluster, folder: Path) -> None:
-    """Make networks and services of all sorts, and a client on each node that asks them all."""
+    """Create networks and services of all kinds, and a client of them on each node."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "--internal", "back")
     words = ("--restart-delay=100ms", "--update-failure-action=continue", *load.program(folder))
     serve = load.command("serve")
-    # Only who says when it is ready can be replaced without a failure.
+    # Only a task with a health check can be replaced without failed requests.
     health = (
         *("--health-cmd=wget -q -O /dev/null http://127.0.0.1/", "--health-interval=5s"),
         "--health-retries=5",
@@ -223,7 +223,7 @@ def furnish(cluster: Cluster, folder: Path) -> None:
 
 @contextmanager
 def kept(cluster: Cluster, traffic: load.Load) -> Iterator[None]:
-    """When it fails: keep every answer, and what hosts hold, beside the logs."""
+    """On failure, save all request records and the hosts' state beside the logs."""
     try:
         yield
     except BaseException:
@@ -236,16 +236,16 @@ def kept(cluster: Cluster, traffic: load.Load) -> Iterator[None]:
 
 
 def is_wish(name: str) -> bool:
-    """Whether what a monkey did was to ask managers for something that costs no request.
+    """Whether a chaos step is an API operation that should make no request fail.
 
-    A node that left answers nobody.
+    Leaving does not count, since a node that left serves no requests.
     """
     kinds = {*wishes.WISHES, *wishes.SLOW_WISHES, "rotate-secret", "move-volume"}
     return name.partition(" ")[0] in kinds - {"leave"}
 
 
 def check_writes(cluster: Cluster, monkey: Monkey, writer: Writer, clients: Registers) -> None:
-    """Fail if something that was acknowledged is not there, or no order explains what was read."""
+    """Fail if an acknowledged write is missing, or the history is not linearizable."""
     wait = partial(eventually, seen=lambda: monkey.story)
     for host in cluster.managers:
         for key in registers.KEYS:
@@ -263,7 +263,7 @@ def check_writes(cluster: Cluster, monkey: Monkey, writer: Writer, clients: Regi
 
 
 def check_hosts(cluster: Cluster, monkey: Monkey, trends: Trends, folder: Path) -> None:
-    """Fail if a secret or the volume is wrong, or a log has an error. Tell the trends so far."""
+    """Fail if a secret or the volume is wrong, or a log has an error. Log resource trends."""
     wait = partial(eventually, within=audit.CONVERGENCE, seen=lambda: monkey.story)
     wait(partial(vault.is_delivered, cluster), "tasks have their secret")
     wait(partial(ledger.is_complete, cluster, folder), "the volume has all lines")

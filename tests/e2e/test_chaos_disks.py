@@ -1,4 +1,4 @@
-"""The run of random faults fills its own small disks, and nothing else."""
+"""The chaos test's disk-full fault fills only the small disks that the test mounted."""
 
 import pytest
 from swarmlet.playground import machine
@@ -15,7 +15,7 @@ def disk(capable, tmp_path):
     machine.run(["umount", "-l", str(tmp_path)])
 
 
-def test_a_filled_disk_takes_no_more(disk):
+def test_writes_to_a_filled_disk_fail(disk):
     disks.fill(disk)
     with pytest.raises(OSError, match="No space left"):
         (disk / "more").write_text("x")

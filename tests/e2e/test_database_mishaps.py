@@ -27,7 +27,7 @@ COMMIT_TIME = 2_000_000
 
 
 class Mishaps:
-    """Each step returns the time from which rows may be missing, if any may."""
+    """Changes and faults for the database. Each returns the time from which rows may be lost."""
 
     def __init__(self, db, rng):
         self.db, self.rng, self.cluster = db, rng, db.cluster

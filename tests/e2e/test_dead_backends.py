@@ -1,4 +1,4 @@
-"""What dies gets no clients: with its engine, with its host, with managers and without."""
+"""Dead backends get no traffic: after an engine stops or a host dies, even without managers."""
 
 import os
 import signal
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 PORT: Final = 8090
 
-#: So many answers in a row, of three backends of which one is dead, are no accident.
+#: This many successes in a row are no accident if one of three backends is dead.
 ROW: Final = 40
 
 
@@ -27,7 +27,7 @@ def hosts(make_shared_playground):
 
 @pytest.fixture
 def cluster(hosts):
-    """A web server on each host, and all of them answer."""
+    """A cluster with a web server task on each host, all of which are serving."""
     off = [host.name for host in hosts.playground.status() if host.state != "running"]
     if off:
         hosts.playground.start(*off)
@@ -40,7 +40,7 @@ def cluster(hosts):
 
 
 def answering(cluster: Cluster, entry: str) -> int:
-    """How many tasks answer by the port of a node."""
+    """Count the distinct tasks that respond at a node's published port."""
     place = (cluster.address(entry), PORT)
     names = set()
     for _ in range(ROW):
@@ -56,7 +56,7 @@ def all_answered(cluster: Cluster, entry: str) -> bool:
 
 
 def test_tasks_whose_engine_stops_get_no_clients(cluster):
-    """They are not moved, as it may be back at once; meanwhile nobody is sent to them."""
+    """The tasks are not replaced, since the engine may be back soon."""
     pid = cluster.playground.host("w2").engine_pid
     assert pid
     places = [(cluster.address(entry), PORT) for entry in cluster.hosts]
@@ -74,7 +74,7 @@ def test_tasks_whose_engine_stops_get_no_clients(cluster):
 
 
 def test_without_managers_dead_hosts_get_no_clients(cluster):
-    """Nobody says that they are dead: who forwards to them sees it."""
+    """No manager can report the failure, so the forwarding node detects it itself."""
     cluster.playground.kill("m1", "w2")
     eventually(lambda: all_answered(cluster, "w1"), "w1 sends nobody to m1 and w2")
     cluster.playground.start("m1", "w2")

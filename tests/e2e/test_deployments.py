@@ -60,7 +60,7 @@ def settings(cluster: Cluster, service: str) -> str:
     return cluster.engine("m1", "exec", container["Id"], "cat", "/settings").stdout
 
 
-def test_a_stack_goes_back_by_hand_and_by_itself(cluster, tmp_path):
+def test_a_stack_rolls_back_on_command_and_after_a_failed_atomic_deploy(cluster, tmp_path):
     for version in "123":
         assert deploy(cluster, tmp_path, version).returncode == 0
     web = cluster.started("shop_web")
@@ -79,7 +79,7 @@ def test_a_stack_goes_back_by_hand_and_by_itself(cluster, tmp_path):
 
     assert deploy(cluster, tmp_path, "bad", "--atomic", "--detach").returncode == 0
     eventually(
-        lambda: len(found := history(cluster)) == 7 and found[-1]["State"] == "succeeded",
+        lambda: len(entries := history(cluster)) == 7 and entries[-1]["State"] == "succeeded",
         "the leader takes the deployment back",
     )
     assert settings(cluster, "shop_worker") == "of 3"

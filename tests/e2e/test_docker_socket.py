@@ -1,4 +1,4 @@
-"""A service that mounts Docker's socket, as Traefik does, finds the cluster behind it."""
+"""A service that mounts Docker's socket, as Traefik does, gets the cluster's API."""
 
 import subprocess
 
@@ -12,13 +12,13 @@ SOCKET = "/var/run/docker.sock"
 
 
 def asked_inside(cluster: Cluster, host: str, container: str, *words: str) -> Done:
-    """Run the stock client on the socket as a container has it."""
+    """Run the stock client against the socket that is mounted in a container."""
     pid = cluster.inspect(host, container)["State"]["Pid"]
     argv = ["docker", "-H", f"unix:///proc/{pid}/root{SOCKET}", *words]
     return subprocess.run(argv, capture_output=True, text=True, check=False, timeout=60)
 
 
-def test_it_is_the_clusters_also_after_the_daemon_was_replaced(make_playground):
+def test_a_mounted_docker_socket_serves_the_cluster_api_across_daemon_restarts(make_playground):
     playground = make_playground(managers=1, workers=0)
     cluster = Cluster(playground)
     with diagnosed(playground):

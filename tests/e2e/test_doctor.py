@@ -1,4 +1,4 @@
-"""``network plan`` and ``network doctor``: all is well; a broken way between hosts is named."""
+"""``network plan`` and ``network doctor`` on a healthy cluster, and with blocked links."""
 
 import itertools
 import json
@@ -35,19 +35,19 @@ def cluster(make_shared_playground):
 
 
 def doctor(cluster: Cluster, host: str, *words: str) -> tuple[int, list[Json]]:
-    """The exit status, and a finding for each check."""
+    """Run ``network doctor``; returns its exit status and the result of each check."""
     done = cluster.swarmlet(host, "network", "doctor", "--format", "json", *words, check=False)
     return done.returncode, [json.loads(line) for line in done.stdout.splitlines()]
 
 
 def problems(cluster: Cluster, host: str = "m1") -> list[tuple[str, str]]:
-    """Where something is wrong, and which check says so."""
-    _, found = doctor(cluster, host)
-    return sorted((f["Where"], f["Check"]) for f in found if f["Result"] == "problem")
+    """Return the place and the check of each problem that ``network doctor`` reports."""
+    _, findings = doctor(cluster, host)
+    return sorted((f["Where"], f["Check"]) for f in findings if f["Result"] == "problem")
 
 
 def wait_well(cluster: Cluster) -> None:
-    """Wait until the doctor has nothing to say: a node must be told of the others first."""
+    """Wait until ``network doctor`` passes: nodes must first receive their list of peers."""
     eventually(
         lambda: doctor(cluster, "m1")[0] == 0,
         "all is well",
@@ -56,12 +56,12 @@ def wait_well(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("manager", ["m1", "m2"])
-def test_a_cluster_that_is_well_has_every_pair_checked(cluster, manager):
-    """Whichever manager is asked: one of them does not lead."""
-    status, found = doctor(cluster, manager)
+def test_doctor_checks_every_pair_of_nodes_in_a_healthy_cluster(cluster, manager):
+    """The result is the same from the leader and from a follower."""
+    status, findings = doctor(cluster, manager)
     assert status == 0
-    assert {f["Result"] for f in found} == {"ok"}
-    assert sorted((f["Where"], f["Check"]) for f in found) == sorted(
+    assert {f["Result"] for f in findings} == {"ok"}
+    assert sorted((f["Where"], f["Check"]) for f in findings) == sorted(
         [(host, check) for host in cluster.hosts for check in ("forwarding", "names", "clock")]
         + [
             (pair, check)
@@ -69,15 +69,15 @@ def test_a_cluster_that_is_well_has_every_pair_checked(cluster, manager):
             for check in ("control port", "vxlan")
         ]
     )
-    told = cluster.swarmlet(manager, "network", "doctor")
-    assert "24 checks, no problem." in told.stderr
-    assert "checked w2" in told.stderr
+    done = cluster.swarmlet(manager, "network", "doctor")
+    assert "24 checks, no problem." in done.stderr
+    assert "checked w2" in done.stderr
 
 
-def test_a_worker_checks_itself_and_its_way_to_others(cluster):
-    status, found = doctor(cluster, "w1")
-    assert (status, {f["Result"] for f in found}) == (0, {"ok"})
-    assert {(f["Where"], f["Check"]) for f in found} == {
+def test_doctor_on_a_worker_checks_it_and_its_links_to_other_nodes(cluster):
+    status, findings = doctor(cluster, "w1")
+    assert (status, {f["Result"] for f in findings}) == (0, {"ok"})
+    assert {(f["Where"], f["Check"]) for f in findings} == {
         ("w1", "forwarding"),
         ("w1", "names"),
         ("m1 <-> w1", "control port"),
@@ -88,12 +88,12 @@ def test_a_worker_checks_itself_and_its_way_to_others(cluster):
     }
 
 
-def test_every_machine_is_looked_at_and_its_disk_is_cleared(cluster):
-    """A manager asks each node's own daemon; the playground's clock may be nobody's."""
-    told = cluster.swarmlet("m2", "doctor", "--cluster", "--format", "json")
-    found = [json.loads(line) for line in told.stdout.splitlines()]
+def test_cluster_doctor_and_system_prune_reach_every_node(cluster):
+    """A clock warning is allowed, since the playground's clock may be unsynchronised."""
+    done = cluster.swarmlet("m2", "doctor", "--cluster", "--format", "json")
+    found = [json.loads(line) for line in done.stdout.splitlines()]
     troubles = {(f["Where"], f["Check"]) for f in found if f["Result"] != "ok"}
-    assert ("cluster", "managers") in troubles  # two stand the loss of none, as one does
+    assert ("cluster", "managers") in troubles  # two managers tolerate no failure, like one
     assert {check for _, check in troubles} <= {"managers", "clock", "kernel", "memory", "disk"}
     ports = {f["Where"]: f["Detail"] for f in found if f["Check"] == "control-port"}
     assert ports.keys() == set(cluster.hosts)
@@ -101,23 +101,23 @@ def test_every_machine_is_looked_at_and_its_disk_is_cleared(cluster):
 
     cluster.engine("w1", "create", "--name", "forgotten", "busybox:lab")
     pruned = cluster.swarmlet("m1", "system", "prune", "--yes", "--format", "json").stdout
-    gone = {one["Node"]: one["Containers"] for one in map(json.loads, pruned.splitlines())}
+    gone = {row["Node"]: row["Containers"] for row in map(json.loads, pruned.splitlines())}
     assert gone == {"m1": "0", "m2": "0", "w1": "1", "w2": "0"}
     assert not cluster.engine("w1", "ps", "-aq", "--filter", "name=forgotten").stdout
 
 
-def test_every_node_shows_its_plan(cluster):
+def test_network_plan_works_on_every_node(cluster):
     for host in cluster.hosts:
         text = cluster.swarmlet(host, "network", "plan").stdout
         assert "swl0: vxlan" in text
         for other in cluster.hosts:
             assert cluster.address(other) in text
-        found = json.loads(cluster.swarmlet(host, "network", "plan", "--format", "json").stdout)
-        assert (found["Failure"], found["Plan"]["links"]["devices"]["swl0"]["port"]) == ("", 4789)
+        report = json.loads(cluster.swarmlet(host, "network", "plan", "--format", "json").stdout)
+        assert (report["Failure"], report["Plan"]["links"]["devices"]["swl0"]["port"]) == ("", 4789)
 
 
 def close(cluster: Cluster, defer: Defer, packets: str) -> None:
-    """Have w1 drop such packets of w2, by a table of its own, until the test ends."""
+    """Make w1 drop the matching packets from w2 until the test ends."""
     run = cluster.playground.run
     run("w1", "nft", "add", "table", "ip", "firewall")
     defer(wait_well, cluster)
@@ -127,50 +127,50 @@ def close(cluster: Cluster, defer: Defer, packets: str) -> None:
     run("w1", "nft", f"add rule ip firewall input {rule}")
 
 
-def test_a_way_that_is_blocked_is_named_as_the_pair_that_has_it(cluster, defer):
-    """By a stranger's table, which the forwarder leaves alone."""
+def test_doctor_names_the_pair_of_nodes_whose_vxlan_is_blocked(cluster, defer):
+    """The block is in a foreign nft table, which the forwarder leaves alone."""
     close(cluster, defer, "udp dport 4789")
-    status, found = doctor(cluster, "m1")
+    status, findings = doctor(cluster, "m1")
     assert status == 1
-    [bad] = [f for f in found if f["Result"] != "ok"]
+    [bad] = [f for f in findings if f["Result"] != "ok"]
     assert (bad["Where"], bad["Check"], bad["Result"]) == ("w1 <-> w2", "vxlan", "problem")
     assert bad["Detail"] == "no packet passes from w2 to w1, only in the other direction"
     way = f"from {cluster.address('w2')} to {cluster.address('w1')}"
     assert bad["Fix"].startswith(f"allow udp 4789 {way}: ")
     assert problems(cluster, "w2") == [("w1 <-> w2", "vxlan")]
-    told = cluster.swarmlet("m1", "network", "doctor", check=False)
-    assert "1 problem" in told.stderr
-    assert "exit status 1" in told.stderr
+    done = cluster.swarmlet("m1", "network", "doctor", check=False)
+    assert "1 problem" in done.stderr
+    assert "exit status 1" in done.stderr
 
 
-def test_large_packets_that_do_not_pass_are_told_from_none(cluster, defer):
+def test_doctor_reports_a_link_that_drops_only_large_packets(cluster, defer):
     close(cluster, defer, "udp dport 4789 udp length > 1400")
-    _, found = doctor(cluster, "m1")
-    [bad] = [f for f in found if f["Result"] != "ok"]
+    _, findings = doctor(cluster, "m1")
+    [bad] = [f for f in findings if f["Result"] != "ok"]
     assert (bad["Where"], bad["Check"]) == ("w1 <-> w2", "vxlan")
     assert bad["Detail"] == "packets of 1450 bytes do not pass from w2 to w1, small ones do"
 
 
-def test_a_blocked_control_port_is_named(cluster, defer):
-    """Between workers: nothing else would notice."""
+def test_doctor_reports_a_blocked_control_port(cluster, defer):
+    """The port is blocked between two workers, which nothing else would detect."""
     close(cluster, defer, "tcp dport 2377")
-    _, found = doctor(cluster, "m1")
-    [bad] = [f for f in found if f["Result"] != "ok"]
+    _, findings = doctor(cluster, "m1")
+    [bad] = [f for f in findings if f["Result"] != "ok"]
     assert (bad["Where"], bad["Check"]) == ("w1 <-> w2", "control port")
     assert bad["Detail"] == f"w2 cannot reach w1 at {cluster.address('w1')}:2377"
 
 
-def test_a_repair_at_once_leaves_all_well(cluster):
-    """Whether the forwarder or the doctor came first: what was destroyed is there again."""
+def test_doctor_fix_restores_deleted_rules_and_devices(cluster):
+    """The forwarder's own repair may come first; the result is the same."""
     cluster.playground.run("w1", "nft", "flush", "table", "ip", "swarmlet")
     cluster.playground.run("w1", "ip", "link", "del", "swl0")
-    status, found = doctor(cluster, "m1", "--fix")
-    assert (status, {f["Result"] for f in found} - {"ok", "repaired"}) == (0, set())
+    status, findings = doctor(cluster, "m1", "--fix")
+    assert (status, {f["Result"] for f in findings} - {"ok", "repaired"}) == (0, set())
     assert "swl0: vxlan" in cluster.swarmlet("w1", "network", "plan").stdout
     cluster.playground.run("w1", "ip", "link", "show", "swl0")
 
 
-def test_a_node_that_is_down_is_named_and_its_pairs_are_not(cluster, defer):
+def test_doctor_reports_a_down_node_once_and_not_for_each_pair(cluster, defer):
     defer(wait_well, cluster)
     defer(cluster.wait_connected)
     defer(cluster.playground.start_daemon, "w2")
@@ -180,7 +180,7 @@ def test_a_node_that_is_down_is_named_and_its_pairs_are_not(cluster, defer):
 
 
 def test_a_support_bundle_has_the_error_and_not_the_password_in_it(cluster, tmp_path, defer):
-    """Engines quote commands and mount options in what they say."""
+    """Engines quote commands and mount options in their error messages."""
     defer(cluster.remove_all)
     mount = (
         "type=volume,source=share,target=/x,volume-opt=type=cifs,volume-opt=device=//127.0.0.1/x"
@@ -201,7 +201,9 @@ def test_a_support_bundle_has_the_error_and_not_the_password_in_it(cluster, tmp_
     file, log = tmp_path / "b.tar.gz", cluster.playground.host("m1").log
     cluster.swarmlet("m1", "system", "support-bundle", "--log", str(log), str(file))
     with tarfile.open(file) as archive:
-        texts = [found.read().decode() for one in archive if (found := archive.extractfile(one))]
+        texts = [
+            stream.read().decode() for member in archive if (stream := archive.extractfile(member))
+        ]
     whole = "\n".join(texts)
     assert "executable file not found" in whole
     assert "control port" in whole

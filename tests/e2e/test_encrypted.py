@@ -1,4 +1,4 @@
-"""Encrypted networks as the stock client makes them, on real engines; and what the wire shows."""
+"""Encrypted networks on real engines, checked by capturing the traffic between hosts."""
 
 import contextlib
 import shutil
@@ -34,7 +34,7 @@ def cluster(make_shared_playground):
 
 
 class Wire:
-    """Whether texts pass between hosts, on the cable of one."""
+    """Captures a host's traffic with other hosts, and records which given texts appear in it."""
 
     def __init__(self, cluster: Cluster, host: str, *texts: bytes) -> None:
         cable = cluster.playground.layout.host(host).cable
@@ -72,18 +72,18 @@ def links(cluster: Cluster, host: str) -> str:
 
 
 def ask_all(cluster: Cluster, service: str, text: str) -> bool:
-    """Have each task ask its service until all have answered; whether they have."""
-    found = cluster.containers(service)
-    wanted = {c["Id"][:12] for c in found}
-    for at in range(len(found)):
+    """Request the service from each of its tasks; returns whether each reached all tasks."""
+    containers = cluster.containers(service)
+    wanted = {c["Id"][:12] for c in containers}
+    for at in range(len(containers)):
         url = f"http://{service}/cgi-bin/who?{text}"
         if not wanted <= set(servers(cluster, service, url, times=8, at=at)):
             return False
     return True
 
 
-def test_an_encrypted_network_works_and_shows_nothing(cluster):
-    """Beside a plain one, which is what the wire would show; published ports, restart, removal."""
+def test_an_encrypted_network_works_and_sends_no_plaintext(cluster):
+    """A plain network is the control. Also covers published ports, a restart and removal."""
     for network, words in (("hidden", ("--opt", "encrypted", "--attachable")), ("plain", ())):
         cluster.docker("m1", "network", "create", "-d", "overlay", *words, network)
     assert "encrypted" in cluster.docker("m1", "network", "inspect", "hidden").stdout

@@ -14,13 +14,13 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker]
 #: Managers and workers of its playground.
 HOSTS = (2, 1)
 
-#: What an event is about.
+#: The format that prints an event's type, action and object name.
 SHORT = "{{.Type}} {{.Action}} {{.Actor.Attributes.name}}"
 
 
 @contextmanager
 def following(cluster: Cluster, host: str, *words: str) -> Iterator["subprocess.Popen[str]"]:
-    """A client that runs on until it is stopped, or its daemon ends it."""
+    """Run a streaming docker command on a host during the ``with`` block."""
     argv, environ = cluster.playground.command_on(host, ["docker", *words])
     with subprocess.Popen(argv, env=environ, stdout=subprocess.PIPE, text=True) as client:
         try:
@@ -29,15 +29,15 @@ def following(cluster: Cluster, host: str, *words: str) -> Iterator["subprocess.
             client.kill()
 
 
-def told(cluster: Cluster, host: str, *words: str, form: str = SHORT) -> list[str]:
-    """What a node remembers."""
+def past_events(cluster: Cluster, host: str, *words: str, form: str = SHORT) -> list[str]:
+    """Return the events that a node has recorded in the last ten minutes."""
     now = f"{wall_clock() / SECOND:.6f}"  # the client would round "0s" down to a whole second
     past = ("events", "--since=10m", f"--until={now}", f"--format={form}")
     return cluster.docker(host, *past, *words).stdout.splitlines()
 
 
-def test_every_manager_tells_what_happens_in_the_cluster(cluster):
-    """As it happens, and later; an overlay is the cluster's network, and no engine's."""
+def test_every_manager_reports_cluster_events(cluster):
+    """Both live and afterwards. An overlay's creation is reported once, not for each engine."""
     with following(cluster, "m2", "events", "--since=10m", f"--format={SHORT}") as client:
         cluster.docker("m1", "network", "create", "-d", "overlay", "told")
         cluster.create("told", "--network=told", "--replicas=3", "--replicas-max-per-node=1")
@@ -48,27 +48,31 @@ def test_every_manager_tells_what_happens_in_the_cluster(cluster):
         live = [client.stdout.readline().strip()]
         while live[-1] != "service remove told":
             live.append(client.stdout.readline().strip())
-    for manager, events in (("m2", live), ("m1", told(cluster, "m1"))):
+    for manager, events in (("m2", live), ("m1", past_events(cluster, "m1"))):
         assert events.count("network create told") == 1, manager
         assert events.count("service create told") == 1, manager
         assert "network connect told" in events, manager
-        assert any(one.startswith("container start told.") for one in events), manager
+        assert any(event.startswith("container start told.") for event in events), manager
     services = [
-        told(cluster, manager, "--filter=service=told", "--filter=scope=swarm", form="{{json .}}")
+        past_events(
+            cluster, manager, "--filter=service=told", "--filter=scope=swarm", form="{{json .}}"
+        )
         for manager in ("m1", "m2")
     ]
     assert services[0] == services[1]
     assert '"replicas.new":"4","replicas.old":"3"' in "".join(services[0])
 
 
-def test_a_worker_tells_its_engines_events(cluster):
+def test_a_worker_reports_only_its_engines_events(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "far")
     cluster.create("far", "--network=far", "--constraint=node.hostname==w1")
     cluster.wait_running("far", 1)
-    # The client cuts ``--until`` to a whole second: what has just happened is not told yet.
-    eventually(lambda: "network connect far" in told(cluster, "w1"), "w1 tells its engine's events")
-    events = [one for one in told(cluster, "w1") if "far" in one]
-    assert not [one for one in events if one.startswith(("service", "network create"))]
+    # The client rounds ``--until`` down to a whole second, so the newest events are missing.
+    eventually(
+        lambda: "network connect far" in past_events(cluster, "w1"), "w1 tells its engine's events"
+    )
+    events = [one for one in past_events(cluster, "w1") if "far" in one]
+    assert not [event for event in events if event.startswith(("service", "network create"))]
 
 
 def test_prunes_leave_what_the_cluster_uses(cluster):
@@ -88,11 +92,11 @@ def test_prunes_leave_what_the_cluster_uses(cluster):
     assert "net" in cluster.engine("m1", "network", "ls", "--format={{.Name}}").stdout.split()
     volumes = cluster.docker("m1", "volume", "ls", "--quiet").stdout.split()
     assert {"data", "named"} <= set(volumes)
-    assert [one["ID"] for one in cluster.running("web")] == [task["ID"]]
+    assert [other["ID"] for other in cluster.running("web")] == [task["ID"]]
     assert "Local Volumes" in cluster.docker("m1", "system", "df").stdout
 
 
-def test_a_manager_that_is_demoted_loses_what_it_follows(cluster):
+def test_demoting_a_manager_ends_the_log_streams_it_serves(cluster):
     # More than all buffers on the way hold.
     talk = ("sh", "-c", "yes | head -n 100000; while sleep 0.1; do echo y; done")
     cluster.create("talk", "--constraint=node.hostname==w1", "--init", command=talk)

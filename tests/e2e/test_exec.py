@@ -1,4 +1,4 @@
-"""The stock client's exec, attach, cp and the like, in tasks on whatever node they are."""
+"""The stock client's exec, attach, cp and similar commands, for tasks on other nodes."""
 
 import json
 import subprocess
@@ -14,19 +14,19 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker]
 #: Managers and workers of its playground.
 HOSTS = (2, 1)
 
-#: It says once a second that it lives, and ends when it is told to.
+#: A command that prints "alive" repeatedly, and exits on SIGTERM.
 TALK = ("sh", "-c", "trap 'exit 0' TERM; while :; do echo alive; sleep 0.3; done")
 
 
 @pytest.fixture
 def cluster(hosts):
-    """Tests share the service, until one removes it."""
+    """The module's cluster without clean-up, so that tests share one service."""
     return hosts
 
 
 @pytest.fixture
 def names(cluster):
-    """What a task on the worker may be called: by its identifier, name, and container's."""
+    """The names that address a task on the worker: its id, its name and its container's id."""
     if not cluster.get("m1", "/services"):
         cluster.create("web", "--constraint=node.hostname==w1", command=TALK)
     [task] = cluster.wait_running("web", 1)
@@ -39,8 +39,8 @@ def names(cluster):
     }
 
 
-def test_a_command_in_a_task_of_another_node(cluster, names):
-    """Its output, its errors, and its exit status; from any manager, by any name."""
+def test_docker_exec_runs_in_a_task_on_another_node(cluster, names):
+    """Output, errors and exit status arrive through any manager, by any of the task's names."""
     for manager in ("m1", "m2"):
         for name in names.values():
             line = "hostname; echo oops >&2; exit 7"
@@ -52,18 +52,18 @@ def test_a_command_in_a_task_of_another_node(cluster, names):
             )
 
 
-def test_much_input_reaches_it_and_its_end_too(cluster, names):
+def test_docker_exec_passes_large_input_and_its_eof_to_a_remote_task(cluster, names):
     text = "".join(f"line {number}\n" for number in range(20_000))
     done = cluster.docker("m1", "exec", "-i", names["task"], "cat", stdin=text)
     assert done.stdout == text
 
 
-def test_a_terminal_in_it(cluster, names):
+def test_docker_exec_gives_a_remote_task_a_terminal(cluster, names):
     assert exit_status_of_a_shell(cluster, "m1", names["task"]) == 5
 
 
-def test_every_manager_knows_what_tasks_use(cluster, names):
-    """Read by the task's node from the kernel's own files; asked for by the name of its service."""
+def test_every_manager_reports_the_resource_usage_of_tasks(cluster, names):
+    """The task's node reads usage from the kernel; ``stats`` selects tasks by service name."""
     form = "{{.ID}} {{.Node}} {{.MemUsage}}"
     for manager in ("m1", "m2"):
 
@@ -82,8 +82,8 @@ def test_every_manager_knows_what_tasks_use(cluster, names):
     assert 'swarmlet_loop_decisions_total{loop="scheduler"}' in leader
 
 
-def test_our_own_client_does_the_same(cluster, names):
-    """Tasks have shorter names there, and a terminal comes without asking."""
+def test_swarmlet_exec_runs_in_a_task_on_another_node(cluster, names):
+    """It also accepts shorter task names, and allocates a terminal by default."""
     for name in ("web", "web.1", "web.w1", *names.values()):
         line = "hostname; echo oops >&2; exit 7"
         done = cluster.swarmlet("m2", "exec", name, "sh", "-c", line, check=False)
@@ -99,7 +99,7 @@ def test_our_own_client_does_the_same(cluster, names):
     assert own.stdout == "here\n"
 
 
-def test_inspect_top_logs_stats_and_cp(cluster, names, tmp_path):
+def test_inspect_top_logs_stats_and_cp_work_for_a_remote_task(cluster, names, tmp_path):
     task = names["task"]
     (shown,) = json.loads(cluster.docker("m1", "inspect", "--type=container", task).stdout)
     assert shown["Id"] == names["container"]
@@ -115,7 +115,7 @@ def test_inspect_top_logs_stats_and_cp(cluster, names, tmp_path):
     assert back.read_text() == "for the worker"
 
 
-def test_attached_to_it(cluster, names):
+def test_docker_attach_streams_a_remote_task_until_it_ends(cluster, names):
     socket = cluster.client("m1").path
     argv = ["docker", "-H", f"unix://{socket}", "attach", "--no-stdin", "--sig-proxy=false"]
     with subprocess.Popen([*argv, names["task"]], stdout=subprocess.PIPE) as process:
@@ -125,15 +125,15 @@ def test_attached_to_it(cluster, names):
         assert process.wait(timeout=60) == 0
 
 
-def test_its_life_is_its_services(cluster, names):
-    """Nothing of another node is stopped or removed behind its service's back."""
+def test_a_remote_task_cannot_be_stopped_or_removed_as_a_container(cluster, names):
+    """Only its service controls the life cycle of a task on another node."""
     for words in (("stop",), ("rm", "-f"), ("kill",), ("restart",), ("pause",)):
         done = cluster.docker("m1", *words, names["task"], check=False)
         assert "No such container" in done.stderr
     assert [task["ID"] for task in cluster.running("web")] == [names["task"]]
 
 
-def test_a_node_that_is_lost_is_named(cluster, names):
+def test_exec_in_a_task_of_a_lost_node_reports_that_the_node_is_down(cluster, names):
     cluster.playground.kill("w1")
     cluster.wait_state("w1", "down")
     done = cluster.docker("m1", "exec", names["container"], "true", check=False)

@@ -1,4 +1,4 @@
-"""Power cuts, pulled cables, splits, crashes: what was promised holds, and nothing runs twice."""
+"""Power cuts, partitions and crashes: no acknowledged write is lost, and no task runs twice."""
 
 import os
 import re
@@ -27,7 +27,7 @@ AT_ONCE = 5.0
 
 @pytest.fixture
 def cluster(hosts):
-    """The same, all on, connected and ready, without services."""
+    """The module's cluster with all hosts running, connected and ready, and no services."""
     revive(hosts)
     hosts.remove_all()
     return hosts
@@ -42,7 +42,7 @@ def revive(cluster: Cluster) -> None:
 
 
 def one_in_each_slot(cluster: Cluster, service: str, count: int) -> bool:
-    """Once so many containers run, no slot has two of them, and each has its task."""
+    """Wait for ``count`` containers; assert that each has a task and no slot has two."""
     names = [c["Names"][0].strip("/") for c in cluster.wait_containers(service, count)]
     slots = Counter(name.rsplit(".", 1)[0] for name in names)
     assert max(slots.values(), default=0) <= 1, names
@@ -95,7 +95,7 @@ def service(name: str, *, replicas: int = 1) -> dict[str, object]:
 
 
 def test_no_acknowledged_write_is_lost_while_leaders_lose_power(cluster):
-    """Three leaders in a row lose power; what they acknowledged is there, their tasks elsewhere."""
+    """Three leaders in a row lose power. Their writes survive and their tasks move."""
     cluster.create("web", HOST_NETWORK, "--replicas=6")
     cluster.wait_running("web", 6)
     with Writer(cluster, ["m1", "m2", "m3"]) as writer:
@@ -119,8 +119,8 @@ def test_no_acknowledged_write_is_lost_while_leaders_lose_power(cluster):
 
 
 def knows_all(cluster: Cluster, host: str, writer: Writer) -> bool:
-    """Whether a manager has all that was acknowledged. It may be behind, but not for ever."""
-    known = {found["Spec"]["Name"] for found in cluster.client(host).get("/services")}
+    """Whether a manager has all the services whose creation was acknowledged."""
+    known = {item["Spec"]["Name"] for item in cluster.client(host).get("/services")}
     return set(writer.acknowledged) <= known
 
 
@@ -142,7 +142,7 @@ def test_a_worker_that_loses_power_is_replaced_and_comes_back_empty(cluster):
 
 
 def test_a_node_that_was_cut_off_keeps_its_containers(cluster):
-    """They go on while it is alone, others run beside them, and those end when it is back."""
+    """Replacements run while the node is cut off, and stop when it is back."""
     cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     before = {c["Id"] for c in cluster.containers_on("w2", "web")}
@@ -158,8 +158,8 @@ def test_a_node_that_was_cut_off_keeps_its_containers(cluster):
     one_in_each_slot(cluster, "web", 5)
 
 
-def test_a_minority_reads_at_once_and_is_stale_and_its_writes_say_what_is_missing(cluster):
-    """Both sides of a split: one manager with a worker, and the majority, which goes on."""
+def test_a_partitioned_minority_serves_stale_reads_and_refuses_writes(cluster):
+    """One manager and a worker are split from the majority, which keeps working."""
     cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     alone = cluster.wait_leader()
@@ -172,13 +172,13 @@ def test_a_minority_reads_at_once_and_is_stale_and_its_writes_say_what_is_missin
     assert len(client.get("/nodes")) == 5
     assert [s["Spec"]["Name"] for s in client.get("/services")] == ["web"]
     eventually(lambda: refusal(client) == 503, "it knows how many managers are missing")
-    said = cluster.swarmlet(alone, "service", "ls", check=False)
-    assert said.returncode == 0
-    assert "web" in said.stdout
-    assert "no quorum, so this may be old" in said.stderr
-    said = cluster.docker(alone, "service", "scale", "-d", "web=1", check=False)
-    assert said.returncode != 0
-    assert "needed managers" in said.stderr
+    done = cluster.swarmlet(alone, "service", "ls", check=False)
+    assert done.returncode == 0
+    assert "web" in done.stdout
+    assert "no quorum, so this may be old" in done.stderr
+    done = cluster.docker(alone, "service", "scale", "-d", "web=1", check=False)
+    assert done.returncode != 0
+    assert "needed managers" in done.stderr
 
     cluster.create("new", host=others[0])
     cluster.wait_running("new", 1, others[1])
@@ -197,7 +197,7 @@ def test_a_minority_reads_at_once_and_is_stale_and_its_writes_say_what_is_missin
 
 
 def refusal(client: Client) -> int:
-    """How a write is refused, once this manager has noticed that the others are silent."""
+    """Try a write; returns the HTTP status if the error names the missing quorum, else 0."""
     try:
         client.post("/services/create", service("lost"))
     except RemoteError as exc:
@@ -212,7 +212,7 @@ def stale(cluster: Cluster, host: str) -> str:
     return "".join(reasons)
 
 
-def test_without_a_quorum_reads_work_and_with_it_writes_do_again(cluster):
+def test_reads_work_without_a_quorum_and_writes_resume_with_it(cluster):
     """Two of three managers lose power: containers go on, reads are labelled, writes fail."""
     cluster.create("web", HOST_NETWORK, "--replicas=2", "--constraint=node.role==worker")
     cluster.wait_running("web", 2)
@@ -221,9 +221,9 @@ def test_without_a_quorum_reads_work_and_with_it_writes_do_again(cluster):
     eventually(lambda: stale(cluster, "m1"), "m1 says that it is stale")
     client = cluster.client("m1", timeout=AT_ONCE)
     eventually(lambda: refusal(client) == 503, "it knows how many managers are missing")
-    said = cluster.docker("m1", "service", "scale", "-d", "web=1", check=False)
-    assert said.returncode != 0
-    assert "1 of 2 needed managers" in said.stderr
+    done = cluster.docker("m1", "service", "scale", "-d", "web=1", check=False)
+    assert done.returncode != 0
+    assert "1 of 2 needed managers" in done.stderr
     assert "web" in cluster.docker("m1", "service", "ls").stdout
     cluster.playground.start("m2")
     eventually(lambda: not stale(cluster, "m1"), "m1 has a quorum")
@@ -251,12 +251,12 @@ def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(patient):
     cluster.wait_containers("web", 5)
     assert {task["ID"] for task in cluster.running("web")} == tasks
     assert {c["Id"] for c in cluster.containers("web")} == containers
-    found = cluster.client("m2").get("/services/web")
-    assert found["Spec"]["Labels"] == {"kept": "yes"}
+    web = cluster.client("m2").get("/services/web")
+    assert web["Spec"]["Labels"] == {"kept": "yes"}
     one_in_each_slot(cluster, "web", 5)
 
 
-def test_a_manager_that_boots_alone_shows_what_it_knew(cluster):
+def test_a_manager_that_boots_alone_serves_its_stored_state(cluster):
     """No quorum, no leader, a fresh start: reads are answered from the disk, and labelled."""
     cluster.create("web", "--mode=global")  # so that it has a task there
     cluster.wait_running("web", 5, "m3")
@@ -292,7 +292,7 @@ def patient(cluster):
 
 @pytest.mark.parametrize("kill", [False, True], ids=["SIGTERM", "SIGKILL"])
 def test_a_daemon_that_restarts_restarts_no_container_and_no_node_goes_down(patient, kill):
-    """Every daemon in turn, the leader's too; containers, tasks and nodes notice nothing."""
+    """Each daemon restarts in turn, including the leader's."""
     cluster = patient
     cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
@@ -311,7 +311,7 @@ def test_a_daemon_that_restarts_restarts_no_container_and_no_node_goes_down(pati
 
 
 def test_a_leader_whose_port_is_closed_hands_over_and_no_node_goes_down(cluster):
-    """It goes on as a manager that cannot lead, and tasks and other nodes notice nothing."""
+    """The former leader stays a manager; tasks and other nodes are not affected."""
     cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     tasks = {task["ID"] for task in cluster.tasks("web")}
@@ -337,7 +337,7 @@ def test_a_leader_whose_port_is_closed_hands_over_and_no_node_goes_down(cluster)
     assert not [line for line in lines if "node-state" in line and "state=down" in line]
 
 
-def test_what_happened_while_a_daemon_was_away_is_reported_when_it_is_back(cluster):
+def test_a_container_exit_while_the_daemon_was_down_is_reported_afterwards(cluster):
     """A container that died meanwhile is a failed task, with its exit code, and is replaced."""
     cluster.create("job", "--constraint=node.hostname==w1", "--restart-delay=0s")
     [task] = cluster.wait_running("job", 1)
@@ -368,8 +368,8 @@ def test_containers_come_back_with_an_engine_that_was_killed(cluster):
     one_in_each_slot(cluster, "web", 5)
 
 
-def test_a_leader_whose_engine_is_gone_leads_on_and_its_tasks_run_elsewhere(cluster):
-    """Nothing can be run there, so it counts as lost; its daemon lives, and takes writes."""
+def test_a_leader_without_an_engine_keeps_leading_and_its_tasks_move(cluster):
+    """The node counts as down because it cannot run tasks, but its daemon accepts writes."""
     leader = cluster.wait_leader()
     cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
@@ -402,7 +402,7 @@ def test_a_hung_engine_loses_its_tasks_and_gets_no_more_until_it_answers(cluster
     finally:
         os.kill(before.engine_pid, signal.SIGCONT)
     cluster.wait_connected()
-    # What the engine was asked before it hung it may still do when it goes on, for a moment.
+    # A resumed engine may briefly carry out requests from before it hung.
     for service in ("web", "more"):
         eventually(
             partial(one_in_each_slot, cluster, service, 5),
@@ -431,7 +431,7 @@ def test_a_frozen_node_goes_on_with_its_containers_when_it_thaws(cluster):
 
 
 def test_the_dashboard_outlives_leader_quorum_and_daemon(cluster):
-    """It shows what is known and how it stands, acts again when it can, and never ends itself."""
+    """The dashboard shows the last known state with a warning, and recovers by itself."""
     leader = cluster.wait_leader()
     watched, other = cluster.other_managers(leader)
     cluster.create("web", HOST_NETWORK, "--replicas=2")
@@ -459,5 +459,5 @@ def test_the_dashboard_outlives_leader_quorum_and_daemon(cluster):
 
 
 def is_live(screen: str) -> bool:
-    """Whether a dashboard shows what there is now."""
+    """Whether the dashboard's screen shows live data."""
     return "●" in screen and "web" in screen

@@ -1,4 +1,4 @@
-"""Secrets and configs through the stock client, on real hosts: who gets them, and what is left."""
+"""Secrets and configs on real hosts: which nodes receive them, and what is left afterwards."""
 
 import json
 import os
@@ -24,7 +24,7 @@ CONFIG = "listen = 8080\n"
 
 @pytest.fixture
 def given(cluster, defer):
-    """A secret ``key`` and a config ``conf``."""
+    """The module's cluster with a secret ``key`` and a config ``conf``."""
     cluster.docker("m1", "secret", "create", "key", "-", stdin=SECRET)
     cluster.docker("m1", "config", "create", "--label", "a=b", "conf", "-", stdin=CONFIG)
 
@@ -41,12 +41,12 @@ def given(cluster, defer):
 
 def container(cluster: Cluster, service: str) -> tuple[str, str]:
     """The host and the identifier of a service's only container."""
-    (found,) = cluster.wait_containers(service, 1)
-    return found["Host"], found["Id"]
+    (item,) = cluster.wait_containers(service, 1)
+    return item["Host"], item["Id"]
 
 
 def inside(cluster: Cluster, service: str, script: str) -> str:
-    """What a shell in a service's only container prints."""
+    """Run a shell script in a service's only container; returns its output."""
     host, ident = container(cluster, service)
     return cluster.engine(host, "exec", ident, "sh", "-c", script).stdout
 
@@ -59,7 +59,7 @@ def files_on(cluster: Cluster, host: str) -> list[str]:
 
 
 def in_memory_of_daemon(cluster: Cluster, host: str, text: str) -> bool:
-    """Whether a host's swarmletd holds a text."""
+    """Whether the memory of a host's daemon contains the text."""
     pid = int(cluster.playground.layout.host(host).daemon_pidfile.read_text())
     wanted = text.encode()
     with Path(f"/proc/{pid}/mem").open("rb", buffering=0) as memory:
@@ -77,7 +77,7 @@ def in_memory_of_daemon(cluster: Cluster, host: str, text: str) -> bool:
     return False
 
 
-def test_the_stock_client_keeps_secrets_and_configs(given):
+def test_the_stock_client_creates_lists_and_inspects_secrets_and_configs(given):
     names = ("--format", "{{.Name}}")
     assert given.docker("m1", "secret", "ls", *names).stdout == "key\n"
     assert given.docker("m1", "config", "ls", "--filter", "label=a=b", *names).stdout == "conf\n"
@@ -93,7 +93,7 @@ def test_the_stock_client_keeps_secrets_and_configs(given):
     assert "This node is not a swarm manager." in worker.stderr
 
 
-def test_files_are_as_they_were_asked_for(given):
+def test_secret_and_config_files_have_the_requested_path_owner_and_mode(given):
     given.create(
         "app",
         *("--constraint", "node.role==worker", "--read-only"),
@@ -124,8 +124,8 @@ def test_files_are_as_they_were_asked_for(given):
     assert "Read-only file system" in written.stderr
 
 
-def test_only_nodes_that_need_it_ever_have_it(given):
-    """Data on the node that runs a task, in memory, while it runs; nothing on the other one."""
+def test_only_nodes_that_run_its_tasks_receive_a_secret(given):
+    """The task's node holds the secret only in memory, and only while the task runs."""
     fresh = "never-seen-before"  # what a daemon had before may still lie in its memory
     given.docker("m1", "secret", "create", "fresh", "-", stdin=fresh)
     given.create("app", "--constraint", "node.hostname==w1", "--secret=fresh", "--config=conf")
@@ -146,7 +146,7 @@ def test_only_nodes_that_need_it_ever_have_it(given):
     assert not has_on_disk(given, "w1", fresh)
 
 
-def test_updates_take_and_give(given):
+def test_service_updates_add_and_remove_secrets_and_configs(given):
     given.docker("m1", "secret", "create", "new", "-", stdin="rotated")
     given.create("app", "--secret", "key")
     given.wait_running("app", 1)
@@ -166,7 +166,7 @@ def test_updates_take_and_give(given):
     assert inside(given, "app", "ls /c 2>&1 || true").endswith("No such file or directory\n")
 
 
-def test_replicas_on_one_node_share_what_is_the_same(given):
+def test_replicas_on_one_node_share_one_secret_file(given):
     given.create(
         "app", "--replicas=5", "--constraint=node.hostname==w2", "--secret=key", HOST_NETWORK
     )
@@ -212,7 +212,7 @@ configs:
 """
 
 
-def test_a_stack_brings_its_own(given, tmp_path):
+def test_a_stack_creates_and_removes_its_own_secrets_and_configs(given, tmp_path):
     file = tmp_path / "stack.yml"
     file.write_text('version: "3.8"\n' + STACK)
     (tmp_path / "own.txt").write_text("stack's own")
@@ -234,8 +234,8 @@ def test_a_stack_brings_its_own(given, tmp_path):
     assert given.docker("m1", "secret", "ls", "--format", "{{.Name}}").stdout == "key\n"
 
 
-def test_our_own_stacks_roll_out_what_changed(given, tmp_path):
-    """The same file; what the stock client refuses is an update here, which can be taken back."""
+def test_swarmlet_stack_deploy_rolls_out_a_changed_config(given, tmp_path):
+    """The stock client refuses this change. Here it is an update that can be rolled back."""
     file = tmp_path / "stack.yml"
     file.write_text(STACK)
     (tmp_path / "own.txt").write_text("stack's own")
@@ -256,7 +256,7 @@ def test_our_own_stacks_roll_out_what_changed(given, tmp_path):
 
 
 @pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])
-def test_files_outlive_the_daemon(given, *, kill):
+def test_secret_files_survive_a_daemon_restart(given, *, kill):
     given.create("app", "--constraint", "node.hostname==w1", "--secret", "key")
     given.wait_running("app", 1)
     before, started = files_on(given, "w1"), given.started("app")
@@ -268,7 +268,7 @@ def test_files_outlive_the_daemon(given, *, kill):
     eventually(lambda: not files_on(given, "w1"), "the files are gone with the task")
 
 
-def test_a_task_that_goes_while_its_daemon_is_away_leaves_nothing(given):
+def test_a_task_removed_while_its_daemon_was_down_leaves_no_secret_files(given):
     given.create("app", "--constraint", "node.hostname==w1", "--secret", "key")
     given.wait_running("app", 1)
     given.playground.stop_daemon("w1", kill=True)
@@ -278,8 +278,8 @@ def test_a_task_that_goes_while_its_daemon_is_away_leaves_nothing(given):
     eventually(lambda: not files_on(given, "w1"), "the files are gone with the task")
 
 
-def test_a_host_that_lost_its_power_gets_its_files_anew(given):
-    """All hosts at once: the task starts in place, with what its manager says again."""
+def test_secret_files_are_restored_after_a_power_cut(given):
+    """All hosts lose power. The task restarts in place, with the secret sent again."""
     given.create("app", "--constraint", "node.hostname==w1", "--secret", "key")
     (task,) = given.wait_running("app", 1)
     _, ident = container(given, "app")
@@ -293,7 +293,7 @@ def test_a_host_that_lost_its_power_gets_its_files_anew(given):
     assert inside(given, "app", "cat /run/secrets/key") == SECRET
 
 
-def test_a_node_that_leaves_takes_nothing_along(hosts):
+def test_a_node_that_leaves_keeps_no_secrets(hosts):
     """It is the last test, because the worker does not return."""
     cluster = hosts
     cluster.docker("m1", "secret", "create", "key", "-", stdin=SECRET)

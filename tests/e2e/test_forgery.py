@@ -1,6 +1,6 @@
-"""A container that may set up its own links, and gives itself what is its neighbour's.
+"""A container with NET_ADMIN cannot take over a neighbour's IP or MAC address.
 
-It does so right after its start, which is before anybody could look at it.
+The container tries right after its start, before the daemon could inspect it.
 """
 
 import json
@@ -14,7 +14,8 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 HOSTS = (1, 0)
 
-#: What it takes, and the script that does. It goes on to speak, so that everybody learns of it.
+#: The script for each kind of spoofing. The container then sends packets, to update neighbours'
+#: caches.
 THEFTS = {
     "address": "ip addr flush dev eth0; ip addr add $IP/24 dev eth0",
     "hardware address": "ip link set eth0 down; ip link set eth0 address $MAC",
@@ -27,7 +28,7 @@ ASKED = 20
 
 
 def serving(name: str, before: str = "") -> tuple[str, str, str]:
-    """Answers at port 80 with its name, and speaks to its gateway all the time."""
+    """Return a command that serves ``name`` on port 80, and keeps pinging its gateway."""
     script = (
         f"mkdir -p /w; echo {name} >/w/index.html; {before} "
         "httpd -p 80 -h /w; trap 'exit 0' TERM; "
@@ -37,12 +38,12 @@ def serving(name: str, before: str = "") -> tuple[str, str, str]:
 
 
 class Neighbours:
-    """On one bridge: a victim, somebody who asks it, and a thief."""
+    """Three containers on one bridge: a server, its client, and one that spoofs the server."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        found = json.loads(cluster.docker("m1", "network", "inspect", "ov").stdout)[0]
-        self.gateway = found["IPAM"]["Config"][0]["Gateway"]
+        network = json.loads(cluster.docker("m1", "network", "inspect", "ov").stdout)[0]
+        self.gateway = network["IPAM"]["Config"][0]["Gateway"]
         self._run("asker", *FOREVER)
         self._run("victim", *serving("victim"))
         [place] = cluster.inspect("m1", "victim")["NetworkSettings"]["Networks"].values()
@@ -61,7 +62,7 @@ class Neighbours:
         return self.cluster.engine("m1", *words, check=False).stdout.split()
 
     def rob(self, kind: str, theft: str) -> str:
-        """Start the thief; returns its container."""
+        """Start the container that spoofs the server's address; returns its id."""
         rest = "; ip link set eth0 up; ip route add default via $GW;"
         command = serving("thief", THEFTS[theft] + rest)
         variables = {"GW": self.gateway, "IP": self.address, "MAC": self.mac}
@@ -74,13 +75,13 @@ class Neighbours:
         return self.cluster.docker("m1", *run).stdout.strip()
 
     def is_robbed(self, thief: str) -> bool:
-        """Whether the thief has done it."""
+        """Whether the spoofing container has taken the server's IP or MAC address."""
         shown = self.cluster.engine("m1", "exec", thief, "ip", "addr", "show", "eth0").stdout
         return f"inet {self.address}/" in shown or self.mac in shown
 
 
 def given(cluster: Cluster) -> set[str]:
-    """The hardware addresses that the engine gave in overlays."""
+    """Return the MAC addresses that the engine assigned in overlay networks."""
     overlays = {n["Name"] for n in cluster.client("m1").get("/networks") if n["Scope"] == "swarm"}
     listed = [container["Id"] for container in cluster.get("m1", "/containers/json")]
     return {
@@ -91,8 +92,8 @@ def given(cluster: Cluster) -> set[str]:
     }
 
 
-def test_pins_follow_their_containers(cluster):
-    """Of several networks, and when a container, the daemon, or the engine is started again."""
+def test_pinned_mac_addresses_match_the_attached_containers(cluster):
+    """Also with several networks, and after restarts of a container, the daemon or the engine."""
     for network in ("ov", "ov2"):
         cluster.docker("m1", "network", "create", "-d", "overlay", "--attachable", network)
     cluster.create("web", "--network", "ov", "--network", "ov2", "--replicas", "2")
@@ -121,15 +122,17 @@ def test_pins_follow_their_containers(cluster):
 
 @pytest.fixture(scope="module")
 def neighbours(hosts):
-    """They stay until the module ends, so their tests come last."""
+    """The server and client containers. They outlive a test, so their tests come last."""
     hosts.docker("m1", "network", "create", "-d", "overlay", "--attachable", "ov")
     return Neighbours(hosts)
 
 
 @pytest.mark.parametrize("theft", THEFTS)
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_thief_gets_nothing_of_its_neighbours(neighbours, kind, theft, defer):
-    """All who ask the neighbour reach it, and the thief hears nothing, not even from the node."""
+def test_a_container_that_spoofs_a_neighbours_address_gets_no_traffic(
+    neighbours, kind, theft, defer
+):
+    """Clients still reach the neighbour, and even the gateway does not answer the spoofer."""
     cluster = neighbours.cluster
     defer(cluster.docker, "m1", "rm", "-f", "thief", check=False)
     defer(cluster.remove_all)
@@ -146,7 +149,7 @@ def is_pinned(cluster: Cluster) -> bool:
 
 
 def taken(cluster: Cluster) -> list[str]:
-    """The hardware addresses that are somebody's, by the plan."""
+    """Return the MAC addresses that the node's network plan has pinned."""
     plan = cluster.get("m1", "/swarmlet/network/plan")["Text"]
     return plan.partition("  taken = {")[2].partition("}")[0].replace(",", " ").split()
 

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 HOSTS = (1, 2)
 PODMAN = {"w2": str(Path(__file__).with_name("podman_engine"))} if shutil.which("podman") else {}
-WISH = PlaygroundOptions(engines=PODMAN)
+OPTIONS = PlaygroundOptions(engines=PODMAN)
 
 STACK = """
 services:
@@ -32,7 +32,7 @@ services:
 
 @pytest.fixture(autouse=True)
 def nobody(tmp_path, monkeypatch):
-    """Nobody is logged in anywhere, whoever runs the tests."""
+    """Use an empty Docker config, so that the user's registry logins have no effect."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "nobody"))
     monkeypatch.delenv("DOCKER_HOST", raising=False)
 
@@ -51,24 +51,24 @@ def received(cluster, host):
 
 
 def word_on(cluster, host, service):
-    (found,) = eventually(
+    (container,) = eventually(
         lambda: cluster.containers_on(host, service),
         f"{service} runs on {host}",
         seen=lambda: [task["Status"] for task in cluster.tasks(service)],
     )
-    pid = cluster.client(host).get(f"/containers/{found['Id']}/json")["State"]["Pid"]
+    pid = cluster.client(host).get(f"/containers/{container['Id']}/json")["State"]["Pid"]
     return Path(f"/proc/{pid}/root/word").read_text().strip()
 
 
 def run_on(cluster, host, service, image, *options):
-    """Create a service with the stock client; returns its word."""
+    """Run an image as a service on a host; returns the content of its file /word."""
     options = (*options, f"--constraint=node.hostname=={host}", "--stop-grace-period=0s")
     command = ("/bin/busybox", "sleep", "100000")
     cluster.docker("m1", "service", "create", "-d", f"--name={service}", *options, image, *command)
     return word_on(cluster, host, service)
 
 
-def test_a_stack_is_built_and_only_a_changed_layer_travels(cluster, tmp_path):
+def test_a_rebuilt_stack_transfers_only_the_changed_layer(cluster, tmp_path):
     (tmp_path / "Dockerfile").write_text(f"FROM {IMAGE}\nCOPY big /\nCOPY word /\n")
     (tmp_path / "big").write_bytes(Random(1).randbytes(3_000_000))
     (tmp_path / "stack.yml").write_text(STACK)
@@ -98,7 +98,7 @@ def test_a_stack_is_built_and_only_a_changed_layer_travels(cluster, tmp_path):
     cluster.swarmlet("m1", "update", "--image-keep=")
 
 
-def test_an_index_gives_each_engine_its_platform(cluster, tmp_path):
+def test_a_multi_platform_image_gives_each_engine_its_platform(cluster, tmp_path):
     own = normalize_architecture(platform.machine())
     layer = layer_with(b"native")
     native, foreign = image_blobs(layer, architecture=own), image_blobs(b"x", architecture="s390x")
@@ -129,7 +129,7 @@ def test_the_cache_outlives_a_registry_and_takes_no_private_image(cluster, tmp_p
     assert "shut" not in cluster.swarmlet("m1", "image", "ls", "-q").stdout
 
 
-def test_a_stock_push_needs_a_login_and_outlives_its_node(hosts, tmp_path):
+def test_docker_push_needs_a_login_and_the_image_survives_the_loss_of_its_node(hosts, tmp_path):
     name = "127.0.0.1:377/app:2"
     (tmp_path / "root.tar").write_bytes(layer_with(b"stock"))
     hosts.engine("w1", "import", f"{tmp_path}/root.tar", name)
@@ -147,7 +147,7 @@ def test_a_stock_push_needs_a_login_and_outlives_its_node(hosts, tmp_path):
     )
 
 
-def test_the_only_holder_of_an_image_leaves_without_it(hosts, tmp_path):
+def test_a_leaving_node_hands_over_the_only_copy_of_an_image(hosts, tmp_path):
     own = normalize_architecture(platform.machine())
     for name, architecture in (("kept", own), ("foreign", "s390x")):
         blobs = image_blobs(layer_with(name.encode()), architecture=architecture)

@@ -14,7 +14,7 @@ from tests.e2e.cluster import eventually
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 HOSTS = (1, 1)
-WISH = PlaygroundOptions(ipv6=True, subnets=(("w1",),))
+OPTIONS = PlaygroundOptions(ipv6=True, subnets=(("w1",),))
 
 #: Answers each message, by TCP and by UDP, with the name of its task and the client's address.
 SERVER = """
@@ -89,7 +89,7 @@ def test_clients_are_served_at_every_address_and_without_the_daemon(cluster):
     eventually(lambda: not cluster.processes("m1", RELAY), "the relay ends with the last port")
 
 
-def test_sticky_clients_are_told_apart_and_limits_hold(cluster):
+def test_ipv6_clients_are_sticky_by_address_and_publish_limits_apply(cluster):
     create(cluster, "--replicas=2", "--label=swarmlet.lb.sticky=client-ip")
     cluster.wait_running("web", 2)
     node = ipv6_address(cluster.address("m1"))
@@ -101,7 +101,7 @@ def test_sticky_clients_are_told_apart_and_limits_hold(cluster):
     def tasks():
         return [ask(node, source=client).partition(" ")[0] for client in clients]
 
-    eventually(lambda: len(found := set(tasks())) == 2 and all(found), "both tasks have clients")
+    eventually(lambda: len(names := set(tasks())) == 2 and all(names), "both tasks have clients")
     assert tasks() == tasks()
 
     with socket.create_connection((node, 8000), 30, (clients[1], 0)) as unwanted:
@@ -124,7 +124,7 @@ def test_sticky_clients_are_told_apart_and_limits_hold(cluster):
 
 
 def test_the_relay_cannot_reach_a_program_of_the_host(cluster):
-    """It might try, for a moment after a port was removed."""
+    """The relay may try to connect for a moment after a port was removed."""
     probe = f"""
 import socket
 server = socket.create_server(("", 8001))

@@ -1,4 +1,4 @@
-"""Jobs, by the stock client and ours: so many completions, whatever is lost, and none twice."""
+"""Jobs reach their number of completions despite failures, and no task runs twice."""
 
 import pytest
 from swarmlet.client.api import Json
@@ -52,8 +52,8 @@ def test_the_stock_client_runs_a_job_to_its_end_and_again(cluster):
     assert "Jobs may not have an update config" in refused.stderr
 
 
-def test_a_job_survives_the_loss_of_leader_and_node_and_what_is_done_is_not_done_again(cluster):
-    """Six tasks of two seconds; whoever leads goes away with its tasks while they run."""
+def test_a_job_survives_a_lost_leader_without_rerunning_completed_tasks(cluster):
+    """The leader loses power while it runs some of the job's six tasks."""
     how = ("--mode=replicated-job", "--replicas=6", "--max-concurrent=3", HOST_NETWORK)
     cluster.create("long", *how, command=("sleep", "2"))
     eventually(lambda: completed(cluster, "long"), "the first task has completed")
@@ -75,13 +75,13 @@ def test_a_job_survives_the_loss_of_leader_and_node_and_what_is_done_is_not_done
     cluster.playground.start(*cluster.hosts)
     cluster.wait_connected()
     cluster.create("after", "--mode=global-job", HOST_NETWORK, command=("true",))
-    # By then every node has done what it was told.
+    # By then every node has processed its assignments.
     eventually(lambda: len(completed(cluster, "after")) == len(cluster.hosts), "a job after it")
     assert listed(cluster, "long") == expected
     assert cluster.started("long", running=False) == before
 
 
-def test_a_stack_of_jobs_is_deployed_when_they_are_complete(cluster, tmp_path):
+def test_deploying_a_stack_of_jobs_waits_until_they_complete(cluster, tmp_path):
     file = tmp_path / "jobs.yml"
     file.write_text(STACK)
     deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(file), "once")

@@ -1,4 +1,4 @@
-"""Who leaves a cluster finds the host as it was before: compared whole, in every way to go."""
+"""After every way of leaving a cluster, the host's whole state is as it was before joining."""
 
 import json
 import os
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 Defer = Callable[..., object]
 Host = dict[str, list[str]]
 
-#: What the network of a host is made of, by the name of its part.
+#: The command that dumps each part of a host's network state.
 PARTS = {
     "iptables": "iptables-save; iptables-legacy-save",
     "ip6tables": "ip6tables-save",
@@ -56,28 +56,32 @@ VOLATILE = (
 @pytest.fixture(scope="module", params=ENGINES)
 def hosts(make_shared_playground, request):
     """Three hosts in no cluster."""
-    wish = PlaygroundOptions(init=False, engines=engines_of(request.param))
-    playground = make_shared_playground(managers=2, workers=1, wish=wish)
+    options = PlaygroundOptions(init=False, engines=engines_of(request.param))
+    playground = make_shared_playground(managers=2, workers=1, options=options)
     with diagnosed(playground):
         yield Cluster(playground)
 
 
-def look(hosts: Cluster, host: str) -> Host:
-    """Everything about a host that a cluster could have changed."""
+def snapshot(hosts: Cluster, host: str) -> Host:
+    """Capture all of a host's state that a cluster could have changed."""
     playground = hosts.playground
     script = "; printf '\\0'; ".join(PARTS.values())
     outputs = playground.run(host, "sh", "-c", script, check=False).stdout.split("\0")
-    found = {part: _stable(output) for part, output in zip(PARTS, outputs, strict=True)}
+    parts = {part: _stable(output) for part, output in zip(PARTS, outputs, strict=True)}
     spot = playground.layout.host(host)
     engine = Client(spot.engine_socket)
     # By name: the engine's own networks get a new identifier whenever it starts.
-    found["network"] = sorted(f"{one['Driver']}:{one['Name']}" for one in engine.get("/networks"))
-    found["container"] = sorted(one["Id"] for one in engine.get("/containers/json", {"all": "1"}))
-    found["volume"] = sorted(one["Name"] for one in engine.get("/volumes")["Volumes"] or ())
-    found["processes"] = sorted(_names(cgroups.list_pids(spot.processes_cgroup)))
-    found["state"] = sorted(str(p.relative_to(spot.state_dir)) for p in spot.state_dir.rglob("*"))
-    found["run"] = sorted(p.name for p in spot.run_dir.iterdir())
-    return found
+    parts["network"] = sorted(
+        f"{network['Driver']}:{network['Name']}" for network in engine.get("/networks")
+    )
+    parts["container"] = sorted(
+        container["Id"] for container in engine.get("/containers/json", {"all": "1"})
+    )
+    parts["volume"] = sorted(volume["Name"] for volume in engine.get("/volumes")["Volumes"] or ())
+    parts["processes"] = sorted(_names(cgroups.list_pids(spot.processes_cgroup)))
+    parts["state"] = sorted(str(p.relative_to(spot.state_dir)) for p in spot.state_dir.rglob("*"))
+    parts["run"] = sorted(p.name for p in spot.run_dir.iterdir())
+    return parts
 
 
 def _stable(output: str) -> list[str]:
@@ -89,7 +93,7 @@ def _stable(output: str) -> list[str]:
 
 
 def _names(pids: set[int]) -> Iterator[str]:
-    """The programs of processes, but for what the look itself runs."""
+    """Yield the command line of each process that still exists."""
     for pid in pids:
         try:
             words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
@@ -99,21 +103,21 @@ def _names(pids: set[int]) -> Iterator[str]:
 
 
 def unlike(before: Host, after: Host) -> dict[str, list[str]]:
-    """What came and what went, by part."""
-    found: dict[str, list[str]] = {}
+    """Return the lines that were removed and added, for each part of a host's state."""
+    changes: dict[str, list[str]] = {}
     for part, was in before.items():
         gone = [f"- {line}" for line in was if line not in after[part]]
         come = [f"+ {line}" for line in after[part] if line not in was]
         if gone or come:
-            found[part] = gone + come
-    return found
+            changes[part] = gone + come
+    return changes
 
 
 def wait_as_before(hosts: Cluster, host: str, before: Host) -> None:
-    """Wait until a host is as it was: an engine tidies up for a moment after it has answered."""
+    """Wait until a host's state matches ``before``: an engine cleans up after responding."""
 
     def same() -> bool:
-        difference = unlike(before, look(hosts, host))
+        difference = unlike(before, snapshot(hosts, host))
         assert not difference, json.dumps(difference, indent=1)
         return True
 
@@ -124,8 +128,8 @@ def join(hosts: Cluster, host: str, role: str = "worker") -> None:
     hosts.swarmlet(host, "join", "--token", hosts.token(role), f"{hosts.address('m1')}:2377")
 
 
-def found(hosts: Cluster, defer: Defer) -> None:
-    """m1 makes a cluster, which ends with the test."""
+def init_cluster(hosts: Cluster, defer: Defer) -> None:
+    """Create a cluster on m1, and dissolve it when the test ends."""
     hosts.swarmlet("m1", "init")
     defer(dissolve, hosts)
 
@@ -138,7 +142,7 @@ def dissolve(hosts: Cluster) -> None:
 
 
 def use(hosts: Cluster, count: int) -> None:
-    """Tasks on every node, in networks of every kind, with published ports."""
+    """Run tasks on every node, in networks of every kind, with published ports."""
     hosts.docker("m1", "network", "create", "-d", "overlay", "red")
     hosts.docker("m1", "network", "create", "-d", "overlay", "--internal", "dark")
     words = ["--network", "red", "--network", "dark", "--publish", "8080:80"]
@@ -150,17 +154,17 @@ def use(hosts: Cluster, count: int) -> None:
 
 @pytest.mark.parametrize("bridge_nf", ["0", "1"])
 def test_a_worker_and_the_last_manager_leave_nothing(hosts, defer, bridge_nf):
-    """With tasks, networks and connections until the last moment."""
+    """The nodes have tasks and networks up to the moment at which they leave."""
     for host in hosts.hosts:
         key = f"net.bridge.bridge-nf-call-iptables={bridge_nf}"
         hosts.playground.run(host, "sysctl", "-qw", key)
-    before = {host: look(hosts, host) for host in hosts.hosts}
-    found(hosts, defer)
+    before = {host: snapshot(hosts, host) for host in hosts.hosts}
+    init_cluster(hosts, defer)
     join(hosts, "m2", "manager")
     join(hosts, "w1")
     use(hosts, 3)
     for host in hosts.hosts:
-        now = unlike(before[host], look(hosts, host))
+        now = unlike(before[host], snapshot(hosts, host))
         assert {"nft", "links", "routes", "settings", "network", "processes"} <= now.keys()
     hosts.swarmlet("w1", "leave")
     wait_as_before(hosts, "w1", before["w1"])
@@ -170,10 +174,10 @@ def test_a_worker_and_the_last_manager_leave_nothing(hosts, defer, bridge_nf):
     wait_as_before(hosts, "m1", before["m1"])
 
 
-def test_who_was_killed_before_leaves_nothing_either(hosts, defer):
-    """The daemon that leaves knows of what another one did only from disk and kernel."""
-    before = look(hosts, "w1")
-    found(hosts, defer)
+def test_leaving_after_a_daemon_crash_restores_the_host(hosts, defer):
+    """The new daemon has only the disk and the kernel to find what the old one set up."""
+    before = snapshot(hosts, "w1")
+    init_cluster(hosts, defer)
     join(hosts, "w1")
     use(hosts, 2)
     hosts.bounce_daemon("w1", kill=True)
@@ -181,9 +185,9 @@ def test_who_was_killed_before_leaves_nothing_either(hosts, defer):
     wait_as_before(hosts, "w1", before)
 
 
-def test_who_leaves_without_any_manager_leaves_nothing(hosts, defer):
-    before = look(hosts, "w1")
-    found(hosts, defer)
+def test_leaving_without_a_reachable_manager_restores_the_host(hosts, defer):
+    before = snapshot(hosts, "w1")
+    init_cluster(hosts, defer)
     join(hosts, "w1")
     use(hosts, 2)
     hosts.playground.stop_daemon("m1", kill=True)
@@ -192,9 +196,9 @@ def test_who_leaves_without_any_manager_leaves_nothing(hosts, defer):
 
 
 def test_a_node_that_was_removed_leaves_nothing(hosts, defer):
-    """By force, while it was silent; it learns of it when it comes back."""
-    before = look(hosts, "w1")
-    found(hosts, defer)
+    """The node is removed by force while it is down, and detects that when it returns."""
+    before = snapshot(hosts, "w1")
+    init_cluster(hosts, defer)
     join(hosts, "w1")
     use(hosts, 2)
     hosts.playground.stop_daemon("w1", kill=True)
@@ -207,9 +211,9 @@ def test_a_node_that_was_removed_leaves_nothing(hosts, defer):
 
 
 def test_a_join_that_fails_leaves_nothing(hosts, defer):
-    """A foreign token, a manager that does not answer, an address that is not this host's."""
-    before = look(hosts, "w1")
-    found(hosts, defer)
+    """The causes are a wrong token, an unreachable manager, and a foreign listen address."""
+    before = snapshot(hosts, "w1")
+    init_cluster(hosts, defer)
     good, where = hosts.token(), f"{hosts.address('m1')}:2377"
     wrong = good[:-1] + ("0" if good[-1] != "0" else "1")
     for words in (
@@ -221,10 +225,10 @@ def test_a_join_that_fails_leaves_nothing(hosts, defer):
         wait_as_before(hosts, "w1", before)
 
 
-def test_who_leaves_while_the_engine_is_away_takes_its_own_with_it(hosts, defer):
-    """Containers and the engine's networks stay; the next membership finds and ends them."""
-    before = look(hosts, "w1")
-    found(hosts, defer)
+def test_leaving_while_the_engine_is_down_removes_swarmlets_rules_and_devices(hosts, defer):
+    """Containers and the engine's networks stay until the node next joins a cluster."""
+    before = snapshot(hosts, "w1")
+    init_cluster(hosts, defer)
     join(hosts, "w1")
     use(hosts, 2)
     kill_engine(hosts, "w1")
@@ -238,7 +242,7 @@ def test_who_leaves_while_the_engine_is_away_takes_its_own_with_it(hosts, defer)
     start_engine(hosts, "w1")
     join(hosts, "w1")
     hosts.swarmlet("w1", "leave")
-    # An engine that was killed forgets shims that it had, with their ends of links.
+    # A killed engine loses track of its shims and their veth devices.
     lost = ("processes", "links", "addresses", "fdb", "ports", "settings", "namespaces")
     wait_as_before(hosts, "w1", {part: was for part, was in before.items() if part not in lost})
 
@@ -255,9 +259,9 @@ def start_engine(hosts: Cluster, host: str) -> None:
         hosts.playground.start(host)
 
 
-def test_a_cluster_that_lost_all_comes_back_from_its_backup(hosts, defer, tmp_path):
-    """With its services, secrets and tokens; its old worker is left alone until it joins anew."""
-    found(hosts, defer)
+def test_a_cluster_that_lost_all_managers_is_restored_from_a_backup(hosts, defer, tmp_path):
+    """Services, secrets and tokens return. The old worker keeps running until it rejoins."""
+    init_cluster(hosts, defer)
     join(hosts, "w1")
     hosts.wait_all_ready("m1", "w1")
     hosts.docker("m1", "secret", "create", "key", "-", stdin="sesame")
@@ -284,11 +288,11 @@ def test_a_cluster_that_lost_all_comes_back_from_its_backup(hosts, defer, tmp_pa
         container = task["Status"]["ContainerStatus"]["ContainerID"]
         assert hosts.engine("m1", "exec", container, "cat", "/run/secrets/key").stdout == "sesame"
     eventually(lambda: len(hosts.containers_on("m1", "web")) == 2, "what it ran before is gone")
-    # The worker finds its manager's address, and takes no orders from who is there now.
+    # The worker reaches its manager's address, but does not trust the restored cluster.
     eventually(
         lambda: "certificate-no-longer-trusted" in hosts.log("w1"), "w1 finds another cluster"
     )
-    assert old["Id"] in {one["Id"] for one in hosts.containers_on("w1", "web")}
+    assert old["Id"] in {container["Id"] for container in hosts.containers_on("w1", "web")}
     assert set(hosts.states()) == {"m1"}
     hosts.swarmlet("w1", "leave", "--force")
     hosts.swarmlet("w1", "join", "--token", before, f"{hosts.address('m1')}:2377")

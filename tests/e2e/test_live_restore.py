@@ -1,4 +1,4 @@
-"""Containers that outlive their engine (live-restore) stay what they were, and are looked after."""
+"""Containers that outlive their engine (live-restore) keep running and are still monitored."""
 
 import os
 import signal
@@ -14,9 +14,9 @@ CHECK = ("--health-interval=1s", "--health-retries=2", "--health-cmd")
 
 
 def test_health_is_checked_after_a_crash_of_the_engine(make_playground):
-    """Of one that was healthy, and of one that had just begun: old engines forget both."""
+    """For a healthy container and a starting one: old engines stop checking both."""
     playground = make_playground(
-        managers=1, workers=0, wish=PlaygroundOptions(engine_args=("--live-restore",))
+        managers=1, workers=0, options=PlaygroundOptions(engine_args=("--live-restore",))
     )
     cluster = Cluster(playground)
     cluster.create("old", *CHECK, "test ! -e /tmp/sick")
@@ -36,9 +36,11 @@ def test_health_is_checked_after_a_crash_of_the_engine(make_playground):
     cluster.engine("m1", "exec", fresh["Id"], "rmdir", "/tmp/well")
     cluster.engine("m1", "exec", fresh["Id"], "touch", "/tmp/well")
     cluster.wait_running("new", 1)
-    assert [one["Id"] for one in cluster.containers("old")] == [before["Id"]]
+    assert [container["Id"] for container in cluster.containers("old")] == [before["Id"]]
     cluster.engine("m1", "exec", before["Id"], "touch", "/tmp/sick")
     eventually(
-        lambda: [one["Id"] for one in cluster.containers("old")] not in ([], [before["Id"]]),
+        lambda: (
+            [container["Id"] for container in cluster.containers("old")] not in ([], [before["Id"]])
+        ),
         "the one that fell ill is replaced",
     )

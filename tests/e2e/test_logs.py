@@ -15,23 +15,23 @@ Json = Any
 #: Managers and workers of its playground.
 HOSTS = (2, 1)
 
-#: It says who it is on both streams, and then lives on.
+#: A command that writes a line to stdout and to stderr, and keeps running.
 TALK = ("sh", "-c", f"hostname; echo oops >&2; {FOREVER[2]}")
 
 
 @pytest.fixture(scope="module")
 def cluster(hosts):
-    """Tests only read ``web``, so it stays."""
+    """The module's cluster without clean-up, since tests only read the service ``web``."""
     return hosts
 
 
 @pytest.fixture(scope="module")
 def web(cluster):
-    """A service ``web`` with a task on each node: its hosts by its containers' names."""
+    """Run a service ``web`` with a task on each node; returns the hosts by container id."""
     cluster.create("web", "--replicas=3", "--replicas-max-per-node=1", command=TALK)
     cluster.wait_running("web", 3)
     wait_logged(cluster, "web", 2)
-    return {one["Id"][:12]: one["Host"] for one in cluster.containers("web")}
+    return {container["Id"][:12]: container["Host"] for container in cluster.containers("web")}
 
 
 def wait_logged(cluster, service, count):
@@ -51,18 +51,18 @@ def lines(text: str) -> list[str]:
 def test_any_manager_shows_the_logs_of_all_nodes(cluster, web):
     assert len(set(web.values())) == 3
     for manager in ("m1", "m2"):
-        said = cluster.docker(manager, "service", "logs", "web")
-        assert lines(said.stdout) == sorted(web)
-        assert lines(said.stderr) == ["oops"] * 3
-        for line in said.stdout.splitlines():
+        done = cluster.docker(manager, "service", "logs", "web")
+        assert lines(done.stdout) == sorted(web)
+        assert lines(done.stderr) == ["oops"] * 3
+        for line in done.stdout.splitlines():
             name, _, host = line.partition(" ")[0].partition("@")
             assert name.startswith("web.")
             assert host == web[line.rpartition("| ")[2]]
 
 
-def test_raw_tail_since_and_times(cluster, web):
-    said = cluster.docker("m1", "service", "logs", "--raw", "--timestamps", "web").stdout
-    (time, name), *_ = sorted(line.split() for line in said.splitlines())
+def test_service_logs_support_raw_tail_since_and_timestamps(cluster, web):
+    output = cluster.docker("m1", "service", "logs", "--raw", "--timestamps", "web").stdout
+    (time, name), *_ = sorted(line.split() for line in output.splitlines())
     assert time.endswith("Z")
     assert name in web
     assert cluster.docker("m1", "service", "logs", "--raw", "--tail=0", "web").stdout == ""
@@ -71,11 +71,11 @@ def test_raw_tail_since_and_times(cluster, web):
         assert len(shown.splitlines()) == count
 
 
-def test_our_own_client_names_tasks_shortly(cluster, web):
-    said = cluster.swarmlet("m2", "service", "logs", "web")
+def test_swarmlet_service_logs_prefix_lines_with_short_task_names(cluster, web):
+    done = cluster.swarmlet("m2", "service", "logs", "web")
     heads = {f"web.{t['Slot']}@{web[_container(t)]}": _container(t) for t in cluster.running("web")}
-    assert lines(said.stdout) == sorted(web)
-    assert {line.partition(" | ")[0].strip(): line[-12:] for line in said.stdout.splitlines()} == (
+    assert lines(done.stdout) == sorted(web)
+    assert {line.partition(" | ")[0].strip(): line[-12:] for line in done.stdout.splitlines()} == (
         heads
     )
     # Two streams, so either line may be the last one.
@@ -87,15 +87,15 @@ def _container(task: Json) -> str:
     return str(task["Status"]["ContainerStatus"]["ContainerID"][:12])
 
 
-def test_a_task_of_another_node(cluster, web):
-    said = [
+def test_logs_of_a_single_task_are_read_from_any_node(cluster, web):
+    outputs = [
         cluster.docker("m2", "service", "logs", "--raw", task["ID"]).stdout.strip()
         for task in cluster.running("web")
     ]
-    assert sorted(said) == sorted(web)
+    assert sorted(outputs) == sorted(web)
 
 
-def test_what_is_said_later_is_followed_and_by_whom_comes_later(cluster):
+def test_following_logs_includes_tasks_that_start_later(cluster):
     cluster.create("more", "--replicas=3", command=TALK)
     first = set(map(_container, cluster.wait_running("more", 3)))
     with Follower(cluster, "more") as follower:
@@ -106,32 +106,32 @@ def test_what_is_said_later_is_followed_and_by_whom_comes_later(cluster):
         assert sorted(later) == sorted(follower.shown())  # each once
 
 
-def test_a_terminals_lines(cluster):
+def test_logs_of_tasks_with_a_terminal_are_shown(cluster):
     cluster.create("tty", "--tty", "--replicas=2", command=("sh", "-c", f"hostname; {FOREVER[2]}"))
     cluster.wait_running("tty", 2)
     wait_logged(cluster, "tty", 1)
-    names = sorted(one["Id"][:12] for one in cluster.containers("tty"))
+    names = sorted(container["Id"][:12] for container in cluster.containers("tty"))
     shown = cluster.docker("m1", "service", "logs", "--raw", "tty").stdout
     assert sorted(shown.split()) == names
 
 
-def test_workers_say_whom_to_ask(cluster, web):
-    said = cluster.docker("w1", "service", "logs", "web", check=False)
-    assert "This node is not a swarm manager" in said.stderr
+def test_service_logs_on_a_worker_fail_with_not_a_manager(cluster, web):
+    done = cluster.docker("w1", "service", "logs", "web", check=False)
+    assert "This node is not a swarm manager" in done.stderr
 
 
-def test_a_node_that_is_lost_is_named(cluster, web):
-    """What can be read is shown, and the client's exit status tells that it is not all.
+def test_service_logs_report_a_node_that_is_down(cluster, web):
+    """The available logs are shown, with an error that says that some are missing.
 
     It is the last test, because the worker does not return.
     """
     cluster.playground.kill("w1")
     cluster.wait_state("w1", "down")
-    said = cluster.docker("m1", "service", "logs", "--raw", "--no-trunc", "web", check=False)
+    done = cluster.docker("m1", "service", "logs", "--raw", "--no-trunc", "web", check=False)
     there = {name for name, host in web.items() if host != "w1"}
-    assert there <= set(said.stdout.split())
-    assert "some logs could not be retrieved" in said.stderr
-    assert "is down" in said.stderr
+    assert there <= set(done.stdout.split())
+    assert "some logs could not be retrieved" in done.stderr
+    assert "is down" in done.stderr
 
 
 class Follower:
@@ -150,7 +150,7 @@ class Follower:
         self._seen = b""
 
     def shown(self) -> list[str]:
-        """The words that it has printed so far."""
+        """Return the words that the client has printed so far."""
         self._seen += self._output.read() or b""
         return self._seen.decode().split()
 

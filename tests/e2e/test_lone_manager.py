@@ -1,4 +1,4 @@
-"""A swarm of one, as tests of clients make it: `init` with any address, `leave --force`, again."""
+"""A single-node swarm as client test suites create it: `init`, `leave --force`, repeat."""
 
 import pytest
 from swarmlet.playground.playground import PlaygroundOptions
@@ -7,12 +7,12 @@ from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
-#: Nobody's (RFC 5737); a machine behind address translation has not the address that it advertises.
+#: An address that no host has (RFC 5737), like the public address of a machine behind NAT.
 ELSEWHERE = "203.0.113.7"
 
 
-def test_a_swarm_of_one_needs_no_address_of_its_own(make_playground):
-    playground = make_playground(managers=1, workers=0, wish=PlaygroundOptions(init=False))
+def test_a_single_node_swarm_may_advertise_an_address_it_does_not_have(make_playground):
+    playground = make_playground(managers=1, workers=0, options=PlaygroundOptions(init=False))
     with diagnosed(playground):
         cluster = Cluster(playground)
         for address in (ELSEWHERE, "eth0"):

@@ -22,14 +22,16 @@ FOREIGN = "SWMTKN-1-" + "1" * 50 + "-" + "a" * 25
 @pytest.fixture(scope="module")
 def hosts(make_shared_playground):
     """Five hosts with daemons, and no cluster yet."""
-    playground = make_shared_playground(managers=3, workers=2, wish=PlaygroundOptions(init=False))
+    playground = make_shared_playground(
+        managers=3, workers=2, options=PlaygroundOptions(init=False)
+    )
     with diagnosed(playground):
         yield Cluster(playground)
 
 
 @pytest.fixture
 def cluster(hosts):
-    """The five hosts as three managers and two workers, whatever the last test left."""
+    """The five hosts, restored to three managers and two workers after the previous test."""
     restore(hosts)
     return hosts
 
@@ -93,16 +95,16 @@ def leave(cluster: Cluster, host: str) -> None:
         cluster.docker(host, "swarm", "leave", "--force")
 
 
-def test_a_daemon_outside_of_any_cluster_says_so(hosts):
-    """Before init: the stock client's question has the stock answer, ours has advice."""
-    said = hosts.docker("m1", "node", "ls", check=False)
-    assert said.returncode == 1
-    assert "This node is not a swarm manager" in said.stderr
-    said = hosts.swarmlet("m1", "node", "ls", check=False)
-    assert said.returncode == 6
-    assert "swarmlet init" in said.stderr
-    said = hosts.docker("m1", "swarm", "leave", check=False)
-    assert "not part of a swarm" in said.stderr
+def test_cluster_commands_outside_of_a_cluster_fail_with_a_clear_error(hosts):
+    """The stock client gets Docker's error, and swarmlet's client also gets advice."""
+    done = hosts.docker("m1", "node", "ls", check=False)
+    assert done.returncode == 1
+    assert "This node is not a swarm manager" in done.stderr
+    done = hosts.swarmlet("m1", "node", "ls", check=False)
+    assert done.returncode == 6
+    assert "swarmlet init" in done.stderr
+    done = hosts.docker("m1", "swarm", "leave", check=False)
+    assert "not part of a swarm" in done.stderr
 
 
 def test_init_makes_a_cluster_of_one_that_runs_services(hosts):
@@ -127,7 +129,7 @@ def test_init_makes_a_cluster_of_one_that_runs_services(hosts):
     assert hosts.containers_on("m3", "one", running=False) == []
 
 
-def test_nodes_join_as_what_their_token_says(cluster):
+def test_nodes_join_in_the_role_of_their_token(cluster):
     """Three managers vote, two workers do not; any manager shows all of them."""
     for host in ("m1", "m2", "m3"):
         cluster.wait_voters("m1", "m2", "m3", at=host)
@@ -144,18 +146,18 @@ def test_nodes_join_as_what_their_token_says(cluster):
 def test_joining_twice_is_refused_and_changes_nothing(cluster):
     before = cluster.nodes()
     argv = ["--token", cluster.token(), cluster.address("m1")]
-    for said in (
+    for done in (
         cluster.swarmlet("w1", "join", *argv, check=False),
         cluster.docker("w1", "swarm", "join", *argv, check=False),
         cluster.docker("m2", "swarm", "init", check=False),
     ):
-        assert said.returncode != 0
-        assert "already part of a swarm" in said.stderr
+        assert done.returncode != 0
+        assert "already part of a swarm" in done.stderr
     assert cluster.nodes().keys() == before.keys()
 
 
 def test_each_wrong_token_has_its_own_clear_error(cluster):
-    """Malformed, of another cluster, replaced, unknown; no such address: five different answers."""
+    """The cases are a malformed, foreign, rotated and unknown token, and a wrong address."""
     cluster.swarmlet("w2", "leave")
     old = token(cluster, "worker")
     cluster.swarmlet("m2", "join-token", "--rotate", "worker")
@@ -186,8 +188,8 @@ def test_each_wrong_token_has_its_own_clear_error(cluster):
     eventually(lambda: cluster.states().get("w2") == "ready", "w2 is ready with the new token")
 
 
-def test_a_worker_that_leaves_takes_no_container_with_it_and_its_tasks_move(cluster):
-    """Its containers are gone, the node is down, its tasks run elsewhere; then rm forgets it."""
+def test_a_leaving_worker_removes_its_containers_and_its_tasks_move(cluster):
+    """The node is listed as down until it is removed."""
     cluster.create("web", "--replicas=5", HOST_NETWORK)
     cluster.wait_running("web", 5)
     cluster.swarmlet("w1", "leave")
@@ -200,13 +202,13 @@ def test_a_worker_that_leaves_takes_no_container_with_it_and_its_tasks_move(clus
     cluster.remove("web")
 
 
-def test_a_manager_leaves_by_force_only_and_the_others_keep_their_quorum(cluster):
-    for said in (
+def test_a_manager_needs_force_to_leave_and_the_others_keep_their_quorum(cluster):
+    for done in (
         cluster.docker("m2", "swarm", "leave", check=False),
         cluster.swarmlet("m2", "leave", check=False),
     ):
-        assert said.returncode != 0
-        assert "manager" in said.stderr
+        assert done.returncode != 0
+        assert "manager" in done.stderr
     assert cluster.voters() == {"m1", "m2", "m3"}
 
     cluster.swarmlet("m2", "leave", "--force", "--yes")
@@ -220,7 +222,7 @@ def test_a_manager_leaves_by_force_only_and_the_others_keep_their_quorum(cluster
     cluster.remove("still")
 
 
-def test_the_leader_itself_leaves_by_force(cluster):
+def test_the_cluster_keeps_working_after_its_leader_leaves_by_force(cluster):
     leader = cluster.wait_leader()
     other = cluster.other_managers(leader)[0]
     cluster.docker(leader, "swarm", "leave", "--force")
@@ -235,7 +237,7 @@ def test_the_leader_itself_leaves_by_force(cluster):
 
 
 def test_a_promoted_worker_votes_and_a_demoted_one_does_not(cluster):
-    """Five managers: all of them answer, and all of them count."""
+    """With five managers, each one serves the API and votes."""
     cluster.docker("m1", "node", "promote", "w1", "w2")
     assert cluster.voters() == set(cluster.hosts)
     cluster.wait_all_ready()
@@ -269,7 +271,7 @@ def test_a_demoted_leader_hands_over(cluster):
 
 
 def test_all_managers_may_get_other_addresses_at_once(cluster):
-    """Nobody knows where any of them is but the workers, whom they can dial."""
+    """Only the workers keep their addresses, so the managers find each other through them."""
     for host in cluster.managers:
         cluster.playground.renumber(host)
     for host in cluster.managers:
@@ -277,15 +279,15 @@ def test_all_managers_may_get_other_addresses_at_once(cluster):
     cluster.wait_all_ready()
 
 
-def test_the_lead_is_given_away_from_any_manager(cluster):
+def test_any_manager_can_transfer_the_leadership(cluster):
     leader = cluster.wait_leader()
-    to, asked = cluster.other_managers(leader)
-    assert cluster.swarmlet(asked, "node", "lead", to).stdout == f"Node {to} is the leader.\n"
-    assert cluster.leader(asked) == to
+    to, via = cluster.other_managers(leader)
+    assert cluster.swarmlet(via, "node", "lead", to).stdout == f"Node {to} is the leader.\n"
+    assert cluster.leader(via) == to
 
 
-def test_the_leader_is_removed_as_the_readme_says(cluster):
-    """Demote, leave, rm: each as soon as the one before has returned."""
+def test_the_leader_can_be_demoted_leave_and_be_removed_without_pauses(cluster):
+    """Each command starts as soon as the previous one has returned."""
     leader = cluster.wait_leader()
     other = cluster.other_managers(leader)[0]
     cluster.swarmlet(leader, "node", "demote", leader)
@@ -298,7 +300,7 @@ def test_the_leader_is_removed_as_the_readme_says(cluster):
 
 
 def test_a_manager_without_its_identity_does_not_start_and_loses_nothing(cluster):
-    """With its file back it is the manager that it was."""
+    """Once its identity file is restored, the node is a manager again."""
     playground = cluster.playground
     pem = playground.layout.host("m3").state_dir / "identity" / "node.pem"
     kept = pem.read_bytes()
@@ -316,25 +318,25 @@ def test_a_manager_without_its_identity_does_not_start_and_loses_nothing(cluster
 def test_the_last_manager_cannot_be_demoted(cluster):
     cluster.docker("m1", "node", "demote", "m2", "m3")
     cluster.wait_voters("m1")
-    said = cluster.docker("m1", "node", "demote", "m1", check=False)
-    assert said.returncode != 0
-    assert re.search("last manager", said.stderr), said.stderr
-    said = cluster.swarmlet("m1", "node", "demote", "m1", check=False)
-    assert said.returncode != 0
-    assert "last manager" in said.stderr
+    done = cluster.docker("m1", "node", "demote", "m1", check=False)
+    assert done.returncode != 0
+    assert re.search("last manager", done.stderr), done.stderr
+    done = cluster.swarmlet("m1", "node", "demote", "m1", check=False)
+    assert done.returncode != 0
+    assert "last manager" in done.stderr
     assert cluster.voters() == {"m1"}
 
 
-def test_a_ready_node_is_removed_by_force_only_and_learns_it(cluster):
-    """The removed node's daemon says so, its containers stop, and it can leave and join again."""
+def test_removing_a_ready_node_needs_force_and_stops_its_tasks(cluster):
+    """The removed node reports its removal, and can leave and join again."""
     cluster.create("web", "--replicas=5", HOST_NETWORK)
     cluster.wait_running("web", 5)
-    said = cluster.docker("m1", "node", "rm", "w2", check=False)
-    assert said.returncode != 0
-    assert "is not down and can't be removed" in said.stderr
-    said = cluster.docker("m1", "node", "rm", "--force", "m2", check=False)
-    assert said.returncode != 0
-    assert "must be demoted" in said.stderr
+    done = cluster.docker("m1", "node", "rm", "w2", check=False)
+    assert done.returncode != 0
+    assert "is not down and can't be removed" in done.stderr
+    done = cluster.docker("m1", "node", "rm", "--force", "m2", check=False)
+    assert done.returncode != 0
+    assert "must be demoted" in done.stderr
 
     cluster.docker("m1", "node", "rm", "--force", "w2")
 
@@ -354,8 +356,8 @@ def test_a_ready_node_is_removed_by_force_only_and_learns_it(cluster):
     cluster.remove("web")
 
 
-def test_a_dead_manager_is_demoted_removed_and_told_so_when_it_boots(cluster):
-    """It was off when it happened: on its return it is a member of nothing, and runs nothing."""
+def test_a_manager_removed_while_off_detects_its_removal_when_it_boots(cluster):
+    """The node then reports an error and removes its containers."""
     cluster.create("web", "--replicas=5", HOST_NETWORK)
     cluster.wait_running("web", 5)
     cluster.playground.kill("m3")
@@ -373,7 +375,7 @@ def test_a_dead_manager_is_demoted_removed_and_told_so_when_it_boots(cluster):
 
 
 def test_a_manager_on_an_old_copy_of_its_disk_stops_until_demoted_and_promoted(cluster, tmp_path):
-    """A backup is no way back: the others count on what was acknowledged after it was made."""
+    """The other managers rely on entries that it acknowledged after the copy was made."""
     leader = cluster.wait_leader()
     old = next(host for host in ("m3", "m2") if host != leader)
     directory = cluster.playground.layout.host(old).state_dir
@@ -425,7 +427,7 @@ def test_a_node_that_is_off_can_be_demoted_but_not_promoted(cluster):
     cluster.wait_all_ready()
     cluster.wait_all_ready()
     wait_role(cluster, "m3", is_manager=False)
-    # What managers noted of w1 since it was read fails nobody's change.
+    # A status change since the node was read does not make an update conflict.
     path = f"/nodes/{read['ID']}/update"
     changed = read["Spec"] | {"Labels": {"zone": "a"}}
     cluster.client("m1").post(path, changed, {"version": str(read["Version"]["Index"])})
@@ -439,7 +441,7 @@ def test_a_node_that_is_off_can_be_demoted_but_not_promoted(cluster):
 
 
 def test_a_join_that_cannot_listen_leaves_no_trace(cluster):
-    """The port is taken: the reason is told, and nothing of the cluster stays on the machine."""
+    """The port is in use. The error names it, and the host stays outside of any cluster."""
     leave(cluster, "w2")
     argv = ["--token", cluster.token(), "--advertise-addr", cluster.address("w2")]
     before = len(cluster.client("m1").get("/nodes"))
@@ -451,7 +453,7 @@ def test_a_join_that_cannot_listen_leaves_no_trace(cluster):
                 lambda: cluster.playground.run("w2", *listening, check=False).returncode == 0,
                 "the port is taken",
             )
-            said = cluster.swarmlet(
+            done = cluster.swarmlet(
                 "w2",
                 "join",
                 *argv,
@@ -461,8 +463,8 @@ def test_a_join_that_cannot_listen_leaves_no_trace(cluster):
             )
         finally:
             holder.kill()
-    assert said.returncode != 0
-    assert "cannot listen on 0.0.0.0:7946" in said.stderr
+    assert done.returncode != 0
+    assert "cannot listen on 0.0.0.0:7946" in done.stderr
     assert len(cluster.client("m1").get("/nodes")) == before
     cluster.bounce_daemon("w2")
     assert swarm(cluster, "w2")["LocalNodeState"] == "inactive"
@@ -470,23 +472,23 @@ def test_a_join_that_cannot_listen_leaves_no_trace(cluster):
     cluster.wait_all_ready()
 
 
-def test_two_clusters_do_not_mix(cluster):
+def test_a_join_token_of_another_cluster_is_refused(cluster):
     """A token of one cluster does not join the other."""
     cluster.swarmlet("w1", "leave")
     cluster.swarmlet("w1", "init", "--advertise-addr", cluster.address("w1"))
     cluster.swarmlet("w2", "leave")
     foreign = cluster.token("worker", "w1")
-    said = cluster.swarmlet("w2", "join", "--token", foreign, cluster.address("m1"), check=False)
-    assert said.returncode != 0
-    assert "this join token belongs to another cluster" in said.stderr
+    done = cluster.swarmlet("w2", "join", "--token", foreign, cluster.address("m1"), check=False)
+    assert done.returncode != 0
+    assert "this join token belongs to another cluster" in done.stderr
     cluster.swarmlet("w2", "join", "--token", foreign, cluster.address("w1"))
     assert set(cluster.nodes("w1")) == {"w1", "w2"}
     cluster.swarmlet("w2", "leave")
     cluster.swarmlet("w1", "leave", "--force", "--yes")
 
 
-def test_a_manager_whose_quorum_is_lost_for_good_goes_on_alone(cluster):
-    """The same cluster with all it knew, no container touched; who comes back is a worker."""
+def test_force_new_cluster_recovers_from_a_permanently_lost_quorum(cluster):
+    """State and containers are kept, and former managers return as workers."""
     refused = cluster.docker("m1", "swarm", "init", "--force-new-cluster", check=False)
     assert "have a quorum" in refused.stderr
     cluster.docker("m1", "secret", "create", "word", "-", stdin="x")
@@ -519,12 +521,12 @@ def test_a_manager_whose_quorum_is_lost_for_good_goes_on_alone(cluster):
     cluster.docker("m1", "secret", "rm", "word")
 
 
-def is_told_of_two(cluster: Cluster, host: str) -> bool:
+def reports_two_clusters(cluster: Cluster, host: str) -> bool:
     return "two clusters" in swarm(cluster, host)["Error"]
 
 
-def test_two_clusters_of_one_are_told_everywhere_until_one_is_given_up(cluster):
-    """The one that went on alone was off when the others came back: both have changes now."""
+def test_a_split_into_two_clusters_is_reported_until_one_is_given_up(cluster):
+    """The manager that forced a new cluster is off when the others return; both sides write."""
     cluster.playground.kill("m1", "m2")
     eventually(lambda: cluster.docker("m3", "swarm", "init", "--force-new-cluster"), "it is made")
     cluster.create("made-by-m3", "--replicas=0", host="m3")
@@ -538,7 +540,9 @@ def test_two_clusters_of_one_are_told_everywhere_until_one_is_given_up(cluster):
         if bounced:
             cluster.bounce_daemon("m1")
         for host in ("m1", "m2", "m3"):
-            eventually(partial(is_told_of_two, cluster, host), f"{host} tells of two clusters")
+            eventually(
+                partial(reports_two_clusters, cluster, host), f"{host} tells of two clusters"
+            )
     assert "two clusters" in cluster.swarmlet("m1", "node", "ls").stderr
     eventually(lambda: "split-cluster-detected" in cluster.log("m3"), "it is in the log")
     for host in ("m1", "m2"):

@@ -1,4 +1,4 @@
-"""The data path on five hosts with a real web server (nginx): no request is lost, ports, names."""
+"""The data path on five hosts with nginx: no lost requests, published ports, and DNS names."""
 
 import contextlib
 import json
@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker]
 #: Managers and workers of its playground.
 HOSTS = (3, 2)
 
-#: It says who asks and who answers, and ends a connection after some requests, as nginx does after
-#: a thousand by default: machines that test are slow.
+#: nginx responds with the client's address and its own hostname. It closes a connection after 20
+#: requests instead of 1,000, because test machines are slow.
 CONFIG: Final = """
 daemon off; worker_processes 1; error_log /dev/null; pid /tmp/nginx.pid;
 events { worker_connections 512; }
@@ -56,7 +56,7 @@ def equipped(hosts, tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def front(equipped, cluster):
-    """One network."""
+    """Create the overlay network ``front``."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "front")
 
 
@@ -66,15 +66,15 @@ def create(cluster: Cluster, name: str, *words: str, command: tuple[str, ...] = 
 
 
 def tasks_namespace(cluster: Cluster, service: str) -> list[str]:
-    """The words that bring a program into the network of a service's task."""
+    """Return a command prefix that runs a program in the network namespace of a service's task."""
     container = cluster.containers(service)[0]
     pid = cluster.inspect(container["Host"], container["Id"])["State"]["Pid"]
     return ["nsenter", "-t", str(pid), "-n"]
 
 
 def vip(cluster: Cluster, service: str) -> str:
-    found = cluster.client("m1").get(f"/services/{service}")["Endpoint"]["VirtualIPs"]
-    return str(found[0]["Addr"]).partition("/")[0]
+    addresses = cluster.client("m1").get(f"/services/{service}")["Endpoint"]["VirtualIPs"]
+    return str(addresses[0]["Addr"]).partition("/")[0]
 
 
 def busybox(cluster: Cluster, service: str, *words: str) -> str:
@@ -84,24 +84,24 @@ def busybox(cluster: Cluster, service: str, *words: str) -> str:
 
 
 def answer(address: str, port: int) -> list[str]:
-    """The client's address as the server saw it, and the server's name; nothing if none answers."""
+    """Return the client address that the server saw and its hostname, or [] on failure."""
     with (
         contextlib.suppress(OSError),
-        urllib.request.urlopen(f"http://{address}:{port}/", timeout=5) as said,
+        urllib.request.urlopen(f"http://{address}:{port}/", timeout=5) as response,
     ):
-        return str(said.read().decode()).split()
+        return str(response.read().decode()).split()
     return []
 
 
 def outside(cluster: Cluster, host: str) -> str:
-    """The address by which this machine reaches a host."""
+    """Return this machine's source address for connections to a host."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((cluster.address(host), 9))
         return str(probe.getsockname()[0])
 
 
 def updated(cluster: Cluster, *words: str) -> None:
-    """Update ``web`` and wait for the end, old containers included."""
+    """Update ``web``, and wait until the update is done and the old containers are gone."""
     cluster.docker("m1", "service", "update", "-d", "--quiet", *words, "web")
     eventually(
         lambda: (
@@ -131,8 +131,8 @@ def drained(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_no_request_is_lost(cluster):
-    """Through every node and from a task, with kept and with new connections, whatever is done."""
+def test_no_request_is_lost_during_updates_scaling_and_drains(cluster):
+    """Clients use every node and a task, with both kept-alive and new connections."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "back")
     create(cluster, "client", "--network=front", "--constraint=node.hostname==m1", command=IDLE)
     create(
@@ -159,8 +159,8 @@ def test_no_request_is_lost(cluster):
     assert min(outer.answered, inner.answered) > 100
 
 
-def test_ports_lead_to_tasks_however_they_are_published(cluster):
-    """A range, a number of the cluster's choice, on the task's node only, at one address."""
+def test_every_kind_of_published_port_reaches_its_task(cluster):
+    """The kinds are a range, an automatic port, host mode, and a port at one address."""
     where = cluster.address("w1")
     here = ("--constraint=node.hostname==w1", "--network=front")
     create(cluster, "web", "--publish=8000-8002:9000-9002", "--publish=80", *here)
@@ -177,17 +177,17 @@ def test_ports_lead_to_tasks_however_they_are_published(cluster):
                 f"{host}:{port} answers",
             )
             assert seen[0] == outside(cluster, host)
-        own, one = answer(cluster.address(host), 8004), answer(cluster.address(host), 8005)
-        assert (bool(own), bool(one)) == (host == "w1", host == "w1")
+        own, at_address = answer(cluster.address(host), 8004), answer(cluster.address(host), 8005)
+        assert (bool(own), bool(at_address)) == (host == "w1", host == "w1")
     assert answer(where, 8004)[0] == outside(cluster, "w1")
     words = ("service", "create", "-d", "--no-resolve-image", "--name=late", "--publish=8004:80")
-    said = cluster.docker("m1", *words, image.NAME, check=False)
-    assert "already in use by service 'own'" in said.stderr
+    done = cluster.docker("m1", *words, image.NAME, check=False)
+    assert "already in use by service 'own'" in done.stderr
     assert f"{where}:8005->80/tcp" in cluster.swarmlet("m1", "service", "endpoints", "one").stdout
 
 
-def test_endpoints_tell_how_many_connections_a_task_has(cluster):
-    """Wherever it runs, and by whichever node they came."""
+def test_service_endpoints_count_each_tasks_connections(cluster):
+    """Connections count whichever node runs the task, and whichever node they entered by."""
     create(cluster, "web", "--replicas=2", "--publish=8080:80", "--network=front")
     cluster.wait_running("web", 2)
     place = (cluster.address("m2"), 8080)
@@ -195,8 +195,8 @@ def test_endpoints_tell_how_many_connections_a_task_has(cluster):
     assert answer(*place)
 
     def shown() -> list[int]:
-        said = cluster.swarmlet("m3", "--format=json", "service", "endpoints", "web").stdout
-        rows = map(json.loads, said.splitlines())
+        output = cluster.swarmlet("m3", "--format=json", "service", "endpoints", "web").stdout
+        rows = map(json.loads, output.splitlines())
         return [int(row["Connections"]) for row in rows if row["State"] == "serving"]
 
     eventually(lambda: shown() == [0, 0], "nobody is connected")
@@ -206,7 +206,7 @@ def test_endpoints_tell_how_many_connections_a_task_has(cluster):
         eventually(lambda: sum(shown()) == 5, "five are connected")
 
 
-def test_weights_and_stickiness(cluster):
+def test_sticky_clients_keep_one_task_and_weight_zero_gets_no_traffic(cluster):
     create(
         cluster, "web", "--replicas=3", "--network=front", "--publish=8080:80",
         "--label=swarmlet.lb.sticky=client-ip",
@@ -228,8 +228,8 @@ def test_weights_and_stickiness(cluster):
     eventually(lambda: answer(places[0], 8081), "it answers with a weight")
 
 
-def test_names_of_all_kinds(cluster):
-    """As a task's own program asks for them, on another node than those who are meant."""
+def test_service_alias_task_and_reverse_names_resolve_in_a_task(cluster):
+    """The lookups come from a task on another node than their targets."""
     away = "--constraint=node.role==worker"
     create(cluster, "web", "--replicas=2", "--network=name=front,alias=Shop", away)
     create(cluster, "rr", "--replicas=2", "--network=front", "--endpoint-mode=dnsrr", away)
@@ -242,8 +242,8 @@ def test_names_of_all_kinds(cluster):
     address = vip(cluster, "web")
 
     def looked_up(name: str) -> set[str]:
-        said = busybox(cluster, "plain", "nslookup", name).partition("\n\n")[2]
-        return {line.split()[1] for line in said.splitlines() if line.startswith("Address")}
+        output = busybox(cluster, "plain", "nslookup", name).partition("\n\n")[2]
+        return {line.split()[1] for line in output.splitlines() if line.startswith("Address")}
 
     def addresses(service: str) -> set[str]:
         return {
@@ -263,7 +263,7 @@ def test_names_of_all_kinds(cluster):
         assert busybox(cluster, asker, "wget", "-q", "-O", "-", "http://web/").split(), asker
 
 
-def test_a_full_network_says_so_on_the_task(cluster):
+def test_a_task_reports_that_its_network_has_no_free_address(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "--subnet=10.81.0.0/29", "tiny")
     create(cluster, "web", "--replicas=5", "--network=tiny", command=IDLE)
     eventually(lambda: len(cluster.running("web")) == 4, "four of five run")

@@ -1,6 +1,6 @@
-"""Networks as the stock client (and ours) makes, shows and removes them: what managers decide.
+"""Creating, inspecting and removing networks with both clients.
 
-Whether packets flow is another file's business.
+test_overlay.py and test_mesh.py test their traffic.
 """
 
 import json
@@ -55,8 +55,8 @@ def shown(cluster: Cluster, kind: str, name: str, template: str) -> str:
     return cluster.docker("m1", kind, "inspect", "--format", template, name).stdout.strip()
 
 
-def test_a_network_is_made_shown_and_removed(cluster):
-    """Beside those of the engine, and known by the same name to our command line."""
+def test_an_overlay_network_is_created_listed_and_removed(cluster):
+    """It is listed beside the engine's own networks, by both clients."""
     # No random identifier begins like a name with a hyphen.
     made = cluster.docker(
         *("m1", "network", "create", "-d", "overlay", "--subnet", "10.80.0.0/24"),
@@ -77,8 +77,8 @@ def test_a_network_is_made_shown_and_removed(cluster):
     )
 
 
-def test_the_engines_own_networks_are_its_business(cluster):
-    """On a manager and on a worker; a worker makes no overlay, and says so in Docker's words."""
+def test_local_networks_go_to_the_engine_and_a_worker_refuses_overlays(cluster):
+    """The worker's refusal has Docker's error message."""
     for host in ("m1", "w1"):
         cluster.docker(host, "network", "create", "mine")
         assert "mine" in names(cluster, host)
@@ -88,7 +88,7 @@ def test_the_engines_own_networks_are_its_business(cluster):
     assert "Cannot create a multi-host network from a worker node" in refused.stderr
 
 
-def test_wrong_networks_are_refused_in_words(cluster):
+def test_invalid_networks_are_refused_with_a_clear_message(cluster):
     def refused(*words: str) -> str:
         return cluster.docker("m1", "network", "create", *words, check=False).stderr
 
@@ -102,7 +102,7 @@ def test_wrong_networks_are_refused_in_words(cluster):
     assert names(cluster, "m1", "-f", "driver=overlay") == ["ingress"]
 
 
-def test_a_network_in_use_stays_and_its_user_is_named(cluster):
+def test_removing_a_network_in_use_fails_and_names_the_service(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "ov")
     cluster.create("web", "--network", "ov")
     refused = cluster.docker("m1", "network", "rm", "ov", check=False)
@@ -124,15 +124,15 @@ def test_containers_have_the_mtu_of_their_network(cluster):
         assert cluster.engine(host, *words).stdout.strip() == "1400"
 
 
-#: Listens at a port for as long as it is let.
+#: A program that listens on a port until its stdin closes.
 LISTEN = (
     "import socket, sys; server = socket.create_server(('', int(sys.argv[1]))); print(flush=True); "
 )
 LISTEN += "sys.stdin.read()"
 
 
-def test_a_port_of_another_nodes_program_is_not_taken_without_a_word(cluster):
-    """That of ssh is refused; to take another one is warned of, and the doctor names it."""
+def test_publishing_a_port_that_a_host_program_uses_is_refused_or_warned_of(cluster):
+    """The ssh port is refused. Another port gives a warning, and the doctor reports it."""
     netns = cluster.playground.layout.host("w1").netns
     with ExitStack() as programs:
         for port in ("22", "18081"):
@@ -151,7 +151,7 @@ def test_a_port_of_another_nodes_program_is_not_taken_without_a_word(cluster):
         assert "18081/tcp" in cluster.swarmlet("m1", *only).stdout
 
 
-def test_services_show_their_addresses_and_ports_and_a_taken_port_its_owner(cluster):
+def test_services_show_their_addresses_and_ports_and_a_port_conflict_names_the_owner(cluster):
     network = cluster.docker(
         "m1", "network", "create", "-d", "overlay", "--subnet", "10.80.0.0/24", "ov"
     ).stdout.strip()
@@ -171,8 +171,8 @@ def test_services_show_their_addresses_and_ports_and_a_taken_port_its_owner(clus
     [task] = eventually(lambda: cluster.running("web"), "web runs")
     assert task["NetworksAttachments"][0]["Addresses"] == ["10.80.0.3/24"]
     verbose = cluster.docker("m1", "network", "inspect", "-v", "ov").stdout
-    found = json.loads(verbose)[0]["Services"]["web"]
-    assert (found["VIP"], found["Tasks"][0]["EndpointIP"]) == ("10.80.0.2", "10.80.0.3")
+    details = json.loads(verbose)[0]["Services"]["web"]
+    assert (details["VIP"], details["Tasks"][0]["EndpointIP"]) == ("10.80.0.2", "10.80.0.3")
     rows = cluster.swarmlet("m1", "service", "endpoints", "web").stdout.splitlines()
     assert [row.split()[1] for row in rows[1:]] == [
         "10.80.0.2",
@@ -214,7 +214,7 @@ def test_stock_stack_deploy_makes_networks_and_changes_nothing_the_second_time(c
 
 
 def test_our_stack_deploy_agrees_with_the_stock_one(cluster, compose):
-    """What one deployed the other finds unchanged, networks included; rm takes them along."""
+    """A stack that docker deployed is unchanged for swarmlet, whose rm removes its networks."""
     cluster.docker("m1", "stack", "deploy", "--resolve-image=never", "-c", compose, "shop")
     before = {n["Name"]: n["Id"] for n in overlays(cluster)}
     done = cluster.swarmlet("m1", "stack", "deploy", "--resolve-image=never", "-c", compose, "shop")

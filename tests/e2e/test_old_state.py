@@ -21,7 +21,7 @@ def container_ids(cluster: Cluster, host: str, service: str) -> set[str]:
 
 
 def test_the_only_manager_stops_on_an_old_copy_of_its_disk_until_it_is_forced(hosts, tmp_path):
-    """The worker knows a later state, so its containers stay until an operator decides."""
+    """The worker has seen a later state, so its containers stay until an operator decides."""
     cluster, on_worker = hosts, "--constraint=node.role==worker"
     directory = cluster.playground.layout.host("m1").state_dir
     cluster.create("early", HOST_NETWORK, on_worker)
@@ -53,7 +53,7 @@ def test_the_only_manager_stops_on_an_old_copy_of_its_disk_until_it_is_forced(ho
     cluster.remove("early")
 
 
-def test_a_log_that_was_set_aside_starts_a_cluster_that_has_its_secret(hosts):
+def test_a_raft_log_set_aside_at_demotion_restores_a_cluster_with_its_secret(hosts):
     """The only other manager is lost after the demotion. This test leaves the cluster broken."""
     cluster = hosts
     directory = cluster.playground.layout.host("w1").state_dir

@@ -1,4 +1,4 @@
-"""The data path on real engines: names, virtual addresses, the mesh, and what must not pass."""
+"""The data path on real engines: names, virtual addresses, the routing mesh, and isolation."""
 
 import http.client
 import socket
@@ -17,8 +17,8 @@ from tests.e2e.crowd import Crowd
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
-#: A web server that says who asked and who answers. Told to end it answers what is under way first,
-#: as servers do that care for their clients. /name has only the second part, and costs no shell.
+#: A web server that responds with the client's address and its hostname, and serves for a second
+#: after SIGTERM. /name has only the hostname, and starts no shell.
 SERVER: Final = (
     "sh",
     "-c",
@@ -30,7 +30,7 @@ httpd -f -p 80 -h /www &
 trap 'sleep 1; kill $!; exit 0' TERM
 wait""",
 )
-#: It is healthy when it answers.
+#: Options for a health check that requests a page from the server.
 HEALTHY: Final = (
     "--health-cmd=wget -q -O /dev/null http://127.0.0.1/name",
     "--health-interval=1s",
@@ -41,14 +41,14 @@ HEALTHY: Final = (
 @pytest.fixture(scope="module", params=ENGINES)
 def hosts(make_shared_playground, request):
     """A manager and two workers."""
-    wish = PlaygroundOptions(engines=engines_of(request.param))
-    playground = make_shared_playground(managers=1, workers=2, wish=wish)
+    options = PlaygroundOptions(engines=engines_of(request.param))
+    playground = make_shared_playground(managers=1, workers=2, options=options)
     with diagnosed(playground):
         yield Cluster(playground)
 
 
 def who(address: str, port: int, path: str = "/cgi-bin/who") -> tuple[str, str]:
-    """Ask a server: the client's address as it saw it, and its own name. Raises OSError."""
+    """Request the client address that a server sees, and its hostname. Raises OSError."""
     with closing(http.client.HTTPConnection(address, port, timeout=5)) as connection:
         connection.request("GET", path)
         answer = connection.getresponse()
@@ -57,7 +57,7 @@ def who(address: str, port: int, path: str = "/cgi-bin/who") -> tuple[str, str]:
 
 
 def answer_of(address: str, port: int) -> tuple[str, str] | None:
-    """As :func:`who`; None when nothing answers."""
+    """Return the client address and the hostname from a server, or None on failure."""
     try:
         return who(address, port)
     except (OSError, http.client.HTTPException, ValueError):
@@ -65,30 +65,30 @@ def answer_of(address: str, port: int) -> tuple[str, str] | None:
 
 
 def run_in(cluster: Cluster, service: str, *argv: str, at: int = 0) -> str:
-    """Run a command in a container of a service; what it wrote."""
+    """Run a command in a container of a service; returns its output."""
     container = sorted(cluster.containers(service), key=lambda c: c["Names"])[at]
     return cluster.engine(container["Host"], "exec", container["Id"], *argv, check=False).stdout
 
 
 def gets(cluster: Cluster, service: str, url: str) -> str:
-    """What a container of a service gets from a web server, "" when nothing."""
+    """Fetch a URL from inside a service's container; returns the body, or "" on failure."""
     return run_in(cluster, service, "timeout", "5", "wget", "-q", "-O", "-", url).strip()
 
 
 def servers(cluster: Cluster, service: str, url: str, *, times: int, at: int) -> list[str]:
-    """The names of the servers that answer so many requests from a container of a service."""
+    """Send ``times`` requests from a service's container; returns the responding hostnames."""
     script = f"for _ in $(seq {times}); do timeout 5 wget -q -O - '{url}'; done"
     answers = run_in(cluster, service, "sh", "-c", script, at=at).splitlines()
     return [answer.split()[1] for answer in answers]
 
 
 def vip(cluster: Cluster, service: str) -> str:
-    found = cluster.client("m1").get(f"/services/{service}")["Endpoint"]["VirtualIPs"]
-    return str(found[0]["Addr"]).partition("/")[0]
+    addresses = cluster.client("m1").get(f"/services/{service}")["Endpoint"]["VirtualIPs"]
+    return str(addresses[0]["Addr"]).partition("/")[0]
 
 
 def outside(cluster: Cluster, host: str) -> str:
-    """The address by which this machine reaches a host: what servers shall see."""
+    """Return this machine's source address for connections to a host."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((cluster.address(host), 9))
         return str(probe.getsockname()[0])
@@ -123,13 +123,13 @@ class Visitor(Crowd):
                 self.failures.append(f"{place}: {exc!r}")
 
     def wait_for(self, more: int) -> None:
-        """Wait until so many more requests were answered."""
+        """Wait until ``more`` further requests have succeeded."""
         goal = self.answered.total() + more
         eventually(lambda: self.answered.total() >= goal, f"{goal} requests are answered")
 
 
 def test_tasks_reach_each_other_and_services_by_name(cluster):
-    """On whatever node they are; a name is its service's virtual address."""
+    """A service's name resolves to its virtual address, on every node."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "front")
     cluster.create("web", "--replicas=3", "--network=front", command=SERVER)
     cluster.create("client", "--mode=global", "--network=front")
@@ -154,8 +154,8 @@ def test_tasks_reach_each_other_and_services_by_name(cluster):
         assert gets(cluster, "client", f"http://{address}/cgi-bin/who")
 
 
-def test_a_published_port_answers_on_every_node_and_shows_the_client(cluster):
-    """Also on the nodes without a task; the server sees who really asks."""
+def test_a_published_port_works_on_every_node_and_keeps_the_client_address(cluster):
+    """This includes nodes that run no task of the service."""
     cluster.create(
         "web", "--replicas=1", "--publish=8080:80", "--constraint=node.role==worker",
         command=SERVER,
@@ -181,7 +181,7 @@ def test_a_published_port_without_a_task_refuses_at_once(cluster):
 
 
 def test_networks_do_not_reach_each_other(cluster):
-    """Neither by address nor by name, and unpublished ports not from outside either."""
+    """Services in another network are unreachable by task address, virtual address and name."""
     for name in ("front", "back"):
         cluster.docker("m1", "network", "create", "-d", "overlay", name)
     cluster.create("web", "--replicas=2", "--network=front", command=SERVER)
@@ -214,8 +214,8 @@ def test_a_task_in_two_networks_reaches_both(cluster):
             assert run_in(cluster, "both", "timeout", "5", "wget", "-q", "-O", "-", url, at=at)
 
 
-def test_a_task_reaches_a_published_port_whose_backend_knows_nothing_of_its_network(cluster):
-    """Stack calls stack: the backend's node has no task in the caller's network."""
+def test_a_task_reaches_a_published_port_of_a_service_in_another_network(cluster):
+    """The backend's node has no task in the caller's network."""
     for name in ("front", "back"):
         cluster.docker("m1", "network", "create", "-d", "overlay", name)
     cluster.create(
@@ -230,8 +230,8 @@ def test_a_task_reaches_a_published_port_whose_backend_knows_nothing_of_its_netw
         eventually(partial(gets, cluster, "caller", url), f"by the address of {host}")
 
 
-def test_an_outage_of_the_daemon_is_not_noticed(cluster):
-    """Names and packets go on while it is stopped, and when it is back."""
+def test_traffic_and_dns_continue_while_the_daemon_is_down(cluster):
+    """No request fails while the daemon is killed and started again."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "front")
     cluster.create(
         "web", "--replicas=3", "--network=front", "--publish=8082:80", *HEALTHY, command=SERVER
@@ -251,8 +251,8 @@ def test_an_outage_of_the_daemon_is_not_noticed(cluster):
     assert visitor.failures == []
 
 
-def test_an_engine_may_be_replaced_by_another_release(cluster):
-    """In place, up and down. Its tasks answer other nodes through the networks that it finds."""
+def test_tasks_stay_reachable_after_an_engine_upgrade_and_downgrade(cluster):
+    """The new engine takes over the networks of the old one."""
     record = cluster.playground.record
     if "m1" not in record.engines:
         pytest.skip("only for the variant with two engines")
@@ -271,8 +271,7 @@ def test_an_engine_may_be_replaced_by_another_release(cluster):
         eventually(partial(answer_of, cluster.address("m1"), 8086), f"m1 leads to it on {program}")
 
 
-def test_what_somebody_destroyed_comes_back(cluster):
-    """A flushed ruleset, a deleted route."""
+def test_flushed_rules_and_a_deleted_vxlan_device_are_restored(cluster):
     cluster.create("web", "--replicas=3", "--publish=8083:80", command=SERVER)
     cluster.wait_running("web", 3)
     place = (cluster.address("w1"), 8083)

@@ -1,4 +1,4 @@
-"""What is not the cluster's goes to the local engine: the stock client notices nothing."""
+"""Requests that do not concern the cluster pass through to the local engine unchanged."""
 
 import os
 import subprocess
@@ -21,8 +21,8 @@ def cluster(make_shared_playground):
             yield Cluster(playground)
 
 
-def test_run_prints_and_hands_over_the_exit_status(cluster):
-    """On a worker too: only the cluster's part needs a manager."""
+def test_docker_run_passes_output_and_exit_status_through(cluster):
+    """This works on a worker too, since only cluster commands need a manager."""
     for host in ("m1", "w1"):
         done = cluster.docker(
             host, "run", "--rm", IMAGE, "sh", "-c", "echo out; echo err >&2; exit 7", check=False
@@ -36,7 +36,7 @@ def test_standard_input_reaches_a_container(cluster):
     assert done.stdout == text
 
 
-def test_ps_logs_exec_cp_and_rm_of_a_container(cluster):
+def test_ps_logs_exec_and_rm_work_for_a_local_container(cluster):
     cluster.docker("w1", "run", "-d", "--name=box", IMAGE, "sh", "-c", "echo hello; sleep 1000")
     assert "box" in cluster.docker("w1", "ps", "--format={{.Names}}").stdout.split()
     eventually(lambda: cluster.docker("w1", "logs", "box").stdout == "hello\n", "its log")
@@ -48,15 +48,14 @@ def test_ps_logs_exec_cp_and_rm_of_a_container(cluster):
     assert cluster.docker("w1", "inspect", "box", check=False).returncode == 1
 
 
-def test_exec_with_a_terminal(cluster):
-    """`exec -it` of the stock client on a pseudo terminal: a shell that sees a terminal."""
+def test_docker_exec_gives_a_local_container_a_terminal(cluster):
     cluster.docker("m1", "run", "-d", "--name=shell", IMAGE, *FOREVER)
     assert exit_status_of_a_shell(cluster, "m1", "shell") == 5
     cluster.docker("m1", "rm", "-f", "shell")
 
 
 def test_containers_of_tasks_are_ordinary_containers(cluster):
-    """Their names and labels are Docker's, so every tool finds them: logs, exec, top."""
+    """They have Docker Swarm's names and labels, so existing tools find them."""
     cluster.create("web", "--constraint=node.role==worker", "--container-label=a=b")
     [task] = cluster.wait_running("web", 1)
     name = f"web.1.{task['ID']}"
@@ -69,8 +68,8 @@ def test_containers_of_tasks_are_ordinary_containers(cluster):
     cluster.remove("web")
 
 
-def test_the_same_from_elsewhere_with_a_certificate(cluster, tmp_path):
-    """Streams, terminals and large bodies through TLS; the daemon's restart changes nothing."""
+def test_engine_commands_work_over_tcp_with_a_client_certificate(cluster, tmp_path):
+    """Covers streams, terminals and large bodies, and a restart of the daemon."""
     certs = tmp_path / "certs"
     cluster.swarmlet("m1", "client", "create", "ci", "--out", str(certs))
     host = f"tcp://{cluster.address('m1')}:2376"

@@ -1,4 +1,4 @@
-"""Images from a registry: the digest is recorded once, and every node runs it; logins go along."""
+"""Images from a registry: every node runs the recorded digest, and receives the login."""
 
 import json
 
@@ -29,7 +29,7 @@ def cluster(make_shared_playground):
 
 @pytest.fixture(autouse=True)
 def nobody(tmp_path, monkeypatch):
-    """Nobody is logged in anywhere, whoever runs the tests."""
+    """Use an empty Docker config, so that the user's registry logins have no effect."""
     monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "nobody"))
 
 
@@ -39,7 +39,7 @@ def image_of(cluster: Cluster, service: str) -> str:
 
 
 def words(cluster: Cluster, service: str, count: int) -> set[str]:
-    """What the containers of a service have in /word, once all tasks have its present image."""
+    """Wait until all tasks have the service's current image; returns their /word contents."""
     eventually(
         lambda: (
             {task["Spec"]["ContainerSpec"]["Image"] for task in cluster.wanted(service)}
@@ -55,47 +55,47 @@ def words(cluster: Cluster, service: str, count: int) -> set[str]:
 
 
 def test_every_node_runs_the_recorded_digest_though_the_tag_moved(cluster, tmp_path):
-    """Our command line and the stock one alike; an update asks anew, a redeployment need not."""
+    """For both clients. An update resolves the tag again; --resolve-image=changed does not."""
     with registry.running(cluster.playground.record.gateway, tmp_path) as reg:
         image = f"{reg.address}/app:v1"
-        one = reg.push(cluster, "app:v1", "one")
+        first = reg.push(cluster, "app:v1", "one")
         options = ("-d", "--replicas-max-per-node=1", image, *FOREVER)
         assert not cluster.swarmlet("m1", "service", "create", "--name=ours", *options).stderr
-        said = cluster.docker("m1", "service", "create", "--name=stock", *options)
-        assert "could not be accessed" not in said.stderr
+        done = cluster.docker("m1", "service", "create", "--name=stock", *options)
+        assert "could not be accessed" not in done.stderr
         file = tmp_path / "stack.yml"
         file.write_text(STACK.format(image=image))
         deploy = ("stack", "deploy", "-d", "-c", str(file), "shop")
         cluster.swarmlet("m1", *deploy)
         services = ("ours", "stock", "shop_app")
-        assert {image_of(cluster, name) for name in services} == {f"{image}@{one}"}
+        assert {image_of(cluster, name) for name in services} == {f"{image}@{first}"}
         started = {c["Id"] for name in services for c in cluster.wait_containers(name, 1)}
 
-        two = reg.push(cluster, "app:v1", "two")
-        assert two != one
+        second = reg.push(cluster, "app:v1", "two")
+        assert second != first
         for name in ("ours", "stock"):
             cluster.swarmlet("m1", "service", "scale", "-d", f"{name}=3")
             assert words(cluster, name, 3) == {"one"}
-        said = cluster.swarmlet("m1", *deploy, "--resolve-image=changed")
-        assert "unchanged" in said.stderr
+        done = cluster.swarmlet("m1", *deploy, "--resolve-image=changed")
+        assert "unchanged" in done.stderr
         assert started <= {c["Id"] for c in cluster.containers()}
 
         update = ("service", "update", "-d", "--replicas=1", "--image", image, "ours")
         cluster.swarmlet("m1", *update)
-        assert image_of(cluster, "ours") == f"{image}@{two}"
+        assert image_of(cluster, "ours") == f"{image}@{second}"
         eventually(lambda: words(cluster, "ours", 1) == {"two"}, "the update asked anew")
         assert words(cluster, "stock", 3) == {"one"}
 
     [app] = cluster.containers("shop_app")
-    said = cluster.swarmlet("m1", *deploy)  # the registry is gone: what runs goes on
-    assert said.stderr.count(f"image {image} could not be accessed on a registry") == 1
-    assert "unchanged" in said.stderr
+    done = cluster.swarmlet("m1", *deploy)  # the registry is gone: what runs goes on
+    assert done.stderr.count(f"image {image} could not be accessed on a registry") == 1
+    assert "unchanged" in done.stderr
     assert [c["Id"] for c in cluster.containers("shop_app")] == [app["Id"]]
     cluster.remove_all()
 
 
 def test_a_login_reaches_the_nodes_that_pull(cluster, tmp_path, monkeypatch):
-    """Without it neither the digest nor the image is to be had."""
+    """Without the login, both resolving the digest and pulling the image fail."""
     with registry.running(cluster.playground.record.gateway, tmp_path, login=True) as reg:
         image = f"{reg.address}/private:v1"
         folder = reg.login(tmp_path / "somebody")
@@ -103,8 +103,8 @@ def test_a_login_reaches_the_nodes_that_pull(cluster, tmp_path, monkeypatch):
         digest = reg.push(cluster, "private:v1", "secret")
         create = ("service", "create", "-d", "--mode=global")
 
-        said = cluster.swarmlet("m1", *create, "--name=denied", image, *FOREVER)
-        assert said.stderr.count("could not be accessed on a registry") == 1
+        done = cluster.swarmlet("m1", *create, "--name=denied", image, *FOREVER)
+        assert done.stderr.count("could not be accessed on a registry") == 1
         assert image_of(cluster, "denied") == image
         eventually(
             lambda: any(
@@ -126,7 +126,7 @@ def test_a_login_reaches_the_nodes_that_pull(cluster, tmp_path, monkeypatch):
         assert not any(has_on_disk(cluster, host, kept) for host in cluster.hosts)
         reg.push(cluster, "private:v2", "newer")
         monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path / "nobody"))
-        newer = f"{reg.address}/private:v2"  # whoever changes a service need not know its login
+        newer = f"{reg.address}/private:v2"  # the update is made without the login
         change = ("--update-parallelism=0", "--image", newer, "ours")
         cluster.docker("m1", "service", "update", "-d", *change)
         eventually(lambda: words(cluster, "ours", 3) == {"newer"}, "nodes pull with the old login")

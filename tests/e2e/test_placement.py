@@ -38,7 +38,7 @@ def test_a_drain_and_a_rebalance_lose_no_request(cluster):
     assert visitors.failures == []
 
 
-def test_the_settings_of_the_cluster_survive_the_stock_client_and_move_tasks(cluster, defer):
+def test_rebalance_settings_survive_docker_swarm_update_and_move_tasks(cluster, defer):
     defer(cluster.swarmlet, "m1", "update", "--prefer-nodes=", "--rebalance-after=off")
     cluster.swarmlet(
         "m1", "update", "--prefer-nodes=node.labels.speed==fast", "--rebalance-after=1s"

@@ -35,24 +35,24 @@ FAKE_DAEMON = PlaygroundOptions(daemon=(sys.executable, swarmletd.__file__))
 
 @pytest.fixture(scope="module")
 def lab(make_shared_playground):
-    """Two hosts with engines only; a test that changes one puts it back."""
-    return make_shared_playground(managers=1, workers=1, wish=ENGINES_ONLY)
+    """A shared playground of two hosts without daemons. Tests must undo their changes."""
+    return make_shared_playground(managers=1, workers=1, options=ENGINES_ONLY)
 
 
 @pytest.fixture(scope="module")
 def lone(make_shared_playground):
     """One host with a fake daemon; each test leaves it running, without containers."""
-    return make_shared_playground(managers=1, workers=0, wish=FAKE_DAEMON)
+    return make_shared_playground(managers=1, workers=0, options=FAKE_DAEMON)
 
 
 def traces(site: PlaygroundLayout) -> dict[str, list[str]]:
-    """Everything on this machine that carries a playground's name, by kind."""
+    """Return everything on this machine that belongs to a playground, by kind."""
     mounts = Path("/proc/self/mountinfo").read_text().splitlines()
     rules = [line for f in ("ip", "ip6") for line in machine.run([f"{f}tables", "-S"]).splitlines()]
     tables = machine.run(["nft", "list", "tables"]).splitlines()
     folders = [site.run_dir, site.data_dir, site.state_file]
     groups = [root / site.cgroup for root, _ in cgroups.hierarchies()]
-    found = {
+    by_kind = {
         "links": machine.links(site),
         "namespaces": machine.namespaces(site),
         "mounts": [line for line in mounts if f"/{site.name}/" in line],
@@ -61,20 +61,20 @@ def traces(site: PlaygroundLayout) -> dict[str, list[str]]:
         "folders": [str(path) for path in [*folders, *groups] if path.exists()],
         "processes": processes(f"/{site.name}/"),
     }
-    return {kind: items for kind, items in found.items() if items}
+    return {kind: items for kind, items in by_kind.items() if items}
 
 
 def processes(word: str) -> list[str]:
-    """Command lines of the processes that mention a word (a dead one has none)."""
-    found: list[str] = []
+    """Return the command lines of the living processes that contain a word."""
+    lines: list[str] = []
     for entry in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             line = entry.read_bytes().replace(b"\0", b" ").decode(errors="replace")
         except OSError:
             continue  # it ended meanwhile
         if word in line:
-            found.append(line)
-    return found
+            lines.append(line)
+    return lines
 
 
 def connects(address: str, port: int) -> bool:
@@ -84,7 +84,7 @@ def connects(address: str, port: int) -> bool:
 
 
 def refuses(address: str) -> bool:
-    """Whether a living kernel answers: a closed port gives a RST, a dead host gives nothing."""
+    """Whether a host is alive: its kernel resets a connection to a closed port."""
     with socket.socket() as probe:
         probe.settimeout(1)
         try:
@@ -97,7 +97,7 @@ def refuses(address: str) -> bool:
 
 
 def eventually(claim: Callable[[], bool]) -> bool:
-    """Whether a claim becomes true: a bound against hanging, not a measurement."""
+    """Whether a condition becomes true within 30 seconds."""
     deadline = time.monotonic() + 30
     while not claim():
         if time.monotonic() > deadline:
@@ -112,7 +112,7 @@ def ping(playground: Playground, source: str, target: str) -> bool:
     return playground.run(source, *argv, check=False).returncode == 0
 
 
-def test_a_host_has_its_own_name_network_and_engine_and_keeps_the_folder(lab):
+def test_a_host_has_its_own_hostname_network_and_engine_and_the_callers_directory(lab):
     assert lab.run("w1", "hostname").stdout == "w1\n"
     assert lab.run("w1", "pwd").stdout.strip() == os.getcwd()  # noqa: PTH109 - what a shell says
     assert lab.run("w1", "docker", "info", "-f", "{{.Name}}").stdout == "w1\n"
@@ -120,7 +120,7 @@ def test_a_host_has_its_own_name_network_and_engine_and_keeps_the_folder(lab):
     assert lab.run("w1", "cat", "/etc/resolv.conf").stdout == "nameserver 127.0.0.1\n"
 
 
-def test_a_container_serves_the_machine_and_the_other_host(lab):
+def test_a_published_container_port_is_reachable_from_outside_and_from_another_host(lab):
     command = ["docker", "run", "-d", "--name=web", "-p", "8080:80", "busybox:lab"]
     lab.run("m1", *command, "sh", "-c", "echo hello > /var/www/index.html; httpd -f -h /var/www")
     address = lab.host("m1").address
@@ -136,7 +136,7 @@ def test_every_engine_has_the_lab_image_under_the_same_id(lab):
     assert len(ids) == 1
 
 
-def test_a_cut_cable_silences_a_host_that_runs_on(lab):
+def test_a_disconnected_host_keeps_running_but_is_unreachable(lab):
     lab.cut("w1")
     assert lab.host("w1").cable == "cut"
     assert lab.host("w1").state == "running"
@@ -146,12 +146,12 @@ def test_a_cut_cable_silences_a_host_that_runs_on(lab):
     assert eventually(lambda: refuses(lab.host("w1").address))
 
 
-def test_a_frozen_host_stands_still_and_is_silent_until_it_continues(lab, monkeypatch):
+def test_a_frozen_host_is_stopped_and_disconnected_until_it_resumes(lab, monkeypatch):
     lab.run("w1", "docker", "run", "-d", "--name=job", "busybox:lab", "sleep", "1000")
 
     def states() -> set[str]:
-        found = cgroups.list_pids(lab.layout.host("w1").cgroup)
-        return {Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] for pid in found}
+        pids = cgroups.list_pids(lab.layout.host("w1").cgroup)
+        return {Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] for pid in pids}
 
     def still() -> bool:
         return states() <= {"T", "Z"}
@@ -197,7 +197,7 @@ def test_a_boot_changes_no_mac_address(lab):
     assert addresses() == before
 
 
-def test_a_partition_parts_hosts_from_each_other_but_not_from_the_machine(lab):
+def test_a_partition_separates_hosts_but_the_test_machine_reaches_both(lab):
     assert eventually(lambda: ping(lab, "m1", "w1"))
     assert eventually(lambda: all(refuses(host.address) for host in lab.status()))
     lab.partition(["m1"], ["w1"])
@@ -210,12 +210,12 @@ def test_a_partition_parts_hosts_from_each_other_but_not_from_the_machine(lab):
 
 
 @pytest.mark.parametrize("groups", [[["m1"]], [["m1"], ["m1"]], [["m1"], []]])
-def test_a_partition_that_parts_nothing_is_refused(lab, groups):
+def test_a_partition_needs_two_distinct_groups(lab, groups):
     with pytest.raises(InvalidInput, match="two groups"):
         lab.partition(*groups)
 
 
-def test_a_host_that_does_not_exist_is_named_with_those_that_do(lab):
+def test_an_unknown_host_is_an_error_that_lists_the_existing_hosts(lab):
     for act in (
         *(lab.kill, lab.start, lab.cut, lab.heal, lab.stop_daemon, lab.start_daemon),
         *(lab.renumber, partial(lab.freeze, seconds=1)),
@@ -244,11 +244,11 @@ def test_a_root_file_system_becomes_an_image_under_the_tag_given(lab, tmp_path):
         lab.load_image(tar)
     assert lab.load_image(tar, tag="shop/root:2") == ["shop/root:2"]
     for host in ("m1", "w1"):
-        said = lab.run(host, "docker", "run", "--rm", "shop/root:2", "/bin/echo", "hi").stdout
-        assert said == "hi\n"
+        output = lab.run(host, "docker", "run", "--rm", "shop/root:2", "/bin/echo", "hi").stdout
+        assert output == "hi\n"
 
 
-def test_status_prints_what_programs_need(lab):
+def test_playground_status_as_json_has_each_hosts_state_and_paths(lab):
     done = CliRunner().invoke(cli, ["status", "--format", "json", "--name", lab.layout.name])
     first, second = json.loads(done.stdout)
     assert (first["name"], first["role"], first["state"]) == ("m1", "manager", "running")
@@ -269,8 +269,8 @@ def test_status_prints_what_programs_need(lab):
     assert Path(f"/proc/{first['engine_pid']}/comm").read_text() == "dockerd\n"
 
 
-def test_exec_hands_over_status_and_terminal(lab):
-    """The real command, as it replaces itself by what it runs."""
+def test_playground_exec_passes_on_output_and_exit_status(lab):
+    """This runs a real process, because the command replaces itself with exec."""
     words = ["exec", "--name", lab.layout.name, "m1", "--", "sh", "-c", "echo $DOCKER_HOST; exit 7"]
     argv = [sys.executable, "-m", "swarmlet.playground", *words]
     done = subprocess.run(argv, check=False, capture_output=True)
@@ -283,7 +283,7 @@ def test_a_host_finds_swarmlet_without_an_installation(lab, monkeypatch):
     assert lab.run("m1", "swarmlet", "--version").stdout.startswith("swarmlet ")
 
 
-def test_a_name_in_use_is_refused_and_what_has_it_is_left_alone(lab):
+def test_a_playground_name_in_use_is_refused_and_its_hosts_keep_running(lab):
     with pytest.raises(AlreadyExists, match="already exists"):
         Playground.create(lab.layout.name, managers=1, workers=0, options=ENGINES_ONLY)
     assert [host.state for host in lab.status()] == ["running", "running"]
@@ -317,8 +317,8 @@ def test_nothing_of_a_killed_host_runs_or_answers_until_it_is_started(lab):
 
 
 def test_a_host_with_a_paused_container_can_be_killed(make_playground):
-    """A frozen process does not even die."""
-    playground = make_playground(managers=1, workers=0, wish=ENGINES_ONLY)
+    """A process in a frozen cgroup does not die until it is thawed."""
+    playground = make_playground(managers=1, workers=0, options=ENGINES_ONLY)
     sleeper = f"sleep {os.getpid()}4321"
     playground.run("m1", "docker", "run", "-d", "--name=job", "busybox:lab", *sleeper.split())
     playground.run("m1", "docker", "pause", "job")
@@ -327,14 +327,14 @@ def test_a_host_with_a_paused_container_can_be_killed(make_playground):
 
 
 def test_all_hosts_lose_power_at_once_and_boot_at_once(make_playground):
-    playground = make_playground(managers=1, workers=1, wish=FAKE_DAEMON)
+    playground = make_playground(managers=1, workers=1, options=FAKE_DAEMON)
     playground.kill("m1", "w1")
     assert [host.state for host in playground.status()] == ["off", "off"]
     playground.start("m1", "w1")
     assert [host.state for host in playground.status()] == ["running", "running"]
 
 
-def test_a_host_whose_daemon_or_engine_died_gets_what_is_missing(lone):
+def test_starting_a_host_restarts_only_its_dead_daemon_or_engine(lone):
     before = lone.host("m1")
     lone.stop_daemon("m1")
     lone.start("m1")
@@ -347,8 +347,8 @@ def test_a_host_whose_daemon_or_engine_died_gets_what_is_missing(lone):
     assert lone.host("m1").daemon_pid == between.daemon_pid
 
 
-def test_an_engine_takes_over_what_a_killed_one_left(lone):
-    """Network stacks of containers above all: two of them would answer for one address."""
+def test_a_restarted_engine_reuses_the_runtime_state_of_the_killed_one(lone):
+    """Otherwise a container would have two network namespaces with the same address."""
     docker = ["docker", "-H", f"unix://{lone.host('m1').engine_socket}"]
     command = ["run", "-d", "--init", "--name=one", "busybox:lab", "sleep", "1000"]
     lone.run("m1", *docker, *command)
@@ -361,7 +361,7 @@ def test_an_engine_takes_over_what_a_killed_one_left(lone):
     lone.run("m1", *docker, "rm", "-f", "one")
 
 
-#: A process of that name whose first thread is dead, as while it dies: it has no namespaces then.
+#: A process named containerd whose main thread has exited, so that it has no namespaces.
 DYING = """
 import ctypes, pathlib, threading, time
 pathlib.Path("/proc/self/comm").write_text("containerd")
@@ -371,8 +371,8 @@ ctypes.CDLL(None).pthread_exit(None)
 """
 
 
-def test_an_engine_starts_beside_what_dies_still(lone):
-    """Its containerd dies a moment after an engine that was killed."""
+def test_an_engine_starts_while_the_previous_containerd_is_still_dying(lone):
+    """A killed engine's containerd exits a moment after the engine."""
     argv, environ = lone.command_on("m1", [sys.executable, "-c", DYING])
     with subprocess.Popen(argv, env=environ, stdout=subprocess.PIPE) as dying:
         try:
@@ -387,7 +387,7 @@ def test_an_engine_starts_beside_what_dies_still(lone):
 
 
 def test_daemons_form_a_cluster_and_are_stopped_without_touching_the_engine(make_playground):
-    playground = make_playground(managers=2, workers=1, wish=FAKE_DAEMON)
+    playground = make_playground(managers=2, workers=1, options=FAKE_DAEMON)
     assert [host.state for host in playground.status()] == ["running"] * 3
     nodes = Client(playground.host("m2").socket).get("/nodes")
     assert {node["Description"]["Hostname"] for node in nodes} == {"m1", "m2", "w1"}
@@ -406,19 +406,19 @@ def test_daemons_form_a_cluster_and_are_stopped_without_touching_the_engine(make
             playground.start_daemon("m1")
 
 
-def test_a_daemon_that_does_not_start_is_told_with_its_last_words(capable, defer, tmp_path):
+def test_a_daemon_that_fails_to_start_is_reported_with_its_output(capable, defer, tmp_path):
     program = tmp_path / "broken"
     program.write_text("#!/bin/sh\necho no such option >&2\nexit 2\n")
     program.chmod(0o755)
     site = PlaygroundLayout(unique_name(), default_roots())
     defer(provision.destroy, site)
-    wish = PlaygroundOptions(daemon=(str(program),))
+    options = PlaygroundOptions(daemon=(str(program),))
     with pytest.raises(FailedPrecondition, match="no such option"):
-        Playground.create(site.name, managers=1, workers=0, options=wish)
+        Playground.create(site.name, managers=1, workers=0, options=options)
     assert traces(site) == {}
 
 
-def test_playgrounds_made_at_once_are_strangers_and_leave_nothing(capable, defer):
+def test_concurrent_playgrounds_are_independent_and_leave_nothing(capable, defer):
     names = [unique_name(), unique_name()]
     sites = [PlaygroundLayout(name, default_roots()) for name in names]
     for site in sites:
@@ -441,7 +441,7 @@ def test_playgrounds_made_at_once_are_strangers_and_leave_nothing(capable, defer
 
 
 def test_down_needs_no_state_file_and_may_be_repeated(make_playground):
-    playground = make_playground(managers=1, workers=0, wish=ENGINES_ONLY)
+    playground = make_playground(managers=1, workers=0, options=ENGINES_ONLY)
     site = playground.layout
     site.state_file.write_text("not json")
     provision.destroy(site)
@@ -450,7 +450,7 @@ def test_down_needs_no_state_file_and_may_be_repeated(make_playground):
 
 
 @pytest.mark.parametrize("after", ["ip netns add", "docker.sock", "busybox.tar"])
-def test_what_a_crash_leaves_half_made_is_taken_down(capable, defer, after):
+def test_playground_down_cleans_up_after_an_interrupted_up(capable, defer, after):
     """SIGKILL of `up` as soon as a namespace, an engine or an image exists."""
     site = PlaygroundLayout(unique_name(), default_roots())
     defer(provision.destroy, site)
@@ -471,13 +471,13 @@ def test_what_a_crash_leaves_half_made_is_taken_down(capable, defer, after):
     assert traces(site) == {}
 
 
-def test_down_of_what_never_was_says_so_and_is_no_failure(capable):
+def test_playground_down_of_an_unknown_name_succeeds_with_a_note(capable):
     done = CliRunner().invoke(cli, ["down", "--name", unique_name()])
     assert done.exit_code == 0
     assert "nothing was done" in done.stderr
 
 
-def test_options_can_be_given_by_their_names_of_the_first_release(capable):
+def test_playground_options_still_accept_their_names_from_the_first_release(capable):
     with Playground.up(unique_name(), managers=1, workers=0, wish=Wish(daemon=None)) as playground:
         assert playground.host("m1").engine_pid is not None
         assert playground.host("m1").daemon_pid is None

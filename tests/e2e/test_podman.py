@@ -16,12 +16,12 @@ pytestmark = [
 
 #: Managers and workers of its playground.
 HOSTS = (1, 1)
-WISH = PlaygroundOptions(engines={"w1": str(Path(__file__).with_name("podman_engine"))})
+OPTIONS = PlaygroundOptions(engines={"w1": str(Path(__file__).with_name("podman_engine"))})
 
-#: Tells its name: a container has it in a file.
+#: A web server whose /hostname returns the container's hostname.
 SERVER = ("httpd", "-f", "-h", "/etc")
 
-#: Nothing here ends when it is told to.
+#: The test's programs ignore SIGTERM, so they are killed without a grace period.
 AT_ONCE = "--stop-grace-period=0s"
 
 
@@ -36,35 +36,35 @@ def web(cluster):
 
 
 def run_in(cluster: Cluster, host: str, service: str, *words: str) -> str:
-    """What a command prints in the container of a service on a host."""
-    (found,) = cluster.containers_on(host, service)
-    return cluster.engine(host, "exec", found["Id"], *words, check=False).stdout.strip()
+    """Run a command in a service's container on a host; returns its output."""
+    (item,) = cluster.containers_on(host, service)
+    return cluster.engine(host, "exec", item["Id"], *words, check=False).stdout.strip()
 
 
 def wait_answers(cluster: Cluster, host: str, url: str, names: set[str]) -> None:
-    """Wait until just these have answered the container on a host."""
-    heard = set[str]()
+    """Wait until the container on a host got responses from all ``names`` and no others."""
+    responders = set[str]()
 
     def all_did() -> bool:
-        heard.add(run_in(cluster, host, "web", "timeout", "5", "wget", "-q", "-O", "-", url))
-        return names <= heard
+        responders.add(run_in(cluster, host, "web", "timeout", "5", "wget", "-q", "-O", "-", url))
+        return names <= responders
 
-    eventually(all_did, f"{names} answer {host} at {url}", seen=lambda: heard)
-    assert heard <= names | {""}
+    eventually(all_did, f"{names} answer {host} at {url}", seen=lambda: responders)
+    assert responders <= names | {""}
 
 
-def test_tasks_on_both_engines_are_one_service(web):
-    """By its name and at its port, for tasks and for plain containers on either side."""
-    names = {one["Id"][:12] for one in web.containers("web")}
+def test_a_service_balances_across_docker_and_podman_tasks(web):
+    """Checked by name and by published port, from tasks and plain containers on both engines."""
+    names = {container["Id"][:12] for container in web.containers("web")}
     for host in web.hosts:
         wait_answers(web, host, "http://web/hostname", names)
         for other in web.hosts:
             wait_answers(web, host, f"http://{web.address(other)}:8080/hostname", names)
     for host in web.hosts:
         ask = ("wget", "-q", "-O", "-", "http://web/hostname")
-        said = web.docker(host, "run", "--rm", "--network=front", IMAGE, *ask).stdout
-        assert said.strip() in names
-    # Podman lists no address of a container that does not run. It keeps its place all the same.
+        output = web.docker(host, "run", "--rm", "--network=front", IMAGE, *ask).stdout
+        assert output.strip() in names
+    # Podman lists no address for a stopped container, but the container stays attached.
     idle = web.docker("w1", "create", "--network=front", IMAGE, *ask).stdout.strip()
     for _ in range(3):
         assert web.docker("w1", "start", "--attach", idle).stdout.strip() in names
@@ -78,8 +78,8 @@ def test_tasks_on_both_engines_are_one_service(web):
     )
 
 
-def test_ports_of_the_host_lead_into_an_overlay_network(web):
-    """Those of a task with mode=host, and that of a plain container at one address only."""
+def test_host_ports_reach_podman_containers_in_an_overlay_network(web):
+    """Covers a task's host-mode port, and a plain container's port at one address."""
 
     def fetch(host: str, address: str) -> str:
         wget = ("timeout", "5", "busybox", "wget", "-qO-", f"http://{address}/hostname")
@@ -101,7 +101,7 @@ def test_ports_of_the_host_lead_into_an_overlay_network(web):
     eventually(lambda: "dnat" not in web.playground.run("w1", *rules).stdout, "the rules are gone")
 
 
-def test_a_second_network_that_is_internal_leaves_the_way_out_open(cluster):
+def test_an_additional_internal_network_does_not_block_outbound_traffic(cluster):
     """Docker routes by the network whose name comes first, Podman by any."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "--internal", "back")
     cluster.docker("m1", "network", "create", "-d", "overlay", "front")
@@ -112,8 +112,7 @@ def test_a_second_network_that_is_internal_leaves_the_way_out_open(cluster):
         assert run_in(cluster, host, "app", "sh", "-c", probe).split() == ["0"] * 4, host
 
 
-def test_managers_see_what_podman_runs(cluster):
-    """Its health, its files, its output with all words, and commands in it."""
+def test_secrets_logs_exec_and_health_checks_work_on_podman(cluster):
     cluster.docker("m1", "secret", "create", "key", "-", stdin="swordfish")
     cluster.create(
         *("sick", AT_ONCE, "--constraint=node.hostname==w1", "--secret=key"),
@@ -122,8 +121,8 @@ def test_managers_see_what_podman_runs(cluster):
     )
     (task,) = cluster.wait_running("sick", 1)
     for words in ((), ("--details",), ("--timestamps",)):
-        said = cluster.docker("m1", "service", "logs", "--raw", *words, "sick").stdout
-        assert said.endswith("one two\n"), words
+        output = cluster.docker("m1", "service", "logs", "--raw", *words, "sick").stdout
+        assert output.endswith("one two\n"), words
     name = f"sick.1.{task['ID']}"
     ran = cluster.swarmlet("m1", "exec", name, "cat", "/run/secrets/key")
     assert ran.stdout == "swordfish"

@@ -13,14 +13,14 @@ from tests.e2e.test_overlay import SERVER, answer_of
 pytestmark = test_encrypted.pytestmark
 
 HOSTS = (1, 2)
-WISH = PlaygroundOptions(nat=(("w2",),))
+OPTIONS = PlaygroundOptions(nat=(("w2",),))
 PORT = 8080
 ALL = {"m1", "w1", "w2"}
 
 
 @pytest.fixture(scope="module")
 def site(hosts):
-    """A task on each node behind one published port. w2 drops all that it has not asked for."""
+    """Run a task on each node behind one published port. w2 drops all new inbound traffic."""
     for rule in ("-i lo", "-m conntrack --ctstate ESTABLISHED,RELATED"):
         iptables(hosts, "w2", f"-A INPUT {rule} -j ACCEPT")
     iptables(hosts, "w2", "-P INPUT DROP")
@@ -36,7 +36,7 @@ def iptables(cluster: Cluster, host: str, words: str) -> None:
 
 
 def is_served_by(cluster: Cluster, entry: str, nodes: set[str]) -> bool:
-    """Whether all requests to a node are answered, by the tasks of just these nodes."""
+    """Whether all requests to a node succeed, and are served by exactly these nodes."""
     answering = set()
     for _ in range(30):
         if (answer := answer_of(cluster.address(entry), PORT)) is None:
@@ -54,7 +54,7 @@ def test_a_worker_behind_nat_serves_and_is_reached_by_managers(site):
     assert "through its tunnel" in site.swarmlet("w2", "doctor", "--only", "advertised").stdout
 
 
-def test_a_closed_data_port_is_avoided_and_named_and_encryption_does_without_it(site):
+def test_a_blocked_vxlan_port_is_reported_and_avoided_and_encryption_bypasses_it(site):
     iptables(site, "w1", "-I INPUT -i eth0 -p udp --dport 4789 -j DROP")
     eventually(lambda: "cannot reach w1" in site.swarmlet("m1", "node", "ls").stdout, "it is named")
     eventually(partial(is_served_by, site, "m1", {"m1", "w2"}), "w1 is avoided")

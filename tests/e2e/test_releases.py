@@ -1,4 +1,4 @@
-"""Nodes of a release beside nodes of today's code, upgraded in any order while clients go on."""
+"""Clusters that mix an earlier release with the current code, upgraded under load."""
 
 import base64
 import json
@@ -25,13 +25,13 @@ from tests.releases import FORMATS, RELEASES, TODAY, unpacked
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 
-#: Runs a program with the code that a file with the host's name names.
+#: Runs a program with the PYTHONPATH that is stored in a file named after the host.
 LAUNCH = 'PYTHONPATH="$(cat "$0/$(hostname)")" exec "$@"'
 
 #: Serves the secret that it was given.
 SERVER = ("sh", "-c", "exec httpd -f -p 80 -h /run/secrets")
 
-#: Loses a label of a service once, and removes the file beside it. A manager is repaired only once.
+#: Injects a bug that drops a service's label once. A manager is repaired only once.
 DEFECT = """
 from pathlib import Path
 from msgspec.structs import replace
@@ -64,17 +64,17 @@ class Mixed(NamedTuple):
     """A cluster whose hosts run different releases."""
 
     cluster: Cluster
-    #: The released code, and a folder that says which host runs what.
+    #: The release's code, and a folder of files that select each host's code.
     released: Path
     chosen: Path
-    #: What a release saved, and the passphrase.
+    #: A backup made by the release, and its passphrase file.
     backup: Path
     words: Path
     #: The newest format of the release's log.
     format: int
 
     def choose(self, host: str, *code: Path) -> None:
-        """A host runs this code from its next start on."""
+        """Select the code that a host runs from its next start on."""
         (self.chosen / host).write_text(":".join(map(str, code)))
 
     def install(self, host: str, *code: Path) -> None:
@@ -99,23 +99,25 @@ def mixed(
     tmp_path_factory,
     request,
 ):
-    """A cluster of a release, with some of all that it stores."""
+    """A cluster that runs an earlier release, with stored objects of every kind."""
     folder = tmp_path_factory.mktemp("releases")
     released = unpacked(request.param, folder)
     argv = ("sh", "-c", LAUNCH, str(folder), sys.executable, "-m", "swarmlet", "daemon")
     for host in HOSTS:
         (folder / host).write_text(str(released))
-    playground = make_shared_playground(managers=3, workers=1, wish=PlaygroundOptions(daemon=argv))
+    playground = make_shared_playground(
+        managers=3, workers=1, options=PlaygroundOptions(daemon=argv)
+    )
     with diagnosed(playground):
         cluster = Cluster(playground)
         backup, words = folder / "all.swarm", folder / "words"
-        found = Mixed(cluster, released, folder, backup, words, FORMATS[request.param])
-        fill(found)
-        yield found
+        running = Mixed(cluster, released, folder, backup, words, FORMATS[request.param])
+        fill(running)
+        yield running
 
 
 def fill(mixed: Mixed) -> None:
-    """Have a release store things, and save them."""
+    """Create objects of every kind under the release, and take a backup."""
     cluster = mixed.cluster
     cluster.docker("m1", "secret", "create", "index.html", "-", stdin="sesame")
     cluster.docker("m1", "network", "create", "-d", "overlay", "back")
@@ -159,8 +161,8 @@ def read_in_task(cluster: Cluster, host: str, service: str, path: str) -> str:
     return cluster.engine(host, "exec", container["Id"], "/bin/busybox", "cat", path).stdout
 
 
-def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed):
-    """While clients write and read. With the last manager, a newer format begins, if any."""
+def test_hosts_are_upgraded_in_any_order_and_downgraded_under_load(mixed):
+    """Upgrading the last manager raises the log format, if there is a newer one."""
     cluster = mixed.cluster
     before = cluster.started("web")
     places = [f"{cluster.address(host)}:8080" for host in HOSTS]
@@ -194,8 +196,8 @@ def test_hosts_are_upgraded_in_any_order_and_taken_back(mixed):
         eventually(partial(audit.agree, cluster, path), f"managers agree on {path}")
 
 
-def test_a_manager_whose_state_differs_begins_anew(mixed, tmp_path):
-    """Its code had a defect for a moment. The others find out, and give it their state."""
+def test_a_manager_whose_state_diverged_resyncs_from_the_others(mixed, tmp_path):
+    """A temporary bug corrupts its state. The other managers detect the difference."""
     cluster = mixed.cluster
     for host in ("m1", "m2"):
         if (mixed.chosen / host).read_text() != str(TODAY):
@@ -211,8 +213,8 @@ def test_a_manager_whose_state_differs_begins_anew(mixed, tmp_path):
     cluster.wait_voters("m1", "m2", "m3")
 
 
-def test_a_node_runs_what_a_release_left_on_its_disk(mixed):
-    """After a power cut, while no manager can be asked."""
+def test_an_upgraded_node_restarts_the_tasks_that_the_old_version_stored(mixed):
+    """The node boots after a power cut, and cannot reach any manager."""
     cluster, playground = mixed.cluster, mixed.cluster.playground
     [before] = cluster.containers_on("w1", "steady")
     playground.kill("w1")
@@ -227,7 +229,7 @@ def test_a_node_runs_what_a_release_left_on_its_disk(mixed):
 
 
 def upgrade_all(mixed: Mixed) -> None:
-    """Skips for a release without managed volumes and an image store."""
+    """Upgrade all hosts. Skips the test if the release has no managed volumes or image store."""
     if mixed.format < HAS_VOLUMES_AND_IMAGES:
         pytest.skip("this release has no managed volumes and no image store")
     for host in HOSTS:
@@ -235,7 +237,7 @@ def upgrade_all(mixed: Mixed) -> None:
             mixed.install(host, TODAY)
 
 
-def test_an_image_that_a_release_stored_is_pulled(mixed):
+def test_an_image_pushed_before_an_upgrade_can_be_pulled_after_it(mixed):
     upgrade_all(mixed)
     cluster = mixed.cluster
     options = ("--name=pulled", "--constraint=node.hostname==w1", "--stop-signal=KILL")
@@ -244,7 +246,7 @@ def test_an_image_that_a_release_stored_is_pulled(mixed):
     cluster.remove("pulled")
 
 
-def test_a_volume_that_a_release_moved_keeps_its_data_and_moves_on(mixed):
+def test_a_volume_moved_before_an_upgrade_keeps_its_data_and_moves_again(mixed):
     upgrade_all(mixed)
     cluster, path = mixed.cluster, mixed.chosen / "volumes.json"
     written, ledger = json.loads(path.read_text()), VolumeLedger(path)
@@ -254,7 +256,7 @@ def test_a_volume_that_a_release_moved_keeps_its_data_and_moves_on(mixed):
     assert read_in_task(cluster, "m2", "db", "/data/f") == "rows\n"
 
 
-def test_a_backup_of_a_release_is_restored(mixed):
+def test_a_backup_from_an_earlier_version_is_restored(mixed):
     cluster = mixed.cluster
     token = cluster.swarmlet("m1", "join-token", "-q", "worker").stdout
     mixed.choose("w1", TODAY)

@@ -33,7 +33,7 @@ def runs(cluster, name, host="m1"):
     return cluster.client(host).get(f"/swarmlet/jobs/{name}")["Runs"]
 
 
-def test_a_job_runs_only_when_asked_and_its_log_outlives_the_container(cluster, defer):
+def test_a_job_runs_on_request_and_its_log_outlives_the_container(cluster, defer):
     cluster.docker("m1", "swarm", "update", "--task-history-limit=1")
     defer(cluster.docker, "m1", "swarm", "update", "--task-history-limit=5")
     node = cluster.other_managers(cluster.wait_leader())[0]
@@ -94,7 +94,7 @@ def test_a_stack_for_swarm_cronjob_runs_each_due_time_once_over_a_lost_leader(cl
         assert bool(job["NextRun"]) == has_next_run
 
 
-def test_a_new_cluster_never_had_to_wait_for_the_format_of_schedules(cluster):
+def test_a_new_cluster_supports_schedules_without_raising_its_format(cluster):
     assert not any("format-raised" in cluster.log(host) for host in cluster.managers)
 
 

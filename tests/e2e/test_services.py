@@ -1,4 +1,4 @@
-"""Services through the stock client (and ours): what is asked for runs, and nothing else."""
+"""Services through both clients: the cluster runs exactly what their specs request."""
 
 import json
 import socket
@@ -16,10 +16,10 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker]
 #: Managers and workers of its playground.
 HOSTS = (3, 2)
 
-#: What each of its nodes has.
+#: The generic resources of each node.
 GENERIC = ("gpu=left", "gpu=right", "ssd=3")
-WISH = PlaygroundOptions(
-    engine_args=(*NO_SECCOMP, *(f"--node-generic-resource={one}" for one in GENERIC))
+OPTIONS = PlaygroundOptions(
+    engine_args=(*NO_SECCOMP, *(f"--node-generic-resource={resource}" for resource in GENERIC))
 )
 
 
@@ -47,7 +47,7 @@ def refuses(address: str, port: int) -> bool:
 
 
 def test_the_stock_client_makes_shows_scales_and_removes_a_service(cluster):
-    """Create on a follower, see it on another, scale on the leader: one cluster."""
+    """The commands go to the leader and to both followers."""
     leader = cluster.wait_leader()
     first, second = cluster.other_managers(leader)
     service_id = cluster.create("web", "--replicas=3", HOST_NETWORK, host=first)
@@ -72,12 +72,12 @@ def test_the_stock_client_makes_shows_scales_and_removes_a_service(cluster):
     cluster.docker(second, "service", "rm", "web")
     cluster.wait_no_containers("web")
     assert cluster.docker(first, "service", "ls", "-q").stdout == ""
-    said = cluster.docker(first, "service", "inspect", "web", check=False)
-    assert said.returncode == 1
-    assert "no such service: web" in said.stderr.lower()
+    done = cluster.docker(first, "service", "inspect", "web", check=False)
+    assert done.returncode == 1
+    assert "no such service: web" in done.stderr.lower()
 
 
-def test_our_command_line_does_the_same(cluster):
+def test_swarmlets_client_creates_scales_shows_and_removes_a_service(cluster):
     cluster.swarmlet("m2", "service", "create", "--name=web", "--replicas=2", IMAGE, *FOREVER)
     cluster.wait_running("web", 2)
     cluster.swarmlet("m3", "service", "scale", "web=4")
@@ -85,11 +85,11 @@ def test_our_command_line_does_the_same(cluster):
     shown = cluster.swarmlet("m1", "--format", "json", "service", "ls").stdout
     assert json.loads(shown)["Name"] == "web"
     assert "web.4" in cluster.swarmlet("m2", "service", "ps", "web").stdout
-    said = cluster.swarmlet("m1", "service", "create", "--name=web", IMAGE, check=False)
-    assert said.returncode == 4
-    assert "web" in said.stderr
-    said = cluster.swarmlet("m1", "service", "inspect", "nope", check=False)
-    assert said.returncode == 3
+    done = cluster.swarmlet("m1", "service", "create", "--name=web", IMAGE, check=False)
+    assert done.returncode == 4
+    assert "web" in done.stderr
+    done = cluster.swarmlet("m1", "service", "inspect", "nope", check=False)
+    assert done.returncode == 3
     cluster.swarmlet("m1", "service", "rm", "web")
     cluster.wait_no_containers("web")
 
@@ -105,7 +105,7 @@ def test_a_global_service_has_a_task_on_each_node_that_fits(cluster):
 
 
 def test_an_update_replaces_one_task_at_a_time(cluster):
-    """While it lasts, no more than one slot is without a running container."""
+    """During the update, at most one slot has no running task."""
     cluster.create("web", "--replicas=4", HOST_NETWORK)
     cluster.wait_running("web", 4)
     old = {task["ID"] for task in cluster.running("web")}
@@ -168,7 +168,7 @@ def test_constraints_choose_nodes_by_label_name_and_role(cluster):
     cluster.wait_running("labelled", 4)
 
 
-def test_what_fits_nowhere_waits_says_why_and_runs_when_it_can(cluster):
+def test_an_unschedulable_task_reports_why_and_runs_once_a_node_fits(cluster):
     """The explanation counts the nodes that each filter refused."""
     cluster.docker("m1", "node", "update", "--availability=drain", "m3")
     cluster.create("rare", "--constraint=node.labels.gpu==yes")
@@ -198,17 +198,20 @@ def test_what_fits_nowhere_waits_says_why_and_runs_when_it_can(cluster):
 
 
 def test_generic_resources_are_given_to_one_task_each(cluster):
-    """Each container is told which it has; who finds none left waits and says so."""
+    """Each container gets its resources as variables. A task that finds none stays pending."""
     wants = ("--generic-resource=gpu=1", "--generic-resource=ssd=1")
     cluster.create("render", "--replicas=4", HOST_NETWORK, "--constraint=node.role==worker", *wants)
     cluster.wait_running("render", 4)
 
-    def told(container: Json) -> tuple[str, ...]:
+    def resources_of(container: Json) -> tuple[str, ...]:
         # Sorted: the stock client asks for them in an order of its own each time.
         shown = sorted(cluster.inspect(container["Host"], container["Id"])["Config"]["Env"])
-        return (container["Host"], *(one for one in shown if one.startswith("DOCKER_RESOURCE")))
+        return (
+            container["Host"],
+            *(variable for variable in shown if variable.startswith("DOCKER_RESOURCE")),
+        )
 
-    assert set(map(told, cluster.wait_containers("render", 4))) == {
+    assert set(map(resources_of, cluster.wait_containers("render", 4))) == {
         (host, f"DOCKER_RESOURCE_GPU={gpu}", "DOCKER_RESOURCE_SSD=1")
         for host in ("w1", "w2")
         for gpu in ("left", "right")
@@ -238,8 +241,8 @@ def test_preferences_spread_tasks_over_zones(cluster):
     assert cluster.places("web") == {"m2": 2, "w1": 1, "w2": 1}
 
 
-def test_a_nameless_service_in_the_network_of_its_nodes(cluster):
-    """As agents of nodes run; the stock client looks the network up in the swarm's scope."""
+def test_a_service_without_a_name_runs_in_the_host_network(cluster):
+    """The stock client looks up the host network in the swarm's scope."""
     create = ("service", "create", "-d", "--mode=global", "--network=host", IMAGE, *FOREVER)
     ident = cluster.docker("m1", *create).stdout.strip()
     name = cluster.client("m1").get(f"/services/{ident}")["Spec"]["Name"]
@@ -253,7 +256,7 @@ def test_a_nameless_service_in_the_network_of_its_nodes(cluster):
     assert "Networks" in cluster.docker("m2", "service", "inspect", "--pretty", name).stdout
 
 
-def test_no_more_replicas_on_a_node_than_allowed(cluster):
+def test_replicas_max_per_node_leaves_further_tasks_pending(cluster):
     cluster.create(
         "web",
         "--replicas=5",
@@ -301,8 +304,8 @@ def test_a_restarted_task_is_replaced_and_the_others_are_not(cluster):
     cluster.wait_running("web", 3)
 
 
-def test_restart_policies(cluster):
-    """None: never again. On failure: not after success. Attempts: the first and so many more."""
+def test_restart_condition_and_max_attempts_limit_restarts(cluster):
+    """``none`` never restarts, and ``on-failure`` does not restart after a success."""
     fail, end = ("sh", "-c", "exit 3"), ("true",)
     cluster.create("once", "--restart-condition=none", command=fail)
     cluster.create("good", "--restart-condition=on-failure", command=end)
@@ -329,8 +332,8 @@ def test_a_killed_container_is_replaced_by_a_new_task_in_its_slot(cluster):
     cluster.wait_containers("web", 2)
 
 
-def test_no_more_history_is_kept_than_asked_for(cluster):
-    """Five tasks that ended, by default, and no container of those that went."""
+def test_task_history_is_limited(cluster):
+    """By default five ended tasks are kept. Containers of older tasks are removed."""
     cluster.create("loop", "--restart-delay=0s", HOST_NETWORK, command=("sh", "-c", "exit 1"))
     eventually(lambda: len(fails(cluster, "loop")) >= 4, "it failed often", seen=lambda: "")
     newest = max(task["CreatedAt"] for task in cluster.tasks("loop"))
@@ -343,7 +346,7 @@ def test_no_more_history_is_kept_than_asked_for(cluster):
     eventually(lambda: len(cluster.containers("loop", running=False)) <= 8, "containers go too")
 
 
-def test_a_host_port_is_reachable_and_a_second_wish_for_it_explained(cluster):
+def test_a_host_port_is_reachable_and_a_second_task_waits_for_it_with_the_reason(cluster):
     serve = ("sh", "-c", "echo hello > /var/www/index.html; exec httpd -f -h /var/www")
     cluster.create(
         "web",
@@ -376,7 +379,7 @@ def test_a_host_port_is_reachable_and_a_second_wish_for_it_explained(cluster):
 
 
 def test_a_task_runs_only_when_it_is_healthy(cluster):
-    """Not while the check fails; a task that becomes unhealthy is replaced."""
+    """A task stays starting while its check fails, and fails when it becomes unhealthy."""
     cluster.create(
         "web",
         "--health-cmd=test -e /tmp/good",
@@ -396,7 +399,7 @@ def test_a_task_runs_only_when_it_is_healthy(cluster):
 
 
 def test_tasks_are_stopped_with_their_signal_and_within_their_grace(cluster):
-    """The signal that was asked for arrives; what is deaf to it is killed after its grace."""
+    """A container that ignores the signal is killed after its grace period."""
     trap = "trap 'echo gotcha > /seen/it; exit 0' USR1; echo trapped; sleep 100000 & wait"
     cluster.create(
         "polite",
@@ -410,12 +413,12 @@ def test_tasks_are_stopped_with_their_signal_and_within_their_grace(cluster):
     cluster.wait_running("deaf", 1)
     eventually(lambda: cluster.docker("m1", "service", "logs", "polite").stdout, "the trap is set")
     cluster.remove("polite", "deaf")
-    look = ["run", "--rm", "-v", "seen:/seen", IMAGE, "cat", "/seen/it"]
-    assert cluster.engine("w1", *look).stdout == "gotcha\n"
+    words = ["run", "--rm", "-v", "seen:/seen", IMAGE, "cat", "/seen/it"]
+    assert cluster.engine("w1", *words).stdout == "gotcha\n"
     cluster.engine("w1", "volume", "rm", "seen")
 
 
-def test_wishes_of_a_container_arrive_at_the_engine(cluster):
+def test_container_options_of_a_service_reach_the_engine(cluster):
     cluster.create(
         "full",
         "--env=A=1",
@@ -435,8 +438,8 @@ def test_wishes_of_a_container_arrive_at_the_engine(cluster):
         "--dns=10.0.0.53",
     )
     cluster.wait_running("full", 1)
-    [found] = cluster.wait_containers("full", 1)
-    container = cluster.inspect(found["Host"], found["Id"])
+    [item] = cluster.wait_containers("full", 1)
+    container = cluster.inspect(item["Host"], item["Id"])
     config, host = container["Config"], container["HostConfig"]
     assert "A=1" in config["Env"]
     assert (config["WorkingDir"], config["User"], config["Hostname"]) == (
@@ -455,7 +458,7 @@ def test_wishes_of_a_container_arrive_at_the_engine(cluster):
     assert {"Name": "nofile", "Soft": 100, "Hard": 200} in host["Ulimits"]
 
 
-def test_an_image_that_is_nowhere_is_rejected_with_its_name(cluster):
+def test_a_task_with_a_missing_image_is_rejected_with_the_image_name(cluster):
     argv = ["service", "create", "-d", "--no-resolve-image", "--name=ghost"]
     cluster.docker("m1", *argv, "--restart-condition=none", "nowhere/nothing:1")
     eventually(lambda: fails(cluster, "ghost", "rejected"), "the task is rejected")
@@ -463,8 +466,8 @@ def test_an_image_that_is_nowhere_is_rejected_with_its_name(cluster):
     assert "No such image: nowhere/nothing:1" in task["Status"]["Err"]
 
 
-def test_wrong_wishes_are_refused_whole_and_change_nothing(cluster):
-    """Each with its own words; nothing of a refused service is left."""
+def test_invalid_service_and_node_commands_are_refused_and_change_nothing(cluster):
+    """Each gets a specific error message."""
     argv = ["service", "create", "-d", "--no-resolve-image"]
     cluster.create("taken", "--replicas=0")
     for words, expected in (
@@ -475,10 +478,10 @@ def test_wrong_wishes_are_refused_whole_and_change_nothing(cluster):
         (["--name=c", "--network=nope"], "nope"),
         (["--name=c", "--reserve-cpu=0.0000000001"], ""),
     ):
-        said = cluster.docker("m2", *argv, *words, IMAGE, check=False)
-        assert said.returncode != 0, words
-        assert expected in said.stderr, said.stderr
-        assert "internal error" not in said.stderr
+        done = cluster.docker("m2", *argv, *words, IMAGE, check=False)
+        assert done.returncode != 0, words
+        assert expected in done.stderr, done.stderr
+        assert "internal error" not in done.stderr
     names = [service["Spec"]["Name"] for service in cluster.client("m1").get("/services")]
     assert names == ["taken"]
     for words in (
@@ -489,6 +492,6 @@ def test_wrong_wishes_are_refused_whole_and_change_nothing(cluster):
         ["node", "inspect", "nope"],
         ["node", "promote", "nope"],
     ):
-        said = cluster.docker("m1", *words, check=False)
-        assert said.returncode != 0, words
-        assert "not found" in said.stderr or "no such" in said.stderr.lower(), said.stderr
+        done = cluster.docker("m1", *words, check=False)
+        assert done.returncode != 0, words
+        assert "not found" in done.stderr or "no such" in done.stderr.lower(), done.stderr

@@ -1,4 +1,4 @@
-"""Services that sleep, with real clients that connect once and never try again."""
+"""Services that scale to zero, with real clients that connect once and never retry."""
 
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -41,7 +41,9 @@ def echoes(sock):
     return sock.recv(1) == b"x"
 
 
-def test_a_chain_sleeps_and_wakes_while_a_silent_connection_keeps_its_service(cluster, monkeypatch):
+def test_dependent_services_sleep_and_wake_while_an_idle_connection_keeps_one_awake(
+    cluster, monkeypatch
+):
     late = ("sh", "-c", "sleep 2; exec nc -ll -p 7 -e cat")
     patient = "--container-label=swarmlet.lb.drain=600"
     echo = cluster.create("echo", *ASLEEP, patient, command=late)
@@ -69,7 +71,7 @@ def test_a_chain_sleeps_and_wakes_while_a_silent_connection_keeps_its_service(cl
     cluster.wait_no_containers("echo")
 
 
-def test_the_next_leader_hears_of_a_client_that_waits(cluster):
+def test_a_waiting_client_wakes_a_service_across_a_leader_change(cluster):
     server = ("nc", "-ll", "-p", "7", "-e", "cat")
     leader = cluster.wait_leader()
     entry = cluster.other_managers(leader)[0]

@@ -59,7 +59,7 @@ def deploy(cluster: Cluster, file: Path, *, check: bool = True) -> tuple[int, st
 
 
 def test_a_stack_is_deployed_shown_deployed_again_and_removed(cluster, file):
-    """A second deployment changes nothing, a changed file what changed; rm leaves nothing."""
+    """Deploying again changes nothing, and a changed file updates only the changed service."""
     deploy(cluster, file)
     cluster.wait_running("shop_web", 3)
     cluster.wait_running("shop_agent", 2)
@@ -112,10 +112,10 @@ def test_a_bad_file_deploys_nothing_and_says_where(cluster, file, wrong, said):
     assert cluster.client("m1").get("/services") == []
 
 
-def test_a_stack_that_is_not_there_is_named(cluster):
-    said = cluster.swarmlet("m1", "stack", "rm", "--yes", "nope", check=False)
-    assert said.returncode == 3, said
-    assert "nope" in said.stderr
+def test_removing_an_unknown_stack_fails_with_its_name(cluster):
+    done = cluster.swarmlet("m1", "stack", "rm", "--yes", "nope", check=False)
+    assert done.returncode == 3, done
+    assert "nope" in done.stderr
     shown = cluster.swarmlet("m1", "--format", "json", "stack", "ls").stdout
     assert not [json.loads(line) for line in shown.splitlines()]
 
@@ -128,7 +128,7 @@ NAMES: Final = ("shop", "pipeline", "canary", "notebook", "observability")
 
 @pytest.fixture(scope="module")
 def examples(cluster):
-    """All of them side by side, each deployed as its first lines say."""
+    """The cluster with all example stacks deployed, as their header comments describe."""
     cluster.swarmlet("m1", "node", "update", "--label-add", "notebook=true", "w2")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("IMAGE", IMAGE)
@@ -148,30 +148,30 @@ def deploy_example(cluster: Cluster, name: str, *words: str, check: bool = True)
 
 
 def page(cluster: Cluster, host: str, port: int, sent: str = "") -> list[str]:
-    """The lines that a published port answers on a host, perhaps to something that it is sent."""
+    """Request a published port, POSTing ``sent`` if given; returns the response's lines."""
     url = f"http://{cluster.address(host)}:{port}/"
 
-    def asked() -> tuple[list[str]]:
+    def request() -> tuple[list[str]]:
         try:
             with urllib.request.urlopen(url, sent.encode() or None, timeout=20) as answer:
                 return (answer.read().decode().splitlines(),)
         except urllib.error.URLError as exc:
             raise AssertionError(str(exc)) from exc
 
-    # Its task may run, and this host not have heard of it yet.
-    (lines,) = eventually(asked, f"{url} answers")
+    # The task may run before this host has its forwarding rules.
+    (lines,) = eventually(request, f"{url} answers")
     return lines
 
 
-def test_the_shop_takes_orders_on_any_node(examples):
-    """From the web server through the API, which knows the password, into the database."""
+def test_the_shop_example_takes_orders_on_any_node(examples):
+    """An order passes from the web server through the API into the database."""
     page(examples, "w1", 8080, "tea")
     page(examples, "w2", 8080, "milk")
     assert page(examples, "m1", 8080) == ["Orders:", "tea", "milk"]
 
 
-def test_the_jobs_of_the_pipeline_ran_one_after_another(examples):
-    """None failed for want of what the one before it leaves."""
+def test_the_pipeline_examples_jobs_run_in_order(examples):
+    """No job fails for lack of the previous job's output."""
     url = f"http://{examples.address('w1')}:8081/total"
     with urllib.request.urlopen(url, timeout=20) as answer:
         assert int(answer.read()) == sum(range(1001))
@@ -180,7 +180,7 @@ def test_the_jobs_of_the_pipeline_ran_one_after_another(examples):
         assert states == ["complete"] * count
 
 
-def test_the_agents_of_all_nodes_are_found(examples):
+def test_the_observability_example_finds_the_agents_of_all_nodes(examples):
     examples.wait_serving("observability_agent")
     shown = page(examples, "w1", 8084)
     assert sorted(line.split()[0] for line in shown) == sorted(examples.hosts)
@@ -188,20 +188,19 @@ def test_the_agents_of_all_nodes_are_found(examples):
 
 def test_examples_deployed_again_replace_no_task_and_run_their_jobs(examples):
     def tasks() -> set[str]:
-        found = examples.client("m1").get("/tasks")
-        return {task["ID"] for task in found if "JobIteration" not in task}
+        listed = examples.client("m1").get("/tasks")
+        return {task["ID"] for task in listed if "JobIteration" not in task}
 
     before = tasks()
-    said = "".join(done.stderr for done in deploy_all(examples, "--detach"))
+    output = "".join(done.stderr for done in deploy_all(examples, "--detach"))
     services = examples.client("m1").get("/services")
     jobs = [service for service in services if "JobStatus" in service]
-    assert said.count("  unchanged") == len(services) - len(jobs)
+    assert output.count("  unchanged") == len(services) - len(jobs)
     assert [job["JobStatus"]["JobIteration"] for job in jobs] == [{"Index": 1}] * 3
     assert tasks() == before
 
 
-def test_the_notebook_keeps_its_notes(examples, tmp_path):
-    """In its volume, while its container is replaced."""
+def test_the_notebook_example_keeps_its_notes_when_its_container_is_replaced(examples, tmp_path):
     page(examples, "m1", 8083, "buy milk")
     (before,) = examples.containers("notebook_notebook")
     change = tmp_path / "change.yml"
@@ -217,16 +216,16 @@ def test_the_notebook_keeps_its_notes(examples, tmp_path):
     assert page(examples, "m1", 8083) == ["buy milk"]
 
 
-def test_a_canary_that_fails_is_taken_back_and_a_good_one_gets_few_clients(
+def test_the_canary_example_rolls_back_a_bad_version_and_gives_a_good_one_its_share(
     examples, tmp_path, monkeypatch
 ):
     monkeypatch.setenv("VERSION", "2")
     broken = tmp_path / "broken.yml"
     broken.write_text('services: {web: {command: "false"}}')
-    said = deploy_example(examples, "canary", "-c", str(broken), check=False)
-    assert said.returncode == 9, said
-    assert "canary_web did not converge: the update was rolled back" in said.stderr
-    assert "non-zero exit (1)" in said.stderr
+    done = deploy_example(examples, "canary", "-c", str(broken), check=False)
+    assert done.returncode == 9, done
+    assert "canary_web did not converge: the update was rolled back" in done.stderr
+    assert "non-zero exit (1)" in done.stderr
     assert page(examples, "w1", 8082) == ["version 1"]
 
     deploy_example(examples, "canary", "--detach")
@@ -238,11 +237,13 @@ def test_a_canary_that_fails_is_taken_back_and_a_good_one_gets_few_clients(
 
 
 def test_removed_examples_leave_nothing(examples):
-    """On no node."""
+    """No node keeps a container or a volume."""
     examples.swarmlet("m1", "stack", "rm", "--yes", "--volumes", *NAMES)
     api = examples.client("m1")
     assert [api.get(f"/{kind}") for kind in ("services", "secrets", "configs")] == [[], [], []]
-    networks = [one["Name"] for one in api.get("/networks") if one["Driver"] == "overlay"]
+    networks = [
+        network["Name"] for network in api.get("/networks") if network["Driver"] == "overlay"
+    ]
     assert networks == ["ingress"]
     examples.wait_no_containers("")  # the command waits only until they have stopped
     for host in examples.hosts:

@@ -33,22 +33,22 @@ def mounted(source: Path, target: str) -> str:
 
 @pytest.fixture
 def program():
-    """Traefik itself."""
-    found = shutil.which("traefik")
-    if found is None:
+    """The path of the traefik program; skips the test if it is not installed."""
+    path = shutil.which("traefik")
+    if path is None:
         pytest.skip("needs traefik: micromamba install -c conda-forge traefik")
-    return Path(found)
+    return Path(path)
 
 
 def run_traefik(cluster: Cluster, program: Path, *more_settings: str) -> None:
-    """Run the machine's own program, with the loader that it names, in a service."""
+    """Run this machine's traefik binary as a service, with the dynamic loader mounted."""
     words = [
         "--constraint=node.role==manager",
         "--network=front",
         f"--publish={PORT}:80",
         f"--mount=type=bind,src={SOCKET},dst={SOCKET}",
         mounted(program, "/traefik"),
-        *(mounted(found, str(found)) for found in Path("/lib64").glob("ld-linux*")),
+        *(mounted(path, str(path)) for path in Path("/lib64").glob("ld-linux*")),
     ]
     settings = (
         "--entrypoints.web.address=:80",
@@ -61,7 +61,7 @@ def run_traefik(cluster: Cluster, program: Path, *more_settings: str) -> None:
 
 
 def run_page(cluster: Cluster, name: str, *options: str, replicas: int = 2) -> None:
-    """Run tasks that Traefik is to find as NAME.example; each answers with its host name."""
+    """Run a web service that Traefik routes as NAME.example; tasks return their hostname."""
     serve = "hostname >/tmp/index.html; exec httpd -f -p 8000 -h /tmp"
     labels = {
         "traefik.enable": "true",
@@ -83,7 +83,7 @@ def fetch(address: str, name: str) -> str:
 
 
 def answers(cluster: Cluster, name: str) -> set[str]:
-    """What four requests to a worker's published port get; nothing while one fails."""
+    """Return the distinct responses to four requests through a worker; empty if one fails."""
     try:
         return {fetch(cluster.address("w1"), name) for _ in range(4)}
     except (OSError, http.client.HTTPException):
@@ -114,7 +114,7 @@ def visited(cluster: Cluster, names: Iterable[str]) -> Iterator[Counter[str]]:
 
 
 def living(cluster: Cluster, name: str) -> set[str]:
-    """The tasks that run, wanted or not."""
+    """Return the ids of a service's running tasks, whatever their desired state."""
     return {task["ID"] for task in cluster.tasks(name) if task["Status"]["State"] == "running"}
 
 
@@ -132,8 +132,8 @@ def test_traefik_finds_services_also_after_the_daemon_was_replaced(make_playgrou
         eventually(lambda: len(answers(cluster, "two")) == 2, "both tasks of two.example")
 
 
-def test_updates_and_a_scale_down_lose_no_request(make_playground, program):
-    """Traefik reads the lists at its default interval, and no service has a label of swarmlet."""
+def test_updates_and_a_scale_down_lose_no_request_behind_traefik(make_playground, program):
+    """Traefik polls at its default interval, and no service has a swarmlet label."""
     playground = make_playground(managers=1, workers=1)
     cluster = Cluster(playground)
     replicas = {"single": 1, "together": 2, "shrinks": 2, "vip": 1}

@@ -1,4 +1,4 @@
-"""Updates through the stock client on real hosts: pace, order, failures, the way back."""
+"""Service updates on real hosts: parallelism, order, failures and rollbacks."""
 
 from datetime import datetime
 from functools import partial
@@ -14,13 +14,13 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker]
 #: Managers and workers of its playground.
 HOSTS = (3, 2)
 
-#: A program that cannot be started: one that ends soon would come up for a moment, and a moment is
-#: all that an update without a delay asks of a task before it takes the next.
+#: A program that cannot start. One that merely exits soon would run for a moment, which is enough
+#: for an update without a delay to go on to the next task.
 BROKEN = "--args=/no/such/program"
 
 
 def deployed(cluster: Cluster, replicas: int, *words: str) -> dict[str, str]:
-    """A service that runs; when each of its containers started."""
+    """Create ``web`` and wait until it runs; returns each container's start time."""
     cluster.create("web", f"--replicas={replicas}", HOST_NETWORK, *words)
     cluster.wait_running("web", replicas)
     cluster.wait_containers("web", replicas)
@@ -33,7 +33,7 @@ def status(cluster: Cluster) -> Json:
 
 def wait_status(cluster: Cluster, state: str) -> Json:
     return eventually(
-        lambda: found if (found := status(cluster)).get("State") == state else None,
+        lambda: current if (current := status(cluster)).get("State") == state else None,
         f"the update of web is {state}",
         seen=lambda: (
             f"{status(cluster)}\n"
@@ -43,21 +43,21 @@ def wait_status(cluster: Cluster, state: str) -> Json:
 
 
 def environment(cluster: Cluster) -> list[bool]:
-    """Of each container that runs: whether it has the new setting."""
+    """For each running container, return whether it has the updated environment variable."""
     return [
-        "COLOUR=blue" in cluster.inspect(found["Host"], found["Id"])["Config"]["Env"]
-        for found in cluster.containers("web")
+        "COLOUR=blue" in cluster.inspect(container["Host"], container["Id"])["Config"]["Env"]
+        for container in cluster.containers("web")
     ]
 
 
 def fewest_running(cluster: Cluster) -> int:
-    """The fewest containers that ran after any of them had stopped, by the engines' records.
+    """Return the lowest number of running containers since the first stop, by engine records.
 
     A count while it happens would see each host at another moment.
     """
     changes = []
-    for found in cluster.containers("web", running=False):
-        state = cluster.inspect(found["Host"], found["Id"])["State"]
+    for container in cluster.containers("web", running=False):
+        state = cluster.inspect(container["Host"], container["Id"])["State"]
         if state["Status"] != "created":
             changes.append((datetime.fromisoformat(state["StartedAt"]), 1))
         if state["Status"] == "exited":
@@ -66,7 +66,7 @@ def fewest_running(cluster: Cluster) -> int:
     return min(list(accumulate(steps))[steps.index(-1) :])
 
 
-def test_start_first_never_has_fewer_than_asked_for(cluster):
+def test_a_start_first_update_never_runs_fewer_than_the_replicas(cluster):
     deployed(cluster, 3, "--update-order=start-first", "--update-monitor=1s")
     cluster.docker("m2", "service", "update", "-d", "--env-add=COLOUR=blue", "web")
     wait_status(cluster, "completed")
@@ -77,16 +77,16 @@ def test_start_first_never_has_fewer_than_asked_for(cluster):
 
 
 def test_start_first_works_on_every_node_of_a_global_service(cluster):
-    # The stock client says "converged" only if it looks while the update is monitored.
+    # The stock client prints "converged" only if it polls while the update is monitored.
     cluster.create("web", "--mode=global", "--update-order=start-first", "--update-monitor=5s")
     cluster.wait_running("web", 5)
-    said = cluster.docker("m1", "service", "update", "--env-add=COLOUR=blue", "web")
-    assert "converged" in said.stdout
+    done = cluster.docker("m1", "service", "update", "--env-add=COLOUR=blue", "web")
+    assert "converged" in done.stdout
     cluster.wait_containers("web", 5)
     assert all(environment(cluster))
 
 
-def test_all_at_once_and_one_after_another_end_alike(cluster):
+def test_parallel_and_batched_updates_both_replace_all_tasks(cluster):
     deployed(cluster, 4, "--update-parallelism=0", "--update-monitor=1s")
     cluster.docker("m1", "service", "update", "--env-add=COLOUR=blue", "web")
     wait_status(cluster, "completed")
@@ -99,10 +99,10 @@ def test_all_at_once_and_one_after_another_end_alike(cluster):
 
 def test_a_failing_update_pauses_and_the_client_says_why(cluster):
     before = deployed(cluster, 3)
-    said = cluster.docker("m1", "service", "update", BROKEN, "web", check=False)
-    assert said.returncode == 1
+    done = cluster.docker("m1", "service", "update", BROKEN, "web", check=False)
+    assert done.returncode == 1
     words = "update paused due to failure or early termination of task "
-    assert f"service update paused: {words}" in said.stderr
+    assert f"service update paused: {words}" in done.stderr
     paused = wait_status(cluster, "paused")
     failed = paused["Message"].removeprefix(words).partition(":")[0]
     assert cluster.client("m1").get(f"/tasks/{failed}")["Status"]["State"] == "failed"
@@ -124,20 +124,20 @@ def test_a_failing_update_rolls_back_by_itself(cluster):
     spec = cluster.client("m1").get("/services/web")
     assert spec["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"][0] == "sh"
     assert "PreviousSpec" not in spec
-    said = cluster.docker("m1", "service", "rollback", "-d", "web", check=False)
-    assert "does not have a previous spec" in said.stderr
+    done = cluster.docker("m1", "service", "rollback", "-d", "web", check=False)
+    assert "does not have a previous spec" in done.stderr
 
 
-def test_our_command_line_tells_of_a_rollback(cluster):
+def test_swarmlet_service_update_reports_an_automatic_rollback(cluster):
     # The reason is in the status only until the rollback has ended.
     deployed(cluster, 1, "--update-failure-action=rollback", "--rollback-monitor=5s")
-    said = cluster.swarmlet("m2", "service", "update", BROKEN, "web", check=False)
-    assert said.returncode == 9
-    assert "the update was rolled back: update rolled back due to failure" in said.stderr
+    done = cluster.swarmlet("m2", "service", "update", BROKEN, "web", check=False)
+    assert done.returncode == 9
+    assert "the update was rolled back: update rolled back due to failure" in done.stderr
     cluster.wait_running("web", 1)
     style = "{{.Who}} {{.From}}: {{.Change}}"
-    told = cluster.swarmlet("m3", "service", "history", "web", "--format", style)
-    assert told.stdout.splitlines() == [
+    history = cluster.swarmlet("m3", "service", "history", "web", "--format", style)
+    assert history.stdout.splitlines() == [
         "the cluster : rolled back: Args",
         "root m2: Args",
         "root m1: created",
@@ -145,13 +145,13 @@ def test_our_command_line_tells_of_a_rollback(cluster):
 
 
 @pytest.mark.parametrize("words", [("rollback",), ("update", "--rollback")])
-def test_the_way_back_by_hand(cluster, words):
+def test_a_manual_rollback_restores_the_previous_spec(cluster, words):
     # The stock client may fail unless it sees all tasks run before the rollback has ended.
     deployed(cluster, 2, "--update-monitor=1s", "--rollback-monitor=4s")
     cluster.docker("m1", "service", "update", "-d", "--env-add=COLOUR=blue", "web")
     wait_status(cluster, "completed")
-    said = cluster.docker("m3", "service", *words, "web")
-    assert "manually requested rollback" in said.stdout
+    done = cluster.docker("m3", "service", *words, "web")
+    assert "manually requested rollback" in done.stdout
     wait_status(cluster, "rollback_completed")
     assert environment(cluster) == [False] * 2
     cluster.docker("m1", "service", "rollback", "-d", "web")  # and forth again
@@ -170,7 +170,7 @@ def test_force_replaces_every_task(cluster):
     assert not cluster.started("web").keys() & before.keys()
 
 
-def test_an_update_that_finds_no_place_says_what_it_waits_for(cluster):
+def test_an_update_whose_task_fits_no_node_reports_the_reason(cluster):
     before = deployed(cluster, 2, "--update-order=start-first", "--update-monitor=1s")
     cluster.docker("m1", "service", "update", "-d", "--reserve-memory=900g", "web")
     eventually(
@@ -185,13 +185,15 @@ def test_an_update_that_finds_no_place_says_what_it_waits_for(cluster):
 
 
 def test_an_update_survives_its_leader(cluster):
-    """Killed in the middle, twice; what runs meanwhile never falls below what the terms allow."""
+    """The leader is killed twice during the update, which still stops one task at a time."""
     before = deployed(cluster, 6, "--update-monitor=1s", "--constraint=node.role==worker")
     cluster.docker("m1", "service", "update", "-d", "--env-add=COLOUR=blue", "web")
 
     def replaced(number: int) -> bool:
-        running = (found for host in ("w1", "w2") for found in cluster.containers_on(host, "web"))
-        return sum(found["Id"] not in before for found in running) >= number
+        running = (
+            container for host in ("w1", "w2") for container in cluster.containers_on(host, "web")
+        )
+        return sum(container["Id"] not in before for container in running) >= number
 
     for number in (1, 3):
         eventually(partial(replaced, number), f"{number} tasks are new")

@@ -1,4 +1,4 @@
-"""Open connections across the upgrade from 0.2, which marks them in other bits."""
+"""Open connections across the upgrade from 0.2, which uses other connection mark bits."""
 
 import socket
 import sys
@@ -19,12 +19,14 @@ HOSTS = ("m1", "w1")
 SERVER = ("sh", "-c", "echo page >/index.html; httpd -p 80 -h /; exec nc -ll -p 7 -e cat")
 
 
-def test_no_connection_is_lost_on_the_way_up_or_back(make_shared_playground, tmp_path):
+def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_shared_playground, tmp_path):
     released = unpacked(RELEASES[1], tmp_path)
     for host in HOSTS:
         (tmp_path / host).write_text(str(released))
     argv = ("sh", "-c", LAUNCH, str(tmp_path), sys.executable, "-m", "swarmlet", "daemon")
-    playground = make_shared_playground(managers=1, workers=1, wish=PlaygroundOptions(daemon=argv))
+    playground = make_shared_playground(
+        managers=1, workers=1, options=PlaygroundOptions(daemon=argv)
+    )
     cluster, connections = Cluster(playground), list[socket.socket]()
 
     def open_more_and_use_all() -> None:

@@ -1,9 +1,8 @@
 """A web client that counts what fails: ``python -m tests.e2e.visitor HOST:PORT…``.
 
-A program, so that it can be run in any network namespace: a host's, a task's. To each place go two
-clients, one that keeps its connection and one that makes a new one for every request. They end with
-their standard input, and say what they met as one line of JSON; failures with the time of day
-(UTC), by which the daemons' logs can be read.
+It is a separate program, so that it can run in any network namespace. Each address gets two
+clients: one reuses its connection, and one connects for every request. When standard input closes,
+it prints its counts as one line of JSON. Failures have a UTC time, to match the daemons' logs.
 """
 
 import datetime as dt
@@ -24,10 +23,10 @@ CONTENT_LENGTH: Final = re.compile(rb"content-length: *(\d+)")
 
 
 class Visitors:
-    """The program, under way; after the ``with`` block it is known what they met."""
+    """Runs the web client during a ``with`` block, then has its count and its failures."""
 
     def __init__(self, argv: Sequence[str], *places: str) -> None:
-        """Begin; ``argv`` brings the program into its namespace."""
+        """Start the client; ``argv`` is a command prefix that enters a network namespace."""
         self.answered = 0
         self.failures: list[str] = []
         self._process: subprocess.Popen[bytes] = subprocess.Popen(
@@ -40,13 +39,13 @@ class Visitors:
         return self
 
     def __exit__(self, *_: object) -> None:
-        said = self._process.communicate(timeout=60)[0]
-        met: dict[str, Any] = json.loads(said)
-        self.answered, self.failures = met["answered"], met["failures"]
+        output = self._process.communicate(timeout=60)[0]
+        result: dict[str, Any] = json.loads(output)
+        self.answered, self.failures = result["answered"], result["failures"]
 
 
 def request(connection: socket.socket) -> bool:
-    """Make a request; whether the server said that it ends the connection. Raises OSError.
+    """Send a request; returns whether the server closes the connection. Raises OSError.
 
     http.client would take more processor time than the whole cluster under test.
     """
@@ -65,7 +64,7 @@ def request(connection: socket.socket) -> bool:
 
 
 class Client(threading.Thread):
-    """Visits one place until told to stop."""
+    """A thread that sends requests to one address until ``stop`` is set."""
 
     def __init__(self, place: str, stop: threading.Event, *, keep: bool) -> None:
         super().__init__()
@@ -74,7 +73,7 @@ class Client(threading.Thread):
         self._place, self._stop_now, self._keep = place, stop, keep
 
     def run(self) -> None:
-        """Visit."""
+        """Send requests, and reconnect after each close or failure."""
         host, _, port = self._place.rpartition(":")
         way = "kept" if self._keep else "new"
         while not self._stop_now.wait(PAUSE):
@@ -105,11 +104,11 @@ def main() -> None:
     stop.set()
     for client in clients:
         client.join()
-    met = {
+    result = {
         "answered": min(client.answered for client in clients),
         "failures": [failure for client in clients for failure in client.failures],
     }
-    sys.stdout.write(json.dumps(met) + "\n")
+    sys.stdout.write(json.dumps(result) + "\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Strategies: any command, on few ids, so that commands meet."""
+"""Hypothesis strategies for all replicated commands, on few ids so that commands interact."""
 
 from typing import TypeVar
 
@@ -98,7 +98,7 @@ from tests.fakes.world import (
 
 _T = TypeVar("_T")
 
-#: In a command's ``expect``: whatever the version is when it is applied (see :func:`resolved`).
+#: A placeholder for ``expect``: the object's version at apply time (see :func:`resolved`).
 CURRENT = -1
 
 node_ids = st.sampled_from(["n0", "n1", "n2"])
@@ -107,7 +107,7 @@ task_ids = st.sampled_from([f"t{i}" for i in range(8)])
 expects = st.sampled_from([CURRENT, CURRENT, CURRENT, 0, 1, 5])
 instants = st.integers(0, 300).map(lambda seconds: Instant(START + seconds * SECOND))
 states = st.sampled_from(TaskState)
-#: What an agent may be asked for, besides the order to forget a task (REMOVE).
+#: The desired states that an agent may receive for a task.
 DESIRED = (TaskState.READY, TaskState.RUNNING, TaskState.SHUTDOWN, TaskState.REMOVE)
 desired = st.sampled_from([None, *DESIRED])
 statuses = st.builds(
@@ -158,8 +158,8 @@ network_names = st.sampled_from(["a", "b", "id-b", "c", "d"])
 file_names = st.sampled_from(["a", "b"])
 file_data = st.sampled_from([b"one", b"two"])
 secrets = st.builds(
-    lambda one, labels: msgspec.structs.replace(
-        one, spec=msgspec.structs.replace(one.spec, labels=labels)
+    lambda secret, labels: msgspec.structs.replace(
+        secret, spec=msgspec.structs.replace(secret.spec, labels=labels)
     ),
     st.builds(a_secret, file_names, data=file_data),
     labels,
@@ -342,7 +342,7 @@ _report_tasks = st.builds(
     ReportTasks, node_id=node_ids, reports=_some(st.builds(TaskReport, task_ids, statuses))
 )
 
-#: Any command. The ones that build something up come more often.
+#: Any command. Commands that create objects are more likely.
 commands: st.SearchStrategy[AnyCommand] = st.one_of(
     _put_services,
     _put_services,
@@ -423,7 +423,7 @@ logs = st.lists(
 
 
 def resolved(store: Store, command: AnyCommand) -> AnyCommand:
-    """The command with the version that its object has now, where it says CURRENT."""
+    """Return the command with each CURRENT replaced by its object's current version."""
     changes: dict[str, object] = {}
     if getattr(command, "expect", None) == CURRENT:
         changes["expect"] = _version(store, command)
@@ -436,21 +436,21 @@ def resolved(store: Store, command: AnyCommand) -> AnyCommand:
 def _version(store: Store, command: AnyCommand) -> int:
     match command:
         case PutCluster():
-            found: object = store.cluster
+            stored: object = store.cluster
         case PutNode():
-            found = store.node(command.node.id)
+            stored = store.node(command.node.id)
         case PutService():
-            found = store.service(command.service.id)
+            stored = store.service(command.service.id)
         case PutSecret():
-            found = store.secrets.get(command.secret.id)
+            stored = store.secrets.get(command.secret.id)
         case PutConfig():
-            found = store.configs.get(command.config.id)
+            stored = store.configs.get(command.config.id)
         case UpdateSchedule():
-            found = store.schedule(command.service_id)
+            stored = store.schedule(command.service_id)
         case DeleteNode():
-            found = store.node(command.id)
+            stored = store.node(command.id)
         case SetUpdateStatus() | ScaleService():
-            found = store.service(command.id)
+            stored = store.service(command.id)
         case _:
-            found = None
-    return getattr(found, "version", 0)
+            stored = None
+    return getattr(stored, "version", 0)

@@ -1,4 +1,4 @@
-"""Addresses and ports over random lives of services and containers: never two owners, no leak."""
+"""Under random commands, no address or port has two owners, and none leaks."""
 
 import ipaddress
 from collections import Counter
@@ -17,7 +17,7 @@ from tests.property.commands import logs, resolved
 
 
 def held(store: Store) -> list[tuple[str, str, str]]:
-    """By the objects alone: network, address and owner."""
+    """List (network, address, owner) from the objects themselves, not from the pools."""
     living = {t.id: t.attachments for t in store.tasks() if not t.status.state.ended}
     lasting = {s.id: s.attachments for s in store.services()}
     plain = {c.id: c.attachments for c in store.attached_containers()}
@@ -30,19 +30,19 @@ def held(store: Store) -> list[tuple[str, str, str]]:
 
 
 def holdings(store: Store) -> Counter[tuple[str, str]]:
-    """How many of those that live have each address."""
+    """Count the living owners of each address."""
     return Counter((network_id, address) for network_id, address, _ in held(store))
 
 
 def check(store: Store) -> None:
-    """What holds after every command."""
+    """Assert the invariants of addresses, ports and node numbers."""
     assert max(holdings(store).values(), default=1) == 1
     for network in store.networks():
         account = store.address_owners(network.id)
         assert account == {a: owner for n, a, owner in held(store) if n == network.id}
         pool, subnet = map(ipaddress.IPv4Network, (network.pool, network.subnet))
         for address, owner in account.items():
-            # A container may have asked for one beside the pool.
+            # A container may have requested an address outside the pool.
             given = pool if store.container(owner) is None else subnet
             assert ipaddress.IPv4Address(address) in given
             assert ipaddress.IPv4Address(address) not in {subnet[0], subnet[-1]}
@@ -58,7 +58,7 @@ def check(store: Store) -> None:
 
 @given_shared(logs)
 def test_an_address_has_one_owner_and_no_address_leaks(log):
-    """Also when the member restarts from a snapshot at any moment."""
+    """This also holds after a restore from a snapshot at any point."""
     store = Store()
     for at, entry in log:
         for command in entry:
@@ -70,8 +70,8 @@ def test_an_address_has_one_owner_and_no_address_leaks(log):
 
 
 @given_shared(logs)
-def test_an_address_rests_before_it_has_another_owner(log):
-    """In the time of the log, as long as that does not go back."""
+def test_a_released_address_is_not_reused_at_once(log):
+    """The pause is measured in log time, which does not go back in this test."""
     store = Store()
     ended: dict[tuple[str, str], int] = {}
     for at, entry in sorted(log, key=lambda item: item[0]):
@@ -80,10 +80,10 @@ def test_an_address_rests_before_it_has_another_owner(log):
             networks = {network.id for network in store.networks()}
             fsm.apply(store, decode(encode((resolved(store, command),), at)), store.index + 1)
             after = holdings(store)
-            asked = isinstance(command, AttachContainer) and {
+            requested = isinstance(command, AttachContainer) and {
                 (a.network_id, a.address) for a in command.container.attachments
             }
-            for key in after.keys() - before.keys() - (asked or set()):
+            for key in after.keys() - before.keys() - (requested or set()):
                 assert at - ended.get(key, at - REST) >= REST
             for gone in networks - {network.id for network in store.networks()}:
                 ended = {key: since for key, since in ended.items() if key[0] != gone}
@@ -91,8 +91,8 @@ def test_an_address_rests_before_it_has_another_owner(log):
 
 
 @given_shared(logs)
-def test_whatever_is_removed_gives_everything_back(log):
-    """When services, tasks and nodes are gone, nothing is held: containers go with their nodes."""
+def test_removing_all_services_tasks_and_nodes_releases_all_addresses(log):
+    """Plain containers are removed with their nodes."""
     store = Store()
     for at, entry in log:
         for command in entry:

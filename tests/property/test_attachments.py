@@ -1,7 +1,7 @@
-"""Plain containers over random lives, with crashes between the steps and commands that come late.
+"""Plain containers under random events, with daemon crashes and delayed commands.
 
-Whatever happened: once each node has compared its engine with what the cluster knows, both know the
-same, and nobody uses an address that is another's.
+After each node has reconciled its engine with the cluster's state, both agree, and no address is
+used twice.
 """
 
 from collections import Counter
@@ -33,18 +33,18 @@ from tests.fakes.world import START, a_network, a_node
 from tests.property.test_addresses import check
 
 NODES = ("n0", "n1")
-#: By name: what the engines' copies stand for.
+#: Network ids by name.
 NETWORKS = {"a": "id-a", "b": "id-b"}
 
 
 class Cluster:
-    """A state machine, and engines that know nothing of it."""
+    """A replicated store and a model of each node's engine."""
 
     def __init__(self) -> None:
         self.store = Store()
         self.engines: dict[str, dict[str, PlainContainer]] = {node: {} for node in NODES}
-        self.said: list[AnyCommand] = []
-        #: Which object of the cluster each container truly is.
+        self.commands: list[AnyCommand] = []
+        #: The cluster's id of each container, by the engine's id.
         self.truth: dict[str, str] = {}
         self._count = 0
         self.do(PutNetwork(network=a_network("a", subnet="10.9.0.0/29", attachable=True)))
@@ -53,15 +53,15 @@ class Cluster:
             self.do(PutNode(node=a_node(node), expect=0))
 
     def do(self, command: AnyCommand) -> bool:
-        """Apply a command; whether it was not refused."""
-        self.said.append(command)
+        """Apply a command; returns whether it was accepted."""
+        self.commands.append(command)
         (outcome,) = fsm.apply(self.store, decode(encode((command,), START)), self.store.index + 1)
         check(self.store)
         return outcome is None
 
     def records(self, node: str) -> dict[str, TaskRecord]:
-        found = self.store.containers_on_node(node)
-        return {c.id: r for c in found if (r := forwarding.container_record(self.store, c))}
+        containers = self.store.containers_on_node(node)
+        return {c.id: r for c in containers if (r := forwarding.container_record(self.store, c))}
 
     def fresh(self) -> str:
         self._count += 1
@@ -70,10 +70,10 @@ class Cluster:
     # --- what a node does -----------------------------------------------------------------------
 
     def create(self, node: str, networks: list[str], *, address: str, dies: int) -> None:
-        """Attach, then create; its daemon dies after so many steps."""
+        """Attach and create a container; the daemon dies after ``dies`` steps."""
         ident = self.fresh()[:25]
-        asked = tuple(Attachment(NETWORKS[n], address if n == "a" else "") for n in networks)
-        wanted = AttachedContainer(id=ident, node_id=node, name=ident, attachments=asked)
+        requested = tuple(Attachment(NETWORKS[n], address if n == "a" else "") for n in networks)
+        wanted = AttachedContainer(id=ident, node_id=node, name=ident, attachments=requested)
         if dies == 0 or not self.do(AttachContainer(container=wanted)) or dies == 1:
             return
         self._put(
@@ -99,7 +99,7 @@ class Cluster:
             self._put(node, one, [network])
 
     def _put(self, node: str, one: PlainContainer, networks: list[str]) -> None:
-        """The engine puts a container where the cluster has a place for it."""
+        """Connect a container in the engine at the addresses that the cluster assigned."""
         ident = resolve_container_id(self.records(node), one.label, one.container_id)
         container = self.store.container(ident)
         assert container is not None
@@ -109,13 +109,13 @@ class Cluster:
         self.engines[node][one.container_id] = replace(one, places=one.places | given)
 
     def compare(self, node: str) -> bool:
-        """What the node's agent does; whether all was as it should be."""
+        """Reconcile a node's engine as its agent does; returns whether nothing differed."""
         engine, right = self.engines[node], self.right(node)
         known = diff_attachments(self.records(node), engine.values(), NETWORKS, busy=())
         for intruder in known.intruders:
-            one = engine[intruder.container_id]
-            places = {n: a for n, a in one.places.items() if n != intruder.network}
-            engine[one.container_id] = replace(one, places=places)
+            plain = engine[intruder.container_id]
+            places = {n: a for n, a in plain.places.items() if n != intruder.network}
+            engine[plain.container_id] = replace(plain, places=places)
         self.do(DetachContainers(node_id=node, ids=known.gone))
         for ident, network_id in known.left:
             self.do(DetachContainers(node_id=node, ids=(ident,), network_id=network_id))
@@ -124,12 +124,12 @@ class Cluster:
         return not any(msgspec.structs.astuple(known))
 
     def right(self, node: str) -> set[tuple[str, str, str]]:
-        """The places that containers have, in the cluster and on their engine alike."""
+        """Return the attachments on which the cluster and the engine agree."""
         return {
-            (one.container_id, network, address)
-            for one in self.engines[node].values()
-            for network, address in one.places.items()
-            if (known := self.store.container(self.truth.get(one.container_id, ""))) is not None
+            (plain.container_id, network, address)
+            for plain in self.engines[node].values()
+            for network, address in plain.places.items()
+            if (known := self.store.container(self.truth.get(plain.container_id, ""))) is not None
             if known.node_id == node and (NETWORKS[network], address) in _addresses(known)
         }
 
@@ -139,14 +139,14 @@ def _addresses(of: AttachedContainer) -> set[tuple[str, str]]:
 
 
 def happen(cluster: Cluster, what: str, node: str, number: int, network: str) -> None:
-    """One thing of a life; ``number`` chooses among what there is."""
+    """Apply one random event; ``number`` selects among the existing objects."""
     match what:
         case "create":
             both = ["a", "b"] if number % 2 else [network]
-            asked = "10.9.0.4" if number == 7 else ""
-            cluster.create(node, both, address=asked, dies=number % 4)
-        case "late":  # a command that was given up is carried out all the same
-            cluster.do(cluster.said[number * 7 % len(cluster.said)])
+            requested = "10.9.0.4" if number == 7 else ""
+            cluster.create(node, both, address=requested, dies=number % 4)
+        case "late":  # an abandoned command is applied after all
+            cluster.do(cluster.commands[number * 7 % len(cluster.commands)])
         case "compare":
             cluster.compare(node)
         case "node":
@@ -162,26 +162,26 @@ def happen(cluster: Cluster, what: str, node: str, number: int, network: str) ->
 
 
 def change(cluster: Cluster, what: str, node: str, number: int, network: str) -> None:
-    """Something happens to a container that is there."""
+    """Apply an event to an existing container."""
     engine = cluster.engines[node]
     if not engine:
         return
-    one: PlainContainer = list(engine.values())[number % len(engine)]
+    plain: PlainContainer = list(engine.values())[number % len(engine)]
     match what:
         case "connect":
-            cluster.connect(node, one, network, dies=number % 4)
+            cluster.connect(node, plain, network, dies=number % 4)
         case "disconnect":
-            places = {n: a for n, a in one.places.items() if n != network}
-            engine[one.container_id] = replace(one, places=places)
+            places = {n: a for n, a in plain.places.items() if n != network}
+            engine[plain.container_id] = replace(plain, places=places)
         case "remove":
-            del engine[one.container_id]
-        case "commit":  # an image of it, and a container of that: labels are passed on
-            cluster.compare(node)  # a commit takes longer than the word on which container it is
+            del engine[plain.container_id]
+        case "commit":  # a container of its committed image inherits its labels
+            cluster.compare(node)  # a commit takes longer than reporting the container's id
             name = cluster.fresh()
-            engine[name] = replace(one, container_id=name, name="copy", places={})
+            engine[name] = replace(plain, container_id=name, name="copy", places={})
         case _:
             running = what == "start"
-            engine[one.container_id] = replace(one, running=running, name=f"{what}{number}")
+            engine[plain.container_id] = replace(plain, running=running, name=f"{what}{number}")
 
 
 lives = st.lists(
@@ -208,7 +208,7 @@ def test_cluster_and_engines_agree_whatever_happened(life):
         happen(cluster, *event)
     for node in NODES:
         cluster.compare(node)
-        cluster.compare(node)  # who was expelled from one place has left it
+        cluster.compare(node)  # a second pass records the expelled containers
         assert cluster.compare(node)
     used = Counter(
         (network, address)

@@ -1,4 +1,4 @@
-"""The autoscaler does not swing: with slow starts, noise, late and lost figures, and elections."""
+"""The autoscaler does not oscillate under slow starts, noise, missing metrics and elections."""
 
 import math
 from itertools import pairwise
@@ -57,6 +57,6 @@ def test_a_step_in_the_load_takes_few_changes_and_does_not_overshoot(noise):
                 assert len(set(counts[-40:])) == 1, seed
 
 
-def test_the_same_noise_makes_it_swing_without_a_window():
+def test_the_autoscaler_oscillates_under_noise_without_a_scale_down_window():
     phases = simulate(Random(0), 0.3, down_window="0s")
     assert max(len(changes(counts)) for _, counts in phases) > 30

@@ -1,7 +1,7 @@
-"""Rotations of the CA, interrupted anywhere: nodes always trust each other, and it always ends.
+"""However a CA rotation is interrupted, nodes keep trusting each other and it finishes.
 
-Nodes ask for certificates, get them late, say late what they have, go down and come back; leaders
-vanish before a step is committed; operators begin another rotation, or take one back.
+Nodes request certificates, receive and report them late, go down and come back. Leaders fail before
+a step is committed. Operators begin another rotation, or revert one.
 """
 
 from dataclasses import dataclass, field
@@ -36,7 +36,7 @@ FIRST, BROUGHT = ca.create_root(NOW), ca.create_root(NOW)
 
 @cache
 def trusts(root: str, chain: str) -> bool:
-    """Whether who trusts this root accepts these certificates, as TLS would."""
+    """Whether a certificate chain verifies against a root, as in TLS."""
     anchor = x509.load_pem_x509_certificate(root.encode())
     leaf, *others = x509.load_pem_x509_certificates(chain.encode())
     return _issued(leaf, anchor) or any(_issued(leaf, o) and _issued(o, anchor) for o in others)
@@ -52,7 +52,7 @@ def _issued(cert: x509.Certificate, by: x509.Certificate) -> bool:
 
 @dataclass
 class Member:
-    """A node: what it has, and what is on its way to it."""
+    """A node's root and certificate, and a renewed pair that it has not saved yet."""
 
     held: tuple[str, str]
     answer: tuple[str, str] | None = None
@@ -61,7 +61,7 @@ class Member:
 
 @dataclass
 class Swarm:
-    """What is replicated, and the nodes."""
+    """A model of a cluster: its replicated state and its nodes."""
 
     cluster: Cluster
     rng: Random = field(default_factory=lambda: Random(1))
@@ -69,7 +69,7 @@ class Swarm:
     members: dict[str, Member] = field(default_factory=dict)
 
     def certified(self) -> tuple[str, str]:
-        """What a node gets that asks now: whom to trust, and its certificate."""
+        """Issue a certificate now; returns the root to trust and the certificate chain."""
         subject = ca.CertificateSubject("n", Role.WORKER, "c")
         chain = ca.issue(self.cluster.issuer, REQUEST, subject, now=NOW, lifetime=YEAR)
         return self.cluster.root_ca.cert, chain
@@ -91,7 +91,7 @@ class Swarm:
         )
 
     def renew_anyway(self, name: str) -> None:
-        """A certificate may also run out."""
+        """Renew a node's certificate as if it were about to expire."""
         member = self.members[name]
         member.answer = member.answer or (self.certified() if member.up else None)
 
@@ -106,7 +106,7 @@ class Swarm:
             self.records[name] = replace(self.records[name], description=description)
 
     def obey(self, name: str) -> None:
-        """Do all that is due, as a node does that nothing holds up; then the leader looks."""
+        """Let a node renew, save and report its certificate, then let the leader advance."""
         for event in (Swarm.ask, Swarm.save, Swarm.say, Swarm.lead):
             event(self, name)
 
@@ -114,7 +114,7 @@ class Swarm:
         self.members[name].up, self.members[name].answer = False, None
 
     def leave(self, name: str) -> None:
-        """For good: nobody waits for it."""
+        """Remove a node for good, so that the rotation does not wait for it."""
         if name != "a" and self.members.pop(name).up:
             node = self.records[name]
             left = replace(node.description or DESCRIPTION, credentials=Credentials())
@@ -146,8 +146,8 @@ class Swarm:
 
     def check(self) -> None:
         for name, member in self.members.items():
-            for other, theirs in self.members.items():
-                assert trusts(member.held[0], theirs.held[1]), f"{name} does not trust {other}"
+            for other, peer in self.members.items():
+                assert trusts(member.held[0], peer.held[1]), f"{name} does not trust {other}"
         assert tokens.parse(self.cluster.tokens.worker).digest == ca.digest(
             self.cluster.root_ca.cert
         )
@@ -162,7 +162,7 @@ NAMES = ("a", "b", "c", "d")
 
 
 def founded() -> Swarm:
-    """A cluster of two that know each other."""
+    """Create a cluster of two nodes that have reported their certificates."""
     pair = tokens.new_pair(ca.digest(FIRST.cert), Random(2))
     swarm = Swarm(Cluster(id="c", spec=ClusterSpec(), root_ca=FIRST, tokens=pair))
     for name in NAMES[:2]:
@@ -172,7 +172,7 @@ def founded() -> Swarm:
 
 
 def settle(swarm: Swarm) -> None:
-    """Everybody is up and does what is due: three rounds are enough for one rotation."""
+    """Start all nodes, and run enough rounds of renewals to finish a rotation."""
     for _ in range(4):
         for name in swarm.members:
             for event in (Swarm.rise, Swarm.save, Swarm.ask, Swarm.save, Swarm.say):
@@ -197,8 +197,8 @@ def test_nodes_trust_each_other_at_every_step_and_the_rotation_ends(story):
 
 
 @pytest.mark.parametrize("late", [lambda s: s.fall("b"), lambda s: s.join("c")])
-def test_a_rotation_waits_for_nodes_that_are_down_or_were_never_heard(late):
-    """However long: they would be shut out for good."""
+def test_a_rotation_waits_for_nodes_that_are_down_or_never_reported(late):
+    """It waits without a limit, since those nodes would be locked out for good."""
     swarm = founded()
     before = swarm.cluster
     late(swarm)
@@ -213,7 +213,7 @@ def test_a_rotation_waits_for_nodes_that_are_down_or_were_never_heard(late):
 
 @pytest.mark.parametrize("rotate", [Swarm.rotate, Swarm.rotate_to_ours])
 def test_a_rotation_replaces_the_root_the_tokens_and_every_certificate(rotate):
-    """What the old CA certified is worth nothing then."""
+    """Certificates of the old CA are no longer trusted afterwards."""
     swarm = founded()
     before, old = swarm.cluster, swarm.certified()
     rotate(swarm, "")

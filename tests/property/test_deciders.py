@@ -1,4 +1,4 @@
-"""Every decider, on any state that the state machine can get into."""
+"""Properties of the pure control loops, on any state that the state machine can reach."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -32,19 +32,19 @@ def test_a_decision_carried_out_leaves_nothing_to_decide(log, later, which):
     commands = decide().commands
     world.do(*commands)
     if not any(isinstance(command, PutService) for command in commands):
-        assert decide().commands == ()  # a rollback is a new wish: what it needs comes after it
+        assert decide().commands == ()  # a rollback is a new spec, which needs further decisions
 
 
 @given_shared(logs, seconds)
-def test_decisions_are_never_refused(log, later):
+def test_the_state_machine_accepts_every_decision_of_the_control_loops(log, later):
     world = world_of(log, later)
     for decide in world.deciders():
         world.ok(*decide().commands)
 
 
 @given_shared(logs, seconds)
-def test_the_loops_come_to_rest_with_one_wanted_task_in_a_slot(log, later):
-    """Or with two: an old one that runs, and its replacement that does not yet."""
+def test_control_loops_settle_with_one_desired_task_per_slot(log, later):
+    """A slot may also have two: a running old task, and its replacement that is starting."""
     world = world_of(log, later)
     world.settle()
     for service in world.store.services():
@@ -58,7 +58,7 @@ def test_the_loops_come_to_rest_with_one_wanted_task_in_a_slot(log, later):
 
 
 @given_shared(logs, seconds)
-def test_no_more_tasks_are_wanted_than_asked_for(log, later):
+def test_a_service_never_has_more_desired_slots_than_replicas(log, later):
     world = world_of(log, later)
     world.settle()
     for service in world.store.services():
@@ -70,8 +70,8 @@ def test_no_more_tasks_are_wanted_than_asked_for(log, later):
 
 
 @given_shared(logs, seconds)
-def test_a_decision_names_when_to_look_again(log, later):
-    """Nothing is left to chance: what waits for a time has an alarm, in the future."""
+def test_a_decision_has_a_wake_up_time_for_every_delayed_task(log, later):
+    """Wake-up times are always in the future."""
     world = world_of(log, later)
     for decide in world.deciders():
         decision = decide()
@@ -87,7 +87,7 @@ def test_a_decision_names_when_to_look_again(log, later):
 
 
 @given_shared(logs, seconds)
-def test_the_order_of_the_tables_does_not_matter(log, later):
+def test_scheduling_does_not_depend_on_the_order_of_tasks_and_nodes(log, later):
     """A leader that started from a snapshot places tasks as one that saw the whole log."""
     world = world_of(log, later)
     nodes = NodeSet.from_view(world.store)
@@ -106,7 +106,7 @@ def test_the_scheduler_leaves_the_node_set_as_it_was(log, later):
 
 
 @given_shared(logs, seconds)
-def test_the_reaper_spares_what_may_run(log, later):
+def test_the_reaper_deletes_no_task_that_may_still_run(log, later):
     world = world_of(log, later)
     for command in world.reap().commands:
         if not isinstance(command, DeleteTasks):
@@ -145,7 +145,7 @@ def holding(world: World, node: Node) -> list[Task]:
 
 
 def fits(world: World, task: Task, node: Node) -> bool:
-    """Whether one more task like this one would be right on the node (or is, when it is there)."""
+    """Whether the task fits on the node beside the node's other tasks."""
     others = [other for other in holding(world, node) if other.id != task.id]
     about = node.description
     assert about is not None
@@ -165,12 +165,12 @@ def fits(world: World, task: Task, node: Node) -> bool:
 
 def _meets(node: Node, text: str) -> bool:
     key, operator, value = text.split()
-    found = {
+    actual = {
         "node.labels.zone": node.spec.labels.get("zone", ""),
         "node.labels.disk": node.spec.labels.get("disk", ""),
         "node.role": node.role.value,
     }[key]
-    return (found == value) == (operator == "==")
+    return (actual == value) == (operator == "==")
 
 
 @given(clusters, groups)
@@ -215,9 +215,9 @@ racks = st.lists(
     min_size=1,
     max_size=7,
 ).map(
-    lambda found: [
+    lambda rows: [
         a_node(f"n{i}", labels=given, availability=availability)
-        for i, (given, availability) in enumerate(found)
+        for i, (given, availability) in enumerate(rows)
     ]
 )
 

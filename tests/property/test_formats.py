@@ -1,4 +1,4 @@
-"""Managers of two releases side by side hold the same bytes, whatever the order of upgrades."""
+"""Managers of two versions hold identical state, whatever the order of upgrades."""
 
 from unittest import mock
 
@@ -18,20 +18,20 @@ from tests.property.commands import commands, resolved
 
 NAMES = ("m1", "m2", "m3")
 
-#: Members come and go in the scenes below, not in the commands.
+#: Node commands are left out, because the test controls membership itself.
 _NODES = {"PutNode", "DeleteNode", "ChangeNodes"}
 wishes = commands.filter(lambda command: type(command).__name__ not in _NODES)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def labels_are_new():
-    """A field that services have plays one that came with the newest format."""
+    """Pretend that the ``labels`` field of services is new in the latest format."""
     with mock.patch.dict(formats.SINCE, {ServiceSpec: {"labels": FORMAT}}):
         yield
 
 
 class Member:
-    """A manager. The older release reads FIRST at most, and skips fields that it does not know."""
+    """A model of a manager. The older version reads format FIRST, and drops unknown fields."""
 
     def __init__(self, *, upgraded: bool = False) -> None:
         self.reads = FORMAT if upgraded else FIRST
@@ -39,7 +39,7 @@ class Member:
         self.applied = 0
 
     def apply(self, log: list[bytes]) -> None:
-        """Apply what is left of the log."""
+        """Apply the log entries that this manager has not applied yet."""
         for data in log[self.applied :]:
             self.applied += 1
             batch = decode(data)
@@ -49,14 +49,14 @@ class Member:
             fsm.apply(self.store, batch, self.applied)
 
     def restart(self, *, upgraded: bool) -> None:
-        """Begin again from the own snapshot, perhaps with the other release."""
+        """Restart from this manager's own snapshot, as the older or the newer version."""
         state = snapshot.snapshot_store(self.store)()
         self.reads = FORMAT if upgraded else FIRST
         assert msgspec.msgpack.decode(state)[0] <= self.reads, "this member would stop"
         self.store = snapshot.restore_store(state)
 
     def propose(self, log: list[bytes], wish: AnyCommand) -> None:
-        """Write a command as this release does, perhaps knowing less than the log holds."""
+        """Append a command in the format that this manager, which may lag, considers current."""
         level = min(self.store.format, self.reads)
         log.append(encode((resolved(self.store, wish),), START, level))
 
@@ -83,7 +83,7 @@ class Managers:
             member.apply(self.log)
 
     def lead(self, name: str, heard: frozenset[str]) -> None:
-        """What a leader does that hears these members: only a newer one knows of formats."""
+        """Let a leader connected to these members raise the format, if it is upgraded."""
         leader = self.members[name]
         leader.apply(self.log)
         reads = {other: self.members[other].reads for other in heard}
@@ -136,8 +136,8 @@ def test_managers_of_two_releases_hold_the_same_bytes(scene, last):
     assert len({snapshot.snapshot_store(one.store)() for one in managers.members.values()}) == 1
 
 
-def test_a_manager_that_is_away_holds_the_format_back():
-    """It may come back with any release; a worker has no log to read."""
+def test_an_absent_manager_prevents_raising_the_log_format():
+    """The manager may return with any version. Workers do not count, as they have no log."""
     managers = [replace(a_node(name), role=Role.MANAGER) for name in NAMES]
     nodes = [*managers, a_node("w1")]
     assert formats.common_format(nodes, {"m1": 7, "m2": 6, "m3": 9, "w1": 5}) == 6

@@ -1,4 +1,4 @@
-"""Generic resources over random lives of services and leaders: never two holders, no leak."""
+"""Under random events, no generic resource has two holders, and none leaks."""
 
 from collections import Counter
 
@@ -11,16 +11,16 @@ from swarmlet.state.store import StoreView
 
 from tests.fakes.world import World, a_node, a_service, counted, named
 
-#: What each node has without names.
+#: The number of unnamed resources on each node.
 SSDS = 3
 
 
 def check(store: StoreView) -> None:
-    """What holds after every command: one holder, and what was asked for."""
+    """Assert that each resource has one holder, and each task holds what it reserved."""
     for node in store.nodes():
         living = [t for t in store.tasks_on_node(node.id) if not t.status.state.ended]
         held = [t.generic_resources for t in living]
-        holders = Counter(one for resources in held for one in named_resources(resources))
+        holders = Counter(resource for resources in held for resource in named_resources(resources))
         assert max(holders.values(), default=1) == 1
         assert sum(count_by_kind(resources).get("ssd", 0) for resources in held) <= SSDS
     for task in store.tasks():
@@ -30,7 +30,7 @@ def check(store: StoreView) -> None:
 
 
 def act(world: World, late: list[Decision], what: str, number: int) -> None:
-    """One thing that users, leaders or agents do; ``late`` are decisions not proposed yet."""
+    """Apply one action of a user, leader or agent; ``late`` holds unproposed decisions."""
     if what == "scale":
         gpu = named("gpu", "b") if number == 4 else counted("gpu", 1)
         needs = (*gpu, *counted("ssd", 1 + number % 2))

@@ -1,4 +1,4 @@
-"""Whoever counts the tasks of a service says the same, whatever they have been through."""
+"""The API, command line and dashboard agree on a service's task counts in any state."""
 
 import msgspec
 from hypothesis import given
@@ -90,7 +90,7 @@ def happen(world: World, wish: Service, number: int, what: object, *more: object
 
 
 def legacy_health(world: World, shown: dict) -> dict:
-    """What the command line makes of the API's objects."""
+    """Compute a service's health from API objects, as the client does for older managers."""
     store = world.store
     tasks = list(store.tasks())
     up_to_date = filter(TaskTemplate(store, world.found()).is_up_to_date, tasks)

@@ -1,4 +1,4 @@
-"""Whatever becomes of services, little is remembered, and that is true."""
+"""A service's history of changes stays within its size limits, and is accurate."""
 
 from hypothesis import given
 from hypothesis import strategies as st

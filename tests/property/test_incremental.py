@@ -1,4 +1,4 @@
-"""The leader's caches decide like a look at everything, in bounded steps, at the change's cost."""
+"""The leader's incremental loops decide like a full scan, in bounded steps and at low cost."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -70,7 +70,7 @@ class SteppedWorld(World):
             self.settle()
 
     def placeable(self) -> list[str]:
-        """The tasks to which a look at everything gives a node."""
+        """Return the tasks that a full scan of the store would assign to a node."""
         commands = scheduler.decide(self.store, self.now).commands
         changes = (c for cmd in commands if isinstance(cmd, ChangeTasks) for c in cmd.changes)
         return [change.id for change in changes if change.node_id]
@@ -193,7 +193,7 @@ def test_the_cost_of_joins_does_not_grow_with_the_tasks_that_fit_nowhere():
     assert tasks_read(12) == tasks_read(48)
 
 
-def test_a_join_has_only_its_own_task_of_a_global_service_examined():
+def test_a_join_examines_only_the_new_nodes_task_of_a_global_service():
     def tasks_read(nodes: int) -> int:
         world = SteppedWorld()
         world.nodes(*(a_node(f"n{number}") for number in range(3, nodes)))
@@ -208,7 +208,7 @@ def test_a_join_has_only_its_own_task_of_a_global_service_examined():
     assert tasks_read(6) == tasks_read(24)
 
 
-def test_tasks_that_wait_for_different_nodes_are_all_read():
+def test_tasks_waiting_for_different_nodes_all_run_when_their_nodes_return():
     class Stepped(SteppedWorld, VolumeWorld):
         pass
 
@@ -226,7 +226,7 @@ def test_tasks_that_wait_for_different_nodes_are_all_read():
         assert sum(task.node_id == node_id for task in world.running()) == count
 
 
-def test_a_burst_of_joins_is_explained_twice():
+def test_a_burst_of_joins_updates_a_pending_tasks_reason_at_its_start_and_end():
     world = SteppedWorld()
     world.service(a_service(replicas=1, cpus=9))
     world.refresh()
@@ -256,7 +256,7 @@ def test_the_cost_of_a_restart_does_not_grow_with_the_service(most):
 
 
 @pytest.mark.parametrize("parallelism", [0, 5])
-def test_small_steps_reach_the_parallelism_and_do_not_exceed_it(parallelism):
+def test_an_update_in_small_batches_reaches_but_never_exceeds_its_parallelism(parallelism):
     world = SteppedWorld()
     world.service(a_service(replicas=9))
     world.run()

@@ -1,4 +1,4 @@
-"""Jobs whose leaders and nodes vanish: never too many tasks at a time, and every slot completed."""
+"""Jobs under lost leaders and nodes stay within their concurrency and complete every slot."""
 
 from collections import Counter
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ ROUNDS = 600
 
 @dataclass(frozen=True)
 class Story:
-    """A job (global without a total), how its tasks end in turn, and when nodes go or come back."""
+    """A scenario: a job (global without a total), how its tasks end, and which nodes fail."""
 
     total: int | None
     at_a_time: int
@@ -33,7 +33,7 @@ class Story:
 
 
 class Job(Leaders):
-    """One job, checked at every step. What a lost leader decided last comes late."""
+    """Runs a job and checks every step. A lost leader's last decision is applied late."""
 
     def __init__(self, story: Story, crashes: Iterator[int]) -> None:
         super().__init__(crashes)
@@ -45,7 +45,7 @@ class Job(Leaders):
         self.restart = RestartPolicy(delay=3 * SECOND)
 
     def to_the_end(self) -> None:
-        """Until nothing happens any more."""
+        """Run the job until nothing changes any more."""
         self.begin()
         story = self.story
         self.service(a_job(total=story.total, at_a_time=story.at_a_time, restart=self.restart))
@@ -67,7 +67,7 @@ class Job(Leaders):
         super().new_leader()
 
     def happens(self) -> bool:
-        """Something of the world's: a node goes or comes back, a task ends, or time passes."""
+        """Apply the next outside event, such as a lost node; returns whether there was one."""
         number = next(self._nodes, None)
         if number is not None:
             self.turn(NODES[number])
@@ -82,7 +82,7 @@ class Job(Leaders):
         return True
 
     def turn(self, node_id: str) -> None:
-        """A node is lost or comes back; one of them always lives."""
+        """Mark a node as down, or as ready again. One node always stays up."""
         node = self.store.node(node_id)
         assert node is not None
         living = [n for n in self.store.nodes() if n.status.state is NodeState.READY]

@@ -1,4 +1,4 @@
-"""The life of a task, driven to its end from anywhere through a model of the engine."""
+"""A task's state machine, driven to its end from any state against a model of the engine."""
 
 import msgspec
 from hypothesis import given
@@ -67,7 +67,7 @@ tasks = st.builds(assignment, st.sampled_from(DESIRED), st.sampled_from(OBSERVED
 
 
 def engine_does(action: TaskAction, known: ObservedTask) -> ObservedTask:
-    """What a willing engine shows after an action."""
+    """Return the observed task after the engine has carried out an action."""
     match action:
         case TaskAction.PULL:
             return msgspec.structs.replace(known, image_missing=False)

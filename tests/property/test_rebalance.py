@@ -1,4 +1,4 @@
-"""Whatever the mix of policies, a rebalance moves no task twice and leaves nothing to do."""
+"""Under any mix of policies, a rebalance moves no task twice and leaves nothing to move."""
 
 import random
 
@@ -38,7 +38,7 @@ def random_service(rng, name):
 
 
 @pytest.mark.parametrize("seed", [*range(20), *DETOURS])
-def test_tasks_never_move_back_and_forth(seed):
+def test_a_rebalance_never_moves_tasks_back_and_forth(seed):
     rng, world = random.Random(seed), PlacementWorld(2)
     for name in NAMES:
         world.service(random_service(rng, name))

@@ -1,4 +1,4 @@
-"""A version that nobody promotes never gets more connections than its step allows."""
+"""A canary that is not promoted never gets more connections than its step allows."""
 
 import random
 
@@ -15,7 +15,7 @@ FIRST_STEP = 4
 
 
 class Disturbed(Releasing):
-    """Checked after each command, also as a node sees it that has just lost another one."""
+    """A canary release under random faults, whose traffic shares are checked at each command."""
 
     rng = None
     stands_in = False

@@ -1,4 +1,4 @@
-"""The loops against a world that misbehaves: crashes, dead nodes, new specs, lost leaders."""
+"""The control loops under random crashes, dead nodes, new specs and lost leaders."""
 
 from collections import Counter
 
@@ -22,7 +22,7 @@ RESTART = RestartPolicy(delay=2 * SECOND)
 
 
 class Sim(World):
-    """A world that checks at each step what must never happen."""
+    """A simulated cluster that checks its invariants at each step."""
 
     def __init__(self, replicas: int | None, config: UpdateConfig | None = None) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ class Sim(World):
         assert max(self.wanted_in_slots().values(), default=0) <= self.in_slot
 
     def new_leader(self) -> None:
-        """All that a new leader has is the replicated state."""
+        """Replace the leader: keep only the replicated state, and drop all caches."""
         self.store = snapshot.restore_store(snapshot.snapshot_store(self.store)())
         self.load = NodeSet()
 
@@ -78,17 +78,17 @@ class Sim(World):
         assert self.load.loads == NodeSet.from_view(self.store).loads
 
     def wanted_in_slots(self) -> Counter[SlotKey]:
-        """How many tasks are wanted in each slot, but for those on nodes that are down."""
+        """Count the desired tasks in each slot, except those on nodes that are down."""
         wanted = self.store.active_tasks("web")
         return Counter(t.slot_key for t in wanted if not t.node_id or self.up(t.node_id))
 
     @property
     def in_slot(self) -> int:
-        """So many tasks may be wanted, and run, in one slot."""
+        """The most tasks that one slot may have: two with start-first, else one."""
         return 2 if self.config.order == "start-first" else 1
 
     def check_floor(self, decision: Decision) -> None:
-        """An update stops running tasks only as far as its terms allow."""
+        """Assert that an update stops no more running tasks than its config allows."""
         stopped = {
             change.id
             for command in decision.commands
@@ -126,13 +126,13 @@ class Sim(World):
         return self.up(node_id) and node is not None and bool(node.schedulable)
 
     def fail(self, number: int, state: TaskState) -> None:
-        """One task that an agent has comes to its end by itself."""
+        """Report that one assigned task has ended by itself in the given state."""
         tasks = [t for t in self.wanted() if t.status.state >= TaskState.ASSIGNED]
         if tasks:
             self.report(tasks[number % len(tasks)].id, state)
 
     def progress(self, number: int) -> None:
-        """One agent does its next step."""
+        """Advance one task of one node to its desired state."""
         node_id = NODES[number % len(NODES)]
         for task in list(self.store.tasks_on_node(node_id)):
             wanted = min(task.desired, TaskState.SHUTDOWN)
@@ -141,15 +141,15 @@ class Sim(World):
                 return
 
     def order(self, node_id: str, availability: Availability) -> None:
-        """An operator's wish; it does not bring a dead node back."""
+        """Set a node's availability, without changing its state."""
         node = self.store.node(node_id)
         assert node is not None
         self.nodes(replace(node, spec=replace(node.spec, availability=availability)))
 
     def come_back(self, node_id: str, *, booted: bool = False) -> None:
-        """A node returns: first of all it stops what was replaced meanwhile.
+        """Bring a node back; it first stops the tasks that were replaced meanwhile.
 
-        If it did not only stand still, that is also what it would have to start again.
+        With ``booted``, tasks that it would have to start again are stopped too.
         """
         if booted:
             stops = lost_nodes.stop_ended(self.store, node_id, running=())
@@ -161,7 +161,7 @@ class Sim(World):
         self.nodes(a_node(node_id))
 
     def calm(self) -> None:
-        """Nothing bad happens any more; a user goes on with what was paused."""
+        """End all faults, resume a paused update, and let the cluster settle."""
         for node_id in NODES:
             self.come_back(node_id)
         for _ in range(60):
@@ -284,7 +284,7 @@ def test_an_undisturbed_update_never_goes_below_its_floor(replicas, config, inte
     sim.check_converged()
 
 
-#: What else happens while nodes stand still, and for how long they do.
+#: Events while nodes are frozen and come back.
 turns = st.one_of(
     st.tuples(st.just("lead"), st.none()),
     st.tuples(st.just("lead"), st.none()),

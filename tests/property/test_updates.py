@@ -1,8 +1,8 @@
-"""Updates whose leader vanishes after any command: same bounds on the way, same end, and an end.
+"""An update keeps its bounds and reaches the same end, wherever its leader is lost.
 
-Agents are obedient but for the slots in which the new template is bad, in one of four ways. Time
-passes only when nothing else happens, and so do deaths of tasks that came up: how far an update
-gets before it hears of one is no question of leaders.
+Agents start every task, except in slots where the new template is bad in one of four ways. Time
+passes, and running tasks die, only when nothing else happens: how far an update gets before it
+notices a death does not depend on leaders.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,7 +27,7 @@ from tests.fakes.world import a_node, a_service
 
 NODES = ("n0", "n1", "n2", "n3")
 OLD, NEW = "app:1", "app:2"
-#: Longer than an update usually takes: what is broken is not tried again and again.
+#: A delay longer than an update usually takes, so that broken tasks are not retried.
 RESTART = RestartPolicy(delay=200 * SECOND)
 #: How the new template may be bad: rejected, failing at the start, stuck, or dying once it ran.
 REJECTED, FAILED, STUCK, DIES = (
@@ -42,7 +42,7 @@ ROUNDS = 400
 
 @dataclass(frozen=True)
 class Story:
-    """An update: of what, how, and which of its slots (in order) get a bad task.
+    """An update scenario: the replicas, the update config, and which slots get a bad task.
 
     ``limited``: each node takes one replica, so that some may have no place.
     """
@@ -53,17 +53,17 @@ class Story:
     limited: bool = False
 
     def fates(self, slots: Sequence[SlotKey]) -> dict[SlotKey, TaskState | None]:
-        """What becomes of the new task in each slot that has a place."""
+        """Return how the new task fails, if it does, in each slot that fits on a node."""
         return dict(zip(slots[: len(slots) - self.waiting], self.bad, strict=False))
 
     @property
     def waiting(self) -> int:
-        """How many replicas have no place."""
+        """The number of replicas that fit on no node."""
         return max(0, (self.replicas or 0) - len(NODES)) if self.limited else 0
 
 
 class Update(Leaders):
-    """One update, checked at every step."""
+    """Runs one service update, and checks its invariants at every step."""
 
     def __init__(self, story: Story, crashes: Iterator[int]) -> None:
         super().__init__(crashes)
@@ -98,14 +98,14 @@ class Update(Leaders):
         return None if task.spec.container.image == OLD else bad
 
     def die(self) -> bool:
-        """Those die that came up only to die; whether there are any."""
+        """End the running tasks that are meant to die; returns whether there were any."""
         dying = [task for task in self.running() if self.badness(task) is DIES]
         for task in dying:
             self.report(task.id, DIES)
         return bool(dying)
 
     def to_the_end(self) -> None:
-        """Until no update is in progress, and what it began is done."""
+        """Start the update, and run until it is over and its tasks have settled."""
         self.begin()
         self.update(self.wish(NEW))
         for _ in range(ROUNDS):
@@ -142,7 +142,7 @@ class Update(Leaders):
         assert len(up | self.given_up()) >= places - self.may_miss(parallelism)
 
     def check_slot(self, tasks: Sequence[Task]) -> None:
-        """Two in a slot are an old one and a new one, of which one runs."""
+        """Assert that two tasks in a slot are an old and a new one, and that one of them runs."""
         if len(tasks) > 1:
             template = TaskTemplate(self.store, self.found())
             assert sorted(map(template.is_up_to_date, tasks)) == [False, True]
@@ -164,10 +164,10 @@ class Update(Leaders):
     # what comes out
 
     def outcome(self) -> tuple[UpdateState, str, list[tuple[SlotKey, str]]]:
-        """How it ended, without the identifiers of tasks.
+        """Return the update's final state, image and slots, without task ids.
 
-        Where several slots are replaced at a time, how far a pause lets the update get depends on
-        which of them is heard of first: that is no question of leaders either.
+        If several slots are replaced at once, how far a paused update got depends on which failure
+        is reported first, so only the first slot counts.
         """
         status = self.found().update_status
         assert status is not None
@@ -184,7 +184,7 @@ def undisturbed(story: Story) -> Update:
 
 
 def check_end(update: Update) -> None:
-    """It ended as its terms say."""
+    """Assert that the update ended as its failure action and failure ratio require."""
     story, terms = update.story, update_policy(update.story.config)
     state, spec, ends = update.outcome()
     bad = [fate for fate in story.fates(update.slots).values() if fate is not None]
@@ -244,7 +244,7 @@ def test_an_update_ends_alike_whichever_leaders_are_lost(story, gaps):
 def test_an_update_survives_the_loss_of_its_leader_at_every_step(
     replicas, order, parallelism, action, bad
 ):
-    """Patroni's interrupted transitions: stop after each command, and go on from there."""
+    """The leader is replaced after each command in turn, as in Patroni's tests."""
     config = UpdateConfig(
         parallelism=parallelism,
         failure_action=action,
@@ -285,15 +285,15 @@ def test_what_was_decided_is_all_there_is_to_remember(story):
 
 
 def kinds(commands: Sequence[AnyCommand]) -> list[str]:
-    """Commands without the identifiers that are new."""
+    """Return the commands' type names, which do not depend on newly generated ids."""
     return [type(command).__name__ for command in commands]
 
 
 class Disturbed(Update):
-    """One of which it counts how it ends."""
+    """An update without checks at each step, for tests of only its outcome."""
 
     def check(self) -> None:
-        """A second version may come while a slot has two tasks."""
+        """Check nothing: a second update may begin while a slot has two tasks."""
 
 
 @given(

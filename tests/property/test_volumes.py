@@ -97,13 +97,13 @@ class Trial(VolumeWorld):
         self.calls.clear()
 
     def break_calls(self):
-        """The leader hears of a failure, and the nodes get the rest of the calls much later."""
+        """Fail the leader's open calls, and deliver them to the nodes much later."""
         for call in self.calls:
             self.answer(call, VolumeReply(error="connection lost"))
         self.change_leader()
 
     def step(self):
-        """Returns whether anything happened."""
+        """Run one step of the leader and the nodes; returns whether anything happened."""
         before, busy = self.store.index, bool(self.calls)
         change = self.store.take_change()
         if change or not busy:
@@ -175,7 +175,7 @@ def toggle_source(trial):
         ("drain", Trial.break_calls),
     ],
 )
-def test_an_interruption_at_any_step_harms_no_data(operation, fault):
+def test_an_interruption_at_any_step_of_a_volume_operation_harms_no_data(operation, fault):
     start = Trial()
     for steps in range(1, 100):
         trial = start.clone()
@@ -192,7 +192,7 @@ def test_an_interruption_at_any_step_harms_no_data(operation, fault):
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_any_mix_of_requests_and_faults_harms_no_data(seed):
+def test_any_mix_of_volume_requests_and_faults_harms_no_data(seed):
     rng, trial = Random(seed), Trial()
     delayed = []
     events = [

@@ -1,4 +1,4 @@
-"""What the daemon asks of the machine around it, none of which may stop it."""
+"""The daemon's use of systemd and process limits, whose failures must not stop it."""
 
 import errno
 import os
@@ -15,7 +15,7 @@ from swarmlet.config import load
 
 
 def systemctl(outcome: object) -> bool:
-    """What is made of this outcome of systemctl, on a machine that has systemd."""
+    """Return ``host_is_stopping()`` for the given result or exception of systemctl."""
     with (
         mock.patch.object(Path, "exists", return_value=True),
         mock.patch.object(subprocess, "run", side_effect=[outcome]) as run,
@@ -26,18 +26,18 @@ def systemctl(outcome: object) -> bool:
 
 
 @pytest.mark.parametrize("state", ["stopping", "running"])
-def test_systemd_knows_whether_the_host_stops(state):
+def test_host_shutdown_is_detected_through_systemctl(state):
     answer = subprocess.CompletedProcess([], returncode=0, stdout=f"{state}\n")
     assert systemctl(answer) is (state == "stopping")
 
 
 @pytest.mark.parametrize("failure", [OSError(2, "none"), subprocess.TimeoutExpired("systemctl", 1)])
-def test_a_systemd_that_does_not_answer_says_nothing_about_the_host(failure):
-    """At a shutdown its bus may be gone already; the goodbye must be said all the same."""
+def test_a_failing_systemctl_does_not_count_as_a_host_shutdown(failure):
+    """The bus may be gone during a shutdown, and the daemon must still say goodbye."""
     assert systemctl(failure) is False
 
 
-def test_nobody_listening_to_signs_of_life_is_no_failure(tmp_path, monkeypatch):
+def test_a_missing_systemd_notify_socket_is_no_failure(tmp_path, monkeypatch):
     monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "gone"))
     daemon.notify("READY=1")
 
@@ -51,7 +51,7 @@ def test_nobody_listening_to_signs_of_life_is_no_failure(tmp_path, monkeypatch):
         ((100_000, 524_288), None),
     ],
 )
-def test_the_daemon_takes_the_descriptors_that_it_may_have(limits, raised):
+def test_the_daemon_raises_its_descriptor_limit_within_the_hard_limit(limits, raised):
     """The usual soft limit is for programs that use select(2)."""
     with (
         mock.patch.object(resource, "getrlimit", return_value=limits),
@@ -72,8 +72,8 @@ def test_settings_that_are_not_the_default_are_logged_with_their_source(tmp_path
     ]
 
 
-def test_starts_that_lead_to_nothing_are_held_back_more_and_more(tmp_path):
-    """However they ended. One crash is mended at once; so is the next after a life of its own."""
+def test_repeated_quick_restarts_are_delayed_more_and_more(tmp_path):
+    """The first restarts have no delay, and a long enough run resets it."""
     starts, now, pauses = daemon.StartCounter(tmp_path), 1000.0, []
     for _ in range(12):
         pauses.append(daemon.start_delay(starts.record(now)))
@@ -84,8 +84,8 @@ def test_starts_that_lead_to_nothing_are_held_back_more_and_more(tmp_path):
     assert starts.record(now + daemon.STARTED_AFTER + daemon.LONGEST_PAUSE) == 0
 
 
-def test_a_daemon_that_was_stopped_is_not_held_back(tmp_path):
-    """An operator who has mended the cause starts it again."""
+def test_stopping_the_daemon_resets_its_start_delay(tmp_path):
+    """An operator who has fixed the cause can start it again at once."""
     starts = daemon.StartCounter(tmp_path)
     for _ in range(9):
         starts.record(time.monotonic())
@@ -105,9 +105,9 @@ def test_a_daemon_that_was_stopped_is_not_held_back(tmp_path):
         (OSError(errno.EMFILE, "Too many open files"), "open files"),
     ],
 )
-def test_what_the_machine_lacks_is_no_defect_of_the_daemon(error, lack):
+def test_exhausted_machine_resources_are_not_reported_as_bugs(error, lack):
     group = ExceptionGroup("", [KeyError("x"), ExceptionGroup("", [error])])
-    told = daemon.exhausted_resource(group)
-    assert told is not None
-    assert lack in told.message
+    exhausted = daemon.exhausted_resource(group)
+    assert exhausted is not None
+    assert lack in exhausted.message
     assert daemon.exhausted_resource(ExceptionGroup("", [RuntimeError("a bug"), OSError()])) is None

@@ -1,4 +1,4 @@
-"""What the manual names exists: pages, headings, commands, options, labels and settings."""
+"""The pages, headings, commands, options, labels and settings that the docs name exist."""
 
 import re
 import shlex
@@ -29,7 +29,9 @@ def page(path: Path) -> str:
 def anchors(text: str) -> set[str]:
     """The anchors of a page's headings, as GitHub makes them."""
     headings = re.findall(r"^#+ (.*)$", FENCED.sub("", text), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", one.lower()).strip().replace(" ", "-") for one in headings}
+    return {
+        re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings
+    }
 
 
 def commands(text: str) -> Iterator[str]:
@@ -38,13 +40,13 @@ def commands(text: str) -> Iterator[str]:
 
 
 def unknown(line: str) -> str:
-    """What swarmlet does not know of a command line, "" if all of it is known."""
+    """Return the first unknown command or option of a command line, or "" if there is none."""
     words = iter(shlex.split(line.replace("…", ""))[1:])
     context, command = click.Context(root), click.Command("none")
     options: dict[str, click.Parameter] = {}
-    found: click.Command | None = root
-    while found is not None:
-        command, found = found, None
+    following: click.Command | None = root
+    while following is not None:
+        command, following = following, None
         options |= {name: p for p in command.params for name in (*p.opts, *p.secondary_opts)}
         for word in words:
             name = word.partition("=")[0]
@@ -54,8 +56,8 @@ def unknown(line: str) -> str:
             elif word.startswith("--"):
                 return "" if word in {"--", "--help"} else word
             elif isinstance(command, click.Group) and word.islower():
-                found = command.get_command(context, word)
-                if found is None:
+                following = command.get_command(context, word)
+                if following is None:
                     return word
                 break
     return ""
@@ -73,13 +75,13 @@ def test_links_lead_to_pages_and_headings(path):
 
 
 @pytest.mark.parametrize("path", PAGES, ids=page)
-def test_commands_and_their_options_exist(path):
+def test_commands_and_options_in_the_docs_exist(path):
     wrong = {line: word for line in commands(path.read_text()) if (word := unknown(line))}
     assert wrong == {}
 
 
 @pytest.mark.parametrize("path", PAGES, ids=page)
-def test_labels_and_modules_exist(path):
+def test_labels_and_modules_in_the_docs_exist(path):
     text = path.read_text()
     for label in re.findall(r"`(swarmlet\.[a-z0-9.-]+[a-z0-9])", text):
         assert f'"{label}"' in SOURCES, label
@@ -87,7 +89,7 @@ def test_labels_and_modules_exist(path):
         assert (HERE / "swarmlet" / module).exists() or (HERE / module).exists(), module
 
 
-def test_settings_exist():
+def test_settings_in_the_docs_exist():
     named = set()
     for path in PAGES:
         named |= set(re.findall(r'^(\w+) = "', path.read_text(), re.MULTILINE))
@@ -96,7 +98,7 @@ def test_settings_exist():
     assert named <= set(config.DaemonConfig.__struct_fields__)
 
 
-def test_a_wrong_command_is_found():
+def test_the_docs_check_detects_an_unknown_command_or_option():
     assert unknown("swarmlet node rm --force w1") == ""
     assert unknown("swarmlet node rm --forse w1") == "--forse"
     assert unknown("swarmlet node remove-all") == "remove-all"

@@ -1,6 +1,6 @@
-"""scripts/install on machines that it finds nothing on: which packages it takes, which Python.
+"""scripts/install on fresh machines: which packages and which Python it chooses.
 
-The machine is a folder of programs, the only one on the PATH. Its package manager offers what the
+A machine is a folder of programs that is the whole PATH. Its fake package manager offers what the
 distribution has.
 """
 
@@ -13,7 +13,7 @@ import pytest
 
 SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "install"
 
-#: What the script runs and every machine has.
+#: Real programs that the script needs and every machine has.
 TOOLS = "bash cat chmod cmp cut dirname grep ln mkdir mktemp rm sed sort touch"
 
 #: A Python 3.{minor}. It can make an environment if it has ensurepip.
@@ -72,7 +72,7 @@ COMMON = "nftables iptables util-linux wireguard-tools wireguard-go busybox-stat
 
 
 class Distribution(NamedTuple):
-    """One as it is when new: the minor of its python3 (0: none), and the packages that matter."""
+    """A fresh distribution: its python3's minor version (0: none) and the packages it offers."""
 
     manager: str
     python3: int
@@ -119,7 +119,7 @@ class Machine:
             path = root / "brings" / f"python3.{minor}"
             path.write_text(self.python(minor, ensurepip=True))
             path.chmod(0o755)
-        # Root's programs of this machine are not the other one's.
+        # Keep the script away from the real machine's programs and files.
         text = SCRIPT.read_text()
         assert "PATH=$PATH:/usr/sbin:/sbin\n" in text
         text = text.replace("/etc/swarmlet/", f"{root}/")
@@ -151,7 +151,7 @@ class Machine:
 
     @property
     def installed(self) -> set[str]:
-        """The packages, without those that depend on the kernel below the test."""
+        """The installed packages, except those that depend on the real machine's kernel."""
         return self.words("installed") - {"wireguard-go", "busybox-static", "apparmor"}
 
     @property
@@ -178,7 +178,7 @@ def test_each_distribution_has_a_python_that_is_new_enough(tmp_path, kind, packa
     assert (machine.installed, machine.environment) == ({package}, version)
 
 
-def test_a_python_of_another_name_is_found(tmp_path):
+def test_a_python_with_a_versioned_name_is_found(tmp_path):
     machine = Machine(tmp_path, UBUNTU_22)
     for minor in (9, 11, 12):
         machine.program(f"python3.{minor}", machine.python(minor, ensurepip=True))
@@ -195,8 +195,8 @@ def test_the_system_python_is_preferred_if_it_is_new_enough(tmp_path, minor, ver
     assert machine.environment == version
 
 
-def test_an_environment_whose_python_was_replaced_is_made_anew(tmp_path):
-    """As after an upgrade of the distribution."""
+def test_a_venv_whose_python_was_replaced_is_recreated(tmp_path):
+    """This happens after an upgrade of the distribution."""
     machine = Machine(tmp_path, DEBIAN_12)
     machine.install("--no-engine")
     python = tmp_path / "checkout/.venv/bin/python"
@@ -216,23 +216,23 @@ def test_an_environment_whose_python_was_replaced_is_made_anew(tmp_path):
         (ROCKY_9, DOCKERS_OWN, DOCKERS_OWN),
     ],
 )
-def test_the_engine_comes_from_where_the_machine_gets_docker(tmp_path, kind, more, engine):
+def test_docker_comes_from_dockers_repository_if_the_machine_has_it(tmp_path, kind, more, engine):
     """Docker's own packages and Debian's remove each other."""
     machine = Machine(tmp_path, kind, *more.split())
     done = machine.install()
     assert done.returncode == 0, done.stderr
-    assert {one for one in machine.installed if "docker" in one or "containerd" in one} == {
+    assert {name for name in machine.installed if "docker" in name or "containerd" in name} == {
         *engine.split()
     }
     assert "nftables" in machine.installed
 
 
-def test_an_engine_that_is_there_is_left_alone(tmp_path):
+def test_an_installed_docker_engine_is_left_alone(tmp_path):
     machine = Machine(tmp_path, UBUNTU_24, *DOCKERS_OWN.split())
     for program in ("dockerd", "docker"):
         machine.program(program)
     assert machine.install().returncode == 0
-    assert not [one for one in machine.installed if "docker" in one or "containerd" in one]
+    assert not [name for name in machine.installed if "docker" in name or "containerd" in name]
 
 
 def test_a_node_on_podman_gets_no_docker(tmp_path):
@@ -242,7 +242,7 @@ def test_a_node_on_podman_gets_no_docker(tmp_path):
     assert machine.installed & {"podman", "docker.io", "docker-cli"} == {"podman"}
 
 
-def test_rocky_has_no_docker_of_its_own(tmp_path):
+def test_install_on_rocky_without_dockers_repository_fails_with_advice(tmp_path):
     machine = Machine(tmp_path, ROCKY_9)
     done = machine.install()
     assert done.returncode == 1
@@ -250,8 +250,8 @@ def test_rocky_has_no_docker_of_its_own(tmp_path):
     assert machine.installed == set()
 
 
-def test_parts_of_docker_s_own_packages_keep_debian_s_away(tmp_path):
-    """Its client is here, the repository of the rest is not."""
+def test_debians_docker_is_not_installed_over_parts_of_dockers_own_packages(tmp_path):
+    """Docker's own client is installed, but the repository with the engine is missing."""
     machine = Machine(tmp_path, DEBIAN_12, "docker-ce-cli")
     machine.program("docker")
     done = machine.install()
@@ -298,7 +298,7 @@ def test_rocky_installs_the_programs_for_tests_that_it_offers(tmp_path):
 
 @pytest.mark.parametrize("broken", ["", "prometheus"])
 def test_services_of_programs_for_tests_are_neither_started_nor_left_enabled(tmp_path, broken):
-    """Also if the installation fails halfway, which does not stop the script."""
+    """This also holds if the installation fails halfway, which does not stop the script."""
     machine = Machine(tmp_path, DEBIAN_12, *FOR_TESTS.split())
     (tmp_path / "broken").write_text(broken)
     done = machine.install("--test")

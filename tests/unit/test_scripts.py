@@ -13,7 +13,9 @@ def shebang(script: Path) -> bytes:
         return lines.readline()
 
 
-PYTHON = sorted(one.name for one in SCRIPTS.iterdir() if one.is_file() and b"py" in shebang(one))
+PYTHON = sorted(
+    path.name for path in SCRIPTS.iterdir() if path.is_file() and b"py" in shebang(path)
+)
 
 
 def test_the_simulator_needs_no_python_on_the_path(tmp_path):

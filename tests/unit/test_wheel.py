@@ -1,4 +1,4 @@
-"""What an installation outside the checkout has: the files that pyproject.toml names."""
+"""The wheel contains all of the package's files, and has the right version."""
 
 import runpy
 import tomllib

@@ -1,4 +1,4 @@
-"""What must hold of a cluster that was left alone for a moment, whatever happened before."""
+"""Invariants that a cluster must satisfy once all faults are healed."""
 
 import datetime as dt
 import json
@@ -18,14 +18,14 @@ from tests.e2e.chaos.history import ENDED, SeenTask, note_tasks
 from tests.e2e.chaos.monkey import Monkey
 from tests.e2e.cluster import PATIENCE, Cluster, eventually
 
-#: Seconds for everything to be as it shall be once all is healed.
+#: Timeout in seconds for the cluster to converge after all faults are healed.
 CONVERGENCE: Final = 2 * PATIENCE
 
 #: Seconds for updates to end: three tasks one by one, each of which may drain for 15 s, stop for
 #: 10, start, become healthy and be watched for 5, on a machine that is busy.
 UPDATES: Final = 4 * PATIENCE
 
-#: Programs of a host, and how many of each there are.
+#: Programs that run at most once on each host.
 PROGRAMS: Final = ("dockerd", "daemon", "swarmlet.net.resolver")
 
 
@@ -40,8 +40,8 @@ def settled(cluster: Cluster) -> bool:
     counts = Counter(t["ServiceID"] for t in wanted)
     for id_, service in services.items():
         mode = service["Spec"]["Mode"]
-        asked = mode["Replicated"]["Replicas"] if "Replicated" in mode else len(nodes)
-        assert counts[id_] == asked, (service["Spec"]["Name"], counts[id_], asked)
+        expected = mode["Replicated"]["Replicas"] if "Replicated" in mode else len(nodes)
+        assert counts[id_] == expected, (service["Spec"]["Name"], counts[id_], expected)
     assert counts.keys() <= services.keys()
     idle = [t["ID"] for t in wanted if t["Status"]["State"] != "running"]
     assert not idle, f"tasks that do not run: {idle}"
@@ -65,7 +65,7 @@ def updated(cluster: Cluster) -> bool:
 
 
 def has_roles(cluster: Cluster) -> bool:
-    """Whether each host is one node, in its first role, and just the managers answer as such."""
+    """Whether each host is one node in its initial role, and only managers act as managers."""
     nodes = cluster.client("m2").get("/nodes")
     roles = sorted((node["Description"]["Hostname"], node["Spec"]["Role"]) for node in nodes)
     assert roles == sorted((host.name, host.role) for host in cluster.playground.record.hosts), (
@@ -79,22 +79,22 @@ def has_roles(cluster: Cluster) -> bool:
 
 
 def agree(cluster: Cluster, path: str) -> bool:
-    """Whether the managers answer alike."""
+    """Whether all managers return the same objects for a path."""
     answers = [
-        sorted(json.dumps(one, sort_keys=True) for one in objects(cluster, host, path))
+        sorted(json.dumps(item, sort_keys=True) for item in objects(cluster, host, path))
         for host in cluster.managers
     ]
     return all(answer == answers[0] for answer in answers)
 
 
 def objects(cluster: Cluster, host: str, path: str) -> list[Json]:
-    """What a manager says there is; of networks those that are not its engine's own."""
-    found = cluster.client(host).get(path)
-    return [one for one in found if one.get("Scope", "swarm") == "swarm"]
+    """List objects from a manager, without its engine's local networks."""
+    items = cluster.client(host).get(path)
+    return [item for item in items if item.get("Scope", "swarm") == "swarm"]
 
 
 def addressed(cluster: Cluster) -> bool:
-    """Whether containers have the addresses of their tasks, and no two have one."""
+    """Whether each container has its task's addresses, and no address is used twice."""
     tasks = {t["ID"]: t for t in cluster.client("m2").get("/tasks")}
     given = Counter(
         address
@@ -104,18 +104,18 @@ def addressed(cluster: Cluster) -> bool:
         for address in place["Addresses"]
     )
     assert max(given.values(), default=0) <= 1, [a for a, n in given.items() if n > 1]
-    for found in cluster.containers():
-        task = tasks[found["Names"][0].rsplit(".", 1)[1]]
-        networks = found["NetworkSettings"]["Networks"].values()
+    for container in cluster.containers():
+        task = tasks[container["Names"][0].rsplit(".", 1)[1]]
+        networks = container["NetworkSettings"]["Networks"].values()
         have = {n["IPAddress"] for n in networks if n["IPAddress"]}
         places = task.get("NetworksAttachments") or ()
         want = {a.partition("/")[0] for place in places for a in place["Addresses"]}
-        assert have == want or not want, f"{found['Names'][0]} has {have}, its task {want}"
+        assert have == want or not want, f"{container['Names'][0]} has {have}, its task {want}"
     return True
 
 
 def swept(cluster: Cluster) -> bool:
-    """Whether hosts have the networks and programs of what there is, and no others."""
+    """Whether hosts have exactly the networks, bridges and processes that they should."""
     networks = {n["Id"] for n in objects(cluster, "m2", "/networks")}
     for host in cluster.hosts:
         engine = Client(cluster.playground.layout.host(host).engine_socket)
@@ -135,14 +135,14 @@ def swept(cluster: Cluster) -> bool:
 
 
 def well(cluster: Cluster, host: str) -> bool:
-    """Whether the doctor of a node has nothing to say."""
+    """Whether ``network doctor`` finds no problem on a host."""
     done = cluster.swarmlet(host, "network", "doctor", check=False)
     assert done.returncode == 0, f"{host}:\n{done.stdout}"
     return True
 
 
 def audit(cluster: Cluster, monkey: Monkey, history: Mapping[str, SeenTask]) -> None:
-    """Wait until all of it holds. ``history`` has the earlier tasks of the steady service."""
+    """Wait until all invariants hold. ``history`` has the steady service's earlier tasks."""
     eventually(partial(updated, cluster), "updates end", within=UPDATES, seen=lambda: monkey.story)
     claims = {
         "roles are as asked": partial(has_roles, cluster),
@@ -164,45 +164,45 @@ def audit(cluster: Cluster, monkey: Monkey, history: Mapping[str, SeenTask]) -> 
 
 
 def wronged(cluster: Cluster, monkey: Monkey) -> list[str]:
-    """Verdicts that a healthy node is down, while it or the leader was cut off one way."""
+    """Return log lines that declare a healthy node down during a one-way network fault."""
     verdicts = [
         (host, line)
         for host in cluster.hosts
         for line in cluster.log(host).splitlines()
         if " node-state " in line and line.endswith("state=down")
     ]
-    found = []
+    problems = []
     for leader, line in verdicts:
         node = line.partition("hostname=")[2].split()[0]
         at = _monotonic(line.split()[0])
         culprits = monkey.culprits(at) if at > monkey.began else set[str]()
         one_way = culprits & {f"close {node}", f"close {leader}", f"mute {leader}"}
         if one_way and not monkey.silenced(node, at):
-            found.append(f"{leader}: {line} while {sorted(culprits)}")
-    return found
+            problems.append(f"{leader}: {line} while {sorted(culprits)}")
+    return problems
 
 
 def abandoned(monkey: Monkey, history: Mapping[str, SeenTask], tasks: list[Json]) -> list[str]:
-    """Tasks that outlived a standstill of their host, and stopped without another reason.
+    """Return the tasks that survived a freeze of their host, and then stopped for no reason.
 
-    A successor may, whose predecessor is back. ``tasks`` are those that managers show now.
+    A replacement may stop if its predecessor is back. ``tasks`` are the managers' current tasks.
     """
     history = dict(history)
     note_tasks(history, tasks, time.monotonic())
     wanted = {task["ID"] for task in tasks if task["DesiredState"] == "running"}
     spared = {ident: event.host for event in monkey.events for ident in event.broken.spared}
-    found = []
+    problems = []
     for ident in spared.keys() & history.keys() - wanted:
         seen, end = history[ident], history[ident].ended
         standstills = [e.began for e in monkey.events if ident in e.broken.spared and e.began < end]
-        # A node that has rebooted loses the task only when it is heard again, maybe much later.
+        # A rebooted node loses the task only when it reconnects, maybe much later.
         if monkey.ended_tasks(spared[ident], since=max(standstills, default=end), until=end):
             continue
         slot = [other for other in history.values() if other.task["Slot"] == seen.task["Slot"]]
         if not any(_outlasts(other, seen, wanted) for other in slot):
             story = "\n".join(_task_line(other, monkey.began) for other in slot)
-            found.append(f"{ident} on {spared[ident]} was stopped; its slot:\n{story}")
-    return found
+            problems.append(f"{ident} on {spared[ident]} was stopped; its slot:\n{story}")
+    return problems
 
 
 def _task_line(seen: SeenTask, began: float) -> str:
@@ -214,13 +214,13 @@ def _task_line(seen: SeenTask, began: float) -> str:
 
 
 def _outlasts(elder: SeenTask, seen: SeenTask, wanted: Collection[str]) -> bool:
-    """Whether an older task went on when this one had ended."""
+    """Whether ``elder`` started before ``seen`` and still ran when ``seen`` ended."""
     went_on = elder.task["ID"] in wanted or elder.ended >= seen.ended
     return elder.first_seen < seen.first_seen and went_on
 
 
 def _monotonic(stamp: str) -> float:
-    """When that was by the clock of a monkey."""
+    """Convert a log time stamp to the monotonic clock."""
     at = dt.datetime.fromisoformat(f"{stamp.rstrip('Z')[:26]}+00:00")
     return time.monotonic() - (dt.datetime.now(dt.UTC) - at).total_seconds()
 
@@ -230,7 +230,7 @@ _ENTRY_START: Final = re.compile(r"^(?=\d{4}-\d\d-\d\dT)", re.MULTILINE)
 
 
 def fatal(logs: Mapping[str, str], monkey: Monkey) -> list[str]:
-    """Lines of the hosts' logs that tell of an end that nobody asked for, or of a bug.
+    """Return the log entries that show an unexpected exit or a bug.
 
     Each comes with its traceback. A change that the kernel refused does not count: it is retried.
     Nor does a request that failed in an earlier release, whose bugs stay: 0.2.0 can fail a request
@@ -258,14 +258,14 @@ def _is_expected(host: str, line: str, monkey: Monkey) -> bool:
         return f"fill-disk {host}" in culprits
     if "manager-lost-its-log" in line:
         return any(name.startswith("roll-back ") for name in culprits)
-    if "no member of Raft any more" in line:  # it was promoted before it knew of its demotion
+    if "no member of Raft any more" in line:  # it was promoted again before it applied its demotion
         return any(name.startswith(("demote ", "swap-roles ", "roll-back ")) for name in culprits)
     return " manager-stopped " in line and f"roll-back {host}" in culprits
 
 
 def state(cluster: Cluster, host: str) -> str:
-    """What a host holds, for people: when an audit failed."""
-    told = [
+    """Dump a host's network state and containers, to debug a failed audit."""
+    results = [
         cluster.swarmlet(host, "network", "plan", check=False),
         cluster.swarmlet(host, "network", "doctor", check=False),
         cluster.engine(host, "ps", "-a", "--no-trunc", check=False),
@@ -273,4 +273,4 @@ def state(cluster: Cluster, host: str) -> str:
         cluster.playground.run(host, "ip", "route", "show", "table", "all", check=False),
         cluster.playground.run(host, "cat", "/proc/net/nf_conntrack", check=False),
     ]
-    return "\n\n".join(done.stdout + done.stderr for done in told)
+    return "\n\n".join(done.stdout + done.stderr for done in results)

@@ -1,4 +1,4 @@
-"""Wrong wall clocks of daemons."""
+"""Faults that give a daemon a wrong wall clock."""
 
 import random
 from functools import partial
@@ -13,7 +13,7 @@ OFFSETS: Final = (40, 2 * 3600, 30 * 86_400, 365 * 86_400)
 
 
 def set_offset(cluster: Cluster, host: str, seconds: int) -> None:
-    """Put the clock of a host's daemon so many seconds ahead, at once and for later starts."""
+    """Set a daemon's clock ``seconds`` ahead, now and for later starts."""
     path = cluster.playground.layout.host(host).data_dir / launcher.CLOCK_OFFSET
     draft = path.with_suffix(".new")
     draft.write_text(str(seconds))
@@ -30,7 +30,7 @@ def shift_clock(cluster: Cluster, host: str, rng: random.Random) -> Broken:
 
 
 def boot_with_wrong_clock(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Reboot a host whose clock has lost its battery."""
+    """Reboot a host with a wrong clock, as after a dead clock battery."""
     faults.kill(cluster, host, rng)
     shifted = shift_clock(cluster, host, rng)
     faults.try_to_start(cluster, host)

@@ -1,4 +1,4 @@
-"""Small disks for the state directories of hosts, which fill up or return to an earlier copy."""
+"""Disk faults: a host's state directory fills up, or is rolled back to an earlier copy."""
 
 import errno
 import json
@@ -28,7 +28,7 @@ SOURCE: Final = "swarmlet-chaos"
 #: The file that takes all free space.
 FILLER: Final = "filler"
 
-#: Tries of a write, a second apart, that outlast an election.
+#: Write attempts, one second apart: enough to outlast an election.
 ELECTION: Final = 4
 
 
@@ -86,7 +86,7 @@ class Rollbacks:
                 self._copy(cluster, host, node_id)
 
     def roll_back(self, cluster: Cluster, host: str, rng: random.Random) -> Broken:
-        """Cut a host's power and boot it from an earlier copy. An operator mends that."""
+        """Cut a host's power and boot it from an earlier copy of its state directory."""
         if self._rolled_back:
             raise Refused(f"{self._rolled_back} is still rolled back")
         faults.require(cluster, host, "running")
@@ -111,7 +111,7 @@ class Rollbacks:
         return outcome
 
     def _copy(self, cluster: Cluster, host: str, node_id: str) -> None:
-        """A manager that knows no other one would lead a cluster of its own: that is not copied."""
+        """Copy a host's state, unless it lists too few managers: it would form its own cluster."""
         state_dir = cluster.playground.layout.host(host).state_dir
         with suppress(FileNotFoundError):  # it is in no cluster
             managers = json.loads((state_dir / "node.json").read_text())["managers"]

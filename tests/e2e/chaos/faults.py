@@ -1,4 +1,4 @@
-"""What a monkey may break on hosts: power, engines, daemons, cables, and the kernel's tables."""
+"""Faults that the chaos test injects: power cuts, killed processes, and network damage."""
 
 import datetime as dt
 import json
@@ -18,18 +18,18 @@ from swarmlet.playground import machine
 from tests.e2e.chaos.monkey import Broken, Fault, Refused, Undo
 from tests.e2e.cluster import Cluster
 
-#: Seconds for which a process stands still.
+#: Range of seconds for which a process is frozen.
 STILL: Final = (0.5, 8.0)
 
-#: Seconds for which a whole host does: a snapshot of a VM, or a move to another machine.
+#: Range of seconds for which a whole host is frozen, as by a VM snapshot or migration.
 STANDSTILL: Final = (3.0, 10.0)
 
-#: A service that nobody changes, so that its tasks stay where they are unless a fault ends them;
-#: and the seconds after which managers know that one runs.
+#: A service that is never changed, so only faults end its tasks; and the seconds after which
+#: managers have certainly recorded a task as running.
 STEADY: Final = "steady"
 KNOWN_AFTER: Final = 10.0
 
-#: Last parts of the addresses that hosts get: so few that one may get what another has had.
+#: Last octets of new host addresses: so few that a host may get another's former address.
 LEASES: Final = range(100, 110)
 
 
@@ -37,30 +37,30 @@ LEASES: Final = range(100, 110)
 
 
 def kill(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
-    """Cut the power."""
+    """Cut a host's power."""
     require(cluster, host, "running")
     cluster.playground.kill(host)
     return Broken("", partial(start, cluster, host))
 
 
 def kill_daemon(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
-    """SIGKILL for the daemon."""
+    """Kill a host's daemon with SIGKILL."""
     require(cluster, host, "running")
     cluster.playground.stop_daemon(host, kill=True)
     return Broken("", partial(start, cluster, host))
 
 
 def stop_daemon(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
-    """SIGTERM for the daemon."""
+    """Stop a host's daemon with SIGTERM."""
     require(cluster, host, "running")
     cluster.playground.stop_daemon(host)
     return Broken("", partial(start, cluster, host))
 
 
 def kill_leader(cluster: Cluster, host: str, rng: random.Random, spared: str = "") -> Broken:
-    """SIGKILL for the daemon of whoever leads, says the first manager that answers.
+    """Kill the leader's daemon with SIGKILL.
 
-    The leader ``spared`` is cut off instead.
+    If the leader is the host ``spared``, it is disconnected instead.
     """
     for manager in sorted(cluster.managers, key=lambda name: name != host):
         with suppress(SwarmletError):
@@ -72,7 +72,7 @@ def kill_leader(cluster: Cluster, host: str, rng: random.Random, spared: str = "
 
 
 def kill_engine(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
-    """SIGKILL for the engine."""
+    """Kill a host's engine with SIGKILL."""
     require(cluster, host, "running")
     os.kill(cluster.playground.host(host).engine_pid or 0, signal.SIGKILL)
     return Broken("", partial(start, cluster, host))
@@ -93,25 +93,25 @@ def bounce_engine(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
 
 
 def freeze_daemon(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """SIGSTOP for the daemon, for a while."""
+    """Pause a host's daemon with SIGSTOP for a random time."""
     require(cluster, host, "running")
     return _freeze(cluster.playground.host(host).daemon_pid, rng)
 
 
 def freeze_engine(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """SIGSTOP for the engine, for a while."""
+    """Pause a host's engine with SIGSTOP for a random time."""
     require(cluster, host, "running")
     return _freeze(cluster.playground.host(host).engine_pid, rng)
 
 
 def freeze(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """All processes of the host stand still, and its cable is pulled; the monkey goes on."""
+    """Freeze and disconnect a whole host for a random time, in the background."""
     require(cluster, host, "running")
     seconds = rng.uniform(*STANDSTILL)
     spared = [
-        found["Names"][0].rsplit(".", 1)[1]
-        for found in cluster.containers_on(host, STEADY)
-        if found["Created"] < dt.datetime.now(dt.UTC).timestamp() - KNOWN_AFTER
+        container["Names"][0].rsplit(".", 1)[1]
+        for container in cluster.containers_on(host, STEADY)
+        if container["Created"] < dt.datetime.now(dt.UTC).timestamp() - KNOWN_AFTER
     ]
     still = Thread(target=cluster.playground.freeze, args=(host,), kwargs={"seconds": seconds})
     still.start()
@@ -119,7 +119,7 @@ def freeze(cluster: Cluster, host: str, rng: random.Random) -> Broken:
 
 
 def kill_resolver(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
-    """SIGKILL for the process that answers names."""
+    """Kill a host's DNS resolver with SIGKILL."""
     pids = cluster.processes(host, "swarmlet.net.resolver")
     if not pids:
         raise Refused("there is no resolver")
@@ -129,38 +129,38 @@ def kill_resolver(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
 
 
 def kill_container(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """SIGKILL for a container."""
+    """Kill a random container of a host with SIGKILL."""
     require(cluster, host, "running")
-    found = sorted(cluster.containers_on(host), key=lambda c: str(c["Names"]))
-    if not found:
+    containers = sorted(cluster.containers_on(host), key=lambda c: str(c["Names"]))
+    if not containers:
         raise Refused("there is no container")
-    container = rng.choice(found)
+    container = rng.choice(containers)
     cluster.engine(host, "kill", container["Id"], check=False)
     return Broken(container["Names"][0])
 
 
 def require(cluster: Cluster, host: str, state: str) -> None:
-    """Raise Refused unless a host is in a state."""
+    """Raise Refused unless a host is in the given state."""
     now = cluster.playground.host(host).state
     if now != state:
         raise Refused(f"{host} is {now}")
 
 
 def start(cluster: Cluster, host: str) -> None:
-    """Start what does not run of a host. Raises SwarmletError if its daemon ends at once."""
+    """Start a host's stopped processes. Raises SwarmletError if its daemon exits at once."""
     if cluster.playground.host(host).state != "running":
         cluster.playground.start(host)
 
 
 def try_to_start(cluster: Cluster, host: str) -> None:
-    """The same, for a daemon that may have a reason to end. Its log is checked later."""
+    """Start a host, ignoring a daemon that exits at once. Its log is checked later."""
     with suppress(SwarmletError):
         start(cluster, host)
 
 
 @contextmanager
 def stopped(pid: int | None) -> Iterator[None]:
-    """Let a process stand still for the length of a ``with`` block."""
+    """Pause a process with SIGSTOP for the length of a ``with`` block."""
     if pid is None:
         raise Refused("there is no such process")
     os.kill(pid, signal.SIGSTOP)
@@ -181,13 +181,13 @@ def _freeze(pid: int | None, rng: random.Random) -> Broken:
 
 
 def cut(cluster: Cluster, host: str, _rng: random.Random) -> Broken:
-    """Pull the cable."""
+    """Disconnect a host from the network."""
     cluster.playground.cut(host)
     return Broken("", partial(_plug, cluster, host))
 
 
 def split(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Make two groups of hosts that do not hear each other."""
+    """Partition the hosts into two random groups."""
     others = [name for name in cluster.hosts if name != host]
     rng.shuffle(others)
     size = rng.randrange(0, len(others))
@@ -198,7 +198,7 @@ def split(cluster: Cluster, host: str, rng: random.Random) -> Broken:
 
 
 def deafen(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Drop what comes from another host: all of it, VXLAN only, or what daemons say to daemons."""
+    """Drop packets from another host: all of them, only VXLAN, or only daemon traffic."""
     other = rng.choice([name for name in cluster.hosts if name != host])
     what = rng.choice(("", "udp dport 4789", "tcp dport 2377", "tcp sport 2377"))
     rule = f"ip saddr {cluster.address(other)} {what} drop"
@@ -207,12 +207,12 @@ def deafen(cluster: Cluster, host: str, rng: random.Random) -> Broken:
 
 
 def close(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Close a host's own port to all others; it can dial them."""
+    """Block incoming connections to a host's cluster port; outgoing ones still work."""
     return _one_way(cluster, host, rng, "close", "input", "iifname")._replace(silenced=())
 
 
 def mute(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Keep a host from dialling the others; they can dial it."""
+    """Block a host's outgoing cluster connections; incoming ones still work."""
     return _one_way(cluster, host, rng, "mute", "output", "oifname")
 
 
@@ -227,7 +227,7 @@ def _one_way(
 
 
 def _refuse(cluster: Cluster, host: str, name: str, hook: str, rule: str) -> Undo:
-    """Add a firewall of one rule to a host; return what removes it."""
+    """Add a firewall rule to a host; returns a function that removes it."""
     table = f"ip chaos-{name}"
     script = (
         f"add table {table}; add chain {table} refuse {{ type filter hook {hook} priority -10; }}; "
@@ -236,7 +236,7 @@ def _refuse(cluster: Cluster, host: str, name: str, hook: str, rule: str) -> Und
     _run(cluster, host, "nft", script)
 
     def allow() -> None:
-        if cluster.playground.host(host).state != "off":  # no boot finds it again
+        if cluster.playground.host(host).state != "off":  # the rule does not survive a reboot
             _run(cluster, host, "nft", f"add table {table}; delete table {table}")
 
     return allow
@@ -263,9 +263,9 @@ def renumber(cluster: Cluster, host: str, rng: random.Random) -> Broken:
 
 
 def _who_loses_all_managers(cluster: Cluster, host: str) -> str:
-    """Who would know no manager's address if this host had another, or "".
+    """Return a host that would have no valid manager address if ``host`` were renumbered.
 
-    An operator must help then (docs/recovery.md).
+    Returns "" if there is none. Such a host would need an operator's help (docs/recovery.md).
     """
     folders = {name: cluster.playground.layout.host(name).state_dir for name in cluster.hosts}
     managers = {
@@ -333,7 +333,7 @@ def _run(cluster: Cluster, host: str, *words: str) -> str:
     return done.stdout
 
 
-#: What the hosts and the wires between them may suffer.
+#: Faults of hosts and of the links between them.
 OF_HOSTS: Final[dict[str, Fault]] = {
     "kill": kill,
     "kill-daemon": kill_daemon,
@@ -347,7 +347,7 @@ OF_HOSTS: Final[dict[str, Fault]] = {
     "renumber": renumber,
 }
 
-#: What a network must stand besides.
+#: Further faults that overlay networks must withstand.
 OF_NETWORKS: Final[dict[str, Fault]] = {
     "stop-daemon": stop_daemon,
     "kill-leader": kill_leader,

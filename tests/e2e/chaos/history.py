@@ -1,4 +1,4 @@
-"""Remembers the tasks of the steady service: managers keep only the last five of each slot."""
+"""Records all tasks of the unchanged service, since managers keep only five per slot."""
 
 import threading
 import time
@@ -12,7 +12,7 @@ from swarmlet.errors import SwarmletError
 from tests.e2e.chaos.faults import STEADY
 from tests.e2e.cluster import Cluster
 
-#: Seconds between two looks. A slot takes far longer to get five further tasks.
+#: Polling interval in seconds. A slot takes far longer to get five further tasks.
 INTERVAL: Final = 2.0
 
 #: States of tasks that have ended.
@@ -20,17 +20,17 @@ ENDED: Final = frozenset({"complete", "failed", "shutdown", "rejected", "orphane
 
 
 class SeenTask(NamedTuple):
-    """The newest version of a task, with times by the monkey's clock: those of hosts are wrong."""
+    """The newest version of a task, with times by the test's clock, since hosts' may be wrong."""
 
     task: Json
     first_seen: float
-    #: When it was first seen to have ended, or else last seen: the oldest task of a slot may be
-    #: forgotten as soon as it ends.
+    #: When the task was first seen ended, or else last seen: the oldest task of a slot may be
+    #: deleted as soon as it ends.
     ended: float
 
 
 def note_tasks(history: dict[str, SeenTask], tasks: Iterable[Json], now: float) -> None:
-    """Add what a manager shows, which may be older than what another one has shown."""
+    """Merge one manager's tasks into the history, keeping the newest version of each."""
     for task in tasks:
         known = history.get(task["ID"], SeenTask(task, now, now))
         newest = max(task, known.task, key=lambda version: version["Version"]["Index"])
@@ -40,7 +40,7 @@ def note_tasks(history: dict[str, SeenTask], tasks: Iterable[Json], now: float) 
 
 @contextmanager
 def task_history(cluster: Cluster) -> Iterator[dict[str, SeenTask]]:
-    """Each task that any manager has shown, by its identifier."""
+    """Poll all managers in the background; yields every task seen so far, by its id."""
     history: dict[str, SeenTask] = {}
     stop = threading.Event()
 

@@ -26,7 +26,7 @@ def use_code(folder: Path) -> None:
 
 
 def shift_clock(folder: Path) -> None:
-    """Add the offset to each reading of the wall clock. No other module may be imported before."""
+    """Add the offset to each reading of the wall clock. Call before importing swarmlet."""
     is_release = Path(sys.path[0], "swarmlet", "clock.py").exists()
     clock = importlib.import_module("swarmlet.clock" if is_release else "swarmlet.runtime.clock")
     true_time, offset = clock.wall_clock, folder / CLOCK_OFFSET

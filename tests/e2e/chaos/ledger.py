@@ -26,7 +26,7 @@ SETTINGS: Final = {"policy": "move", "copies": "2", "every": "20s", "failover-af
 
 
 def create(cluster: Cluster, folder: Path) -> None:
-    """Start the service, away from the workers: their release may be too old for volumes."""
+    """Start the ledger service on managers only: workers' releases may lack volumes."""
     workers = [host for host in cluster.hosts if host not in cluster.managers]
     cluster.create(
         *(LEDGER, HOST_NETWORK, "--restart-delay=100ms", "--env=NODE={{.Node.Hostname}}"),
@@ -39,7 +39,7 @@ def create(cluster: Cluster, folder: Path) -> None:
 
 
 def move_volume(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Ask for a move of the volume, and do not wait for it."""
+    """Request a move of the ledger's volume, without waiting for it."""
     target = rng.choice(cluster.managers)
     wishes.manager_client(cluster, host).post(f"/swarmlet/volumes/{LEDGER}/move", {"Node": target})
     return Broken(f"to {target}")
@@ -56,7 +56,7 @@ def is_complete(cluster: Cluster, folder: Path) -> bool:
 
 
 def summary(folder: Path) -> str:
-    """How many lines were acknowledged, and on which hosts in turn."""
+    """Describe how many lines were acknowledged, and on which hosts."""
     lines = (folder / "acknowledged").read_text().split()
     hosts = [host for host, _ in groupby(line.partition(":")[0] for line in lines)]
     return f"the volume has all {len(lines)} lines, written on {' '.join(hosts)}"

@@ -1,4 +1,4 @@
-"""Constant questions from inside and outside of the networks, and account of every answer."""
+"""Constant requests from inside and outside the networks, with a record of each outcome."""
 
 import sys
 import threading
@@ -12,10 +12,10 @@ from tests.e2e.chaos import peer
 from tests.e2e.cluster import Cluster, eventually
 from tests.e2e.crowd import Crowd
 
-#: Where containers find the program and write their answers.
+#: The folder in containers that has the client program and its result files.
 FOLDER: Final = "/load"
 
-#: What containers ask: virtual addresses, names of all sorts, UDP. The test asks nodes itself.
+#: Requests that containers send: to virtual addresses, for DNS names, and over UDP.
 INSIDE: Final = (
     "http:web:80",
     "udp:web:9000",
@@ -25,21 +25,21 @@ INSIDE: Final = (
     "udp:echo:9000",
 )
 
-#: What is asked of each node from outside, by published port.
+#: Published ports that the test requests on each node from outside.
 PUBLISHED: Final = (("http", 8080), ("http", 8081), ("udp", 9000))
 
-#: Failures that are named one by one.
+#: At most this many failures are listed individually.
 NAMED: Final = 20
 
-#: Answers to each question at each place that make a calm.
+#: Outcomes of each request at each place that make up one round of checking.
 CALM: Final = 3
 
-#: How often it is looked whether all are answered.
+#: At most this many rounds are tried until one has no failure.
 LOOKS: Final = 3
 
 
 class Note(NamedTuple):
-    """An answer: when it was asked for, where, what, and ``ok`` or why not."""
+    """The record of one request: its time, place, target, and ``ok`` or the error."""
 
     at: float
     place: str
@@ -51,7 +51,7 @@ class Note(NamedTuple):
 
 
 class Load(Crowd):
-    """Clients, inside and outside. ``folder`` is mounted into containers."""
+    """Clients in containers and outside of them. ``folder`` is mounted into the containers."""
 
     def __init__(self, cluster: Cluster, folder: Path) -> None:
         super().__init__()
@@ -66,16 +66,15 @@ class Load(Crowd):
         program.write_bytes(Path(peer.__file__).read_bytes())
 
     def notes(self) -> list[Note]:
-        """Every answer so far."""
+        """Return the records of all requests so far."""
         for path in self._folder.glob("*.answers"):
             self._notes += self._new(path)
         return list(self._notes)
 
     def wait_calm(self) -> list[Note]:
-        """Wait until everybody is answered; return what failed in the last of a few looks.
+        """Wait for a round of requests without failures; returns the last round's failures.
 
-        On a machine without processor time to spare, one request may take longer than its client
-        waits. A way that is broken fails in each look.
+        On a busy machine a single request may time out, but a broken path fails in every round.
         """
         failed: list[Note] = []
         for _ in range(LOOKS):
@@ -85,7 +84,7 @@ class Load(Crowd):
         return failed
 
     def _look(self) -> list[Note]:
-        """Wait for new answers to all questions everywhere; return those that failed."""
+        """Wait for new outcomes of all requests at all places; returns the failures."""
         began = time.monotonic()
 
         def everywhere() -> bool:
@@ -114,7 +113,7 @@ class Load(Crowd):
                     return
 
     def _new(self, path: Path) -> list[Note]:
-        """The lines that were added to a file; one that is only begun waits for the next look."""
+        """Read the complete lines that were appended to a result file since the last call."""
         with path.open() as file:
             file.seek(self._offsets.get(path, 0))
             lines = [line for line in file if line.endswith("\n")]
@@ -128,7 +127,7 @@ def _published(kind: str, port: int) -> str:
 
 
 def program(folder: Path) -> list[str]:
-    """Words for ``service create`` that let a container run the interpreter of this machine."""
+    """Return ``service create`` options that mount this machine's Python into a container."""
     folders = [p for p in ("/usr", "/lib", "/lib64") if Path(p).is_dir()]
     if not Path(sys.base_prefix).is_relative_to("/usr"):
         folders.append(sys.base_prefix)
@@ -138,25 +137,25 @@ def program(folder: Path) -> list[str]:
 
 
 def command(*words: str) -> tuple[str, ...]:
-    """The command of a container that runs the program."""
+    """Return the container command that runs peer.py with the given arguments."""
     interpreter = str(Path(sys.executable).resolve())
     return (interpreter, "-E", "-s", "-S", f"{FOLDER}/peer.py", *words)
 
 
-def told(
+def summary(
     notes: list[Note],
     culprits: Callable[[float], set[str]],
     is_wish: Callable[[str], bool],
 ) -> str:
-    """How many answers there were and how many failed, by question and by what may excuse it.
+    """Summarise requests and failures, by target and by the fault that may explain them.
 
-    What failed while only wishes were carried out is named: these shall cost nothing.
+    Failures during nothing but API operations are listed, since those should cause none.
     """
     failed = [note for note in notes if note.outcome != "ok"]
-    asked = Counter(note.question for note in notes)
+    totals = Counter(note.question for note in notes)
     lines = [f"{len(notes)} answers, {len(failed)} failures"]
     for question, count in Counter(note.question for note in failed).most_common():
-        lines.append(f"  {question}: {count} of {asked[question]}")
+        lines.append(f"  {question}: {count} of {totals[question]}")
     blamed = Counter(name for note in failed for name in culprits(note.at))
     lines += [f"  while {name}: {count}" for name, count in blamed.most_common(12)]
     strange = [note for note in failed if all(map(is_wish, culprits(note.at)))]

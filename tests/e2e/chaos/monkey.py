@@ -1,7 +1,7 @@
-"""Breaks and mends a cluster at random, by a seed, and tells what it did and when.
+"""Injects and heals random faults in a cluster, and logs each step.
 
-The choices of each step depend on the seed, the round and the step's number alone, so a seed
-repeats them; what comes of them depends on the timing of the machine.
+A step's choices depend only on the seed, the round and the step's number, so a seed repeats them.
+Their effects depend on the machine's timing.
 """
 
 import math
@@ -24,13 +24,13 @@ SEED: Final = int(os.environ.get("SWARMLET_CHAOS_SEED", "0")) or (
     random.randrange(1, 1_000_000) if "SWARMLET_CHAOS_SECONDS" in os.environ else 54120
 )
 
-#: Of this share of steps something is mended, if there is something.
+#: The probability that a step heals a fault, if one is active.
 MENDING: Final = 0.45
 
-#: Seconds for which what is mended still excuses failures: until its nodes are trusted again.
+#: Seconds for which a healed fault still excuses failures, until its nodes are trusted again.
 ECHO: Final = 12.0
 
-#: What ends no container of its host.
+#: Faults that end no container on their host.
 SPARING: Final = frozenset(
     {
         *("cut", "split", "deafen", "close", "mute", "freeze", "freeze-daemon"),
@@ -39,13 +39,13 @@ SPARING: Final = frozenset(
     }
 )
 
-#: Begins the account of a fault that could not be brought about.
+#: The prefix of the log line for a fault that could not be injected.
 NOT_DONE: Final = "not done"
 
-#: Seconds for all faults to be mended: a manager that was rolled back takes several steps.
+#: Timeout in seconds for healing all faults: a rolled-back manager takes several steps.
 MENDED_WITHIN: Final = 3 * PATIENCE
 
-#: Mends a fault; text that it returns is told. Raises Refused or SwarmletError to be called again.
+#: Heals a fault; returned text is logged. Raises Refused or SwarmletError to be retried.
 Undo = Callable[[], object]
 
 
@@ -54,24 +54,24 @@ class Refused(SwarmletError):
 
 
 class Broken(NamedTuple):
-    """What was done, and what mends it (nothing, if it needs no mending)."""
+    """An injected fault: its description, and the function that heals it, if it needs one."""
 
     what: str
     undo: Undo | None = None
-    #: Whether managers mend it, so that they must be well first.
+    #: Whether healing needs working managers.
     asks: bool = False
-    #: Hosts that others may call down meanwhile; None: the one that it is done to.
+    #: Hosts that may be declared down meanwhile; None means the faulted host.
     silenced: Collection[str] | None = None
-    #: Tasks that must outlive it.
+    #: Tasks that must survive the fault.
     spared: Collection[str] = ()
 
 
-#: Breaks something on a host, by the choices of a generator. Raises Refused or SwarmletError.
+#: Injects a fault on a host, with random choices. Raises Refused or SwarmletError.
 Fault = Callable[[Cluster, str, random.Random], Broken]
 
 
 class Event(NamedTuple):
-    """When something was broken and when it was mended (the same, if at once)."""
+    """A fault with the times at which it was injected and healed."""
 
     kind: str
     host: str
@@ -84,12 +84,12 @@ class Event(NamedTuple):
         return f"{self.kind} {self.host}"
 
     def may_explain(self, at: float) -> bool:
-        """Whether it may be why something was wrong at a time."""
+        """Whether this fault may explain a failure at time ``at``."""
         return self.began <= at <= self.ended + ECHO
 
 
 class Monkey:
-    """Does one thing after the other."""
+    """Injects or heals one random fault in each step."""
 
     def __init__(self, cluster: Cluster, seed: int = SEED) -> None:
         self._cluster = cluster
@@ -98,29 +98,29 @@ class Monkey:
         self.began = time.monotonic()
         self._broken: dict[str, Event] = {}
         self.events: list[Event] = []
-        self.told: list[str] = []
+        self.lines: list[str] = []
 
     @property
     def story(self) -> str:
-        """What was done, one a line, with how to do it again."""
-        return "\n".join([f"SWARMLET_CHAOS_SEED={self._seed}", *self.told])
+        """The log of all steps, preceded by the seed that repeats them."""
+        return "\n".join([f"SWARMLET_CHAOS_SEED={self._seed}", *self.lines])
 
     def say(self, text: str) -> None:
-        """Tell it, with the time since the start and the one that logs show."""
+        """Log a line, with the seconds since the start and the UTC time."""
         now = time.strftime("%H:%M:%S", time.gmtime())
-        self.told.append(f"{time.monotonic() - self.began:7.1f} {now} {text}")
-        sys.stdout.write(f"{self.told[-1]}\n")
+        self.lines.append(f"{time.monotonic() - self.began:7.1f} {now} {text}")
+        sys.stdout.write(f"{self.lines[-1]}\n")
         sys.stdout.flush()
 
     @property
     def done(self) -> Counter[str]:
-        """How often each kind of fault was brought about, and mended."""
+        """How often each kind of fault was injected and healed."""
         return Counter(e.kind for e in self.events if not e.broken.what.startswith(NOT_DONE))
 
     def act(self, faults: Mapping[str, Fault], exempt: Mapping[str, Collection[str]]) -> None:
-        """Do one thing; mending is about as likely as breaking.
+        """Inject or heal one fault; both are about equally likely.
 
-        ``exempt`` has the hosts that a kind of fault leaves alone.
+        ``exempt`` maps a kind of fault to the hosts that it must not hit.
         """
         self._step += 1
         rng = random.Random(f"{self._seed}/{self._round}/{self._step}")
@@ -153,7 +153,7 @@ class Monkey:
             self._broken[event.name] = event
 
     def _mend(self, name: str) -> bool:
-        """Say whether it could be done."""
+        """Try to heal a fault; returns whether that succeeded."""
         event = self._broken[name]
         assert event.broken.undo is not None
         self.say(f"mend {name}")
@@ -161,7 +161,7 @@ class Monkey:
             outcome = event.broken.undo()
         except SwarmletError as exc:
             self.say(f"  {NOT_DONE}: {exc}")
-            time.sleep(1.0)  # it is tried again, and said again
+            time.sleep(1.0)  # pause before the retry
             return False
         if isinstance(outcome, str):
             self.say(f"  {outcome}")
@@ -170,14 +170,14 @@ class Monkey:
         return True
 
     def mend_all(self) -> None:
-        """Plug in, switch on, then ask managers for the rest. The next round begins."""
+        """Heal all faults, those of hosts and links first, and begin the next round."""
         self.say("mend all")
         self._round, self._step = self._round + 1, 0
         eventually(self._mend_each, "all is mended", within=MENDED_WITHIN, seen=lambda: self.story)
         self._cluster.wait_connected()
 
     def _mend_each(self) -> bool:
-        """Try each fault once, as one may keep another from being mended. Say if none is left."""
+        """Try once to heal each fault, since one may block another; returns whether all are."""
         playground = self._cluster.playground
         for name in [name for name, event in self._broken.items() if not event.broken.asks]:
             self._mend(name)
@@ -190,18 +190,18 @@ class Monkey:
         return not self._broken and all(host.state == "running" for host in playground.status())
 
     def culprits(self, at: float) -> set[str]:
-        """What may excuse a failure at a time."""
+        """Return the names of the faults that may explain a failure at time ``at``."""
         return {event.name for event in self._at(at)}
 
     def silenced(self, host: str, at: float) -> bool:
-        """Whether others may have been right that a host was down."""
+        """Whether a fault justified declaring the host down at time ``at``."""
         return any(
             host == event.host if event.broken.silenced is None else host in event.broken.silenced
             for event in self._at(at)
         )
 
     def ended_tasks(self, host: str, *, since: float, until: float) -> bool:
-        """Whether something may have ended tasks of a host between two times."""
+        """Whether a fault may have ended tasks of a host between two times."""
         return any(
             event.host == host and event.kind not in SPARING
             for event in (*self.events, *self._broken.values())
@@ -209,11 +209,11 @@ class Monkey:
         )
 
     def _at(self, at: float) -> list[Event]:
-        return [one for one in (*self.events, *self._broken.values()) if one.may_explain(at)]
+        return [event for event in (*self.events, *self._broken.values()) if event.may_explain(at)]
 
 
 def asked(act: Callable[[], object]) -> None:
-    """Call managers. Raises Refused when they do not do it."""
+    """Make an API call, and turn its errors into Refused."""
     try:
         act()
     except (RemoteError, DaemonUnreachable) as exc:

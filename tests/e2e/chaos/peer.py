@@ -1,13 +1,10 @@
-"""A server and a client for both sides of a network: run in containers, asked by the tests.
+"""A server and a client that run in containers and test the network between them.
 
-Standard library only: containers run it with the interpreter of the machine, mounted.
+It uses only the standard library, because containers run it with this machine's Python.
 
-``peer.py serve`` answers HTTP at port 80 and echoes UDP at port 9000, until SIGTERM and a second
-longer: as servers do that care for their clients. ``peer.py ask QUESTION...`` asks for ever and
-adds a line to the file ``$ANSWERS`` for each answer: ``TIME QUESTION OUTCOME``, the outcome ``ok``
-or why not.
-
-A question is ``http:NAME:PORT``, ``udp:NAME:PORT`` or ``name:NAME``.
+``peer.py serve`` answers HTTP at port 80 and echoes UDP at port 9000, until one second after
+SIGTERM. ``peer.py ask REQUEST...`` repeats the requests, and appends ``TIME REQUEST OUTCOME`` to
+the file ``$ANSWERS`` for each. A request is ``http:NAME:PORT``, ``udp:NAME:PORT`` or ``name:NAME``.
 """
 
 import http.client
@@ -20,18 +17,18 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-#: Seconds for an answer.
+#: Timeout of a request in seconds.
 PATIENCE = 3.0
 
-#: Seconds between two questions.
+#: Seconds between two requests.
 PAUSE = 0.25
 
-#: Seconds that a server goes on after it was told to end.
+#: Seconds that the server keeps serving after SIGTERM.
 LINGER = 1.0
 
 
 def ask(question: str) -> str:
-    """The outcome of a question: ``ok``, or why not, in one word."""
+    """Send one request; returns ``ok``, or the error as one word."""
     kind, _, rest = question.partition(":")
     host, _, port = rest.partition(":")
     try:
@@ -65,7 +62,7 @@ def _echoed(host: str, port: int) -> None:
 
 
 def ask_for_ever(path: str, questions: list[str]) -> None:
-    """Ask in turn, and note the outcomes."""
+    """Send the requests in turn for ever, and append their outcomes to a file."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
     while True:
         for question in questions:
@@ -83,7 +80,7 @@ class _Page(BaseHTTPRequestHandler):
         self.wfile.write(b"here")
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress the access log."""
 
 
 class _Echo(socketserver.BaseRequestHandler):
@@ -93,16 +90,16 @@ class _Echo(socketserver.BaseRequestHandler):
 
 
 def serve() -> None:
-    """Answer until told to end."""
-    told = threading.Event()
-    signal.signal(signal.SIGTERM, lambda *_: told.set())
+    """Serve HTTP and UDP until shortly after SIGTERM."""
+    terminated = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: terminated.set())
     servers = (
         ThreadingHTTPServer(("", 80), _Page),
         socketserver.ThreadingUDPServer(("", 9000), _Echo),
     )
     for server in servers:
         threading.Thread(target=server.serve_forever, daemon=True).start()
-    told.wait()
+    terminated.wait()
     time.sleep(LINGER)
 
 

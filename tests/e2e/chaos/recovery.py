@@ -10,25 +10,25 @@ from tests.e2e.chaos import faults, wishes
 from tests.e2e.chaos.monkey import Refused
 from tests.e2e.cluster import Cluster
 
-#: What ``docker info`` says on a manager that was rolled back, and the advice that is followed.
+#: The error in ``docker info`` on a rolled-back manager, and the advice that it gives.
 STOPPED: Final = "this manager has stopped"
 ADVICE: Final = "run swarmlet node demote NODE and swarmlet node promote NODE"
 
 
 def node_id_of(cluster: Cluster, host: str) -> str:
-    """The node that a host is now, "" for none."""
+    """Return a host's current node id, or "" if it is in no cluster."""
     return cluster.client(host, timeout=wishes.ANSWER).node_id()
 
 
 def delete_logs_set_aside(cluster: Cluster) -> None:
-    """Delete the logs of former managers, as is advised for a cluster that is well."""
+    """Delete the Raft logs that former managers set aside, as advised for a healthy cluster."""
     for host in cluster.playground.status():
         with suppress(FileNotFoundError):
             shutil.rmtree(host.state_dir / "set-aside")
 
 
 class Operator:
-    """Looks after a host that is the node ``node_id`` and boots from an old copy."""
+    """Follows the documented recovery for a node that booted from an old copy of its disk."""
 
     def __init__(self, cluster: Cluster, host: str, node_id: str) -> None:
         self._cluster = cluster
@@ -37,7 +37,7 @@ class Operator:
         self._was_demoted = False
 
     def recover(self) -> str:
-        """Go on as far as possible, and say how it ended. Raises SwarmletError before the end.
+        """Continue the recovery and return its outcome. Raises SwarmletError if unfinished.
 
         A worker catches up, and so may a manager under a new leader. A manager that stops is
         demoted and promoted, once.

@@ -1,4 +1,4 @@
-"""Clients that read and change the same numbers at once, and the check of their history.
+"""Concurrent clients of shared registers, and a linearizability check of their history.
 
 A register is a label of a secret or a config. No value is written twice.
 """
@@ -32,7 +32,7 @@ BEAT: Final = 0.5
 #: Errors that promise that nothing was changed.
 REFUSALS: Final = frozenset({"conflict", "not-found"})
 
-#: Without these words, no-quorum promises that too. Releases up to 0.2.0 never say them.
+#: A no-quorum error without these words also changed nothing. 0.2.0 and older omit them.
 MAY_BE_MADE: Final = "may have been made"
 
 #: Operations that are shown before the first one that no order explains.
@@ -40,7 +40,7 @@ SHOWN: Final = 12
 
 
 class Registers(Crowd):
-    """Each client reads and changes a register at one of the ``daemons``, then asks another."""
+    """Client threads that update a register through one daemon and read it through another."""
 
     def __init__(self, daemons: Sequence[Client], seed: int) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ class Registers(Crowd):
             return [*self._history, *self._unanswered.values()]
 
     def create(self) -> None:
-        """Make the registers, with the value 0."""
+        """Create the registers with the value 0."""
         data = base64.b64encode(bytes(BALLAST)).decode()
         for key in KEYS:
             kind, _, name = key.rpartition("/")
@@ -74,38 +74,38 @@ class Registers(Crowd):
             self._history.append(Op(key, "write", 0, begun, time.monotonic()))
 
     def read(self, daemon: Client, key: str) -> Json | None:
-        """The object of a register; None unless the daemon vouches for it."""
-        doubts: list[str] = []
-        client = Client(daemon.path, timeout=daemon.timeout, on_stale=doubts.append)
+        """Read a register's object; returns None if the read fails or is marked as stale."""
+        stale_reasons: list[str] = []
+        client = Client(daemon.path, timeout=daemon.timeout, on_stale=stale_reasons.append)
         begun = time.monotonic()
         try:
-            found = client.find(key)
+            register = client.find(key)
         except (RemoteError, DaemonUnreachable):
             return None
-        if doubts:
+        if stale_reasons:
             return None
-        value = _value_of(found) if found else None
+        value = _value_of(register) if register else None
         self._history.append(Op(key, "read", 0, begun, time.monotonic(), value))
-        return found
+        return register
 
-    def write(self, daemon: Client, key: str, found: Json) -> None:
-        """Give a register a new value, unless it has changed since it was ``found``.
+    def write(self, daemon: Client, key: str, register: Json) -> None:
+        """Write a new value, unless the register has changed since it was read.
 
-        What is acknowledged counts as an addition, which holds only on top of the value found.
+        An acknowledged write is recorded as an addition, which is valid only on the value read.
         """
         value = next(self._values)
-        spec = found["Spec"] | {"Labels": {"value": str(value)}}
+        spec = register["Spec"] | {"Labels": {"value": str(value)}}
         begun = time.monotonic()
         with self._lock:
             self._unanswered[value] = Op(key, "write", value, begun)
         try:
-            daemon.post(f"{key}/update", spec, {"version": str(found["Version"]["Index"])})
+            daemon.post(f"{key}/update", spec, {"version": str(register["Version"]["Index"])})
         except (RemoteError, DaemonUnreachable) as exc:
             if not isinstance(exc, RemoteError) or not self._is_refusal(exc):
                 return
             answered = Op(key, "refused", value, begun, time.monotonic())
         else:
-            answered = Op(key, "add", value - _value_of(found), begun, time.monotonic(), value)
+            answered = Op(key, "add", value - _value_of(register), begun, time.monotonic(), value)
         with self._lock:
             del self._unanswered[value]
             self._history.append(answered)
@@ -118,18 +118,18 @@ class Registers(Crowd):
     def _run(self, rng: random.Random) -> None:
         while not self._stop.wait(BEAT - time.monotonic() % BEAT):
             key, (first, second) = rng.choice(KEYS), rng.sample(self._daemons, 2)
-            if found := self.read(first, key):
-                self.write(first, key, found)
+            if register := self.read(first, key):
+                self.write(first, key, register)
                 self.read(second, key)
 
 
-def _value_of(found: Json) -> int:
-    return int(found["Spec"]["Labels"]["value"])
+def _value_of(register: Json) -> int:
+    return int(register["Spec"]["Labels"]["value"])
 
 
 def violations(history: Sequence[Op]) -> list[str]:
     """For each register whose history is not linearizable, the operations up to where it fails."""
-    found = []
+    reports = []
     for key in sorted({op.key for op in history}):
         ops = [op for op in history if op.key == key]
         if _is_explained(ops, INFINITY):
@@ -137,15 +137,15 @@ def violations(history: Sequence[Op]) -> list[str]:
         ends = sorted(op.done for op in ops)
         end = ends[bisect_left(ends, True, key=lambda end, ops=ops: not _is_explained(ops, end))]
         last = sorted((op for op in ops if op.begun <= end), key=lambda op: op.begun)[-SHOWN:]
-        found.append("\n  ".join([f"no order explains {key} at {end:.3f}:", *map(str, last)]))
-    return found
+        reports.append("\n  ".join([f"no order explains {key} at {end:.3f}:", *map(str, last)]))
+    return reports
 
 
 def _is_explained(ops: Sequence[Op], until: float) -> bool:
-    """Whether the history is linearizable as it was known at a time.
+    """Whether the history up to the time ``until`` is linearizable.
 
-    A write without an answer whose value nobody saw is left out: it explains nothing, and each
-    one would double the search.
+    An unanswered write whose value was never read is left out: it explains nothing, and each one
+    would double the search.
     """
     ops = [op for op in ops if op.kind != "refused"]
     answered = [op for op in ops if op.done <= until and op.done < INFINITY]

@@ -1,4 +1,4 @@
-"""Follows the memory, descriptors and disk of the hosts, and finds what keeps growing."""
+"""Samples the hosts' memory, file descriptors and disk use, to detect leaks."""
 
 import os
 import threading
@@ -15,7 +15,7 @@ from tests.e2e.crowd import Crowd
 #: Seconds between two samples.
 INTERVAL: Final = 3.0
 
-#: Seconds in which a process fills its caches, and after those for a trend to be judged.
+#: Seconds for a process to fill its caches, and seconds of samples that a trend needs.
 WARM_UP: Final = 120.0
 LONG_ENOUGH: Final = 600.0
 
@@ -23,7 +23,7 @@ PROGRAMS: Final = ("daemon", "swarmlet.net.resolver")
 
 
 class Resource(NamedTuple):
-    """What is measured, how much of it nobody has, and by how much its floor may keep rising."""
+    """A measured resource: its unit, its upper limit, and how far its minimum may rise."""
 
     unit: str
     ceiling: float
@@ -42,7 +42,7 @@ class Sample(NamedTuple):
 
 
 def floors(samples: Sequence[Sample]) -> list[float]:
-    """The least amount in each third of the time after the warm-up; none if that is too short.
+    """Return the minimum in each third of the samples after warm-up; [] if there are too few.
 
     Load and faults make peaks, and a log grows until the next snapshot. A leak lifts the floor.
     """
@@ -55,7 +55,7 @@ def floors(samples: Sequence[Sample]) -> list[float]:
 
 
 def is_leak(samples: Sequence[Sample], resource: Resource) -> bool:
-    """Whether it passed the ceiling, or its floor rose too far and in both steps."""
+    """Whether usage exceeded the ceiling, or its minimum rose steadily and too far."""
     if max(sample.amount for sample in samples) > resource.ceiling:
         return True
     if not (levels := floors(samples)):
@@ -65,7 +65,7 @@ def is_leak(samples: Sequence[Sample], resource: Resource) -> bool:
 
 
 def measure(pid: int) -> dict[Resource, float]:
-    """What a process holds. Raises OSError or LookupError if it has ended."""
+    """Return a process's memory and descriptor count. Raises OSError or LookupError if gone."""
     lines = Path(f"/proc/{pid}/status").read_text().splitlines()
     status = dict(line.split(":", 1) for line in lines)
     descriptors = len(list(Path(f"/proc/{pid}/fd").iterdir()))
@@ -92,17 +92,17 @@ class Trends(Crowd):
         self._threads = [threading.Thread(target=self._run)]
 
     def leaks(self) -> list[str]:
-        """An account of each series that grows without an end."""
+        """Describe each series of samples that looks like a leak."""
         series = dict(self._series).items()
-        return [_told(*key, samples) for key, samples in series if is_leak(samples, key[1])]
+        return [_describe(*key, samples) for key, samples in series if is_leak(samples, key[1])]
 
     def summary(self) -> list[str]:
-        """The highest series of each resource, and all that are long enough for a trend."""
+        """Describe each resource's highest series, and all that are long enough for a trend."""
         series = dict(self._series)
         by_peak = sorted(series, key=lambda key: max(sample.amount for sample in series[key]))
         highest = {resource: (owner, resource) for owner, resource in by_peak}.values()
         shown = [key for key in sorted(series) if key in highest or floors(series[key])]
-        return [_told(*key, series[key]) for key in shown]
+        return [_describe(*key, series[key]) for key in shown]
 
     def _run(self) -> None:
         while not self._stop.wait(INTERVAL):
@@ -122,7 +122,7 @@ class Trends(Crowd):
         self._series[owner, resource] = [*self._series.get((owner, resource), ()), sample]
 
 
-def _told(owner: str, resource: Resource, samples: Sequence[Sample]) -> str:
+def _describe(owner: str, resource: Resource, samples: Sequence[Sample]) -> str:
     peak, seconds = max(sample.amount for sample in samples), samples[-1].at - samples[0].at
     trend = ", ".join(f"{level:.1f}" for level in floors(samples)) or "not known yet"
     return f"{owner}: at most {peak:.1f} {resource.unit} in {seconds:.0f} s, floors {trend}"

@@ -34,7 +34,7 @@ def _create_secret(client: Client, name: str) -> str:
 
 
 def rotate_secret(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Give the service a new secret, and remove the former ones while tasks still have them."""
+    """Give the service a new secret, and remove the old ones while tasks still use them."""
     client, name = wishes.manager_client(cluster, host), f"{VAULT}-{rng.getrandbits(32):08x}"
     former = [s["ID"] for s in client.get("/secrets") if s["Spec"]["Name"].startswith(VAULT)]
     secret_id = _create_secret(client, name)
@@ -57,9 +57,11 @@ def is_delivered(cluster: Cluster) -> bool:
     """Whether containers run, and each has the data of the service's present secret."""
     name = _reference(cluster.client("m2").get(f"/services/{VAULT}")["Spec"])["SecretName"]
     containers = cluster.containers(VAULT)
-    for found in containers:
-        data = cluster.engine(found["Host"], "exec", found["Id"], "cat", "/run/secrets/password")
-        assert data.stdout == PLAINTEXT + name, f"{found['Names'][0]} has {data.stdout!r}"
+    for container in containers:
+        data = cluster.engine(
+            container["Host"], "exec", container["Id"], "cat", "/run/secrets/password"
+        )
+        assert data.stdout == PLAINTEXT + name, f"{container['Names'][0]} has {data.stdout!r}"
     return bool(containers)
 
 

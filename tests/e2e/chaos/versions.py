@@ -11,7 +11,7 @@ from tests.e2e.cluster import Cluster
 
 
 class Versions:
-    """Knows which host runs which of the ``packages``: the oldest release first, today's last.
+    """Tracks which of the ``packages``, ordered from oldest to current, each host runs.
 
     Hosts begin with each in turn, so the oldest release founds the cluster.
     """
@@ -21,13 +21,13 @@ class Versions:
         self._packages = packages
         self._today = len(packages) - 1
         self._installed: dict[str, int] = {}
-        #: Managers cannot go back behind a version that all of them have had at once.
+        #: Managers cannot be downgraded below a version that all of them have run at once.
         self._oldest_for_managers = 0
         for number, host in enumerate(cluster.hosts):
             self._choose(host, number % len(packages))
 
     def install(self, cluster: Cluster, host: str, rng: random.Random) -> Broken:
-        """Upgrade a host or take it back, as far as docs/operating.md allows. Roles must stay."""
+        """Upgrade or downgrade a host as docs/operating.md allows. Roles must not change."""
         faults.require(cluster, host, "running")
         oldest = self._oldest_for_managers if host in cluster.managers else 0
         others = set(range(oldest, self._today + 1)) - {self._installed[host]}

@@ -1,4 +1,4 @@
-"""What a monkey asks of managers: updates, scales, drains, networks, roles, members."""
+"""Random API operations of the chaos test: updates, scaling, drains, networks and roles."""
 
 import random
 from collections.abc import Callable
@@ -11,20 +11,20 @@ from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
 from tests.e2e.chaos.monkey import Broken, Fault, Refused, asked
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster
 
-#: Seconds for an answer.
+#: Timeout of an API request in seconds.
 ANSWER: Final = 6.0
 
-#: Services whose tasks may be replaced at any time; how many the replicated of them may have.
+#: Services that may be updated, those that may be scaled, and the range of their replicas.
 UPDATED: Final = ("web", "sticky", "echo", "names")
 SCALED: Final = UPDATED[:-1]
 REPLICAS: Final = (2, 5)
 
-#: Guests are a service and a network of its own, that come and go.
+#: The number of temporary services, each with its own network, that are created and removed.
 GUESTS: Final = 4
 
 
 def update(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Replace the tasks of a service by such with another weight, in either order."""
+    """Update a service with a new load-balancing weight, start-first or stop-first."""
     name, order = rng.choice(UPDATED), rng.choice(("start-first", "stop-first"))
     weight, turn = rng.randrange(1, 4), rng.randrange(1_000_000)
 
@@ -51,7 +51,7 @@ def scale(cluster: Cluster, host: str, rng: random.Random) -> Broken:
 
 
 def release(cluster, host, rng):
-    """Update a service in steps, as all its later updates, or take the steps away."""
+    """Update a service, and turn canary steps on or off for this and later updates."""
     name, steps = rng.choice(("web", "echo")), rng.choice(("20%:5s,100%", "100%:5s", ""))
 
     def edit(spec):
@@ -63,7 +63,7 @@ def release(cluster, host, rng):
 
 
 def autoscale(cluster, host, rng):
-    """Let the rate of connections decide the replicas of a service for a while."""
+    """Autoscale a service by its connection rate until the fault is healed."""
     name = rng.choice(("web", "sticky"))
     policy = {"min": REPLICAS[0], "max": REPLICAS[1], "rate": rng.choice((1, 1000))}
     policy |= {"interval": "2s", "down-window": "4s", "hold": "5s"}
@@ -89,7 +89,7 @@ def rebalance(cluster, host, _rng):
 
 
 def schedule(cluster, host, _rng):
-    """Run a job again and again for a while; no due time may get two runs."""
+    """Create a scheduled job; on removal, check that no due time had two runs."""
     name = f"job-{host}"
     spec = {
         "Name": name,
@@ -152,17 +152,17 @@ def swap_roles(cluster: Cluster, host: str, rng: random.Random) -> Broken:
 
 
 def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Have a worker leave; it joins anew, and what it was is forgotten."""
+    """Make a worker leave. Healing joins it again and removes its former node."""
     via = rng.choice(cluster.managers)
     token: list[str] = []
     asked(lambda: token.append(manager_client(cluster, via).get("/swarm")["JoinTokens"]["Worker"]))
     client = cluster.client(host)
     node = str(client.get("/info")["Swarm"]["NodeID"])
-    said = ""
+    note = ""
     try:
         client.post("/swarm/leave", query={"force": "1"})
     except (RemoteError, DaemonUnreachable) as exc:
-        said = f"perhaps not: {exc.message}"
+        note = f"perhaps not: {exc.message}"
     else:
         _left_nothing(cluster, host)
 
@@ -172,17 +172,17 @@ def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
             remotes = [f"{cluster.address(m)}:2377" for m in cluster.managers]
             client.post("/swarm/join", {**body, "RemoteAddrs": remotes})
         at = manager_client(cluster, via)
-        known = {one["ID"] for one in at.get("/nodes")}
+        known = {listed["ID"] for listed in at.get("/nodes")}
         if node in known and client.get("/info")["Swarm"]["NodeID"] != node:
             # Another fault may have promoted it meanwhile.
             change(at, f"/nodes/{node}", lambda spec: spec.update(Role="worker"))
             at.delete(f"/nodes/{node}", {"force": "1"})
 
-    return Broken(said, partial(asked, join), asks=True)
+    return Broken(note, partial(asked, join), asks=True)
 
 
 def _left_nothing(cluster: Cluster, host: str) -> None:
-    """Who leaves takes its device, rules and routes along."""
+    """Assert that a host that left has no swarmlet device, rules, routes or resolver."""
     for words in (("ip", "link", "show", "swl0"), ("nft", "list", "table", "ip", "swarmlet")):
         done = cluster.playground.run(host, *words, check=False)
         assert done.returncode != 0, f"{host} left and still has {done.stdout}"
@@ -192,7 +192,7 @@ def _left_nothing(cluster: Cluster, host: str) -> None:
 
 
 def guest(cluster: Cluster, host: str, rng: random.Random) -> Broken:
-    """Make a network and a service in it, or remove what was made before; not waiting for it."""
+    """Create a temporary network and service, or remove existing ones, without waiting."""
     client = manager_client(cluster, host)
     number = rng.randrange(GUESTS)
     name = f"guest-{number}"
@@ -209,9 +209,9 @@ def guest(cluster: Cluster, host: str, rng: random.Random) -> Broken:
         client.post("/services/create", _guest(name, 9100 + number))
         return f"network and service {name} come"
 
-    said: list[str] = []
-    asked(lambda: said.append(toggle()))
-    return Broken(said[0])
+    notes: list[str] = []
+    asked(lambda: notes.append(toggle()))
+    return Broken(notes[0])
 
 
 def _guest(name: str, port: int) -> Json:
@@ -228,17 +228,17 @@ def _guest(name: str, port: int) -> Json:
 
 
 def _wished(act: Callable[[], None], undo: Callable[[], None]) -> Broken:
-    """What managers did not say that they did, they may have done."""
-    said = ""
+    """Run an API operation. Its undo is kept even after an error, as it may have applied."""
+    note = ""
     try:
         act()
     except Refused as exc:
-        said = f"perhaps not: {exc}"
-    return Broken(said, undo, asks=True)
+        note = f"perhaps not: {exc}"
+    return Broken(note, undo, asks=True)
 
 
 def manager_client(cluster: Cluster, *first: str, without: str = "") -> Client:
-    """The client of a manager that has a leader: one of the ``first``, or any. Raises Refused."""
+    """Return a client of a manager that has a leader, preferring ``first``. Raises Refused."""
     for host in dict.fromkeys([*first, *cluster.hosts]):
         client = cluster.client(host, timeout=ANSWER)
         with suppress(RemoteError, DaemonUnreachable, Refused):
@@ -248,7 +248,7 @@ def manager_client(cluster: Cluster, *first: str, without: str = "") -> Client:
 
 
 def confirmed(client: Client, path: str) -> Json:
-    """GET from a manager. Raises Refused if it marks its answer as possibly old."""
+    """GET from a manager. Raises Refused if the response is marked as stale."""
 
     def refuse(reason: str) -> None:
         raise Refused(reason)
@@ -257,10 +257,10 @@ def confirmed(client: Client, path: str) -> Json:
 
 
 def _change_node(client: Client, host: str, fields: Json) -> None:
-    """Change what is wished of the node that a host is now."""
-    found: list[Json] = []
-    asked(lambda: found.extend(client.get("/nodes")))
-    nodes = [n for n in found if n["Description"].get("Hostname") == host]
+    """Update fields in the spec of a host's current node."""
+    listed: list[Json] = []
+    asked(lambda: listed.extend(client.get("/nodes")))
+    nodes = [n for n in listed if n["Description"].get("Hostname") == host]
     if not nodes:
         raise Refused(f"no node is known as {host}")
     node = min(nodes, key=lambda n: n["Status"]["State"] == "down")
@@ -271,11 +271,11 @@ def change(client: Client, path: str, edit: Callable[[Json], None]) -> None:
     """Edit the spec of an object. Raises Refused."""
 
     def write() -> None:
-        found = client.get(path)
-        edit(found["Spec"])
+        current = client.get(path)
+        edit(current["Spec"])
         kind = path.split("/")[1]
-        version = {"version": str(found["Version"]["Index"])}
-        client.post(f"/{kind}/{found['ID']}/update", found["Spec"], version)
+        version = {"version": str(current["Version"]["Index"])}
+        client.post(f"/{kind}/{current['ID']}/update", current["Spec"], version)
 
     asked(write)
 

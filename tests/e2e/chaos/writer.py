@@ -1,4 +1,4 @@
-"""A client that writes services and keeps account of what was acknowledged."""
+"""A client that creates, scales and removes services, and records acknowledged writes."""
 
 import random
 import threading
@@ -10,7 +10,7 @@ from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster
 
-#: Replicas of a service that is not there.
+#: The replica count that stands for a service that does not exist.
 ABSENT: Final = -1
 
 #: Names of the services that a writer makes begin with this.
@@ -18,11 +18,11 @@ PREFIX: Final = "written-"
 
 
 class Writer:
-    """One client that writes one thing after the other, and notes what may be the case.
+    """Writes services sequentially, and tracks each service's possible replica counts.
 
-    For each name it keeps the numbers of replicas that the service may have: one after an answer,
-    more while the outcome of writes is not known. ``most`` services, with fewer than ``replicas``
-    each, in ``network`` if it is given; ``pause`` seconds between two writes.
+    A service has one possible count after an acknowledged write, and more while outcomes are
+    unknown. There are at most ``most`` services, with fewer than ``replicas`` each, in ``network``
+    if it is given. ``pause`` is the seconds between two writes.
     """
 
     def __init__(
@@ -60,14 +60,14 @@ class Writer:
         self._thread.join()
 
     def wrong(self, services: list[Json]) -> dict[str, tuple[int, set[int]]]:
-        """Names of services that are not as acknowledged: what they have, and what they may."""
-        found = {
+        """Return the services that contradict acknowledged writes: actual and allowed counts."""
+        actual = {
             name: replicas_of(s) for s in services if (name := s["Spec"]["Name"]).startswith(PREFIX)
         }
         return {
-            name: (found.get(name, ABSENT), self.may_be.get(name, {ABSENT}))
-            for name in self.may_be.keys() | found.keys()
-            if found.get(name, ABSENT) not in self.may_be.get(name, {ABSENT})
+            name: (actual.get(name, ABSENT), self.may_be.get(name, {ABSENT}))
+            for name in self.may_be.keys() | actual.keys()
+            if actual.get(name, ABSENT) not in self.may_be.get(name, {ABSENT})
         }
 
     def _run(self) -> None:
@@ -108,13 +108,13 @@ class Writer:
         return True
 
     def _scale(self, client: Client, name: str, replicas: int) -> bool:
-        """Whether a write was tried: nothing is written when its first half, a read, fails."""
+        """Scale a service; returns False if the initial read failed, so nothing was written."""
         try:
-            found = client.get(f"/services/{name}")
+            current = client.get(f"/services/{name}")
         except (RemoteError, DaemonUnreachable):
             return False
-        version = {"version": str(found["Version"]["Index"])}
-        client.post(f"/services/{found['ID']}/update", self._spec(name, replicas), version)
+        version = {"version": str(current["Version"]["Index"])}
+        client.post(f"/services/{current['ID']}/update", self._spec(name, replicas), version)
         return True
 
     def _spec(self, name: str, replicas: int) -> Json:

@@ -1,4 +1,4 @@
-"""The checks at the end of a round of random faults fail for a cluster that is wrong."""
+"""The chaos test's final checks fail for a cluster that is in a wrong state."""
 
 import datetime as dt
 import time
@@ -37,7 +37,7 @@ def monkey_after(kind, host, *, ago=0.0, spared=()):
         ("[error    ] handler-failed", "fill-disk", "m1", 0, 1),
     ],
 )
-def test_only_its_own_fault_excuses_an_error_in_a_log(line, kind, host, ago, count):
+def test_only_the_matching_fault_excuses_an_error_in_a_log(line, kind, host, ago, count):
     log = f"{dt.datetime.now(dt.UTC):%Y-%m-%dT%H:%M:%S.%f}Z {line}"
     assert len(audit.fatal({"m1": log}, monkey_after(kind, host, ago=ago))) == count
 
@@ -65,7 +65,7 @@ def task(ident, state, version):
 
 
 @pytest.mark.parametrize(("stays", "stops", "count"), [("old", "new", 0), ("new", "old", 1)])
-def test_after_a_standstill_only_the_younger_task_may_stop(stays, stops, count):
+def test_the_audit_lets_only_the_replacement_task_stop_after_a_freeze(stays, stops, count):
     monkey, history = monkey_after("freeze", "w1", ago=30, spared=["old", "new"]), {}
     note_tasks(history, [task("old", "running", 1)], time.monotonic() - 60)
     note_tasks(history, [task("new", "running", 2)], time.monotonic() - 30)
@@ -74,7 +74,7 @@ def test_after_a_standstill_only_the_younger_task_may_stop(stays, stops, count):
 
 
 def with_container(text, answer=None):
-    """A cluster with one container, whose files have a text."""
+    """A fake cluster with one container, in which every command prints ``text``."""
     return SimpleNamespace(
         containers=lambda _: [{"Host": "m1", "Id": "1", "Names": ["/task"]}],
         engine=lambda *_: SimpleNamespace(stdout=text),
@@ -82,21 +82,21 @@ def with_container(text, answer=None):
     )
 
 
-def test_a_volume_without_an_acknowledged_line_fails(tmp_path):
+def test_the_audit_fails_for_a_volume_that_lacks_an_acknowledged_line(tmp_path):
     (tmp_path / "acknowledged").write_text("a\nb\n")
     assert ledger.is_complete(with_container("a\nb\nc\n"), tmp_path)
     with pytest.raises(AssertionError, match="lacks 1 of 2 lines"):
         ledger.is_complete(with_container("b\nc\n"), tmp_path)
 
 
-def test_a_task_with_a_former_secret_fails():
+def test_the_audit_fails_for_a_task_with_an_old_secret():
     service = {"Spec": {"TaskTemplate": {"ContainerSpec": {"Secrets": [{"SecretName": "new"}]}}}}
     assert vault.is_delivered(with_container(f"{vault.PLAINTEXT}new", service))
     with pytest.raises(AssertionError, match="old"):
         vault.is_delivered(with_container(f"{vault.PLAINTEXT}old", service))
 
 
-def test_a_secret_on_a_disk_is_found(tmp_path):
+def test_the_audit_finds_a_plaintext_secret_on_a_disk(tmp_path):
     hosts = [
         SimpleNamespace(name=name, state_dir=tmp_path / name, log=tmp_path / "log")
         for name in ("m1", "m2")
@@ -137,7 +137,7 @@ ROLES = [("m1", "manager"), ("w1", "worker")]
         pytest.param(ROLES, {"m1"}, set(), id="a manager does not vote"),
     ],
 )
-def test_a_change_of_roles_that_is_not_complete_fails(nodes, acting, voters):
+def test_the_audit_fails_for_an_incomplete_role_change(nodes, acting, voters):
     assert audit.has_roles(with_roles(ROLES, {"m1"}, {"m1"}))
     with pytest.raises(AssertionError):
         audit.has_roles(with_roles(nodes, acting, voters))

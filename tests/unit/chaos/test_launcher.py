@@ -1,4 +1,4 @@
-"""The daemons of the run of random faults have the code and the clock that were chosen."""
+"""The chaos test's launcher starts a daemon with the selected code and clock offset."""
 
 import subprocess
 
@@ -15,7 +15,7 @@ print(wall_clock())
 """
 
 
-def test_the_chosen_code_runs_with_a_clock_that_steps(tmp_path):
+def test_the_launcher_runs_the_selected_code_with_an_adjustable_clock(tmp_path):
     package = tmp_path / "release" / "swarmlet"
     package.mkdir(parents=True)
     (package / "__init__.py").touch()

@@ -1,4 +1,4 @@
-"""The clients of the run of random faults notice a store that is not linearizable."""
+"""The chaos test's register clients detect a store that is not linearizable."""
 
 import json
 import socketserver
@@ -16,7 +16,7 @@ KEY = KEYS[0]
 
 
 class Store(socketserver.UnixStreamServer):
-    """Answers like a manager, one request at a time. Tests give it defects."""
+    """A fake manager API that serves one request at a time. Tests give it defects."""
 
     def __init__(self, path):
         super().__init__(str(path), Handler)
@@ -24,7 +24,7 @@ class Store(socketserver.UnixStreamServer):
         self.objects = {}
         self.headers = {}
         self.checks_versions = True
-        #: An error that it answers after it has made a change.
+        #: An error to return after a change was applied.
         self.error_after_writes = {}
 
     def answer(self, path, spec):
@@ -53,7 +53,7 @@ class Handler(BaseHTTPRequestHandler):
         self.do_GET()
 
     def log_message(self, *_):
-        """Say nothing."""
+        """Suppress the access log."""
 
 
 @pytest.fixture
@@ -84,7 +84,7 @@ def test_concurrent_clients_of_a_correct_store_pass(clients):
 
 
 @pytest.mark.parametrize(("headers", "count"), [({}, 1), ({STALE_HEADER: "no quorum"}, 0)])
-def test_an_old_value_fails_unless_it_is_marked(clients, store, headers, count):
+def test_a_stale_read_is_a_violation_unless_it_is_marked_stale(clients, store, headers, count):
     old = dict(store.objects)
     change(clients, store)
     store.objects, store.headers = old, headers
@@ -92,18 +92,18 @@ def test_an_old_value_fails_unless_it_is_marked(clients, store, headers, count):
     assert len(violations(clients.history)) == count
 
 
-def test_a_register_that_is_gone_fails(clients, store):
+def test_a_register_that_vanished_is_a_violation(clients, store):
     store.objects.clear()
     clients.read(store.client, KEY)
     assert violations(clients.history)
 
 
 @pytest.mark.parametrize(("checks_versions", "count"), [(True, 0), (False, 1)])
-def test_two_accepted_changes_of_one_version_fail(clients, store, checks_versions, count):
+def test_two_accepted_writes_on_one_version_are_a_violation(clients, store, checks_versions, count):
     store.checks_versions = checks_versions
-    found = clients.read(store.client, KEY)
-    clients.write(store.client, KEY, found)
-    clients.write(store.client, KEY, found)
+    register = clients.read(store.client, KEY)
+    clients.write(store.client, KEY, register)
+    clients.write(store.client, KEY, register)
     assert len(violations(clients.history)) == count
 
 
@@ -116,7 +116,7 @@ def test_two_accepted_changes_of_one_version_fail(clients, store, checks_version
         ("conflict", "", 1),
     ],
 )
-def test_a_change_that_was_refused_must_not_be_read(clients, store, code, message, count):
+def test_reading_a_refused_write_is_a_violation(clients, store, code, message, count):
     clients.are_upgraded = True
     store.error_after_writes = {"code": code, "message": message}
     change(clients, store)
@@ -124,7 +124,7 @@ def test_a_change_that_was_refused_must_not_be_read(clients, store, code, messag
     assert len(violations(clients.history)) == count
 
 
-def test_the_account_ends_with_the_first_wrong_read_despite_many_unanswered_writes():
+def test_the_violation_report_ends_at_the_first_wrong_read_despite_unanswered_writes():
     unanswered = [Op(KEY, "write", 100 + number, 1.5) for number in range(200)]
     wrong = Op(KEY, "read", 0, 4, 5, result=0)
     history = [

@@ -1,4 +1,4 @@
-"""The run of random faults tells a leak from the usual ups and downs."""
+"""The chaos test's leak detection distinguishes leaks from normal fluctuation."""
 
 import os
 from contextlib import ExitStack
@@ -24,7 +24,7 @@ def series(amount, seconds=1500):
         pytest.param(MEMORY, lambda at: 300 if at == 30 else 80, id="once above the ceiling"),
     ],
 )
-def test_growth_is_a_leak(resource, amount):
+def test_steady_growth_of_a_resource_is_a_leak(resource, amount):
     assert is_leak(series(amount), resource)
 
 
@@ -37,11 +37,11 @@ def test_growth_is_a_leak(resource, amount):
         pytest.param(DISK, lambda at: at % 200 / 25, id="a log between snapshots"),
     ],
 )
-def test_what_returns_or_levels_off_is_no_leak(resource, amount):
+def test_resource_use_that_falls_back_or_levels_off_is_no_leak(resource, amount):
     assert not is_leak(series(amount), resource)
 
 
-def test_a_short_life_has_no_trend():
+def test_a_short_series_of_samples_is_not_judged_a_leak():
     assert not is_leak(series(lambda at: 80 + at / 5, seconds=400), MEMORY)
 
 
@@ -57,7 +57,7 @@ def test_memory_and_descriptors_of_a_process_are_measured():
     assert after[MEMORY] - before[MEMORY] > 32
 
 
-def test_all_files_but_the_filler_count_for_a_disk(tmp_path):
+def test_disk_use_counts_all_files_except_the_filler(tmp_path):
     (tmp_path / "raft").mkdir()
     for name in ("raft/wal", "node.json", FILLER):
         with (tmp_path / name).open("wb") as file:

@@ -15,24 +15,21 @@ def test_a_worst_bound_holds_for_every_value():
     assert Figure("f", "s", (1.0, 1.4, 3.1), at_most(1.5, worst=3.0)).verdict == "MISSED"
 
 
-def test_at_least_wants_more():
-    """A rate below its target misses it."""
+def test_an_at_least_target_is_missed_by_a_lower_rate():
     assert Figure("f", "/s", (5_000.0,), at_least(4_000)).verdict == "met"
     assert Figure("f", "/s", (3_000.0,), at_least(4_000)).verdict == "MISSED"
 
 
 def test_a_figure_without_a_target_is_not_judged():
-    """It is there to compare."""
     assert Figure("f", "s", (1.0,)).verdict == ""
 
 
-def test_numbers_show_the_digits_that_count():
-    """Three of them; no fraction of what is large."""
+def test_numbers_have_three_significant_digits_and_large_ones_no_fraction():
     assert [number(value) for value in (0.1234, 58.51, 4123.6)] == ["0.123", "58.5", "4,124"]
 
 
-def test_the_table_has_a_row_a_figure_and_numbers_flush_right():
-    """Columns are as wide as their widest cell; nothing trails."""
+def test_the_table_has_one_row_per_figure_and_right_aligned_numbers():
+    """Columns are as wide as their widest cell, and lines have no trailing spaces."""
     figures = [
         Figure("write", "s", (1.0, 2.0, 1.5), at_most(1.5, worst=3.0)),
         Figure("writes", "/s", (4000.0,)),
@@ -44,9 +41,14 @@ def test_the_table_has_a_row_a_figure_and_numbers_flush_right():
     ]
 
 
-def test_json_carries_every_value():
-    """Whoever reads the file can compute other statistics."""
-    told = Figure("write", "s", (1.0, 2.0), at_most(1.5)).as_json()
-    assert told["values"] == (1.0, 2.0)
-    assert (told["median"], told["min"], told["max"], told["n"]) == (1.5, 1.0, 2.0, 2)
-    assert (told["target"], told["verdict"]) == ("≤ 1.5", "met")
+def test_a_figures_json_has_every_measured_value():
+    """Readers of the file can compute other statistics from them."""
+    document = Figure("write", "s", (1.0, 2.0), at_most(1.5)).as_json()
+    assert document["values"] == (1.0, 2.0)
+    assert (document["median"], document["min"], document["max"], document["n"]) == (
+        1.5,
+        1.0,
+        2.0,
+        2,
+    )
+    assert (document["target"], document["verdict"]) == ("≤ 1.5", "met")
