@@ -1,11 +1,10 @@
-"""The disk edge of consensus: few verbs, each durable when it returns, every OSError a DiskFailed.
+"""The file operations of consensus. Each is durable on return; an OSError becomes DiskFailed.
 
-After one failed write or sync nothing more is written: the kernel may have dropped the dirty pages
-and report success the next time, so an fsync that failed must never be tried again. That holds for
-the next process too: it may read what no disk has. So what was appended counts after a start only
-once it was written anew (:mod:`swarmlet.consensus.core.wal`); what was replaced got its name after
-its sync, and a file system with a journal that cannot write a directory takes no more writes at
-all.
+After a failed write or sync nothing more is written: the kernel may have dropped the dirty pages
+and report success the next time, so a failed fsync must never be retried. The next process, too,
+may read data that is not on the disk. So after a start, appended data counts only once it has been
+rewritten (:mod:`swarmlet.consensus.core.wal`). A replaced file is safe: it is renamed after its
+sync, and a journaling file system that cannot write a directory refuses all further writes.
 """
 
 import os
@@ -17,9 +16,8 @@ from typing import Final, Protocol
 from swarmlet.errors import DiskFailed
 from swarmlet.runtime import durable
 
-#: A log is extended by zeros well ahead of the writing, so that fdatasync has no new file size to
-#: commit (half the latency on ext4). Small at first: a member that keeps
-#: restarting must not eat the disk.
+#: A log is extended with zeros ahead of the writes, so that fdatasync has no new file size to
+#: commit (half the latency on ext4). At first by little: a restart loop must not fill the disk.
 FIRST_GROWTH: Final = 256 << 10
 FULL_GROWTH: Final = 4 << 20
 
@@ -28,23 +26,23 @@ class Disk(Protocol):
     """A flat directory of files. The simulator and the fault tests have their own."""
 
     def names(self) -> list[str]:
-        """Return the files there are, sorted."""
+        """Return the sorted names of the files."""
         ...
 
     def read(self, name: str) -> bytes:
-        """Return a whole file, zeros written ahead included."""
+        """Return a whole file, including preallocated zeros."""
         ...
 
     def sync(self, names: Iterable[str]) -> None:
-        """Make durable what somebody copied here: it is about to be relied on."""
+        """Make existing files durable before they are relied on: they may be a fresh copy."""
         ...
 
     def append(self, name: str, data: bytes) -> None:
-        """Write behind what this object wrote to ``name`` before, durably."""
+        """Append to the data that this object has written to ``name``, durably."""
         ...
 
     def replace(self, name: str, data: bytes) -> None:
-        """Create or replace a file: wholly or, after a crash, not at all."""
+        """Create or replace a file atomically."""
         ...
 
     def remove(self, name: str) -> None:
@@ -53,7 +51,7 @@ class Disk(Protocol):
 
 
 class _OpenLog:
-    """A file being appended to: ``end`` of the data, ``size`` with the zeros behind it."""
+    """An open log file: ``end`` is the end of its data, ``size`` includes preallocated zeros."""
 
     __slots__ = ("end", "fd", "size")
 
@@ -75,7 +73,7 @@ class FileDisk:
                 leftover.unlink()
 
     def names(self) -> list[str]:
-        """Return the files there are, sorted."""
+        """Return the sorted names of the files."""
         with self._disk_errors("list"):
             return sorted(path.name for path in self.directory.iterdir() if path.is_file())
 
@@ -96,7 +94,7 @@ class FileDisk:
             durable.sync_directory(self.directory)
 
     def append(self, name: str, data: bytes) -> None:
-        """Write and sync once; the file must have been made by ``replace`` through this object."""
+        """Append data and sync. The file must have been created by this object's ``replace``."""
         with self._disk_errors(f"append to {name}"):
             log = self._logs.get(name) or self._open(name)
             if log.end + len(data) > log.size:
@@ -106,7 +104,7 @@ class FileDisk:
             log.end += len(data)
 
     def replace(self, name: str, data: bytes) -> None:
-        """Write aside, sync, rename, sync the directory."""
+        """Replace a file: write a temporary one, sync it, rename it, and sync the directory."""
         with self._disk_errors(f"write {name}"):
             self._close(name)
             durable.replace_file(self.directory / name, data)
@@ -118,7 +116,7 @@ class FileDisk:
             (self.directory / name).unlink(missing_ok=True)
 
     def close(self) -> None:
-        """Close what is open."""
+        """Close all open files."""
         for name in list(self._logs):
             self._close(name)
 
@@ -140,7 +138,7 @@ class FileDisk:
 
     @contextmanager
     def _disk_errors(self, operation: str) -> Iterator[None]:
-        """Map OSError once, here, and refuse everything after the first one."""
+        """Convert an OSError to DiskFailed, and refuse all operations after the first error."""
         if self._failed is not None:
             raise self._failed
         try:

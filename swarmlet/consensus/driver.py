@@ -1,10 +1,10 @@
-"""The trio side of consensus: one loop that feeds the core, syncs, sends, and answers.
+"""The trio side of consensus: one loop that feeds the Raft core, syncs, sends, and answers.
 
 The core decides; this module moves bytes and wakes tasks. Disk work runs in a worker thread, one
-batch a round, so that everything proposed during one sync shares the next.
+batch for each round, so all proposals that arrive during one sync share the next.
 
-A leader's heartbeats wait neither for its disk nor for other tasks: if a round is overdue, they go
-out between two steps of whatever keeps the event loop busy.
+A leader's heartbeats wait neither for its disk nor for other tasks: if a round is overdue, they are
+sent between two steps of the task that keeps the event loop busy.
 """
 
 import math
@@ -62,19 +62,20 @@ from swarmlet.errors import (
 )
 from swarmlet.runtime.clock import Rng
 from swarmlet.runtime.pacing import StepAlarm
+from swarmlet.runtime.wakeup import Wakeup
 
 T = TypeVar("T")
 
 #: Proposals that may wait for the loop; further callers wait their turn.
 MAX_WAITING: Final = 8192
 
-#: Messages read ahead of the loop; then the streams' own back-pressure works.
+#: The limit on messages that wait for the loop; beyond it, the streams apply back-pressure.
 INBOX: Final = 1024
 
-#: A disk that takes longer than this for one sync is no reason to go on leading.
+#: A leader gives up its leadership if one sync takes longer than this.
 SLOW_DISK_SECONDS: Final = 5.0
 
-#: Seconds of delay from which a round does not rely on the tasks that read the streams.
+#: A round that is this many seconds late reads the streams itself, before their reader tasks.
 LATE: Final = 0.02
 
 _DISK_HANGS: Final = (
@@ -85,21 +86,21 @@ log = structlog.get_logger(__name__)
 
 
 class RunBlocking(Protocol):
-    """Runs a blocking call elsewhere. Tests with a mock clock run it inline."""
+    """Runs a blocking call in a thread. Tests with a mock clock run it inline."""
 
     async def __call__(self, call: Callable[[], T], /) -> T:
-        """Return what ``call`` returns."""
+        """Run ``call`` and return its result."""
         ...
 
 
 class SyncObjConsensus:
-    """A Raft member: :class:`swarmlet.consensus.interface.Consensus` over PySyncObj's cured core.
+    """A Raft member: implements :class:`swarmlet.consensus.interface.Consensus` with PySyncObj.
 
-    Made inside trio; blocks while it reads its files; raises Damaged if they are. ``bootstrap``
-    names the first members and counts only when the directory is empty; None waits to be added.
-    ``alone`` gives the others up: this is the only member from now on, with all that it holds,
-    in a later generation than ``known_generation``.
-    ``former_key`` is what some files have still if :meth:`rekey` was interrupted.
+    Create it inside trio. The constructor blocks while it reads the files, and raises Damaged if
+    they are damaged. ``bootstrap`` names the first members and applies only to an empty directory;
+    with None, the member waits to be added. With ``alone`` it becomes the only member, keeps its
+    whole log, and starts a generation after ``known_generation``. ``former_key`` is the key that
+    some files still have if :meth:`rekey` was interrupted.
     """
 
     def __init__(  # noqa: PLR0913 -- the daemon wires it once, by keyword
@@ -136,32 +137,32 @@ class SyncObjConsensus:
             rng=rng,
             now=trio.current_time(),
         )
-        self._peers = RaftTransport(
+        self._transport = RaftTransport(
             dial=dial, rng=rng, received=self._receive, changed=self._stream_changed
         )
         self._run_blocking: RunBlocking = run_blocking or _thread_runner(trio.CapacityLimiter(2))
         self._inbox: list[tuple[str, RaftMessage]] = []
         self._inbox_emptied = trio.lowlevel.ParkingLot()
-        # A new client with each life of this member, even if the randomness were not random.
+        # A new client identifier for each start of this member, even with a repeating ``rng``.
         self._client = f"{member_id}-{self._core.wal.life}-{rng.getrandbits(64):016x}"
         self._sequence = count(1)
-        self._open: dict[int, None] = {}
-        self._promises = PendingProposals()
-        self._turns = RoundNotifier(self._core)
-        self._changes = MembershipChanger(self._core, self._promises, self._turns, settings)
+        self._open_sequences: dict[int, None] = {}
+        self._proposals = PendingProposals()
+        self._rounds = RoundNotifier(self._core)
+        self._membership = MembershipChanger(self._core, self._proposals, self._rounds, settings)
         self._leadership = LeadershipNotifier(Leadership(term=0, leader=None, is_leader=False))
-        self._rounds = self._syncs = 0
+        self._round_count = self._sync_count = 0
         self._sync_seconds = 0.0
         self._sync_started: float | None = None
-        self._sync_begun = trio.Event()  # of the present sync, or the next
+        self._sync_begun = Wakeup()
         self._round_started = trio.current_time()
         self._overdue = StepAlarm(self._beat_without_round)
 
-    # -- what is known
+    # -- status
 
     @property
     def leadership(self) -> Leadership:
-        """What is known now. ``is_leader`` also means that all before this term is applied here."""
+        """The known leadership. ``is_leader`` also means that earlier terms are applied here."""
         return self._leadership.current
 
     @property
@@ -170,15 +171,15 @@ class SyncObjConsensus:
         return self._core.applied_index
 
     def watch_leadership(self) -> AsyncGenerator[Leadership, None]:
-        """Yield the present leadership, then each change."""
+        """Yield the current leadership, then each change."""
         return self._leadership.watch()
 
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
-        """Cancel what is inside once another member leads, or none."""
+        """A context that is cancelled once ``leader`` no longer leads."""
         return self._leadership.while_led_by(leader)
 
     def members(self) -> list[MemberStatus]:
-        """Return the configuration in force, learners included."""
+        """Return the members of the current configuration, learners included."""
         core, voters = self._core, self._core.configuration.members
         return [
             MemberStatus(
@@ -207,19 +208,19 @@ class SyncObjConsensus:
         return self._core.has_quorum_contact(trio.current_time())
 
     def regressed_members(self) -> list[str]:
-        """Return followers that lost what they had acknowledged: they must leave and join anew.
+        """Return the followers that lost acknowledged entries; they must leave and join again.
 
-        A disk that lies about syncs does that. Known on a leader; such a follower never catches up,
-        since overwriting a promise silently is what could lose committed data.
+        A disk that reports false syncs causes this. Only a leader knows them. Such a follower never
+        catches up, because silently overwriting its log could lose committed data.
         """
         return self._core.regressed_ids()
 
     def statistics(self) -> RaftStatistics:
-        """Return counters and sizes."""
+        """Return the counters of this member and the sizes of its log."""
         core = self._core
         return RaftStatistics(
-            rounds=self._rounds,
-            syncs=self._syncs,
+            rounds=self._round_count,
+            syncs=self._sync_count,
             sync_seconds=self._sync_seconds,
             term=core.term,
             commit=core.commit,
@@ -230,7 +231,7 @@ class SyncObjConsensus:
             log_segments=core.wal.segments,
             log_written=core.wal.bytes_written,
             snapshot_index=core.snapshot_index,
-            waiting=self._promises.waiting,
+            waiting=self._proposals.waiting,
         )
 
     # -- proposals and reads
@@ -241,79 +242,79 @@ class SyncObjConsensus:
             raise InvalidInput(
                 f"a command has {len(command)} bytes, but the limit is {MAX_COMMAND_BYTES}"
             )
-        self._turns.require_leader()
-        while self._promises.queued >= MAX_WAITING:
-            await self._turns.wait_round()
-            self._turns.require_leader()
+        self._rounds.require_leader()
+        while self._proposals.queued >= MAX_WAITING:
+            await self._rounds.wait_round()
+            self._rounds.require_leader()
         if ident is not None:
             return await self._submit(Proposal(*ident, command))
         sequence = next(self._sequence)
-        self._open[sequence] = None
+        self._open_sequences[sequence] = None
         try:
-            floor = next(iter(self._open))
+            floor = next(iter(self._open_sequences))
             return await self._submit(Proposal(self._client, sequence, floor, command))
         finally:
-            del self._open[sequence]
+            del self._open_sequences[sequence]
 
     async def _submit(self, proposal: Proposal) -> ApplyResult:
-        waiter = self._promises.queue(proposal)
-        self._turns.wake()
+        waiter = self._proposals.queue(proposal)
+        self._rounds.wake()
         return await waiter.wait()
 
     async def read_index(self, witness: ReadRequester | None = None) -> int:
         """Return a commit index that a majority confirmed after this call began.
 
-        ``witness`` counts for what it said before, since its own read began then.
+        ``witness``, the member that requested the read, counts as having confirmed it.
         """
         core, requested_at = self._core, trio.current_time()
-        self._turns.require_leader()
+        self._rounds.require_leader()
         term = core.term
         while not core.may_read:
-            await self._turns.wait_round()
-            self._turns.require_term(term)
+            await self._rounds.wait_round()
+            self._rounds.require_term(term)
         index = core.commit
         if core.last_quorum_contact(witness) < requested_at:
             core.request_quorum_check()
-            self._turns.wake()
+            self._rounds.wake()
         while core.last_quorum_contact(witness) < requested_at:
-            await self._turns.wait_round()
-            self._turns.require_term(term)
+            await self._rounds.wait_round()
+            self._rounds.require_term(term)
         return index
 
     async def wait_applied(self, index: int) -> None:
         """Wait until this replica has applied ``index``."""
         while self._core.applied_index < index:
-            await self._turns.wait_round()
+            await self._rounds.wait_round()
 
     # -- membership
 
     async def add_member(self, member: str) -> None:
-        """Add a learner, let it catch up, make it a voter. Cancelled, it is no learner any more."""
-        await self._changes.add(member)
+        """Add a learner, let it catch up, and make it a voter. Cancellation drops the learner."""
+        await self._membership.add(member)
 
     async def remove_member(self, member: str) -> None:
         """Remove a voter; a leader asked to remove itself hands over and raises NotLeader."""
-        await self._changes.remove(member)
+        await self._membership.remove(member)
 
     async def transfer_leadership(self, target: str | None = None) -> None:
         """Let ``target`` (or the member that is most up to date) take over."""
-        await self._changes.transfer(target)
+        await self._membership.transfer(target)
 
     # -- files
 
     async def rekey(self, key: bytes) -> None:
-        """Seal all files with another key; when it returns, no file has the former one."""
+        """Encrypt all files with a new key; on return, no file uses the former one."""
         self._core.rekey(key)
-        self._turns.wake()
+        self._rounds.wake()
         while self._core.rekeying:
-            await self._turns.wait_round()
+            await self._rounds.wait_round()
 
     # -- running
 
     async def run(
         self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> NoReturn:
-        """Take part until cancelled. Raises DiskFailed or Damaged; nothing is acknowledged then."""
+        """Run the member until cancelled. Raises DiskFailed or Damaged, and then stays silent."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._beat)
@@ -326,20 +327,20 @@ class SyncObjConsensus:
                 raise
             if isinstance(fatal, ApplyFailed):
                 log.exception("apply-failed", exc_info=fatal.__cause__)
-            self._turns.stop(fatal)
+            self._rounds.stop(fatal)
             raise fatal from group
         finally:
             self._stop()
         raise AssertionError("the loop never ends by itself")
 
     async def serve_peer(self, peer_id: str, stream: Stream) -> None:
-        """Talk to an authenticated peer on a stream it opened, until that ends."""
-        await self._peers.serve(peer_id, stream)
+        """Exchange messages on a stream that an authenticated peer opened, until it closes."""
+        await self._transport.serve(peer_id, stream)
 
     async def notify_removed(self, peer_id: str, stream: Stream) -> None:
-        """Tell a former member that it is none, so that it campaigns no more, until it hangs up.
+        """Notify a former member of its removal, so that it stops campaigning; read until EOF.
 
-        One whose cluster has gone on without this one says so: see :meth:`split_peers`.
+        If its cluster has continued without this member, it rejects that: see :meth:`split_peers`.
         """
         notice, reader = self._core.removal_notice(peer_id), FrameReader()
         if notice is not None:
@@ -351,36 +352,36 @@ class SyncObjConsensus:
                         await self._receive(peer_id, message)
 
     def split_peers(self) -> list[str]:
-        """Managers of another cluster that was this one, heard a moment ago.
+        """The recently seen managers of the other half of a split cluster.
 
-        A member went on alone (``alone``), and others came back without it: both have writes that
-        the other lacks, and neither gives way.
+        A cluster splits if one member continues ``alone`` and the others return without it. Each
+        half then has writes that the other lacks, and neither gives way.
         """
         return self._core.split_peers(trio.current_time())
 
     @property
     def removed(self) -> bool:
-        """Whether this member has heard that it is none any more."""
+        """Whether this member has learned that it was removed from the cluster."""
         return self._core.removed
 
     @property
     def forced_new_cluster(self) -> bool:
-        """Whether this member is the one that went on alone, now or once."""
+        """Whether this member ever forced a new cluster, and continued alone."""
         return bool(self._core.wal.forks)
 
     async def _loop(self, nursery: trio.Nursery) -> NoReturn:
         core = self._core
         while True:
-            was_woken = await self._turns.wait_for_work()
-            self._peers.set_peers(core.contact_ids(), nursery)
+            was_woken = await self._rounds.wait_for_work()
+            self._transport.set_peers(core.contact_ids(), nursery)
             self._read_inbox()
             self._submit_batches()
             now = self._round_started = trio.current_time()
             done = core.round(now)
             self._overdue.deadline = core.next_deadline + self.settings.heartbeat / 2
-            is_busy = was_woken or done.jobs or self._turns.has_waiters
-            self._peers.set_polling(enabled=not is_busy and core.is_idle_leader(now))
-            self._rounds += 1
+            is_busy = was_woken or done.jobs or self._rounds.has_waiters
+            self._transport.set_polling(enabled=not is_busy and core.is_idle_leader(now))
+            self._round_count += 1
             self._send(done.now)
             self._settle(done)
             if done.background is not None:
@@ -397,14 +398,14 @@ class SyncObjConsensus:
             self._inbox_emptied.unpark_all()
         # After a stall this task may run before the readers, and would find its peers silent.
         is_late = now > self._core.next_deadline + LATE
-        messages += self._peers.poll_all(now) if is_late else self._peers.poll(now)
+        messages += self._transport.poll_all(now) if is_late else self._transport.poll(now)
         for source, message in messages:
             self._core.deliver(source, message, now)
 
     def _submit_batches(self) -> None:
-        while self._promises.queued and not self._core.transferring:
-            waiters, proposals = self._promises.next_batch(limit=self.settings.max_batch)
-            self._promises.mark_submitted(self._core.propose(proposals), waiters)
+        while self._proposals.queued and not self._core.transferring:
+            waiters, proposals = self._proposals.next_batch(limit=self.settings.max_batch)
+            self._proposals.mark_submitted(self._core.propose(proposals), waiters)
 
     async def _sync(self, jobs: list[Callable[[], None]]) -> None:
         started = self._sync_started = trio.current_time()
@@ -413,32 +414,32 @@ class SyncObjConsensus:
             await self._run_blocking(partial(_run_all, jobs))
         finally:
             self._sync_started = None
-        self._syncs += 1
+        self._sync_count += 1
         self._sync_seconds += trio.current_time() - started
-        self._turns.wake()  # what was synced may be committed now
+        self._rounds.wake()  # what was synced may be committed now
 
     async def _take_snapshot(self, work: Callable[[], SavedSnapshot]) -> None:
         snapshot = await self._run_blocking(work)
         self._core.snapshot_taken(snapshot)
-        self._turns.wake()
+        self._rounds.wake()
 
     async def _beat(self) -> None:
-        """Keep the leadership while a sync is slow; a dead disk must cost it, here as elsewhere.
+        """Send heartbeats during a slow sync, and give up the leadership if the disk hangs.
 
-        The loop waits for that disk and hears of no successor: who believed this member until then
-        would stay with it, and the successor would take all nodes for lost.
+        The loop then waits for the disk and cannot learn of a successor. Agents would stay with
+        this member, and the successor would declare their nodes down.
         """
         reported_sync: float | None = None
         resumed_at = trio.current_time()
         while True:
-            await self._sync_begun.wait()  # an idle member sleeps on
+            await self._sync_begun.wait()  # no timer while idle
             due = trio.current_time() + self.settings.heartbeat
             await trio.sleep_until(due)
             started, now = self._sync_started, trio.current_time()
             if now - due > SLOW_DISK_SECONDS / 2 and started != reported_sync:
-                resumed_at = now  # the whole process stood still, which says nothing of its disk
+                resumed_at = now  # the whole process was paused, which is not the disk's fault
             if started is None:
-                self._sync_begun = trio.Event()
+                self._sync_begun.clear()
                 continue
             if now - max(started, resumed_at) >= SLOW_DISK_SECONDS:
                 if reported_sync != started:
@@ -452,7 +453,7 @@ class SyncObjConsensus:
                 self._send(self._core.heartbeats(now))
 
     def _beat_without_round(self, now: float) -> float:
-        """Keep the leadership while the event loop is busy, as long as for a slow disk."""
+        """Send heartbeats while the event loop is busy, for at most ``SLOW_DISK_SECONDS``."""
         if now - self._round_started >= SLOW_DISK_SECONDS:
             return math.inf
         self._send(self._core.heartbeats(now))
@@ -461,12 +462,12 @@ class SyncObjConsensus:
     # -- results
 
     def _settle(self, done: Ready) -> None:
-        core, promises = self._core, self._promises
-        promises.resolve(done.applied)
-        if promises.has_stale_term(leading_term=core.term if core.is_leader else None):
-            promises.fail_committing(OutcomeUnknown("leadership was lost before the commit"))
+        core, proposals = self._core, self._proposals
+        proposals.resolve(done.applied)
+        if proposals.has_stale_term(leading_term=core.term if core.is_leader else None):
+            proposals.fail_committing(OutcomeUnknown("leadership was lost before the commit"))
         for placement in done.appended:
-            promises.mark_appended(placement, term=core.term, refusal=self._refusal())
+            proposals.mark_appended(placement, term=core.term, refusal=self._refusal())
 
     def _refusal(self) -> SwarmletError:
         if self._core.is_leader:
@@ -474,42 +475,44 @@ class SyncObjConsensus:
         return NotLeader(self._core.leader_id)
 
     def _notify_waiters(self) -> None:
-        """Wake whoever waits for a round to have passed, or for leadership to change."""
+        """Wake the tasks that wait for the end of a round or for a change of leadership."""
         core = self._core
-        self._turns.notify_round()
+        self._rounds.notify_round()
         self._leadership.publish(
             Leadership(term=core.term, leader=core.leader_id, is_leader=core.may_read)
         )
 
     def _stop(self) -> None:
-        failure = self._turns.stop(OutcomeUnknown("this manager is stopping"))
-        self._promises.fail_all(failure)
+        failure = self._rounds.stop(OutcomeUnknown("this manager is stopping"))
+        self._proposals.fail_all(failure)
         self._leadership.publish(Leadership(term=self._core.term, leader=None, is_leader=False))
-        if (note := self._core.wal.final_write()) is not None:
-            with suppress(DiskFailed):  # the next start shows readers a little less at first
-                note()
+        if (write := self._core.wal.final_write()) is not None:
+            with suppress(DiskFailed):  # the next start then begins with an older commit index
+                write()
         self._disk.close()
 
-    # -- inside
+    # -- messages
 
     def _send(self, messages: list[OutgoingMessage]) -> None:
         for peer, message in messages:
-            self._peers.send(peer, message)
+            self._transport.send(peer, message)
 
     async def _receive(self, peer: str, message: RaftMessage) -> None:
         while len(self._inbox) >= INBOX:
-            self._turns.wake()
+            self._rounds.wake()
             await self._inbox_emptied.park()
         self._inbox.append((peer, message))
-        if self._turns.has_waiters or self._core.is_urgent(message):
-            self._turns.wake()
+        if self._rounds.has_waiters or self._core.is_urgent(message):
+            self._rounds.wake()
 
     def _stream_changed(self, peer: str) -> None:
         self._core.set_time(trio.current_time())
         self._core.set_streams(
-            peer, dials=self._peers.has_outbound(peer), dialled=self._peers.has_inbound(peer)
+            peer,
+            dials=self._transport.has_outbound(peer),
+            dialled=self._transport.has_inbound(peer),
         )
-        self._turns.wake()
+        self._rounds.wake()
 
 
 def _run_all(jobs: list[Callable[[], None]]) -> None:
@@ -518,7 +521,7 @@ def _run_all(jobs: list[Callable[[], None]]) -> None:
 
 
 def _thread_runner(limiter: trio.CapacityLimiter) -> RunBlocking:
-    """One slot for a round's sync, one for a snapshot beside it; none of the process's pool."""
+    """Run calls in threads of their own limiter: one for a round's sync, one for a snapshot."""
 
     async def run(call: Callable[[], T], /) -> T:
         return await trio.to_thread.run_sync(call, limiter=limiter)
@@ -527,6 +530,6 @@ def _thread_runner(limiter: trio.CapacityLimiter) -> RunBlocking:
 
 
 def _fatal(group: BaseExceptionGroup[BaseException]) -> SwarmletError | None:
-    """Return the reason to stop that is somewhere in a nursery's group."""
+    """Return the first DiskFailed or Damaged in an exception group."""
     fatal_errors = group.subgroup((DiskFailed, Damaged))
     return first_error(fatal_errors) if fatal_errors is not None else None

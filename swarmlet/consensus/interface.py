@@ -1,7 +1,7 @@
 """Consensus as the rest of swarmlet sees it: proposals, read barriers, members, and its tuning.
 
-The implementation is :mod:`swarmlet.consensus.driver`; the daemon alone chooses it. Bytes in,
-bytes out: what a command means is the state machine's business.
+The implementation is :mod:`swarmlet.consensus.driver`, and only the daemon chooses it. Commands and
+answers are bytes, which only the state machine interprets.
 """
 
 from collections.abc import AsyncGenerator, Callable
@@ -16,7 +16,7 @@ from swarmlet.errors import FailedPrecondition, Unavailable
 
 
 class NotLeader(Unavailable):
-    """This member cannot commit; ``leader`` is the member that may, if one is known.
+    """This member is not the leader and cannot commit; ``leader`` names the leader, if known.
 
     The proposal was certainly not (and will never be) applied.
     """
@@ -29,7 +29,7 @@ class NotLeader(Unavailable):
 
 
 class NoSuccessor(FailedPrecondition):
-    """No other member (or not ``target``) can lead: it is not there, not reached, or too late."""
+    """No other member (or not ``target``) can take over: it is unknown, unreachable or slow."""
 
     def __init__(self, target: str | None) -> None:
         super().__init__(
@@ -45,9 +45,9 @@ class OutcomeUnknown(Unavailable):
 
 
 class ProposalId(NamedTuple):
-    """What makes a repeated proposal the same one: applied once, answered every time.
+    """The identity of a proposal: a retry with the same one is answered, but not applied again.
 
-    ``floor`` says that the client will never again ask for a ``seq`` below it.
+    ``floor`` is the lowest ``seq`` that the client may still retry.
     """
 
     client: str
@@ -56,9 +56,9 @@ class ProposalId(NamedTuple):
 
 
 class ReadRequester(NamedTuple):
-    """A member that asks a leader how far it must be, and the term that it was in when it asked.
+    """A member that requests a read index from the leader, and its term at that time.
 
-    Had another one been elected before, with this member's vote, that term would be a later one.
+    If it had voted for a newer leader, its term would be higher. So it counts towards the quorum.
     """
 
     member: str
@@ -66,14 +66,14 @@ class ReadRequester(NamedTuple):
 
 
 class ApplyResult(msgspec.Struct, frozen=True):
-    """A committed proposal: its Raft index and what the state machine answered."""
+    """A committed proposal: its Raft index and the state machine's answer."""
 
     index: int
     value: bytes
 
 
 class Leadership(msgspec.Struct, frozen=True):
-    """Who leads, as this member knows it. ``leader`` is None while there is none."""
+    """The term and the leader, as this member knows them. ``leader`` is None if there is none."""
 
     term: int
     leader: str | None
@@ -81,12 +81,12 @@ class Leadership(msgspec.Struct, frozen=True):
 
 
 class MemberStatus(msgspec.Struct, frozen=True):
-    """One member as the local one sees it.
+    """The status of one Raft member, as the local member sees it.
 
-    ``lag`` (entries), ``reachable`` and ``answers`` (this leader, a moment ago) mean something on a
-    leader only. ``dialable`` is False for one that takes part though the local member cannot dial
-    it; for that itself, though a majority cannot. ``answered_at`` is when the leader sent the
-    latest message that the member answered. ``committed``: this configuration will stay.
+    ``lag`` (in entries), ``reachable`` and ``answers`` (it answered recently) are valid only on a
+    leader. ``dialable`` is False for a connected member that the local one cannot dial, and for the
+    local one if a majority cannot dial it. ``answered_at`` is when the leader sent the latest
+    message that the member answered. ``committed``: the configuration is committed.
     """
 
     id: str
@@ -100,7 +100,7 @@ class MemberStatus(msgspec.Struct, frozen=True):
 
 
 class RaftStatistics(msgspec.Struct, frozen=True, kw_only=True):
-    """What a member did and where it is. Counters since its start; sizes in bytes.
+    """A member's log positions, its counters since its start, and its sizes in bytes.
 
     ``last`` is the index of its newest entry, which may not be committed yet.
     """
@@ -121,21 +121,21 @@ class RaftStatistics(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StateMachine(Protocol):
-    """What consensus drives. Every method is deterministic and total; an exception is a bug.
+    """The replicated state machine. Every method is deterministic and total.
 
-    It stops the member, as a lack of memory does: nothing is skipped.
+    An exception is a bug. Like a lack of memory, it stops the member: no entry is skipped.
     """
 
     def apply(self, index: int, command: bytes) -> bytes:
-        """Apply one committed command and return its answer. Raises Damaged if it is not read."""
+        """Apply one committed command and return its answer. Raises Damaged if unreadable."""
         ...
 
     def snapshot(self) -> Callable[[], bytes]:
-        """Freeze the state now (cheap: a shallow copy); the result encodes it, in a thread."""
+        """Make a cheap copy of the state, and return a function that encodes it in a thread."""
         ...
 
     def load(self, state: bytes) -> None:
-        """Replace the whole state by a dumped one."""
+        """Replace the whole state with the contents of a snapshot."""
         ...
 
 
@@ -144,7 +144,7 @@ class Consensus(Protocol):
 
     @property
     def leadership(self) -> Leadership:
-        """What is known now, without asking anybody."""
+        """The leadership as this member knows it, without asking its peers."""
         ...
 
     @property
@@ -153,11 +153,11 @@ class Consensus(Protocol):
         ...
 
     def watch_leadership(self) -> AsyncGenerator[Leadership, None]:
-        """Yield the present leadership, then each change; intermediate ones may be skipped."""
+        """Yield the current leadership, then each change; intermediate ones may be skipped."""
         ...
 
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
-        """Cancel what is inside, and go on behind it, once another member leads, or none."""
+        """A context that is cancelled, without an error, once ``leader`` no longer leads."""
         ...
 
     async def propose(self, command: bytes, *, ident: ProposalId | None = None) -> ApplyResult:
@@ -168,9 +168,9 @@ class Consensus(Protocol):
         ...
 
     async def read_index(self, witness: ReadRequester | None = None) -> int:
-        """Index such that a replica that applied it is as fresh as now (ReadIndex, Raft §6.4).
+        """Return the index that a replica must apply to be up to date (ReadIndex, Raft §6.4).
 
-        Now is when ``witness`` asked, if there is one. Leader only; raises NotLeader.
+        With a ``witness``, up to date as of its request. Leader only; raises NotLeader.
         """
         ...
 
@@ -179,7 +179,7 @@ class Consensus(Protocol):
         ...
 
     def members(self) -> list[MemberStatus]:
-        """Return the configuration in force, learners included."""
+        """Return the members of the current configuration, learners included."""
         ...
 
     def has_lease(self) -> bool:
@@ -195,13 +195,13 @@ class Consensus(Protocol):
         ...
 
     def statistics(self) -> RaftStatistics:
-        """Return counters and sizes."""
+        """Return the counters of this member and the sizes of its log."""
         ...
 
     def regressed_members(self) -> list[str]:
-        """Members that lost what they had acknowledged: they never catch up and must join anew.
+        """Return the members that lost acknowledged entries; only a leader knows them.
 
-        Known on a leader only.
+        They never catch up, and must join again.
         """
         ...
 
@@ -222,17 +222,17 @@ class Consensus(Protocol):
 
 
 class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Times in seconds, sizes in bytes. Every member of a cluster should have the same."""
+    """Raft's timeouts in seconds and limits in bytes. All members should have the same."""
 
-    #: A member that heard no leader for between ``election_min`` and ``election_max`` asks whether
-    #: it may campaign. The minimum must be several heartbeats; the spread must exceed a round trip.
+    #: A member starts a pre-vote after ``election_min`` to ``election_max`` without a leader. The
+    #: minimum must be several heartbeats; the spread must exceed a round trip.
     election_min: float = 0.76
     election_max: float = 1.05
     #: A leader that no majority answered for this long steps down. At most ``election_max``: longer
     #: would leave two leaders side by side.
     leader_timeout: float = 1.05
-    #: How often an idle leader says that it is there: nearly all that it costs then, on every
-    #: manager. A third of ``election_min`` or less. TCP loses none, but stalls delay them.
+    #: The interval of heartbeats, which are nearly all the load of idle managers. A third of
+    #: ``election_min`` or less: TCP loses no heartbeat, but stalls delay them.
     heartbeat: float = 0.25
     #: Entries kept before the snapshot, for followers that lag a little.
     retain_entries: int = 500

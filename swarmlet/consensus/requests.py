@@ -1,7 +1,7 @@
 """Callers that wait for the Raft loop: for an entry, a round, a change of members or of leader.
 
-A waiter moves from the queue to a ticket (submitted to the core), to an index (appended as a
-leader), to its answer. Whatever happens, it is told: an answer, "certainly not", or "not known".
+A proposal is queued, gets a ticket when it is submitted to the core, and an index when the leader
+appends it. Its caller always gets a result: an answer, "not applied", or "outcome unknown".
 """
 
 from collections import deque
@@ -27,12 +27,12 @@ from swarmlet.runtime.wakeup import Wakeup
 
 # --- proposals ----------------------------------------------------------------------------------
 
-#: The answer to a membership change: that it is committed is all there is to say.
+#: The result of a committed membership change, which has no value.
 _DONE: Final = ProposalResult(ok=True, value=b"")
 
 
 class Waiter:
-    """One caller: of propose, or, without a proposal, of a membership change."""
+    """A caller that waits for its proposal or, if that is None, for a membership change."""
 
     __slots__ = ("_done", "_failure", "_result", "proposal")
 
@@ -43,7 +43,7 @@ class Waiter:
         self._failure: SwarmletError | None = None
 
     def resolve(self, index: int, answer: ProposalResult) -> None:
-        """Tell what the state machine said."""
+        """Wake the caller with the state machine's answer."""
         if answer.ok:
             self._result = ApplyResult(index, answer.value)
         else:
@@ -52,12 +52,12 @@ class Waiter:
         self._done.set()
 
     def fail(self, failure: SwarmletError) -> None:
-        """Tell why there is no answer."""
+        """Wake the caller with an error."""
         self._failure = failure
         self._done.set()
 
     async def wait(self) -> ApplyResult:
-        """Wait to be told."""
+        """Wait for the result of the proposal, or raise its error."""
         await self._done.wait()
         if self._result is None:
             raise self._failure or OutcomeUnknown("no answer")
@@ -65,7 +65,7 @@ class Waiter:
 
 
 class PendingProposals:
-    """All waiters of one member."""
+    """The proposals of one member whose callers wait for a result."""
 
     def __init__(self) -> None:
         self._queue: deque[tuple[Waiter, Proposal]] = deque()
@@ -75,22 +75,22 @@ class PendingProposals:
 
     @property
     def queued(self) -> int:
-        """How many were not submitted yet."""
+        """The number of proposals that are not yet submitted to the core."""
         return len(self._queue)
 
     @property
     def waiting(self) -> int:
-        """How many wait in all."""
+        """The number of proposals that are queued or wait for their commit."""
         return len(self._queue) + sum(map(len, self._awaiting_commit.values()))
 
     def queue(self, proposal: Proposal) -> Waiter:
-        """Let a proposal wait for the next batch."""
+        """Queue a proposal for the next batch."""
         waiter = Waiter(proposal)
         self._queue.append((waiter, proposal))
         return waiter
 
     def next_batch(self, *, limit: int) -> tuple[list[Waiter], list[Proposal]]:
-        """Take what shares the next entry: at most ``limit`` proposals, or about 1 MiB."""
+        """Take the proposals for the next entry: at most ``limit``, or about 1 MiB."""
         waiters: list[Waiter] = []
         proposals: list[Proposal] = []
         size = 0
@@ -102,11 +102,11 @@ class PendingProposals:
         return waiters, proposals
 
     def mark_submitted(self, ticket: int, waiters: list[Waiter]) -> None:
-        """Note that the core has them."""
+        """Record the ticket under which the core holds these waiters' entry."""
         self._tickets[ticket] = waiters
 
     def mark_appended(self, placement: AppendedEntry, *, term: int, refusal: SwarmletError) -> None:
-        """Note where an entry was appended, or refuse its waiters."""
+        """Record the index of an appended entry; if it was not appended, fail its waiters."""
         waiters = self._tickets.pop(placement.ticket)
         if placement.index is None:
             _fail(waiters, refusal)
@@ -115,24 +115,24 @@ class PendingProposals:
             self._term = term
 
     def resolve(self, results: Iterable[AppliedEntry]) -> None:
-        """Answer those whose entry was applied."""
+        """Wake the waiters of applied entries with their answers."""
         for result in results:
             waiters = self._awaiting_commit.pop(result.index, [])
             for waiter, answer in zip(waiters, result.answers or [_DONE], strict=False):
                 waiter.resolve(result.index, answer)
 
     def has_stale_term(self, *, leading_term: int | None) -> bool:
-        """Whether entries wait that were appended in another term than the one led now."""
+        """Whether uncommitted entries are from a term in which this member no longer leads."""
         return bool(self._awaiting_commit) and leading_term != self._term
 
     def fail_committing(self, failure: SwarmletError) -> None:
-        """Tell those with an entry that its fate is not known."""
+        """Fail the waiters whose entry is appended but not yet committed."""
         for waiters in self._awaiting_commit.values():
             _fail(waiters, failure)
         self._awaiting_commit.clear()
 
     def fail_all(self, failure: SwarmletError) -> None:
-        """Tell everybody."""
+        """Fail all waiters."""
         self.fail_committing(failure)
         for waiters in self._tickets.values():
             _fail(waiters, failure)
@@ -147,14 +147,12 @@ def _fail(waiters: Iterable[Waiter], failure: SwarmletError) -> None:
 
 
 # --- rounds of the loop -------------------------------------------------------------------------
-# Where callers and the loop meet: callers give it work, it tells them when a round has passed.
-#
-# A caller that waits for something in the core looks again after each round, and first whether the
-# member still leads: what it waits for may never come, or come in another's term.
+# A caller that waits for a condition in the core checks it after each round. It first checks that
+# the member still leads: otherwise the condition may never hold, or hold in another leader's term.
 
 
 class RoundNotifier:
-    """The rounds of one member's loop."""
+    """Wakes the Raft loop when callers have work for it, and the callers after each round."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
@@ -165,9 +163,9 @@ class RoundNotifier:
     # -- what the loop does
 
     async def wait_for_work(self) -> bool:
-        """Wait until somebody has work for the next round (True), or the core has by itself.
+        """Wait until a caller has work (True) or a round of the core is due (False).
 
-        Work that comes from now on is the round's after that.
+        Work that arrives after the return triggers the round after the coming one.
         """
         core = self._core
         if core.applied_index < core.commit or core.next_deadline < trio.current_time():
@@ -182,12 +180,12 @@ class RoundNotifier:
         return True
 
     def notify_round(self) -> None:
-        """Let everybody who waits for a round look again."""
+        """Wake all tasks that wait for the end of a round."""
         if self._round_done:
             self._round_done.unpark_all()
 
     def stop(self, reason: SwarmletError) -> SwarmletError:
-        """There are no more rounds. Returns why: the first reason counts."""
+        """Record the error that stops the loop, and wake all waiters. Returns the first error."""
         self._stopped = self._stopped or reason
         self.notify_round()
         return self._stopped
@@ -196,66 +194,65 @@ class RoundNotifier:
 
     @property
     def has_waiters(self) -> bool:
-        """Whether somebody waits for a round."""
+        """Whether any task waits for the end of a round."""
         return bool(self._round_done)
 
     def wake(self) -> None:
-        """There is work for the loop."""
+        """Wake the loop, because there is work."""
         self._work.set()
 
     async def wait_round(self) -> None:
-        """Wait until a round has passed. Raises what the member stopped of."""
+        """Wait until a round has ended. Raises the error that stopped the member, if any."""
         if self._stopped is not None:
             raise self._stopped
         await self._round_done.park()
 
     def require_leader(self) -> None:
-        """Go on only while this member leads. Raises NotLeader, or what the member stopped of."""
+        """Raise NotLeader unless this member leads, or the error that stopped the member."""
         if self._stopped is not None:
             raise self._stopped
         if not self._core.is_leader:
             raise NotLeader(self._core.leader_id)
 
     def require_term(self, term: int) -> None:
-        """Go on only while this member leads in ``term``. Raises as :meth:`require_leader`."""
+        """Like :meth:`require_leader`, but the member must lead in ``term``."""
         self.require_leader()
         if self._core.term != term:
             raise NotLeader(self._core.leader_id)
 
 
 # --- membership changes -------------------------------------------------------------------------
-# Changes of a Raft group's members, and of who leads it: one at a time, asked of the leader.
 
 
 class MembershipChanger:
-    """Steps that a leader takes with the core, round by round."""
+    """Adds and removes members and transfers the leadership: on the leader, one at a time."""
 
     def __init__(
         self,
         core: RaftCore,
-        promises: PendingProposals,
-        turns: RoundNotifier,
+        proposals: PendingProposals,
+        rounds: RoundNotifier,
         settings: RaftSettings,
     ) -> None:
         self._core = core
-        self._promises = promises
-        self._turns = turns
+        self._proposals = proposals
+        self._rounds = rounds
         self._settings = settings
         self._lock = trio.Lock()
 
     async def add(self, member: str) -> None:
-        """Add a learner, let it catch up, make it a voter. Cancelled, it is no learner any more."""
+        """Add a learner, let it catch up, and make it a voter. Cancellation drops the learner."""
         async with self._lock:
-            self._turns.require_leader()
+            self._rounds.require_leader()
             core, term = self._core, self._core.term
             if member in core.configuration.members:
                 return
             core.add_learner(member)
-            self._turns.wake()
+            self._rounds.wake()
             try:
                 while not core.has_caught_up(member):
-                    await self._turns.wait_round()
-                    self._turns.require_term(term)
+                    await self._rounds.wait_round()
+                    self._rounds.require_term(term)
                 await self._change({*core.configuration.members, member})
             finally:
                 if member not in core.configuration.members and core.is_leader:
@@ -264,7 +261,7 @@ class MembershipChanger:
     async def remove(self, member: str) -> None:
         """Remove a voter; a leader asked to remove itself hands over and raises NotLeader."""
         async with self._lock:
-            self._turns.require_leader()
+            self._rounds.require_leader()
             members = set(self._core.configuration.members)
             if member not in members:
                 return
@@ -278,17 +275,17 @@ class MembershipChanger:
     async def transfer(self, target: str | None) -> None:
         """Let ``target`` (or the member that is most up to date) take over."""
         async with self._lock:
-            self._turns.require_leader()
+            self._rounds.require_leader()
             await self._transfer(target)
 
     async def _change(self, members: set[str]) -> None:
         term = self._core.term
         while not self._core.may_change:
-            await self._turns.wait_round()
-            self._turns.require_term(term)
+            await self._rounds.wait_round()
+            self._rounds.require_term(term)
         waiter = Waiter(None)
-        self._promises.mark_submitted(self._core.change_members(members), [waiter])
-        self._turns.wake()
+        self._proposals.mark_submitted(self._core.change_members(members), [waiter])
+        self._rounds.wake()
         await waiter.wait()
 
     async def _transfer(self, target: str | None) -> None:
@@ -296,15 +293,15 @@ class MembershipChanger:
         successor = await self._successor(target, time_limit)
         now = trio.current_time()
         core.start_transfer(successor, until=now + time_limit)
-        self._turns.wake()
+        self._rounds.wake()
         with trio.move_on_at(now + 2 * time_limit):
             while (core.is_leader and core.transferring) or core.leader_id is None:
-                await self._turns.wait_round()
+                await self._rounds.wait_round()
         if core.is_leader:
             raise Unavailable(f"{successor} did not take over in time")
 
     async def _successor(self, target: str | None, time_limit: float) -> str:
-        """Who takes over. A member whose connection was just replaced is waited for."""
+        """Choose the next leader. Waits for a member whose connection was just replaced."""
         core = self._core
         if target and (target == core.me or target not in core.configuration.members):
             raise NoSuccessor(target)
@@ -314,47 +311,45 @@ class MembershipChanger:
                 successor = target or next(iter(others), None)
                 if successor in others and (not target or core.is_dialable(target)):
                     return successor
-                await self._turns.wait_round()
-                self._turns.require_leader()
+                await self._rounds.wait_round()
+                self._rounds.require_leader()
         raise NoSuccessor(target)
 
 
 # --- leadership ---------------------------------------------------------------------------------
-# What a member knows of leadership, and who waits to hear of a change.
 
 
 class LeadershipNotifier:
-    """The present leadership. Whoever is slow to listen hears the newest, not each."""
+    """Publishes the current leadership. A slow watcher gets only the newest, not each change."""
 
     def __init__(self, first: Leadership) -> None:
         self.current = first
-        self._changed = trio.Event()
-        self._bound: dict[trio.CancelScope, str] = {}
+        self._changed = Wakeup()
+        self._leader_scopes: dict[trio.CancelScope, str] = {}
 
     def publish(self, leadership: Leadership) -> None:
-        """Wake those who listen, if this is news."""
+        """Set the current leadership, and wake all watchers if it has changed."""
         if leadership != self.current:
             self.current = leadership
-            self._changed.set()
-            self._changed = trio.Event()
-            for scope, leader in self._bound.items():
+            self._changed.notify()
+            for scope, leader in self._leader_scopes.items():
                 if leader != leadership.leader:
                     scope.cancel()
 
     @contextmanager
     def while_led_by(self, leader: str) -> Iterator[None]:
-        """Cancel what is inside once that member does not lead any more."""
+        """A context that is cancelled once ``leader`` no longer leads."""
         with trio.CancelScope() as scope:
-            self._bound[scope] = leader
+            self._leader_scopes[scope] = leader
             if leader != self.current.leader:
                 scope.cancel()
             try:
                 yield
             finally:
-                del self._bound[scope]
+                del self._leader_scopes[scope]
 
     async def watch(self) -> AsyncGenerator[Leadership, None]:
-        """Yield the present leadership, then each change."""
+        """Yield the current leadership, then each change."""
         last_seen = None
         while True:
             while self.current == last_seen:

@@ -1,12 +1,12 @@
-"""Streams between managers: who is dialled, what is written, what is read. No Raft in here.
+"""The streams between managers: dials, writes and reads them. Contains no Raft logic.
 
-Each member dials every other one it knows; both directions of a stream are used, so a member that
-cannot dial back (it was added a moment ago and knows no addresses) answers on the stream it was
-dialled on. Messages may be lost or, when a stream replaces another, reordered: Raft does not mind.
-Who can dial whom is told to Raft all the same: a leader must be dialled by agents and managers.
+Each member dials every other one. Both directions of a stream are used, so a member that cannot
+dial back (it was just added and has no addresses) answers on the inbound stream. Messages may be
+lost or, when a stream replaces another, reordered; Raft tolerates that. The direction of each
+stream is still reported to Raft, because agents and managers must be able to dial a leader.
 
 A task reads each stream. An idle leader polls them with each heartbeat instead, because a wake-up
-for each answer would be a third of all that it costs.
+for each answer would be a third of its processor time.
 """
 
 import math
@@ -32,26 +32,27 @@ from swarmlet.rpc.channel import SkippedMessages
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.clock import Rng, next_tick
 from swarmlet.runtime.polling import poll_until
+from swarmlet.runtime.wakeup import Wakeup
 
 PeerDialer = Callable[[str], Awaitable[Stream]]
 
-#: Bytes that may wait for one stream. Raft's own windows keep below it; beyond, frames are lost.
+#: The limit on bytes queued for one stream; further frames are dropped. Raft's windows are smaller.
 OUTBOX_BYTES: Final = 32 << 20
 
-#: A dialer pings that often; a stream that is silent for ``SILENCE`` is given up. TCP alone would
-#: go on sending into a healed partition with back-off of many seconds.
+#: Seconds between a dialer's pings; a stream that is silent for ``SILENCE`` is closed. After a
+#: partition has healed, TCP alone would back off for many seconds.
 PING_EVERY: Final = 1.0
 SILENCE: Final = 4.0
 DIAL_TIMEOUT: Final = 3.0
-#: For an older stream to answer when the same peer dials again.
+#: Timeout for the answer on an older stream when the same peer dials again.
 ANSWER: Final = 1.0
-#: Between attempts, plus up to as much again.
+#: Seconds between dial attempts, plus a random part of up to the same length.
 REDIAL_AFTER: Final = 0.1
 
 #: Seconds by which a ping may be early, to share the write of a message.
 _PING_EARLY: Final = PING_EVERY / 2
 
-#: Records of one stream in one poll, so that a peer cannot hold up the loop.
+#: The limit on TLS records read from one stream in one poll, so that no peer blocks the loop.
 _POLLED_RECORDS: Final = 64
 
 _PING: Final = encode_frame(Ping())
@@ -61,7 +62,7 @@ _BROKEN: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError, P
 
 
 class _PeerConnection:
-    """One stream that is up."""
+    """An open stream to a peer, with its send queue and its frame reader."""
 
     def __init__(self, peer: str, stream: Stream) -> None:
         self.peer = peer
@@ -72,12 +73,12 @@ class _PeerConnection:
         self.scope = trio.CancelScope()
         self._frames: deque[bytes] = deque()
         self._size = 0
-        self._has_frames = trio.Event()
-        self.last_seen = trio.Event()
+        self._has_frames = Wakeup()
+        self._data_received = trio.Event()
         self._ping_due = math.inf
 
     async def keep_alive(self) -> None:
-        """Ping whenever no message has taken a ping along in time, until cancelled."""
+        """Send each ping that no message has carried along, until cancelled."""
         while True:
             self.put(self._next_ping())
             await poll_until(lambda: trio.current_time() >= self._ping_due, period=PING_EVERY)
@@ -94,10 +95,10 @@ class _PeerConnection:
         self.put(frame)
 
     async def is_responsive(self) -> bool:
-        """Whether the peer is there still: the stream may be dead without knowing it."""
-        if self.last_seen.is_set():
-            self.last_seen = trio.Event()
-        reply_received = self.last_seen
+        """Ping the peer, and return whether it answers in time: the stream may be half-open."""
+        if self._data_received.is_set():
+            self._data_received = trio.Event()
+        reply_received = self._data_received
         self.put(_PING)
         with trio.move_on_after(ANSWER):
             await reply_received.wait()
@@ -105,7 +106,7 @@ class _PeerConnection:
 
     @property
     def has_backlog(self) -> bool:
-        """Whether a further frame would wait for the task that writes."""
+        """Whether a further frame would have to wait for the writer task."""
         return bool(self._frames) or self._is_writing
 
     def put(self, frame: bytes) -> None:
@@ -119,7 +120,7 @@ class _PeerConnection:
 
     def feed(self, data: bytes) -> Iterator[RaftMessage]:
         """Answer pings, and yield the other messages. Raises ProtocolError."""
-        self.last_seen.set()
+        self._data_received.set()
         for message in self._reader.feed(data):
             if isinstance(message, Ping):
                 self.put(_PONG)
@@ -127,7 +128,7 @@ class _PeerConnection:
                 yield message
 
     def receive_nowait(self, now: float) -> list[tuple[str, RaftMessage]] | None:
-        """The messages of one record; None if there is none. A broken stream is ended."""
+        """Read one TLS record's messages without waiting, or None. Closes a broken stream."""
         if not isinstance(self._stream, TlsStream) or self.scope.cancel_called:
             return None
         with suppress(*_BROKEN):
@@ -142,18 +143,18 @@ class _PeerConnection:
         return None
 
     async def write(self) -> None:
-        """Send the frames that are queued, until cancelled."""
+        """Send the queued frames, until cancelled."""
         while True:
-            await self._has_frames.wait()
+            await self._has_frames.take()
             data = b"".join(self._frames)
             self._frames.clear()
-            self._size, self._has_frames, self._is_writing = 0, trio.Event(), True
+            self._size, self._is_writing = 0, True
             await self._stream.send_all(data)
             self._is_writing = False
 
 
 class RaftTransport:
-    """All streams of one member."""
+    """The streams between one Raft member and its peers."""
 
     def __init__(
         self,
@@ -177,20 +178,20 @@ class RaftTransport:
 
     def send(self, peer: str, message: RaftMessage) -> None:
         """Queue a message if there is any stream to that peer."""
-        conversation = self._outbound.get(peer) or self._inbound.get(peer)
-        if conversation is not None:
-            if conversation.has_backlog and isinstance(message, RaftHeartbeat):
-                conversation = self._inbound.get(peer, conversation)  # it may overtake entries
-            conversation.send(message)
+        connection = self._outbound.get(peer) or self._inbound.get(peer)
+        if connection is not None:
+            if connection.has_backlog and isinstance(message, RaftHeartbeat):
+                connection = self._inbound.get(peer, connection)  # it may overtake entries
+            connection.send(message)
 
     def set_polling(self, *, enabled: bool) -> None:
-        """Whether messages may wait for :meth:`poll`, which must then be called again and again."""
+        """Turn polling on or off. While it is on, the caller must call :meth:`poll` regularly."""
         if self._is_polling and not enabled:
             self._parked_readers.unpark_all()
         self._is_polling = enabled
 
     def poll(self, now: float) -> list[tuple[str, RaftMessage]]:
-        """Read the streams that no task reads, and end those that are broken or silent."""
+        """Read the streams whose reader tasks are parked, and close broken or silent ones."""
         messages: list[tuple[str, RaftMessage]] = []
         for _ in range(_POLLED_RECORDS):
             if not self._polled or not (readable := self._poller.poll(0)):
@@ -206,7 +207,7 @@ class RaftTransport:
         return messages
 
     def poll_all(self, now: float) -> list[tuple[str, RaftMessage]]:
-        """As :meth:`poll`, but also read the streams whose tasks have not had their turn."""
+        """Like :meth:`poll`, but also read the streams whose reader tasks have not run yet."""
         messages: list[tuple[str, RaftMessage]] = []
         for connection in (*self._outbound.values(), *self._inbound.values()):
             for _ in range(_POLLED_RECORDS):
@@ -216,11 +217,11 @@ class RaftTransport:
         return messages + self.poll(now)
 
     def has_outbound(self, peer: str) -> bool:
-        """Whether the stream stands that this member dialled."""
+        """Whether the stream that this member dialled to ``peer`` is open."""
         return peer in self._outbound
 
     def has_inbound(self, peer: str) -> bool:
-        """Whether the stream stands that the other one dialled."""
+        """Whether the stream that ``peer`` dialled to this member is open."""
         return peer in self._inbound
 
     def set_peers(self, peers: set[str], nursery: trio.Nursery) -> None:
@@ -234,9 +235,10 @@ class RaftTransport:
             nursery.start_soon(self._dial_loop, peer, scope)
 
     async def serve(self, peer: str, stream: Stream) -> None:
-        """Talk on a stream that ``peer`` dialled, until it ends. A newer one replaces it.
+        """Serve a stream that ``peer`` dialled until it closes. It replaces an older one.
 
-        Unless it lives: then another machine has a copy of that member, which must not vote, too.
+        If the older one still answers, the new one is refused: another machine has a copy of that
+        member, and must not vote too.
         """
         previous = self._inbound.get(peer)
         if previous is not None:
@@ -244,9 +246,7 @@ class RaftTransport:
                 await trio.aclose_forcefully(stream)
                 return
             previous.scope.cancel()
-            if (
-                peer in self._outbound
-            ):  # the peer restarted, or the network broke: ours is doubtful too
+            if peer in self._outbound:  # the peer restarted or the network broke: redial too
                 self._outbound[peer].scope.cancel()
         await self._run_connection(peer, stream, self._inbound, pings=False)
 
@@ -265,37 +265,37 @@ class RaftTransport:
     async def _run_connection(
         self, peer: str, stream: Stream, table: dict[str, _PeerConnection], *, pings: bool
     ) -> None:
-        conversation = table[peer] = _PeerConnection(peer, stream)
+        connection = table[peer] = _PeerConnection(peer, stream)
         self._changed(peer)
         try:
-            with conversation.scope:
+            with connection.scope:
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(conversation.write)
+                    nursery.start_soon(connection.write)
                     if pings:
-                        nursery.start_soon(conversation.keep_alive)
-                    await self._read(peer, stream, conversation)
+                        nursery.start_soon(connection.keep_alive)
+                    await self._read(peer, stream, connection)
                     nursery.cancel_scope.cancel()
         except* _BROKEN:
             pass  # the stream is closed below; the dialler tries again
         finally:
-            if table.get(peer) is conversation:
+            if table.get(peer) is connection:
                 del table[peer]
                 self._changed(peer)
             await trio.aclose_forcefully(stream)
 
-    async def _read(self, peer: str, stream: Stream, conversation: _PeerConnection) -> None:
+    async def _read(self, peer: str, stream: Stream, connection: _PeerConnection) -> None:
         while True:
-            conversation.scope.deadline = conversation.expires_at
+            connection.scope.deadline = connection.expires_at
             data = await stream.receive_some(_RECEIVE_BYTES)
             if not data:
                 return
-            conversation.scope.deadline = math.inf
-            for message in list(conversation.feed(bytes(data))):  # a poll may feed it meanwhile
+            connection.scope.deadline = math.inf
+            for message in list(connection.feed(bytes(data))):  # a poll may feed it meanwhile
                 await self._received(peer, message)
-            conversation.expires_at = trio.current_time() + SILENCE
+            connection.expires_at = trio.current_time() + SILENCE
             if self._is_polling and isinstance(stream, TlsStream):
                 descriptor = stream.fileno()
-                self._polled[descriptor] = conversation
+                self._polled[descriptor] = connection
                 self._poller.register(descriptor, select.POLLIN)
                 try:
                     await self._parked_readers.park()

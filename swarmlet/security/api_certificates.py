@@ -1,7 +1,7 @@
-"""Certificates for the API on TCP: its clients', and the one that managers show them.
+"""Certificates for the API on TCP: those of clients, and the managers' server certificate.
 
-Both come from the cluster's CA and are no node's: their units are not those of roles, so the port
-between nodes refuses them; and the API knows its clients by name, so it refuses nodes.
+The cluster's CA issues both, but their organizational units name no role, so the port between nodes
+refuses them. The API accepts only the clients on its list, so it refuses nodes.
 """
 
 import ipaddress
@@ -18,8 +18,8 @@ from swarmlet.security import ca
 CLIENT_UNIT: Final = "swarm-client"
 API_UNIT: Final = "swarm-api"
 
-#: Life of what a manager shows: it makes a new one long before (api/tcp_server.py), so this only
-#: has to cover clocks that differ.
+#: The lifetime of a server certificate. A manager renews it long before (api/tcp_server.py), so
+#: this only has to cover clock differences.
 _SERVER_LIFETIME: Final = Nanos(7 * 24 * 3600 * SECOND)
 
 
@@ -33,39 +33,39 @@ class KeyPair(NamedTuple):
 def issue_client(
     cluster: Cluster, csr_pem: bytes, name: str, *, now: Instant, lifetime: Nanos
 ) -> str:
-    """A client's certificate for its signing request. Raises InvalidInput.
+    """Issue a client's certificate for its signing request. Raises InvalidInput.
 
-    Who gets it while the CA is replaced keeps it afterwards, see :func:`root_digests`.
+    A certificate issued during a CA rotation stays valid afterwards; see :func:`root_digests`.
     """
-    holder = ca.CertificateProfile(
+    profile = ca.CertificateProfile(
         cluster.id,
         CLIENT_UNIT,
         name,
         names=(),
         uses=(ExtendedKeyUsageOID.CLIENT_AUTH,),
     )
-    return ca.sign(cluster.issuer, csr_pem, holder, now=now, lifetime=lifetime)
+    return ca.sign(cluster.issuer, csr_pem, profile, now=now, lifetime=lifetime)
 
 
 def root_digests(cluster: Cluster) -> tuple[str, ...]:
-    """Digests of the CAs that lead to a certificate of now: the present one, and its successor."""
+    """Digests of the roots that verify a certificate issued now: the current and the next CA."""
     return tuple(dict.fromkeys(ca.digest(root.cert) for root in (cluster.root_ca, cluster.issuer)))
 
 
 def has_retired_issuer(client: ApiClient, cluster: Cluster) -> bool:
-    """Whether the CA was replaced since: no manager accepts the certificate any more."""
+    """Whether the CA of a client's certificate was replaced, so that no manager accepts it."""
     return ca.digest(cluster.root_ca.cert) not in client.roots
 
 
 def is_authorized(client: ApiClient, cluster: Cluster, now: Instant) -> bool:
-    """Whether a client gets in."""
+    """Whether a client may use the API: its certificate has not expired, and its CA is current."""
     return client.expires_at > now and not has_retired_issuer(client, cluster)
 
 
 def server_pair(cluster: Cluster, hosts: Iterable[str], *, now: Instant) -> KeyPair:
-    """What a manager shows to clients that reach it by one of these names and addresses."""
+    """Create a manager's key and server certificate for these host names and addresses."""
     key = ca.new_key()
-    holder = ca.CertificateProfile(
+    profile = ca.CertificateProfile(
         cluster.id,
         API_UNIT,
         API_UNIT,
@@ -74,7 +74,7 @@ def server_pair(cluster: Cluster, hosts: Iterable[str], *, now: Instant) -> KeyP
     )
     request = ca.signing_request(key)
     return KeyPair(
-        key, ca.sign(cluster.root_ca, request, holder, now=now, lifetime=_SERVER_LIFETIME)
+        key, ca.sign(cluster.root_ca, request, profile, now=now, lifetime=_SERVER_LIFETIME)
     )
 
 
@@ -91,7 +91,7 @@ def serial_of_pem(cert_pem: str) -> str:
 
 
 def serial_of_client(cert_der: bytes) -> str:
-    """As :func:`serial_of_pem`, of a (verified) certificate; "" when it is no client's."""
+    """The serial number of a verified certificate; "" if it is not an API client's."""
     cert = x509.load_der_x509_certificate(cert_der)
     units = cert.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
     is_client = [unit.value for unit in units] == [CLIENT_UNIT]

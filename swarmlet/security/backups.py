@@ -1,8 +1,8 @@
-"""The file of a backup: a line that anybody may read, then the sealed state.
+"""The format of a backup file: a plaintext header line, then the encrypted state.
 
-The line is JSON: which format, who wrote it, when, and the salt of the key. It is authenticated
-with the rest. The key comes from a passphrase, so slowly that guessing does not pay
-(docs/design/security.md).
+The header is JSON with the format, the writer's version, the time and the key's salt, and is
+authenticated with the rest. The key is derived from a passphrase with scrypt, which makes guessing
+expensive (docs/design/security.md).
 """
 
 import base64
@@ -20,18 +20,18 @@ FORMAT: Final = 1
 #: Cost of one guess: 64 MiB, and some tenths of a second (OWASP's second row for scrypt).
 _COST: Final = {"n": 1 << 16, "r": 8, "p": 2}
 
-#: The line is some 150 bytes; more is another file.
+#: The header has about 150 bytes; a file with a much longer first line is no backup.
 _LONGEST_LINE: Final = 4096
 
 
 class WrongPassphrase(NotAllowed):
-    """The passphrase is another one, or the file was damaged: the two cannot be told apart."""
+    """The passphrase is wrong, or the file is damaged; the two cannot be distinguished."""
 
     code = "passphrase-wrong"
 
 
 class BackupHeader(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
-    """What a backup says of itself."""
+    """The plaintext first line of a backup. ``swarmlet_backup`` is its format."""
 
     swarmlet_backup: int
     version: str = ""
@@ -40,45 +40,45 @@ class BackupHeader(msgspec.Struct, frozen=True, kw_only=True, rename="kebab"):
 
 
 def seal(state: bytes, passphrase: str, *, taken_at: str) -> bytes:
-    """The content of a backup's file; ``taken_at`` says when, for people."""
+    """Encrypt a state as the content of a backup file; ``taken_at`` is a time for display."""
     salt = new_salt()
-    label = BackupHeader(
+    header = BackupHeader(
         swarmlet_backup=FORMAT,
         version=__version__,
         taken=taken_at,
         salt=base64.b64encode(salt).decode(),
     )
-    line = msgspec.json.encode(label) + b"\n"
+    line = msgspec.json.encode(header) + b"\n"
     return line + seal_blob(_key(passphrase, salt), state, context=line)
 
 
 def read_header(raw: bytes) -> BackupHeader:
-    """What a file says of itself. Raises InvalidInput for one that this version cannot read."""
+    """Read a backup's header. Raises InvalidInput if this version cannot read the file."""
     line, newline, _ = raw[:_LONGEST_LINE].partition(b"\n")
     try:
-        label = msgspec.json.decode(line, type=BackupHeader)
+        header = msgspec.json.decode(line, type=BackupHeader)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        label = None
-    if label is None or not newline:
+        header = None
+    if header is None or not newline:
         raise InvalidInput(
             "this file is not a backup of swarmlet, or its beginning is damaged",
             advice="choose a file that swarmlet system backup made",
         )
-    if label.swarmlet_backup > FORMAT:
+    if header.swarmlet_backup > FORMAT:
         raise InvalidInput(
-            f"this backup has format {label.swarmlet_backup}, but this version reads only up to "
+            f"this backup has format {header.swarmlet_backup}, but this version reads only up to "
             f"format {FORMAT}",
-            advice=f"use swarmlet {label.version}, which wrote it, or a later one",
+            advice=f"use swarmlet {header.version}, which wrote it, or a later one",
         )
-    return label
+    return header
 
 
 def open_state(raw: bytes, passphrase: str) -> bytes:
-    """The state in a backup's file. Raises InvalidInput, or WrongPassphrase."""
-    label = read_header(raw)
+    """Decrypt the state in a backup file. Raises InvalidInput or WrongPassphrase."""
+    header = read_header(raw)
     line, newline, sealed = raw.partition(b"\n")
     try:
-        salt = base64.b64decode(label.salt, validate=True)
+        salt = base64.b64decode(header.salt, validate=True)
         return open_blob(_key(passphrase, salt), sealed, context=line + newline)
     except (Damaged, ValueError) as exc:
         raise WrongPassphrase(

@@ -1,9 +1,9 @@
 """The cluster's certificate authority: root, signing requests, node certificates.
 
-ECDSA P-256 throughout. A node certificate names its holder in the subject, as swarmkit's do:
-``O`` is the cluster, ``OU`` the role (``swarm-manager`` or ``swarm-worker``), ``CN`` the node. The
-same two names are its DNS names, so that TLS itself checks who, or what, answers. Behind it comes
-the cross certificate of a CA that replaced another (:mod:`.ca_rotation`).
+ECDSA P-256 throughout. A node certificate names its holder in the subject, as swarmkit's do: ``O``
+is the cluster, ``OU`` the role (``swarm-manager`` or ``swarm-worker``), ``CN`` the node. Role and
+node are also its DNS names, so that TLS itself verifies the peer's role or identity. If the CA
+replaced another, its cross certificate follows the node's (:mod:`.ca_rotation`).
 """
 
 import datetime as dt
@@ -32,7 +32,7 @@ ROOT_LIFE: Final = dt.timedelta(days=20 * 365)
 #: Certificates begin to be valid a little in the past: clocks differ.
 BACKDATE: Final = dt.timedelta(hours=1)
 
-#: What a CA may sign with that an operator brings; ours are ECDSA.
+#: The key types allowed for an operator's CA; swarmlet's own keys are ECDSA.
 SigningKey = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
 
 #: In the subject of a certificate whose dates no second clock has confirmed (:mod:`.dates`).
@@ -46,7 +46,7 @@ _OU: Final = {Role.MANAGER: MANAGER_NAME, Role.WORKER: WORKER_NAME}
 
 
 class CertificateSubject(msgspec.Struct, frozen=True):
-    """Who a certificate says its holder is."""
+    """The node, role and cluster that a certificate names."""
 
     node_id: str
     role: Role
@@ -67,7 +67,7 @@ def _name(organization: str, unit: str, common: str) -> x509.Name:
 
 
 def new_key() -> bytes:
-    """A private key as PEM."""
+    """Generate an ECDSA P-256 private key, as PEM."""
     return ec.generate_private_key(ec.SECP256R1()).private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -76,7 +76,7 @@ def new_key() -> bytes:
 
 
 def load_key(pem: bytes) -> SigningKey:
-    """A private key that signs certificates. Raises Damaged for one of another kind."""
+    """Parse a PEM private key. Raises Damaged if it is neither ECDSA nor RSA."""
     key = serialization.load_pem_private_key(pem, None)
     if not isinstance(key, SigningKey):
         raise Damaged("the private key is neither an ECDSA nor an RSA key")
@@ -92,7 +92,7 @@ def _root_dates(now: Instant, replaces: RootCa | None) -> tuple[dt.datetime, dt.
 
 
 def create_root(now: Instant, *, replaces: RootCa | None = None) -> RootCa:
-    """A new self-signed root. It is valid whenever the one that it replaces is, by any clock."""
+    """Create a self-signed root, whose validity covers that of the root it ``replaces``."""
     key = new_key()
     private = load_key(key)
     name = _name("", "", "swarm-ca")
@@ -116,7 +116,7 @@ def create_root(now: Instant, *, replaces: RootCa | None = None) -> RootCa:
 
 
 def cross_certify(old: RootCa, new: RootCa, now: Instant) -> str:
-    """The key of a new root, certified by the old one for as long as the new one is valid: PEM."""
+    """The new root's key signed by the old root, as PEM; valid as long as the new root."""
     issuer = x509.load_pem_x509_certificate(old.cert.encode())
     successor = x509.load_pem_x509_certificate(new.cert.encode())
     cert = (
@@ -126,7 +126,7 @@ def cross_certify(old: RootCa, new: RootCa, now: Instant) -> str:
         .public_key(successor.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(min(_time(now) - BACKDATE, successor.not_valid_before_utc))
-        .not_valid_after(successor.not_valid_after_utc)  # the old root may be over already
+        .not_valid_after(successor.not_valid_after_utc)  # the old root may have expired
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
         .add_extension(_key_identifier(successor), critical=False)
@@ -141,12 +141,12 @@ def _key_identifier(cert: x509.Certificate) -> x509.SubjectKeyIdentifier:
 
 
 def _issued_by(issuer: x509.Certificate) -> x509.AuthorityKeyIdentifier:
-    """By this, TLS tells CAs apart that have one name."""
+    """The authority key identifier, by which TLS distinguishes CAs of the same name."""
     return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(_key_identifier(issuer))
 
 
 def as_pem(cert: x509.Certificate) -> str:
-    """A certificate as text."""
+    """Encode a certificate as PEM."""
     return cert.public_bytes(serialization.Encoding.PEM).decode()
 
 
@@ -164,7 +164,7 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-@functools.lru_cache(maxsize=16)  # a cluster has few, and asks for them with every change
+@functools.lru_cache(maxsize=16)  # a cluster has few CAs, and needs their digests at every change
 def digest(ca_pem: str) -> str:
     """The digest of a CA certificate as join tokens carry it."""
     try:
@@ -177,7 +177,7 @@ def digest(ca_pem: str) -> str:
 
 
 def first_certificate(pem: str) -> str:
-    """The certificate that :func:`digest` reads, without anything around it."""
+    """The first certificate of a PEM text, without any surrounding text."""
     return as_pem(x509.load_pem_x509_certificate(pem.encode()))
 
 
@@ -194,13 +194,13 @@ def certifies_manager(ca_pem: str, cert_der: bytes, now: Instant) -> bool:
 
 
 def credentials(trusted: str, chain: str) -> Credentials:
-    """What a node has that trusts this CA and shows these certificates, its own one first."""
+    """The digests of a node's trusted root and of the cross certificate in its ``chain``."""
     _, mark, cross = chain.partition(_BEGIN)[2].partition(_BEGIN)
     return Credentials(digest(trusted), digest(mark + cross) if cross else "")
 
 
 def signing_request(key_pem: bytes) -> bytes:
-    """A certificate signing request; the CA decides the names, so it carries none."""
+    """Create a certificate signing request without names: the CA sets those."""
     return (
         x509.CertificateSigningRequestBuilder()
         .subject_name(x509.Name([]))
@@ -211,7 +211,7 @@ def signing_request(key_pem: bytes) -> bytes:
 
 @functools.lru_cache(maxsize=16)  # a join reads its request before and after its commit
 def load_request(csr_pem: bytes) -> x509.CertificateSigningRequest:
-    """Read a request. Raises InvalidInput for none, and where its signature does not hold."""
+    """Parse a signing request. Raises InvalidInput if it is malformed or wrongly signed."""
     try:
         csr = x509.load_pem_x509_csr(csr_pem)
         genuine = csr.is_signature_valid
@@ -223,7 +223,7 @@ def load_request(csr_pem: bytes) -> x509.CertificateSigningRequest:
 
 
 class CertificateProfile(NamedTuple):
-    """Whom a certificate is for: its subject, its names as a server, and its uses."""
+    """The subject, server names and extended key usages of a certificate to be issued."""
 
     organization: str
     unit: str
@@ -242,9 +242,9 @@ def issue(
     lifetime: Nanos,
     provisional: bool = False,
 ) -> str:
-    """Sign the request of a node, as :func:`sign` does."""
+    """Issue a node's certificate for its signing request; see :func:`sign`."""
     unit = _OU[subject.role]
-    holder = CertificateProfile(
+    profile = CertificateProfile(
         subject.cluster_id,
         unit,
         subject.node_id,
@@ -252,7 +252,7 @@ def issue(
         uses=(ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH),
         provisional=provisional,
     )
-    return sign(root, csr_pem, holder, now=now, lifetime=lifetime)
+    return sign(root, csr_pem, profile, now=now, lifetime=lifetime)
 
 
 @functools.lru_cache(maxsize=1)
@@ -262,19 +262,19 @@ def _load_issuer(root: RootCa) -> tuple[x509.Name, x509.AuthorityKeyIdentifier, 
 
 
 def sign(
-    root: RootCa, csr_pem: bytes, holder: CertificateProfile, *, now: Instant, lifetime: Nanos
+    root: RootCa, csr_pem: bytes, profile: CertificateProfile, *, now: Instant, lifetime: Nanos
 ) -> str:
-    """Sign a request: a PEM certificate for ``holder``, valid for ``lifetime`` from ``now``.
+    """Sign a request: a PEM certificate for ``profile``, valid for ``lifetime`` from ``now``.
 
     The cross certificate of the CA follows it, if there is one. Raises as ``load_request`` does.
     """
     csr = load_request(csr_pem)
     issuer, key_identifier, key = _load_issuer(root)
     start = _time(now)
-    name = _name(holder.organization, holder.unit, holder.common)
+    name = _name(profile.organization, profile.unit, profile.common)
     builder = (
         x509.CertificateBuilder()
-        .subject_name(x509.Name([*name, _PROVISIONAL]) if holder.provisional else name)
+        .subject_name(x509.Name([*name, _PROVISIONAL]) if profile.provisional else name)
         .issuer_name(issuer)
         .public_key(csr.public_key())
         .serial_number(x509.random_serial_number())
@@ -282,33 +282,33 @@ def sign(
         .not_valid_after(start + dt.timedelta(microseconds=lifetime // 1000))
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=False), critical=True)
-        .add_extension(x509.ExtendedKeyUsage(holder.uses), critical=False)
+        .add_extension(x509.ExtendedKeyUsage(profile.uses), critical=False)
         .add_extension(key_identifier, critical=False)
     )
-    if holder.names:
-        names = x509.SubjectAlternativeName(holder.names)
+    if profile.names:
+        names = x509.SubjectAlternativeName(profile.names)
         builder = builder.add_extension(names, critical=False)
     return as_pem(builder.sign(key, hashes.SHA256())) + root.cross
 
 
 def subject_of(cert_der: bytes) -> CertificateSubject:
-    """Who a (verified) certificate names. Raises InvalidInput for one that is not a node's."""
+    """The subject of a verified certificate. Raises InvalidInput if it is not a node's."""
     return _subject(x509.load_der_x509_certificate(cert_der).subject)
 
 
 def not_after(cert_der: bytes) -> Instant:
-    """Until when a certificate is valid."""
+    """The expiry time of a certificate."""
     end = x509.load_der_x509_certificate(cert_der).not_valid_after_utc
     return Instant(int(end.timestamp()) * 10**9)
 
 
 def subject_of_pem(cert_pem: str) -> CertificateSubject:
-    """As :func:`subject_of`, from PEM. Raises ValueError for what is no certificate."""
+    """The subject of a node's PEM certificate. Raises ValueError if it cannot be parsed."""
     return _subject(x509.load_pem_x509_certificate(cert_pem.encode()).subject)
 
 
 def subject_of_pair(key_pem: str, cert_pem: str) -> CertificateSubject:
-    """As :func:`subject_of_pem`. Raises ValueError as well when the key is none, or another's."""
+    """The subject of a PEM certificate. Raises ValueError also for a bad or mismatched key."""
     subject = subject_of_pem(cert_pem)
     try:
         key = serialization.load_pem_private_key(key_pem.encode(), None).public_key()
@@ -334,7 +334,7 @@ def _subject(name: x509.Name) -> CertificateSubject:
 
 
 def validity(cert_pem: str) -> tuple[Instant, Instant]:
-    """From when until when a certificate is valid."""
+    """The start and the end of a certificate's validity."""
     cert = x509.load_pem_x509_certificate(cert_pem.encode())
     start, end = cert.not_valid_before_utc, cert.not_valid_after_utc
     return Instant(int(start.timestamp()) * 10**9), Instant(int(end.timestamp()) * 10**9)

@@ -1,8 +1,8 @@
 """Rotation of the certificate authority, and validation of a new root.
 
-First all nodes trust the present root. Then the next one certifies them; its cross certificate (the
-new key, signed by the old root) goes with each of theirs, so that old and new ones are trusted
-everywhere. When all have a new one, the trust moves. See docs/design/security.md.
+First all nodes trust the current root. Then the new root issues their certificates, each sent with
+its cross certificate (the new key, signed by the old root), so that old and new ones are trusted
+everywhere. When all nodes have a new one, they trust the new root. See docs/design/security.md.
 """
 
 import ssl
@@ -33,18 +33,18 @@ _CA_HINT = (
 
 
 def apply_ca_config(cluster: Cluster, spec: ClusterSpec, now: Instant) -> Cluster:
-    """The cluster with these settings, and with a successor for its CA if they ask for one.
+    """The cluster with this spec, and with a next CA if the spec requests a rotation.
 
-    A successor of before that has not taken over is dropped; naming the present CA does no more
-    than that. Raises InvalidInput for a CA that cannot be one.
+    A new rotation replaces an unfinished one, and naming the current CA cancels it. Raises
+    InvalidInput for an unsuitable CA.
     """
     config, before = spec.ca_config or CaConfig(), cluster.spec.ca_config or CaConfig()
-    # Clients that know nothing of it send 0: that is no wish.
+    # Clients that do not know this field send 0, which requests no change.
     count = config.force_rotate or before.force_rotate
     successor = cluster.next_ca
     if config.signing_ca_cert:
-        is_present = _read(config).cert == cluster.root_ca.cert
-        successor = None if is_present else load_external_root(spec, now, cluster.root_ca)
+        is_current = _read(config).cert == cluster.root_ca.cert
+        successor = None if is_current else load_external_root(spec, now, cluster.root_ca)
     elif count != before.force_rotate:
         successor = ca.create_root(now, replaces=cluster.root_ca)
     if count != config.force_rotate:
@@ -53,7 +53,7 @@ def apply_ca_config(cluster: Cluster, spec: ClusterSpec, now: Instant) -> Cluste
 
 
 def initial_root(spec: ClusterSpec, now: Instant) -> RootCa:
-    """The CA that a new cluster begins with. Raises as :func:`apply_ca_config` does."""
+    """The CA of a new cluster: the operator's, or a new one. Raises InvalidInput if unsuitable."""
     config = spec.ca_config
     return (
         load_external_root(spec, now) if config and config.signing_ca_cert else ca.create_root(now)
@@ -61,14 +61,14 @@ def initial_root(spec: ClusterSpec, now: Instant) -> RootCa:
 
 
 def without_key(spec: ClusterSpec) -> ClusterSpec:
-    """Settings as they are stored: the CA has a place of its own."""
+    """A spec without the CA's certificate and key, which the cluster stores separately."""
     if spec.ca_config is None:
         return spec
     return replace(spec, ca_config=replace(spec.ca_config, signing_ca_cert="", signing_ca_key=""))
 
 
 def desired_credentials(cluster: Cluster) -> Credentials:
-    """What every node shall have now."""
+    """The digests of the root and the cross certificate that every node should have now."""
     cross = cluster.issuer.cross
     return Credentials(ca.digest(cluster.root_ca.cert), ca.digest(cross) if cross else "")
 
@@ -76,7 +76,7 @@ def desired_credentials(cluster: Cluster) -> Credentials:
 def may_sign_for_itself(cluster: Cluster, own: Credentials) -> bool:
     """Whether a manager's state names the CA of its certificate, or the successor of that CA.
 
-    A replica that catches up shows CAs that the other nodes accept no longer.
+    A replica that is still catching up may hold a CA that the other nodes no longer accept.
     """
     desired = desired_credentials(cluster)
     is_successor = cluster.issuer != cluster.root_ca and desired.root == own.root
@@ -84,16 +84,16 @@ def may_sign_for_itself(cluster: Cluster, own: Credentials) -> bool:
 
 
 def advance(cluster: Cluster, nodes: Iterable[Node], now: Instant, rng: Rng) -> Cluster | None:
-    """The cluster after the next step of its rotation; None while a node is not ready for it.
+    """The cluster after the next step of its CA rotation; None while a node is not ready.
 
-    One that is down is waited for: it would be shut out for good.
+    The rotation also waits for a node that is down, which would otherwise be locked out for good.
     """
     successor = cluster.next_ca
     if successor is None:
         return None
     target = desired_credentials(cluster)
     reported = [node.description.credentials if node.description else None for node in nodes]
-    # who left needs no certificate
+    # a node that has left needs no certificate
     issued = [credentials for credentials in reported if credentials != Credentials()]
     if not successor.cross:
         if any(credentials is None or credentials.root != target.root for credentials in issued):
@@ -106,12 +106,12 @@ def advance(cluster: Cluster, nodes: Iterable[Node], now: Instant, rng: Rng) -> 
     return replace(cluster, root_ca=successor, next_ca=None, tokens=pair)
 
 
-def load_external_root(spec: ClusterSpec, now: Instant, present: RootCa | None = None) -> RootCa:
-    """The CA that an operator brings, to replace the present one if any. Raises InvalidInput."""
+def load_external_root(spec: ClusterSpec, now: Instant, current: RootCa | None = None) -> RootCa:
+    """Read and validate an operator's CA, which replaces ``current``. Raises InvalidInput."""
     root = _read(spec.ca_config or CaConfig())
     cert = x509.load_pem_x509_certificate(root.cert.encode())
     reason = _root_problem(cert, now, cert_expiry(spec))
-    if not reason and (problem := handshake_problem(root, present, now)):
+    if not reason and (problem := handshake_problem(root, current, now)):
         reason = f"would keep all nodes from connecting to each other: {problem}"
     if reason:
         raise InvalidInput(f"the CA certificate {reason}", advice=_CA_HINT)
@@ -119,7 +119,7 @@ def load_external_root(spec: ClusterSpec, now: Instant, present: RootCa | None =
 
 
 def _read(config: CaConfig) -> RootCa:
-    """A certificate and its key, whatever they are good for. Raises InvalidInput."""
+    """Parse a certificate and its matching key, without further checks. Raises InvalidInput."""
     try:
         cert = x509.load_pem_x509_certificate(config.signing_ca_cert.encode())
         key = ca.load_key(config.signing_ca_key.encode())
@@ -133,7 +133,7 @@ def _read(config: CaConfig) -> RootCa:
     return RootCa(cert=ca.as_pem(cert), key=config.signing_ca_key.strip() + "\n")
 
 
-def _root_problem(cert: x509.Certificate, now: Instant, node_life: Nanos) -> str:
+def _root_problem(cert: x509.Certificate, now: Instant, node_cert_lifetime: Nanos) -> str:
     """Why a certificate cannot be a cluster's root; "" when it can."""
     try:
         cert.verify_directly_issued_by(cert)
@@ -146,7 +146,7 @@ def _root_problem(cert: x509.Certificate, now: Instant, node_life: Nanos) -> str
     start, end = ca.validity(ca.as_pem(cert))
     if not start <= now < end:
         return "is not valid now"
-    if end <= now + node_life:
+    if end <= now + node_cert_lifetime:
         return "expires before the certificates that it would sign for nodes (see --cert-expiry)"
     if not constraints.ca or constraints.path_length == 0:
         return "cannot sign another CA, but a later rotation of the CA needs that"
@@ -154,22 +154,20 @@ def _root_problem(cert: x509.Certificate, now: Instant, node_life: Nanos) -> str
 
 
 # --- trial --------------------------------------------------------------------------------------
-# The trial of a CA before it counts: nodes must be able to talk with certificates from it.
-#
-# What OpenSSL asks of a CA is more than anybody would write down again: names that it may certify,
-# uses, strength of its key. So two nodes of its cluster shake hands in memory.
+# OpenSSL has many requirements for a CA: name constraints, key usages, key strength. Instead of
+# repeating them here, a new CA is tested by TLS handshakes in memory between two trial nodes.
 
-#: Turns of each end until both have said and read all of a handshake.
-_TURNS: Final = 3
+#: The number of rounds after which both ends have completed a handshake.
+_HANDSHAKE_ROUNDS: Final = 3
 
 
-def handshake_problem(root: RootCa, present: RootCa | None, now: Instant) -> str:
-    """Why nodes would refuse each other under this CA, in OpenSSL's words; "" when they talk.
+def handshake_problem(root: RootCa, current: RootCa | None, now: Instant) -> str:
+    """OpenSSL's error if nodes could not connect to each other under this CA; else "".
 
-    ``present`` is the CA that it is to replace, if any.
+    ``current`` is the CA that it is to replace, if any.
     """
     with tempfile.TemporaryDirectory() as directory:
-        for step, (trusted, issuer) in enumerate(_steps(root, present, now)):
+        for step, (trusted, issuer) in enumerate(_steps(root, current, now)):
             manager, worker = (
                 _write_identity(Path(directory, f"{step}-{role}"), role, trusted, issuer, now)
                 for role in (Role.MANAGER, Role.WORKER)
@@ -184,11 +182,11 @@ def handshake_problem(root: RootCa, present: RootCa | None, now: Instant) -> str
     return ""
 
 
-def _steps(root: RootCa, present: RootCa | None, now: Instant) -> Iterator[tuple[RootCa, RootCa]]:
-    """Whom nodes trust, and who has certified them: while it comes, stays, and is replaced."""
-    if present is not None:
-        next_root = _cross_sign(present, root, now)
-        yield present, next_root
+def _steps(root: RootCa, current: RootCa | None, now: Instant) -> Iterator[tuple[RootCa, RootCa]]:
+    """The pairs of trusted root and issuer while ``root`` is introduced, used and replaced."""
+    if current is not None:
+        next_root = _cross_sign(current, root, now)
+        yield current, next_root
         yield root, next_root
     yield root, root
     yield root, _cross_sign(root, ca.create_root(now), now)
@@ -201,9 +199,9 @@ def _cross_sign(old: RootCa, new: RootCa, now: Instant) -> RootCa:
 def _write_identity(
     folder: Path, role: Role, trusted: RootCa, issuer: RootCa, now: Instant
 ) -> IdentityFiles:
-    """A node's files. They are not worth the fsync of a real one's.
+    """Write the identity files of a trial node, without fsync.
 
-    The certificate is over when it is made, so that nobody could use it: nodes check that later.
+    The certificate expires at once, so it cannot be misused; nodes check dates after the handshake.
     """
     key, subject = ca.new_key(), ca.CertificateSubject("trial", role, "trial")
     cert = ca.issue(issuer, ca.signing_request(key), subject, now=now, lifetime=Nanos(0))
@@ -219,13 +217,13 @@ def _try_handshake(caller: IdentityFiles, server: IdentityFiles, name: str) -> N
 
 
 def handshake_in_memory(caller: ssl.SSLContext, server: ssl.SSLContext, name: str) -> None:
-    """A whole handshake in memory, both certificates checked. Raises SSLError."""
+    """Run a TLS handshake in memory that verifies both certificates. Raises SSLError."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     ends = (
         caller.wrap_bio(to_client, to_server, server_hostname=name),
         server.wrap_bio(to_server, to_client, server_side=True),
     )
-    for _ in range(_TURNS):
+    for _ in range(_HANDSHAKE_ROUNDS):
         for end in ends:
             try:
                 end.do_handshake()

@@ -12,15 +12,15 @@ from swarmlet.model.objects import RootCa
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.security import ca
 
-#: Clocks agree if they differ by no more than certificates are dated back.
+#: Two clocks agree if they differ by no more than the time by which certificates are backdated.
 TOLERANCE: Final = Nanos(int(ca.BACKDATE.total_seconds()) * SECOND)
 
 
 class CertificateDates(NamedTuple):
-    """When a certificate was issued, and when it ends.
+    """When a certificate was issued, and when it expires.
 
-    A ``provisional`` one was extended by a clock that no other has confirmed. It keeps the time of
-    issue of the one before it, so it is valid whether that clock is right or ahead.
+    A ``provisional`` one was extended by a clock that no other has confirmed. It keeps the issue
+    time of its predecessor, so it is valid whether that clock is right or ahead.
     """
 
     issued: Instant
@@ -29,26 +29,26 @@ class CertificateDates(NamedTuple):
 
     @classmethod
     def of(cls, cert_pem: str) -> "CertificateDates":
-        """Read them from a certificate."""
+        """Read the dates of a PEM certificate."""
         start, end = ca.validity(cert_pem)
         return cls(Instant(start + TOLERANCE), end, ca.is_provisional(cert_pem))
 
     @classmethod
     def beginning(cls, now: Instant, lifetime: Nanos) -> "CertificateDates":
-        """Those of a certificate that is issued now."""
+        """The dates of a certificate that is issued now."""
         return cls(now, Instant(now + lifetime))
 
     @property
     def reserve(self) -> int:
-        """The last third of the life: a node that renews in time has always so much left."""
+        """A third of the lifetime: a node that renews in time always has this much left."""
         return (self.end - self.issued) // 3
 
     def has_begun(self, now: Instant) -> bool:
-        """Whether the certificate is valid by now, or was."""
+        """Whether the certificate's validity has started, even if it has expired since."""
         return self.issued - TOLERANCE <= now
 
     def is_due(self, now: Instant) -> bool:
-        """Whether the certificate is to be replaced: it is old, provisional, or has not begun."""
+        """Whether the certificate needs renewal: it is old, provisional, or not yet valid."""
         return self.provisional or not self.has_begun(now) or now >= self.end - self.reserve
 
 
@@ -61,7 +61,7 @@ def issue(root: RootCa, csr: bytes, subject: ca.CertificateSubject, dates: Certi
 
 
 def expiry_cutoff(own: CertificateDates, now: Instant) -> Instant:
-    """Certificates of other nodes count as expired if they ended by this time.
+    """The time by which another node's certificate must have ended to count as expired.
 
     However far this node's clock is ahead, it refuses no node that renews in time.
     """
@@ -69,21 +69,21 @@ def expiry_cutoff(own: CertificateDates, now: Instant) -> Instant:
 
 
 def unconfirmed_dates(own: CertificateDates, now: Instant, lifetime: Nanos) -> CertificateDates:
-    """Dates that are valid whether or not the clock is right: ``own``, extended if need be."""
+    """Dates that are valid even if the clock is wrong: ``own``, extended if it expires soon."""
     if own.end - now > lifetime // 3:
         return own
     return CertificateDates(own.issued, max(own.end, Instant(now + lifetime)), provisional=True)
 
 
 def dates_to_sign(own: CertificateDates, now: Instant, lifetime: Nanos) -> CertificateDates:
-    """The dates that a manager gives others. Its clock counts while it fits its own certificate."""
+    """The dates of certificates that a manager issues; from now, unless its own one is due."""
     if own.is_due(now):
         return unconfirmed_dates(own, now, lifetime)
     return CertificateDates.beginning(now, lifetime)
 
 
 def agreed_time(now: Instant, others: Collection[Instant]) -> Instant | None:
-    """The time that more than half of the clocks show, and at least two; None without one."""
+    """The time on which a majority of the clocks, and at least two, agree; else None."""
     clocks = (now, *others)
     for candidate in clocks:
         votes = sum(abs(candidate - other) <= TOLERANCE for other in clocks)
@@ -95,15 +95,15 @@ def agreed_time(now: Instant, others: Collection[Instant]) -> Instant | None:
 def would_lock_out(
     own: CertificateDates, agreed: Instant, others: Collection[Instant], lifetime: Nanos
 ) -> bool:
-    """Whether some node's clock has not made the jump from ``own`` to the agreed time.
+    """Whether renewing at the ``agreed`` time would lock out a node whose clock is far behind.
 
-    That node would not renew its certificate, and be refused. Its clock may be the right one.
+    That node would not renew its certificate, and be refused, though its clock may be right.
     """
     return any(own.has_begun(other) and other < agreed - lifetime // 3 for other in others)
 
 
 def is_before_cluster(own: CertificateDates, now: Instant, created_at: Instant) -> bool:
-    """Whether a time is before both the certificate and the cluster, as after a boot in 1970."""
+    """Whether a time precedes both the certificate and the cluster, as after a boot in 1970."""
     return not own.has_begun(now) and now < created_at - TOLERANCE
 
 

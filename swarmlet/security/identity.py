@@ -1,4 +1,4 @@
-"""What a node keeps on disk to prove who it is: its key, its certificate, the cluster's CA.
+"""A node's identity on disk: its key, its certificate, and the cluster's CA.
 
 Key and certificate are one file, replaced atomically, so that they always match. A manager's key is
 sealed there while its cluster has autolock on (:mod:`swarmlet.security.keyring`).
@@ -19,7 +19,7 @@ from swarmlet.security import ca
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """A node's proof of who it is; PEM texts."""
+    """A node's identifier, role and cluster, with its key, certificate and CA as PEM."""
 
     node_id: str
     role: Role
@@ -35,7 +35,7 @@ class IdentityFiles:
     def __init__(
         self, directory: Path, passwords: Callable[[], tuple[str, ...]] = lambda: ("",)
     ) -> None:
-        """``passwords`` may open a manager's key; the first seals it, unless that is ""."""
+        """``passwords`` returns the possible passwords of a manager's key; the first is current."""
         self.directory = directory
         self.passwords = passwords
         self.node = directory / "node.pem"
@@ -44,7 +44,7 @@ class IdentityFiles:
     def load(self, *, locked: bool = False) -> Identity | None:
         """Read the identity; None when there is none. Raises Damaged.
 
-        Of one that is ``locked`` the private key is left out.
+        With ``locked``, the private key is not read.
         """
         if not self.node.exists():
             return None
@@ -60,11 +60,11 @@ class IdentityFiles:
 
     @property
     def password(self) -> str:
-        """What the private key in :attr:`node` is sealed with, if it is."""
+        """The current password of the private key; "" if the key is not encrypted."""
         return self.passwords()[0]
 
     def save(self, identity: Identity) -> None:
-        """Write the identity: the CA first, as it is of no use alone. Raises DiskFailed."""
+        """Write the identity: the CA first, which alone is no identity. Raises DiskFailed."""
         durable.make_directory(self.directory)
         durable.save_file(self.ca, identity.ca.encode())
         key = identity.key
@@ -74,12 +74,12 @@ class IdentityFiles:
 
 
 def _encrypt_key(pem: str, password: str) -> str:
-    """A private key encrypted as OpenSSL reads it (PKCS #8)."""
+    """Encrypt a private key in a form that OpenSSL reads (PKCS #8)."""
     return _reencode_key(pem, None, serialization.BestAvailableEncryption(password.encode()))
 
 
 def _decrypt_key(pem: str, passwords: Sequence[str]) -> str:
-    """A private key in plain, whether it was sealed or not. Raises ValueError if none opens it."""
+    """Decrypt a private key if it is encrypted. Raises ValueError if no password opens it."""
     if "ENCRYPTED" not in pem:
         return pem
     for password in filter(None, passwords):
@@ -97,7 +97,7 @@ def _reencode_key(
     ).decode()
 
 
-#: The way out for a damaged file that :func:`identity_errors` is for.
+#: The advice for the errors of :func:`identity_errors`.
 _RESTORE: Final = (
     "restore only this file from a backup; or, if there are other managers, run swarmlet node "
     "demote NODE and swarmlet node rm NODE on one of them, then stop swarmletd here, remove its "
@@ -107,9 +107,9 @@ _RESTORE: Final = (
 
 @contextmanager
 def identity_errors(path: Path) -> Iterator[None]:
-    """Map what a file raises that says who a node is, or where its managers are.
+    """Convert the errors of reading a file with a node's identity or its managers' addresses.
 
-    Raises DiskFailed if the disk fails, or Damaged: an old copy will do, unlike one of the log.
+    Raises DiskFailed if the disk fails, else Damaged. Unlike the log, an old copy may be restored.
     """
     try:
         with durable.read_errors(path):

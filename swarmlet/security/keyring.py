@@ -1,9 +1,9 @@
-"""The keys of a manager's other files, in one file: autolock seals that one.
+"""The keyring: one file with the keys of a manager's other files. Autolock encrypts it.
 
 The unlock key (``SWMKEY-1-…``) opens the keyring; the keyring opens Raft's files and the node's
-private key. So turning autolock on or off, or rotating its key, is one file that is replaced: after
-a crash the old unlock key opens everything, or the new one does. Each change draws fresh keys for
-the files below, as the former may have lain open; those are kept until no file needs them.
+private key. So turning autolock on or off, or rotating its key, replaces one file: after a crash
+either the old or the new unlock key opens everything. Each change generates new keys for the other
+files, because the former keys may have been stored in plaintext. Those are kept while needed.
 """
 
 import base64
@@ -19,10 +19,10 @@ from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime import durable
 from swarmlet.security.sealed import KEY_BYTES, open_blob, seal_blob
 
-#: What unlock keys begin with (swarmkit).
+#: The prefix of unlock keys, as in swarmkit.
 PREFIX: Final = "SWMKEY-1-"
 
-#: The way out for a manager whose keyring is gone or damaged.
+#: The advice for a manager whose keyring is missing or damaged.
 RESTORE_KEY: Final = f"restore only this file from a backup; or {JOIN_ANEW}"
 
 _OPEN: Final = b"SWARMKEY\x01\x00"
@@ -30,7 +30,7 @@ _SEALED: Final = b"SWARMKEY\x01\x01"
 
 
 class WrongUnlockKey(NotAllowed):
-    """The unlock key does not open this manager (Docker's words)."""
+    """The unlock key does not open this manager's keyring. The message is Docker's."""
 
     code, http_status = "unlock-key-wrong", 401
 
@@ -43,7 +43,7 @@ class WrongUnlockKey(NotAllowed):
 
 
 def unlock_key_for(spec: ClusterSpec, present: str = "", *, rotate: bool = False) -> str:
-    """What opens managers by a cluster's spec: the present key, a fresh one, or none ("")."""
+    """The unlock key that a cluster's spec requires: the current one, a new one, or none ("")."""
     if spec.encryption_config is None or not spec.encryption_config.auto_lock_managers:
         return ""
     return present if present and not rotate else _format_key(os.urandom(KEY_BYTES))
@@ -70,7 +70,7 @@ def _parse(unlock_key: str) -> bytes:
 
 
 class EncryptionKeys(msgspec.Struct, frozen=True, array_like=True):
-    """What seals Raft's files, and the node's private key (a password; "" leaves it in plain)."""
+    """The key of Raft's files, and the password of the node's private key ("" for none)."""
 
     raft: bytes
     identity: str = ""
@@ -82,11 +82,11 @@ class _KeyringContents(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Keyring:
-    """The file, and its contents once it was opened. Its methods block on the disk."""
+    """A manager's keyring file, and its keys once it is opened. Its methods block on the disk."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        #: What seals the file; "" while it lies open.
+        #: The key that encrypts the file; "" while the file is plaintext.
         self.unlock_key = ""
         self._keys: _KeyringContents | None = None
 
@@ -104,7 +104,7 @@ class Keyring:
         self._keys, self.unlock_key = self._decode(plaintext), _format_key(key)
 
     def open(self) -> None:
-        """Read a file that lies open, or make it. Raises Damaged, or DiskFailed."""
+        """Read an unencrypted keyring, or create one. Raises Damaged or DiskFailed."""
         if self._keys is not None:
             return
         raw = self._read()
@@ -117,25 +117,25 @@ class Keyring:
 
     @property
     def keys(self) -> EncryptionKeys:
-        """The keys in force, made on first use. Raises Damaged, or DiskFailed."""
+        """The current keys, created on first use. Raises Damaged or DiskFailed."""
         self.open()
         assert self._keys is not None
         return self._keys.keys
 
     @property
     def previous_keys(self) -> EncryptionKeys | None:
-        """What some files may be sealed with still: a change is not finished."""
+        """The former keys, which some files may still use during a rotation; else None."""
         return self._keys.former if self._keys else None
 
     def passwords(self) -> tuple[str, ...]:
-        """What the node's private key may be sealed with; the first is the one in force."""
+        """The possible passwords of the node's private key, the current one first."""
         keys = self._keys
         return tuple(k.identity for k in (keys.keys, keys.former) if k) if keys else ("",)
 
     def rotate(self, unlock_key: str) -> None:
-        """Seal the file with an unlock key ("" lays it open), and draw fresh keys for the others.
+        """Encrypt the keyring with an unlock key ("" for none), and generate new file keys.
 
-        What is sealed with the former ones is to be sealed anew; then :meth:`finish_rotation`.
+        The caller must then reseal the other files and call :meth:`finish_rotation`.
         """
         assert self.previous_keys is None, "one change at a time"
         password = os.urandom(KEY_BYTES).hex() if unlock_key else ""
@@ -143,11 +143,11 @@ class Keyring:
         self._save(_KeyringContents(fresh, self.keys), unlock_key)
 
     def finish_rotation(self) -> None:
-        """Forget the former keys: no file needs them any more."""
+        """Delete the former keys, once no file needs them."""
         self._save(_KeyringContents(self.keys), self.unlock_key)
 
     def remove(self) -> None:
-        """Forget all keys."""
+        """Delete the keyring file and the keys in memory."""
         self.path.unlink(missing_ok=True)
         self._keys, self.unlock_key = None, ""
 

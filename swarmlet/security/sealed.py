@@ -1,4 +1,4 @@
-"""Encryption at rest: AES-256-GCM bound to the file, and the place in it, of each ciphertext.
+"""Encryption at rest: AES-256-GCM, with each ciphertext bound to its file and its position.
 
 A nonce must never repeat under one key, so no key is used for more than one file: each file draws a
 random salt, derives its own key from it, and counts its records. A record moved within a file, or
@@ -21,17 +21,17 @@ KEY_BYTES: Final = 32
 SALT_BYTES: Final = 16
 CHUNK_BYTES: Final = 1 << 18
 
-#: Said whenever sealed data does not open: the two causes cannot be told apart, by design.
+#: The message for data that cannot be decrypted; the two causes cannot be distinguished.
 CANNOT_OPEN: Final = "the key is not the one it was sealed with, or the data was changed"
 
 
 def new_salt() -> bytes:
-    """Return what makes one file's key its own."""
+    """Return a random salt, from which a file derives its own key."""
     return os.urandom(SALT_BYTES)
 
 
 class RecordSealer:
-    """Seals the records of one file; ``ordinal`` is a record's place in it and never repeats."""
+    """Encrypts the records of one file. ``ordinal`` is a record's position, and never repeats."""
 
     def __init__(self, key: bytes, *, salt: bytes, context: bytes) -> None:
         if len(key) != KEY_BYTES:
@@ -46,7 +46,7 @@ class RecordSealer:
         return self._aead.encrypt(ordinal.to_bytes(12, "big"), plain, self._context)
 
     def seal_chunks(self, ordinal: int, plain: bytes) -> Iterator[bytes]:
-        """Yield what :meth:`seal` returns, in chunks between which other threads can run."""
+        """Like :meth:`seal`, but yield chunks, between which other threads can run."""
         nonce = ordinal.to_bytes(12, "big")
         encryptor = Cipher(algorithms.AES(self._key), modes.GCM(nonce)).encryptor()
         encryptor.authenticate_additional_data(self._context)
@@ -55,7 +55,7 @@ class RecordSealer:
         yield encryptor.finalize() + encryptor.tag
 
     def open(self, ordinal: int, sealed: bytes) -> bytes:
-        """Return what was sealed as record ``ordinal``; raise Damaged when it was not."""
+        """Decrypt record number ``ordinal``. Raises Damaged if its authentication fails."""
         try:
             return self._aead.decrypt(ordinal.to_bytes(12, "big"), sealed, self._context)
         except InvalidTag:
@@ -63,12 +63,12 @@ class RecordSealer:
 
 
 def seal_blob(key: bytes, plain: bytes, *, context: bytes) -> bytes:
-    """Return a whole file's content sealed: a fresh salt, then the ciphertext."""
+    """Encrypt the whole content of a file: a new salt, then the ciphertext."""
     salt = new_salt()
     return b"".join([salt, *RecordSealer(key, salt=salt, context=context).seal_chunks(0, plain)])
 
 
 def open_blob(key: bytes, sealed: bytes, *, context: bytes) -> bytes:
-    """Undo :func:`seal_blob`; raise Damaged when it does not open."""
+    """Decrypt the result of :func:`seal_blob`. Raises Damaged if its authentication fails."""
     salt, body = sealed[:SALT_BYTES], sealed[SALT_BYTES:]
     return RecordSealer(key, salt=salt, context=context).open(0, body)

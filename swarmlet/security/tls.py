@@ -1,9 +1,9 @@
 """TLS contexts. One port serves every purpose: ALPN names the protocol and its version.
 
-TLS 1.3 only, CA of the cluster only. Certificates are asked for but not demanded at the handshake
-(a machine that wants to join has none yet): each protocol's handler demands what it needs. Between
-nodes the handshake does not look at dates either: :mod:`swarmlet.rpc.listener` does, because an
-expired certificate is still good for one thing (docs/design/security.md).
+TLS 1.3 only, and only the cluster's CA. The handshake requests a certificate but does not require
+one, because a joining machine has none yet: each protocol's handler checks what it needs. Between
+nodes the handshake also ignores dates. :mod:`swarmlet.rpc.listener` checks them, because an expired
+certificate still allows its own renewal (docs/design/security.md).
 """
 
 import enum
@@ -20,24 +20,24 @@ _AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
 
 
 class AlpnProtocol(enum.StrEnum):
-    """What may be spoken on the port of a node; the number is the protocol's version."""
+    """The protocols on a node's port; the number is the protocol's version."""
 
     JOIN = "swarmlet-join/1"  # no certificate needed: the CA, and a certificate for a token
     AGENT = "swarmlet-agent/1"  # any node: sessions with the dispatcher
     MANAGER = "swarmlet-manager/1"  # any node: renewal; managers: forwarded proposals, membership
     RAFT = "swarmlet-raft/1"  # managers only
-    PROBE = "swarmlet-probe/1"  # any node: do you hear me?
+    PROBE = "swarmlet-probe/1"  # any node: reachability checks
     ENGINE = "swarmlet-engine/1"  # managers only: HTTP to the node's engine about its tasks
     BULK = "swarmlet-bulk/1"  # any node: large amounts of bytes, for a purpose that it names
 
 
 class NodeContext(ssl.SSLContext):
-    """A context between nodes. ``own_dates`` are those of the certificate that it shows, if any."""
+    """A TLS context between nodes. ``own_dates`` are the dates of its own certificate, if any."""
 
     own_dates: CertificateDates | None = None
 
     def load_identity(self, files: IdentityFiles) -> None:
-        """Show this node's certificate, and trust its CA."""
+        """Load this node's certificate and key, and trust its CA."""
         # While the unlock key changes, the file may still be sealed with the previous password.
         *others, last = files.passwords()
         for password in others:
@@ -52,7 +52,7 @@ class NodeContext(ssl.SSLContext):
 
 
 def server_context(files: IdentityFiles) -> ssl.SSLContext:
-    """Context of a node's listener."""
+    """The TLS context of a node's listener."""
     context = NodeContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.load_identity(files)
@@ -74,17 +74,17 @@ def _dialling_context(protocol: AlpnProtocol) -> NodeContext:
 
 
 def client_context(files: IdentityFiles, protocol: AlpnProtocol) -> ssl.SSLContext:
-    """Context of a node that dials another: shows its certificate, checks name and CA."""
+    """The TLS context for dialling a node: presents this node's certificate, checks name and CA."""
     context = _dialling_context(protocol)
     context.load_identity(files)
     return context
 
 
 def joining_context(ca_pem: str | None) -> ssl.SSLContext:
-    """Context of a machine that wants to join: it has no certificate yet.
+    """The TLS context of a joining machine, which has no certificate yet.
 
-    With ``ca_pem`` None nothing is verified: the caller asks for the CA, compares its digest with
-    the token's, and verifies the certificate of the other side before it says more.
+    If ``ca_pem`` is None, nothing is verified: the caller requests the CA, compares its digest with
+    the token's, and verifies the peer's certificate before it sends anything else.
     """
     context = _dialling_context(AlpnProtocol.JOIN)
     if ca_pem is None:
@@ -97,10 +97,10 @@ def joining_context(ca_pem: str | None) -> ssl.SSLContext:
 
 
 def api_context(key: bytes, cert: str, ca_pem: str) -> ssl.SSLContext:
-    """Context of the API on TCP: clients must show a certificate of the cluster's CA.
+    """The TLS context of the API on TCP: clients must present a certificate of the cluster's CA.
 
-    Each connection shakes hands in full (no tickets), so each shows it. Its end is checked with
-    the cluster's list of clients, not here.
+    Session tickets are off, so each connection presents it. Its expiry is checked against the
+    cluster's list of clients, not here.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_3

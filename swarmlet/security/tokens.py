@@ -1,7 +1,7 @@
 """Join tokens: ``SWMTKN-1-<50 base36 digits of the CA's SHA-256>-<25 of a secret>`` (swarmkit).
 
-The digest pins the cluster's CA, so that a machine cannot be talked into a foreign cluster; the
-secret says which role the cluster grants.
+The digest pins the cluster's CA, so that a machine cannot be lured into a foreign cluster. The
+secret determines the role that the cluster grants.
 """
 
 import hmac
@@ -22,7 +22,7 @@ _FORM: Final = re.compile(r"SWMTKN-1-([0-9a-z]{50})-([0-9a-z]{25})")
 _DIGEST_LENGTH: Final = 50
 
 
-#: A token pins a CA, whatever became of it.
+#: The error for a token whose digest is not that of the cluster's current CA.
 FOREIGN: Final = (
     "remote CA does not match fingerprint: this join token belongs to another cluster, or to an "
     "earlier CA of this cluster"
@@ -36,13 +36,13 @@ class TokenMalformed(InvalidInput):
 
 
 class TokenForeign(NotAllowed):
-    """The token belongs to another CA, of another cluster or of before a rotation."""
+    """The token is for another CA: that of another cluster, or this one's before a rotation."""
 
     code, http_status = "token-foreign", 400
 
 
 class TokenWrong(NotAllowed):
-    """The secret is not, or no longer, one of this cluster's."""
+    """The token's secret is wrong, or has been rotated."""
 
     code, http_status = "token-wrong", 400
 

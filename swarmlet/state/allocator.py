@@ -1,7 +1,7 @@
-"""Addresses, ports and numbers, given by the state machine with the command that needs them.
+"""Allocates addresses, ports and node numbers while the command that needs them is applied.
 
-So they are unique whatever managers do at the same time, nothing waits for an allocator, and
-nothing can leak: the account follows from the objects (docs/design/net.md).
+So they are unique whatever managers do concurrently, nothing waits for an allocator, and nothing
+can leak: the allocations follow from the stored objects (docs/design/net.md).
 """
 
 import ipaddress
@@ -44,7 +44,7 @@ LAST_NUMBER: Final = 4095
 
 
 def free_node_number(store: Store) -> int:
-    """The lowest number that no node has; 0 when there is none: such a node has no overlay."""
+    """The lowest unused node number; 0 if none is left, and that node joins no overlay network."""
     free = ~(store.node_numbers | 1)
     lowest = (free & -free).bit_length() - 1
     return lowest if lowest <= LAST_NUMBER else 0
@@ -54,12 +54,12 @@ def free_node_number(store: Store) -> int:
 
 
 def allocate_network(store: Store, network: Network, avoid: tuple[str, ...]) -> Network | Refusal:
-    """The network with a subnet, a gateway and a pool of addresses."""
+    """Give a new network its subnet, gateway and address pool, or refuse it."""
     name = network.spec.name
     name_taken = store.network_names.conflict(name, store.effective_format)
     if store.network(network.id) is not None or name_taken:
         return Refusal(AlreadyExists.code, f"network with name {name_taken or name} already exists")
-    present = ingress.list_ingress_networks(store)
+    present = store.ingress_networks()
     if network.spec.ingress and present:
         return Refusal(AlreadyExists.code, f"ingress network ({present[0].id}) is already present")
     requested = network.spec.addresses
@@ -67,15 +67,12 @@ def allocate_network(store: Store, network: Network, avoid: tuple[str, ...]) -> 
     cluster = store.cluster
     if requested.subnet:
         subnet = str(ipaddress.IPv4Network(requested.subnet))
-        for others, describe_owner in (
-            (used_subnets, _owner_of_subnet),
-            ([NODE_POOL], _owner_of_node_pool),
-        ):
-            if overlap := find_overlap(subnet, others):
-                return Refusal(
-                    FailedPrecondition.code,
-                    f"subnet {subnet} overlaps {overlap} of {describe_owner(store, overlap)}",
-                )
+        if overlap := find_overlap(subnet, used_subnets) or find_overlap(subnet, [NODE_POOL]):
+            owners = (f"network {n.spec.name}" for n in store.networks() if n.subnet == overlap)
+            owner = next(owners, "the nodes' own overlay addresses")
+            return Refusal(
+                FailedPrecondition.code, f"subnet {subnet} overlaps {overlap} of {owner}"
+            )
     else:
         pools = (cluster.address_pools if cluster else ()) or DEFAULT_POOLS
         size = cluster.subnet_size if cluster else 24
@@ -89,17 +86,8 @@ def allocate_network(store: Store, network: Network, avoid: tuple[str, ...]) -> 
     return replace(network, subnet=subnet, gateway=gateway, pool=requested.ip_range or subnet)
 
 
-def _owner_of_subnet(store: StoreView, subnet: str) -> str:
-    owners = (n.spec.name for n in store.networks() if n.subnet == subnet)
-    return f"network {next(owners, '?')}"
-
-
-def _owner_of_node_pool(_store: StoreView, _subnet: str) -> str:
-    return "the nodes' own overlay addresses"
-
-
 def network_in_use(store: Store, network_id: str) -> Refusal | None:
-    """Why a network cannot be removed."""
+    """Refuse the removal of a network that is missing or in use; None if it can be removed."""
     network = store.network(network_id)
     if network is None:
         return Refusal(NotFound.code, f"network {network_id} not found")
@@ -127,15 +115,15 @@ def network_in_use(store: Store, network_id: str) -> Refusal | None:
 
 # --- services -----------------------------------------------------------------------------------
 
-#: What a service gets: a virtual address in each network, and its published ports.
+#: A service's virtual address in each network, and its published ports.
 ServiceEndpoint = tuple[tuple[Attachment, ...], tuple[PortConfig, ...]]
 
-#: A network that a service joins, and its other names there.
+#: A network of a service, and the service's aliases in it.
 JoinedNetwork = tuple[Network, tuple[str, ...]]
 
 
 def allocate_endpoint(store: Store, new: Service, old: Service | None) -> ServiceEndpoint | Refusal:
-    """Virtual addresses and published ports of a service; it keeps those that it has."""
+    """Allocate the virtual addresses and published ports of a service; existing ones stay."""
     requested = _resolve_endpoint(store, new, old, store.at)
     if isinstance(requested, Refusal):
         return requested
@@ -153,7 +141,7 @@ def allocate_endpoint(store: Store, new: Service, old: Service | None) -> Servic
 
 
 def _with_address(store: Store, attachment: Attachment, owner: str) -> Attachment:
-    """A place with an address."""
+    """Allocate an address for an attachment, in another ingress network if necessary."""
     network_id = ingress.network_with_capacity(store, attachment.network_id)
     address = store.allocate_address(network_id, owner)
     return replace(attachment, network_id=network_id, address=address)
@@ -162,7 +150,7 @@ def _with_address(store: Store, attachment: Attachment, owner: str) -> Attachmen
 def allocation_refusal(
     view: StoreView, new: Service, old: Service | None, now: Instant
 ) -> Refusal | None:
-    """Why a service could not get now what it asks for; nothing is given."""
+    """Check whether a service could get its addresses and ports now, without allocating them."""
     requested = _resolve_endpoint(view, new, old, now)
     return requested if isinstance(requested, Refusal) else None
 
@@ -170,7 +158,7 @@ def allocation_refusal(
 def _resolve_endpoint(
     view: StoreView, new: Service, old: Service | None, now: Instant
 ) -> tuple[list[JoinedNetwork], tuple[PortConfig, ...]] | Refusal:
-    """The networks and the ports of a service that can have them."""
+    """The networks and ports that a service would get, or the reason why it cannot."""
     ports = _ports(view, new, old)
     if isinstance(ports, Refusal):
         return ports
@@ -193,12 +181,12 @@ def _addresses(service: Service | None) -> dict[str, str]:
 
 
 def no_address_message(network: Network) -> str:
-    """Why something waits for an address."""
+    """The message that a network has no free address."""
     return f"network {network.spec.name} has no free address in {network.pool}"
 
 
 def network_full_message(view: StoreView, network: Network) -> str:
-    """The same for a service, which has a way out."""
+    """The message that a network has no free address, with advice for a service."""
     hint = "move a service to another network (swarmlet service update --network-add)"
     return no_address_message(network) + (
         f": {hint}" if view.effective_format >= formats.V0_2 else ""
@@ -208,12 +196,12 @@ def network_full_message(view: StoreView, network: Network) -> str:
 def _networks(
     store: StoreView, spec: ServiceSpec, ports: tuple[PortConfig, ...], published: Network | None
 ) -> list[JoinedNetwork] | Refusal:
-    """Those that a spec names, or ``published``, if only published ports need one."""
+    """The networks that a spec names; if none, the ingress network for its published ports."""
     networks: dict[str, tuple[Network, tuple[str, ...]]] = {}
     for attachment in spec.effective_networks:
         target = attachment.target
         if target in NODE_LOCAL:
-            continue  # each engine has it: nothing to give
+            continue  # each engine has its own: nothing to allocate
         network = store.network(target) or store.network_by_name(target)
         if network is None:
             return Refusal(NotFound.code, f"network {target} not found")
@@ -236,7 +224,7 @@ def _networks(
 
 
 def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortConfig, ...] | Refusal:
-    """The spec's ports, numbers chosen where it leaves them open."""
+    """The ports of a spec, with a published port allocated where the spec names none."""
     if not new.spec.ports:
         return ()
     old_ports = _dynamic_ports(old) if old is not None else {}
@@ -281,7 +269,7 @@ def _key(port: PortConfig) -> PortKey:
 
 
 def _reserved_ports(store: StoreView) -> dict[PortKey, str]:
-    """The ports that the nodes themselves live by, and whose they are."""
+    """The ports that the cluster itself uses, each with a description for error messages."""
     listens = {node.manager_addr.rpartition(":")[2] for node in store.nodes()} - {""}
     control = {DEFAULT_CONTROL_PORT, *(int(port) for port in listens if port.isdigit())}
     data = store.cluster.data_port if store.cluster else DEFAULT_DATA_PORT
@@ -296,7 +284,7 @@ def _reserved_ports(store: StoreView) -> dict[PortKey, str]:
 
 
 def _dynamic_ports(old: Service) -> dict[PortKey, int]:
-    """The numbers that were chosen for a service, by protocol and target."""
+    """The published ports that were allocated for a service, by protocol and target port."""
     return {
         (allocated.protocol or "tcp", allocated.target_port): allocated.published_port
         for requested, allocated in zip(old.spec.ports, old.ports, strict=False)
@@ -317,7 +305,7 @@ def _host_port_owners(store: StoreView, service_id: str) -> dict[PortKey, Servic
 def _conflicting_service(
     store: StoreView, service_id: str, port: PortConfig, on_hosts: Mapping[PortKey, Service]
 ) -> Service | None:
-    """Another service that has this number: on all nodes, or on those of its tasks."""
+    """Another service whose published port conflicts with this one, in ingress or host mode."""
     owner = store.publisher(_key(port))
     if owner is not None and owner.id != service_id:
         return owner
@@ -348,12 +336,12 @@ def _free_ports(store: StoreView, own_ports: set[PortKey], protocol: str) -> Ite
 
 
 def task_attachments(service: Service) -> tuple[Attachment, ...]:
-    """The networks of a new task, no addresses yet."""
+    """The attachments of a new task, which have no addresses yet."""
     return tuple(replace(a, address="") for a in service.attachments)
 
 
 def allocate_task_addresses(store: Store, task: Task) -> tuple[Attachment, ...] | TaskStatus:
-    """A task's attachments with addresses; or, when a network is full, the status that says so."""
+    """Allocate a task's addresses and return its attachments; a pending status if that fails."""
     for attachment in task.attachments:
         if not attachment.address and ingress.is_full(store, attachment.network_id, store.at):
             network = store.network(attachment.network_id)
@@ -365,9 +353,9 @@ def allocate_task_addresses(store: Store, task: Task) -> tuple[Attachment, ...] 
 
 
 def pending_status(store: Store, task: Task, text: str) -> TaskStatus:
-    """The status of a task that cannot be placed yet, and says why."""
+    """The status of a task that cannot be placed yet, with ``text`` as the reason."""
     if task.status.err == text:
-        return task.status  # said once: a new time would wake the scheduler for nothing
+        return task.status  # a new timestamp would wake the scheduler needlessly
     return TaskStatus(
         state=TaskState.PENDING, at=store.at, message="pending task scheduling", err=text
     )

@@ -14,20 +14,20 @@ from swarmlet.state.commands import Refusal
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import Store
 
-#: Attached containers of one node: who has one node must not be able to take all that there is.
+#: The limit on a node's attached containers, so that one node cannot use up all addresses.
 MAX_CONTAINERS: Final = 1000
 
 
 def allocate_attachments(
     store: Store, new: AttachedContainer, old: AttachedContainer | None
 ) -> tuple[Attachment, ...] | Refusal:
-    """All places of a container, those that it has and those that ``new`` asks for."""
+    """The attachments of a container: its existing ones, and the new ones with addresses."""
     refusal = _container_refusal(store, new, old)
     if refusal is not None:
         return refusal
     existing = {a.network_id: a for a in old.attachments} if old else {}
     for attachment in new.attachments:
-        refusal = _refusal(store, attachment, existing.get(attachment.network_id))
+        refusal = _attachment_refusal(store, attachment, existing.get(attachment.network_id))
         if refusal is not None:
             return refusal
     requested = {a.network_id: a for a in new.attachments if a.network_id not in existing}
@@ -41,10 +41,10 @@ def allocate_attachments(
 def _container_refusal(
     store: Store, new: AttachedContainer, old: AttachedContainer | None
 ) -> Refusal | None:
-    """Why a node cannot have this container at all."""
+    """Refuse a container of an unknown node, with a used identifier, or beyond the limit."""
     if store.node(new.node_id) is None or (old is not None and old.node_id != new.node_id):
         return Refusal(NotAllowed.code, f"container {new.name} is not of node {new.node_id}")
-    # Owners of addresses are told apart by their identifiers.
+    # Owners of addresses need distinct identifiers.
     tables = (store.service, store.task, store.node, store.network)
     if any(table(new.id) is not None for table in tables):
         return Refusal(AlreadyExists.code, f"{new.id} is the identifier of something else")
@@ -57,8 +57,10 @@ def _container_refusal(
     return None
 
 
-def _refusal(store: Store, requested: Attachment, existing: Attachment | None) -> Refusal | None:
-    """Why a container cannot be in a network as it asks for."""
+def _attachment_refusal(
+    store: Store, requested: Attachment, existing: Attachment | None
+) -> Refusal | None:
+    """Refuse an attachment that the network does not allow or has no address for."""
     network = store.network(requested.network_id)
     if network is None:
         return Refusal(NotFound.code, f"network {requested.network_id} not found")
@@ -73,11 +75,11 @@ def _refusal(store: Store, requested: Attachment, existing: Attachment | None) -
     if requested.address:
         return _address_refusal(store, network, requested.address)
     full = not store.free_addresses(network.id, store.at)
-    return Refusal(FailedPrecondition.code, _full(store, network)) if full else None
+    return Refusal(FailedPrecondition.code, _full_message(store, network)) if full else None
 
 
 def _address_refusal(store: Store, network: Network, address: str) -> Refusal | None:
-    """Why a container cannot have one address."""
+    """Refuse a requested address that is invalid or in use."""
     if not is_address(address) or not store.is_allocatable(network.id, address):
         return Refusal(
             InvalidInput.code,
@@ -95,7 +97,7 @@ def _address_refusal(store: Store, network: Network, address: str) -> Refusal | 
 
 
 def _describe_owner(store: Store, ident: str) -> str:
-    """Who has an address, in a user's words."""
+    """Name the owner of an address for an error message."""
     service, task, container = store.service(ident), store.task(ident), store.container(ident)
     if service is not None:
         return f"service {service.spec.name}"
@@ -106,8 +108,8 @@ def _describe_owner(store: Store, ident: str) -> str:
     return ident
 
 
-def _full(store: Store, network: Network) -> str:
-    """That a network is full, and which node's containers have most of it."""
+def _full_message(store: Store, network: Network) -> str:
+    """The message that a network is full, with the node whose containers use most addresses."""
     counts = Counter(
         container.node_id
         for owner in store.address_holders(network.id)

@@ -1,10 +1,9 @@
 """The closed set of replicated commands, and their form in the Raft log.
 
-A proposal is one :class:`Batch`: every command in it is applied in order, each with an outcome of
-its own, at one index. Commands carry every identifier and time they need; ``apply`` reads no clock.
-The form is a msgpack array ``[FORMAT, time, [command, ...]]``; each command is tagged by name.
-A member that meets a newer format stops instead of guessing. So none is written before all members
-read it (:mod:`.formats`, docs/checklists/replicated-command.md).
+A proposal is one :class:`Batch`: its commands are applied in order at one index, each with its own
+outcome. Commands carry every identifier and time that they need; ``apply`` reads no clock. The
+encoding is the msgpack array ``[format, time, [command, ...]]``. A manager that meets a newer
+format stops, so a format is written only once all managers read it (:mod:`.formats`).
 """
 
 from functools import reduce
@@ -45,10 +44,10 @@ FORMAT: Final = formats.V0_3
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, tag=True):
-    """Base of all replicated commands.
+    """Base of all replicated commands. The log stores the names of their classes and fields.
 
-    ``expect`` is the version of the object that the decision was made on: 0 means that it must not
-    exist yet. A command whose object has moved on is refused and changes nothing.
+    ``expect`` is the version of the object on which the decision was made; 0 means that it must not
+    exist yet. If the object has another version, the command is refused and changes nothing.
     """
 
 
@@ -60,20 +59,20 @@ class PutCluster(Command, frozen=True, kw_only=True):
 
 
 class BeginEpoch(Command, frozen=True, kw_only=True):
-    """Name a leadership (:mod:`swarmlet.model.lineage`). Only its own leader proposes it."""
+    """Record a new leadership (:mod:`swarmlet.model.lineage`). Only that leader proposes it."""
 
     epoch: Epoch
 
 
 class PutNode(Command, frozen=True, kw_only=True):
-    """Create a node or replace what operators decide about it (spec, role, manager address)."""
+    """Create a node, or replace it to change its spec, role or manager address."""
 
     node: Node
     expect: int
 
 
 class NodeChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """What was learned of one node; None leaves a field as it is."""
+    """New observations of one node; None leaves a field unchanged."""
 
     id: str
     status: NodeStatus | None = None
@@ -83,13 +82,13 @@ class NodeChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
 
 
 class ChangeNodes(Command, frozen=True, kw_only=True):
-    """Record what the leader observed of nodes. A node that is gone is skipped."""
+    """Record the leader's observations of nodes. A removed node is skipped."""
 
     changes: tuple[NodeChange, ...]
 
 
 class DeleteNode(Command, frozen=True, kw_only=True):
-    """Forget a node; its tasks are ORPHANED."""
+    """Remove a node; its tasks that have not ended become ORPHANED."""
 
     id: str
     expect: int
@@ -98,11 +97,10 @@ class DeleteNode(Command, frozen=True, kw_only=True):
 class PutService(Command, frozen=True, kw_only=True):
     """Create a service or replace its spec. Its name must be free.
 
-    With an author the change is remembered. A log from before authors were named leaves no trace:
-    a manager that began from a later snapshot would not have it. ``reason``: see
-    :class:`~swarmlet.model.objects.Revision`. ``deployment`` identifies the deployment of its stack
-    that the write belongs to. With ``keeps_execution`` a job does not run again, and has the
-    ``job_status`` that is given.
+    Only a change with an ``author`` enters the service's history: old logs have no authors, and all
+    managers must hold the same history. ``reason``: see :class:`~swarmlet.model.objects.Revision`.
+    ``deployment`` identifies the stack deployment that the write belongs to. With
+    ``keeps_execution`` a job does not run again, and gets the given ``job_status``.
     """
 
     service: Service
@@ -114,7 +112,7 @@ class PutService(Command, frozen=True, kw_only=True):
 
 
 class SetUpdateStatus(Command, frozen=True, kw_only=True):
-    """Record where an update stands; refused when the service changed meanwhile."""
+    """Record the progress of an update; refused if the service has changed meanwhile."""
 
     id: str
     expect: int
@@ -122,9 +120,10 @@ class SetUpdateStatus(Command, frozen=True, kw_only=True):
 
 
 class ScaleService(Command, frozen=True, kw_only=True):
-    """Record a decision of the autoscaler (format 6); refused when the service changed meanwhile.
+    """Record a decision of the autoscaler (format 6); refused if the service has changed.
 
-    It is no update: the previous spec and the version that clients see stay, and it is no revision.
+    This is not an update: it keeps the previous spec and the version that clients see, and adds no
+    revision to the history.
     """
 
     id: str
@@ -134,7 +133,7 @@ class ScaleService(Command, frozen=True, kw_only=True):
 
 
 class DeleteService(Command, frozen=True, kw_only=True):
-    """Remove a service; its tasks are asked to go, by the reaper if they are many."""
+    """Remove a service and mark its tasks for removal; the reaper marks them if they are many."""
 
     id: str
     author: Author | None = None
@@ -146,7 +145,7 @@ formats.SINCE[DeleteService] = {"author": formats.V0_3, "deployment": formats.V0
 
 
 class BeginDeployment(Command, frozen=True, kw_only=True):
-    """Add a version to the history of a stack, and end the one before it. Since format 7.
+    """Add a deployment to a stack's history, and end the previous one. Since format 7.
 
     ``expect`` is the version of the newest deployment; None accepts any.
     """
@@ -157,9 +156,9 @@ class BeginDeployment(Command, frozen=True, kw_only=True):
 
 
 class SetDeploymentState(Command, frozen=True, kw_only=True):
-    """Record how far the newest deployment of a stack is. The failure of an atomic one is final.
+    """Set the state of a stack's newest deployment. The failure of an atomic one is final.
 
-    A success that changed nothing after another success leaves the history.
+    A deployment that succeeds without changes after another success is dropped from the history.
     """
 
     stack: str
@@ -170,7 +169,7 @@ class SetDeploymentState(Command, frozen=True, kw_only=True):
 
 
 class DeleteDeployments(Command, frozen=True, kw_only=True):
-    """Forget the history of a stack. ``expect``: see :class:`BeginDeployment`."""
+    """Delete the history of a stack. ``expect``: see :class:`BeginDeployment`."""
 
     stack: str
     expect: int | None = None
@@ -188,7 +187,7 @@ class PutNetwork(Command, frozen=True, kw_only=True):
 
 
 class DeleteNetwork(Command, frozen=True, kw_only=True):
-    """Remove a network that nobody uses."""
+    """Remove a network; refused while it is in use."""
 
     id: str
 
@@ -201,7 +200,7 @@ class PutSecret(Command, frozen=True, kw_only=True):
 
 
 class DeleteSecret(Command, frozen=True, kw_only=True):
-    """Remove a secret that no service names."""
+    """Remove a secret; refused while a service refers to it."""
 
     id: str
 
@@ -214,13 +213,13 @@ class PutConfig(Command, frozen=True, kw_only=True):
 
 
 class DeleteConfig(Command, frozen=True, kw_only=True):
-    """Remove a config that no service names."""
+    """Remove a config; refused while a service refers to it."""
 
     id: str
 
 
 class NewTask(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """A task to create. Its spec is the service's, so not sent; ``node_id`` for global ones."""
+    """A task to create with its service's spec. Only global services set ``node_id``."""
 
     id: str
     slot: int = 0
@@ -230,23 +229,23 @@ class NewTask(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults
 
 
 class CreateTasks(Command, frozen=True, kw_only=True):
-    """Create tasks of one service; refused as a whole when its template is not ``spec_version``.
+    """Create tasks of one service; refused as a whole unless it has this ``spec_version``.
 
-    During a release, that may also be the stable version.
+    The version may also be the fallback of a paused update, or the stable one of a canary release.
     """
 
     service_id: str
     spec_version: int
     tasks: tuple[NewTask, ...]
-    #: The run of a scheduled job that they belong to.
+    #: The number of the scheduled job's run that the tasks belong to.
     run: int | None = None
 
 
-formats.SINCE[CreateTasks] = {"run": formats.V0_2}  # that module cannot import this one
+formats.SINCE[CreateTasks] = {"run": formats.V0_2}
 
 
 class UpdateSchedule(Command, frozen=True, kw_only=True):
-    """Set the cursor of a scheduled job, and add or replace runs. Without a cursor, forget all.
+    """Set a scheduled job's cursor, and add or replace runs. No cursor deletes its status.
 
     ``expect`` is the version of its :class:`~swarmlet.model.job_runs.ScheduleStatus`.
     """
@@ -258,10 +257,10 @@ class UpdateSchedule(Command, frozen=True, kw_only=True):
 
 
 class TaskChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """What a manager decides about one task; None leaves a field as it is.
+    """A manager's decision about one task; None leaves a field unchanged.
 
-    Desired states and statuses only grow, and a task is assigned once, so a late command does no
-    harm: what no longer fits is skipped.
+    Desired states and statuses only advance, and a task is assigned once, so a late command does no
+    harm: outdated fields are skipped.
     """
 
     id: str
@@ -278,7 +277,7 @@ class ChangeTasks(Command, frozen=True, kw_only=True):
 
 
 class TaskAnnotation(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """What placement notes on one task; None leaves a field as it is, an empty value clears it."""
+    """New placement data of one task; None leaves a field unchanged, an empty value clears it."""
 
     id: str
     eviction: Eviction | None = None
@@ -297,39 +296,39 @@ class AnnotateTasks(Command, frozen=True, kw_only=True):
 
 
 class TaskReport(msgspec.Struct, frozen=True, gc=False):
-    """What an agent observed of one task."""
+    """The status of one task, as its agent observed it."""
 
     id: str
     status: TaskStatus
 
 
 class ReportTasks(Command, frozen=True, kw_only=True):
-    """Statuses from one node; a report about a task of another node is skipped."""
+    """Record task statuses from one node; a report about another node's task is skipped."""
 
     node_id: str
     reports: tuple[TaskReport, ...]
 
 
 class DeleteTasks(Command, frozen=True, kw_only=True):
-    """Forget tasks that ended or whose node is gone."""
+    """Delete tasks that have ended or whose node is gone."""
 
     ids: tuple[str, ...]
 
 
 class AttachContainer(Command, frozen=True, kw_only=True):
-    """Give a plain container places in attachable networks, beside those that it has.
+    """Attach a plain container to attachable networks, in addition to its current ones.
 
-    An attachment may name its address. A command that is repeated changes nothing; one that comes
-    too late leaves a container that its node does not have: nodes look for those, and detach them.
+    An attachment may request an address. A repeated command changes nothing. A late one records a
+    container that its node no longer has; the node detects that, and detaches the container.
     """
 
     container: AttachedContainer
 
 
 class DetachContainers(Command, frozen=True, kw_only=True):
-    """Take containers of a node out of one network, or of all ("").
+    """Detach containers of a node from one network, or from all if ``network_id`` is "".
 
-    One that is left without a network is forgotten; one of another node is skipped.
+    A container without any network is deleted; a container of another node is skipped.
     """
 
     node_id: str
@@ -338,7 +337,7 @@ class DetachContainers(Command, frozen=True, kw_only=True):
 
 
 class ContainerReport(msgspec.Struct, frozen=True, gc=False):
-    """What a node's engine shows of an attached container."""
+    """The state of an attached container in its node's engine."""
 
     id: str
     container_id: str
@@ -347,9 +346,9 @@ class ContainerReport(msgspec.Struct, frozen=True, gc=False):
 
 
 class ReportContainers(Command, frozen=True, kw_only=True):
-    """Observations from one node; one about a container of another node is skipped.
+    """Record the states of a node's attached containers; those of other nodes are skipped.
 
-    A late one is put right by the node, which compares what it said with what it is told.
+    The node corrects a late report: it compares its containers with the records that it receives.
     """
 
     node_id: str
@@ -359,14 +358,14 @@ class ReportContainers(Command, frozen=True, kw_only=True):
 class PutImage(Command, frozen=True, kw_only=True):
     """Add an image, or add tags and holders to it. The last push of a tag wins.
 
-    A cached image takes no tag from one that was pushed.
+    A cached image never takes a tag from a pushed one.
     """
 
     image: StoredImage
 
 
 class ImageChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """A change of one image. It is skipped if ``expect`` is given and the image has moved on."""
+    """A change of one image. It is skipped if ``expect`` is set and is not the image's version."""
 
     id: str
     expect: int | None = None
@@ -383,16 +382,16 @@ class ChangeImages(Command, frozen=True, kw_only=True):
 
 
 class DeleteImages(Command, frozen=True, kw_only=True):
-    """Forget images, except those that were pushed or deployed after the index ``decided_at``."""
+    """Delete images, except those that were pushed or deployed after the index ``decided_at``."""
 
     ids: tuple[str, ...]
     decided_at: int
 
 
 class ReplaceVolumeGroups(Command, frozen=True, kw_only=True):
-    """Replace the groups in ``expect`` (versions by identifier); other names must be free.
+    """Replace the volume groups in ``expect`` (versions by identifier) with ``groups``.
 
-    The services that use the volumes get the ``event``.
+    No other group may contain their volumes. Services that use the volumes get the ``event``.
     """
 
     expect: dict[str, int]
@@ -408,7 +407,7 @@ else:  # decoding needs the union of all commands above
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One proposal. ``at`` is the proposer's wall clock: the time that written objects carry."""
+    """One proposal. ``at`` is the proposer's wall clock, and the timestamp of written objects."""
 
     format: int
     at: Instant
@@ -422,7 +421,7 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     message: str
 
 
-#: One outcome a command, in order: None for done.
+#: The result of one command: None if it was applied.
 Outcome = Refusal | None
 
 #: The refusal of a command that was decided on an outdated state.
@@ -458,10 +457,10 @@ def decode(data: bytes) -> Batch:
 
 
 def encode_outcomes(outcomes: list[Outcome]) -> bytes:
-    """Encode what became of each command of a batch."""
+    """Encode the outcome of each command of a batch."""
     return _encoder.encode(outcomes)
 
 
 def decode_outcomes(data: bytes) -> tuple[Outcome, ...]:
-    """Decode :func:`encode_outcomes`."""
+    """Decode the outcome of each command of a batch."""
     return _outcome_decoder.decode(data)

@@ -35,13 +35,13 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.store import Store, StoreView, applies
 
-#: Versions that are kept of each stack, and bytes of their specs. The last two always stay.
+#: How many versions of a stack are kept, and how many bytes of specs. The last two always stay.
 KEPT: Final = 20
 SPEC_BYTES: Final = 2 * 1024 * 1024
-#: Atomic deployments that failed, and their rollbacks, count only towards this number.
+#: The limit on all entries, including failed atomic deployments and their rollbacks.
 MAX_ENTRIES: Final = 100
 
-#: Unannounced writes of one client process are one deployment if they follow within this time.
+#: Writes of one client process outside a deployment form one if they follow within this time.
 SAME_DEPLOYMENT: Final = 30 * SECOND
 
 _UNFINISHED_UPDATES: Final = frozenset({UpdateState.UPDATING, UpdateState.PAUSED})
@@ -69,11 +69,13 @@ def earlier_networks(view: StoreView) -> set[str]:
     """Identifiers of the networks that a rollback of a stack which has services may need."""
     stacks = {stack_of(service.spec) for service in view.services()} if view.deployments else ()
     later = (deployment for stack in stacks for deployment in view.deployments.get(stack, ())[1:])
-    return {ident for each in later for c in each.changes.values() for ident in c.networks}
+    return {
+        ident for deployment in later for c in deployment.changes.values() for ident in c.networks
+    }
 
 
 def is_removed(view: StoreView, stack: str) -> bool:
-    """Whether a client has removed all services of a stack, whose history is still there."""
+    """Whether a client has removed all services of a stack that still has a history."""
     last = latest(view, stack)
     return last is not None and last.inferred and not any(stack_services(view, stack))
 
@@ -105,7 +107,7 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
     earlier = store.deployments[command.stack][:-1]
     is_repetition = earlier and earlier[-1].state is DeploymentState.SUCCEEDED
     if new.state is DeploymentState.SUCCEEDED and is_repetition and not new.has_changes:
-        _put(store, command.stack, earlier)  # a pipeline must not push real versions out
+        _put(store, command.stack, earlier)  # repeated deployments must not push out real versions
     else:
         _replace_latest(store, command.stack, new)
     if new.state is DeploymentState.FAILED and last.state is not DeploymentState.FAILED:
@@ -130,10 +132,10 @@ def _announce_failure(store: Store, stack: str, deployment: Deployment) -> None:
 
 
 def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed: bool) -> None:
-    """Add a deployment, and end the one before it. ``existed``: the stack has services already."""
+    """Add a deployment, and end the previous one. ``existed``: the stack has services already."""
     history = list(store.deployments.get(stack, ()))
     if history and history[-1].inferred and not existed:
-        history = []  # that stack was removed, and this one only has its name
+        history = []  # that stack was removed; this is a new one of the same name
     elif not history and existed:
         history.append(Deployment(id="", number=1, state=DeploymentState.UNRECORDED))
     elif history and history[-1].state.is_open:
@@ -146,7 +148,7 @@ def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed:
 
 
 def _newest(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
-    """The deployments that stay beside a new one. A rollback needs all that it undoes."""
+    """The deployments to keep when one is added, including all that its rollback undoes."""
     kept, size, versions = 2, 0, 0
     for count, deployment in enumerate(reversed(history), 1):
         size += sum(len(c.before) + len(c.after) for c in deployment.changes.values())
@@ -172,7 +174,7 @@ def _put(store: Store, stack: str, history: tuple[Deployment, ...]) -> None:
 
 
 def write_refusal(store: Store, command: PutService | DeleteService) -> Refusal | None:
-    """Refuse the late write of a deployment, if it or a later one is atomic or a rollback.
+    """Refuse a write of an ended deployment, if it or a later one is atomic or a rollback.
 
     Two ordinary deployments may overlap, as in Docker.
     """
@@ -207,7 +209,7 @@ def record_write(
 def _record_unannounced(
     store: Store, stack: str, author: Author, old: Service | None, new: ServiceSpec | None
 ) -> None:
-    """A write that belongs to no announced deployment starts a version, or joins that client's."""
+    """Record a write outside a deployment: infer a new one, or extend the client's last one."""
     last, name = latest(store, stack), _name(old, new)
     if old and new and is_same_version(old.spec, new):
         return

@@ -4,7 +4,8 @@ An event follows from an object before and after a log entry (moby, daemon/event
 managers report the same event with the same time.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
+from itertools import chain
 from typing import Final, TypeAlias
 
 import msgspec
@@ -21,12 +22,12 @@ _KINDS: Final[Mapping[type[EventSubject], str]] = {
     Config: "config",
 }
 
-#: An attribute as it was and as it is; "" for one that was not there.
+#: Each attribute's name, old value and new value; "" if it had no value.
 _Pairs: TypeAlias = Iterable[tuple[str, str, str]]
 
 
 class ClusterEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that happened to an object: its ``action`` is create, update or remove."""
+    """An event of a cluster object: its ``action`` is create, update or remove."""
 
     kind: str
     action: str
@@ -38,7 +39,7 @@ class ClusterEvent(msgspec.Struct, frozen=True, kw_only=True):
 def object_event(
     before: EventSubject | None, after: EventSubject | None, timestamp: Instant
 ) -> ClusterEvent:
-    """The event of an object that was written or removed, one of the two not being there."""
+    """The event of an object's creation (no ``before``), update, or removal (no ``after``)."""
     subject = after or before
     assert subject is not None
     action = "update" if before and after else "create" if after else "remove"
@@ -103,7 +104,7 @@ def _service_attributes(before: Service, after: Service) -> _Pairs:
 
 
 def _changed_attributes(pairs: _Pairs) -> dict[str, str]:
-    """Only what differs is told; what was not there has no old value."""
+    """The event attributes ``NAME.old`` and ``NAME.new`` of changed values, unless empty."""
     return {
         f"{name}.{age}": str(value)
         for name, old, new in pairs
@@ -114,7 +115,7 @@ def _changed_attributes(pairs: _Pairs) -> dict[str, str]:
 
 
 def leader_event(node: Node, timestamp: Instant, *, leads: bool) -> ClusterEvent:
-    """The event of a manager that begins or ceases to lead, which no object says."""
+    """The event of a manager that gains or loses the leadership, which no stored object shows."""
     changes = {"leader.old": str(not leads).lower(), "leader.new": str(leads).lower()}
     attributes = {"name": _name(node), **changes}
     return ClusterEvent(
@@ -123,9 +124,9 @@ def leader_event(node: Node, timestamp: Instant, *, leads: bool) -> ClusterEvent
 
 
 def events_between(old: StoreView, new: StoreView) -> list[ClusterEvent]:
-    """What happened while a replica was replaced by a newer one: of each object the sum, by time.
+    """The events for a state that was replaced by a snapshot: one for each changed object.
 
-    When something was removed is not known: last.
+    They are sorted by time. Removals come last, because their times are unknown.
     """
     before, after = _subjects(old), _subjects(new)
     written = [
@@ -146,11 +147,7 @@ def events_between(old: StoreView, new: StoreView) -> list[ClusterEvent]:
 
 
 def _subjects(view: StoreView) -> dict[str, EventSubject]:
-    def all_subjects() -> Iterator[EventSubject]:
-        yield from view.nodes()
-        yield from view.services()
-        yield from view.networks()
-        yield from view.secrets.all()
-        yield from view.configs.all()
-
-    return {subject.id: subject for subject in all_subjects()}
+    subjects: Iterable[EventSubject] = chain(
+        view.nodes(), view.services(), view.networks(), view.secrets.all(), view.configs.all()
+    )
+    return {subject.id: subject for subject in subjects}

@@ -1,7 +1,7 @@
-"""In which format a cluster writes its log, while its managers run different releases.
+"""The formats of the log, and which one a cluster writes while its managers' versions differ.
 
-The managers write the highest format that all of them read, and never again a lower one than the
-log holds. So at any moment all of them hold the same bytes, in whatever order they are upgraded.
+The managers write the highest format that all of them read, and never a lower one than the log
+holds. So all of them always hold the same bytes, in whatever order they are upgraded.
 """
 
 from collections.abc import Iterable, Mapping
@@ -39,7 +39,7 @@ V0_2: Final = 6
 #: operation, and only one group at a time uses a backup repository.
 V0_3: Final = 7
 
-#: Fields of stored objects that are not in the first release: the format that each came with.
+#: The format that added each field of a stored object, if that is not the first format.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     Author: {"process": V0_3},
     JobStatus: {"is_stopped": V0_3},
@@ -80,18 +80,18 @@ _fields: Final = cache(msgspec.structs.fields)
 
 
 def common_format(nodes: Iterable[Node], reads: Mapping[str, int]) -> int:
-    """The highest format that all managers read, by what those that are connected say.
+    """The highest format that all managers read; ``reads`` has the formats of connected nodes.
 
-    One that is away may come back with any release that could read the log when it left.
+    A disconnected manager counts as the first format: it may return with an older version.
     """
     managers = [node.id for node in nodes if Role.MANAGER in (node.spec.role, node.role)]
     return min((reads.get(ident, FIRST) for ident in managers), default=FIRST)
 
 
 def downgrade(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever commands hold
-    """A value without the fields that a format does not know.
+    """A copy of a value in which fields newer than format ``level`` have their defaults.
 
-    Older managers skip them when they read a command; newer ones must not store them either.
+    Older managers skip these fields when they read a command, so newer ones must not store them.
     """
     if isinstance(value, tuple):
         return tuple(downgrade(element, level) for element in value)
@@ -108,7 +108,7 @@ def downgrade(value: Any, level: int) -> Any:  # noqa: ANN401 - whatever command
 
 
 def dropped_fields(value: Any, level: int) -> list[str]:  # noqa: ANN401 - whatever commands hold
-    """The fields, as the API spells them, that :func:`downgrade` would take out of a value."""
+    """The API names of the fields that :func:`downgrade` would reset in a value."""
     if isinstance(value, tuple):
         return [name for element in value for name in dropped_fields(element, level)]
     if not isinstance(value, msgspec.Struct):

@@ -1,8 +1,8 @@
 """The replicated state machine: ``apply`` one batch of commands to the store.
 
 Deterministic and total: no clock, no randomness, no I/O, and no exception for any command that
-decodes; what does not fit is refused with a reason, and changes nothing. Every replica that applied
-the same log holds the same bytes (tests/property).
+decodes. An invalid command is refused with a reason, and changes nothing. Every replica that
+applied the same log holds the same bytes (tests/property).
 """
 
 from collections.abc import Iterable
@@ -40,7 +40,7 @@ from swarmlet.state import (
     secrets,
     volumes,
 )
-from swarmlet.state import attachments as state_attachments
+from swarmlet.state.attachments import allocate_attachments
 from swarmlet.state.commands import STALE, Batch, NewTask, Outcome, Refusal, TaskChange
 from swarmlet.state.placement import JobSlots
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
@@ -50,14 +50,14 @@ _N = TypeVar("_N", Secret, Config)
 _O = TypeVar("_O", Task, AttachedContainer)
 
 
-#: If a removed service has more tasks, the reaper asks them to go, in batches. Part of format 6.
+#: If a removed service has more tasks than this, the reaper removes them. Part of format 6.
 REMOVED_AT_ONCE: Final = 500
 
 
 def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
     """Apply the commands of one log entry in order. Returns an outcome for each.
 
-    They mean what they mean in the entry's format, whatever is written by now.
+    The rules are those of the entry's format, even if the cluster writes a newer one by now.
     """
     store.index, store.at, store.effective_format = index, batch.at, batch.format
     if batch.format > store.format:  # features of services may have waited for it
@@ -74,14 +74,14 @@ def _metadata(store: Store, old: StoreObject | None, now: Instant) -> dict[str, 
     return {"version": store.index, "created_at": created, "updated_at": now}
 
 
-def _fits(old: StoreObject | None, expect: int) -> bool:
+def _has_version(old: StoreObject | None, expect: int) -> bool:
     return (0 if old is None else old.version) == expect
 
 
 @applies
 def _put_cluster(store: Store, command: commands.PutCluster, now: Instant) -> Outcome:
     old = store.cluster
-    if not _fits(old, command.expect):
+    if not _has_version(old, command.expect):
         return STALE
     store.put_cluster(replace(command.cluster, **_metadata(store, old, now)))
     return None
@@ -98,7 +98,7 @@ def _begin_epoch(store: Store, command: commands.BeginEpoch, _now: Instant) -> O
 @applies
 def _put_node(store: Store, command: commands.PutNode, now: Instant) -> Outcome:
     old = store.node(command.node.id)
-    if not _fits(old, command.expect):
+    if not _has_version(old, command.expect):
         return STALE
     fields = _metadata(store, old, now)
     fields["number"] = old.number if old is not None else allocator.free_node_number(store)
@@ -117,7 +117,7 @@ def _change_nodes(store: Store, command: commands.ChangeNodes, now: Instant) -> 
             for name in ("status", "description", "role", "manager_addr")
             if (value := getattr(change, name)) is not None and value != getattr(old, name)
         }
-        if fields:  # a version that grows for nothing would fail an operator's update
+        if fields:  # a needless new version would fail an operator's update
             store.put_node(replace(old, **fields, version=store.index, updated_at=now))
 
 
@@ -126,22 +126,22 @@ def _delete_node(store: Store, command: commands.DeleteNode, now: Instant) -> Ou
     old = store.node(command.id)
     if old is None:
         return Refusal(NotFound.code, f"node {command.id} not found")
-    if not _fits(old, command.expect):
+    if not _has_version(old, command.expect):
         return STALE
     store.delete_node(command.id)
     orphaned = TaskStatus(state=TaskState.ORPHANED, at=now, message="its node was removed")
     for task in _replay_order(store, store.tasks_on_node(command.id)):
-        if not task.status.state.ended:  # what ended before keeps its reason
-            _set(store, task, now, status=_forward(task.status, orphaned))
+        if not task.status.state.ended:  # a task that has ended keeps its reason
+            _update_task(store, task, now, status=_advance_status(task.status, orphaned))
     for container in _replay_order(store, store.containers_on_node(command.id)):
         store.delete_container(container.id)
     return None
 
 
 def _replay_order(store: Store, objects: Iterable[_O]) -> list[_O]:
-    """Objects in the same order on all members: they give addresses back, which rest in that order.
+    """Sort objects, so that all managers release their addresses in the same order.
 
-    Up to format 5 it was that of the index, which is another one after a snapshot.
+    Format 5 used the order of the index, which differs after a snapshot is restored.
     """
     return (
         sorted(objects, key=lambda obj: obj.id)
@@ -154,7 +154,7 @@ def _replay_order(store: Store, objects: Iterable[_O]) -> list[_O]:
 def _put_service(store: Store, command: commands.PutService, now: Instant) -> Outcome:
     new = command.service
     old = store.service(new.id)
-    if not _fits(old, command.expect):
+    if not _has_version(old, command.expect):
         return STALE
     renamed = old is None or old.spec.name != new.spec.name
     name_taken = (
@@ -197,10 +197,10 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
 
 
 def _stop_abandoned_canaries(store: Store, old: Service, new: Service, now: Instant) -> None:
-    """They stop with their release: as ordinary tasks they would get a full share of traffic."""
+    """Stop the canaries of an abandoned release, which would get a full share of the traffic."""
     if old.release and not (new.release and new.release.canary_version):
         for task in _replay_order(store, filter(old.is_canary, store.active_tasks(old.id))):
-            _set(store, task, now, desired=TaskState.SHUTDOWN)
+            _update_task(store, task, now, desired=TaskState.SHUTDOWN)
 
 
 def _announce_release(store: Store, old: Service, new: Service) -> None:
@@ -212,7 +212,7 @@ def _announce_release(store: Store, old: Service, new: Service) -> None:
 def _execution(
     new: Service, old: Service | None, now: Instant, *, starts_update: bool
 ) -> JobStatus | None:
-    """The execution of a job after a write: each version of its tasks is one."""
+    """The status of a job after a write: each new version of its tasks starts an execution."""
     if not new.spec.is_job:
         return None
     before = None if old is None else old.job_status
@@ -224,7 +224,7 @@ def _execution(
 def _restarts(store: Store, old: Service, new: Service) -> bool:
     """Whether a service's tasks must be replaced: template, networks or published ports differ.
 
-    A job runs again; up to format 5 only if anything but its labels differed.
+    For a job: whether it runs again. In format 5 it does if anything but its labels differs.
     """
     if new.spec.is_job:
         if store.effective_format >= formats.V0_2:
@@ -234,12 +234,12 @@ def _restarts(store: Store, old: Service, new: Service) -> bool:
 
 
 def _was_cut_short(store: Store, job: Service) -> bool:
-    """Whether a job was stopped, and has not completed all the same."""
+    """Whether a job was stopped before it completed."""
     return job.is_stopped and not placement.has_completed(store, job)
 
 
 def _starts_update(old: Service, new: Service) -> bool:
-    """Whether an update or a rollback begins, if only to go on with one that was paused."""
+    """Whether an update or a rollback begins, or a paused one resumes."""
     before, after = old.update_status, new.update_status
     if after is None or not after.state.in_progress:
         return False
@@ -249,7 +249,7 @@ def _starts_update(old: Service, new: Service) -> bool:
 @applies
 def _set_update_status(store: Store, command: commands.SetUpdateStatus, now: Instant) -> Outcome:
     old = store.service(command.id)
-    if old is None or not _fits(old, command.expect):
+    if old is None or not _has_version(old, command.expect):
         return STALE
     new = replace(old, update_status=command.update_status, version=store.index, updated_at=now)
     store.put_service(new)
@@ -260,7 +260,12 @@ def _set_update_status(store: Store, command: commands.SetUpdateStatus, now: Ins
 @applies
 def _scale_service(store: Store, command: commands.ScaleService, now: Instant) -> Outcome:
     old, status = store.service(command.id), command.status
-    if old is None or not _fits(old, command.expect) or old.spec.is_global or old.spec.is_job:
+    if (
+        old is None
+        or not _has_version(old, command.expect)
+        or old.spec.is_global
+        or old.spec.is_job
+    ):
         return STALE
     spec = old.spec.with_replicas(command.replicas)
     new = replace(old, spec=spec, scaling=status, version=store.index, updated_at=now)
@@ -289,7 +294,7 @@ def _delete_service(store: Store, command: commands.DeleteService, now: Instant)
         if len(tasks) > REMOVED_AT_ONCE:
             return None
     for task in list(tasks):
-        _set(store, task, now, desired=TaskState.REMOVE)
+        _update_task(store, task, now, desired=TaskState.REMOVE)
     return None
 
 
@@ -327,9 +332,9 @@ def _put_config(store: Store, command: commands.PutConfig, now: Instant) -> Outc
 def _put_named(
     store: Store, kind: str, table: NamedTable[_N], new: _N, expect: int, now: Instant
 ) -> Outcome:
-    """Of one that is there only the labels change."""
+    """Create or update a secret or a config. An update changes only the labels."""
     old = table.get(new.id)
-    if not _fits(old, expect):
+    if not _has_version(old, expect):
         return STALE
     name_taken = table.names.conflict(new.spec.name, store.effective_format) if old is None else ""
     if name_taken:
@@ -382,10 +387,10 @@ def _create_tasks(store: Store, command: commands.CreateTasks, now: Instant) -> 
     spec = service.spec.template  # one object for all tasks
     slots = JobSlots(store, service) if service.spec.is_job else None
     for new in command.tasks:
-        lost = new.node_id and store.node(new.node_id) is None
-        if store.task(new.id) is not None or lost:
+        is_node_gone = new.node_id and store.node(new.node_id) is None
+        if store.task(new.id) is not None or is_node_gone:
             continue
-        task = _finalize(_task_of(store, service, spec, new, now), now)
+        task = _finalize(_new_task(store, service, spec, new, now), now)
         if command.run is not None:
             task = replace(task, job_iteration=command.run)
             if not schedules.run_accepts(store, task):
@@ -398,7 +403,7 @@ def _create_tasks(store: Store, command: commands.CreateTasks, now: Instant) -> 
     return None
 
 
-def _task_of(store: Store, service: Service, spec: TaskSpec, new: NewTask, now: Instant) -> Task:
+def _new_task(store: Store, service: Service, spec: TaskSpec, new: NewTask, now: Instant) -> Task:
     return Task(
         id=new.id,
         version=store.index,
@@ -424,11 +429,11 @@ def _change_tasks(store: Store, command: commands.ChangeTasks, now: Instant) -> 
     for change in command.changes:
         task = store.task(change.id)
         if task is not None:
-            _set(store, task, now, **_applicable_fields(store, task, change))
+            _update_task(store, task, now, **_applicable_fields(store, task, change))
 
 
 def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str, Any]:
-    """The fields of a decision that still fit the task."""
+    """The fields of a task change that are not outdated."""
     fields: dict[str, Any] = {}
     if change.desired is not None and change.desired > task.desired:
         fields["desired"] = change.desired
@@ -444,7 +449,7 @@ def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str
             reason = refusal or placement.NONE_LEFT
             return {**fields, "status": allocator.pending_status(store, task, reason)}
         attachments = allocator.allocate_task_addresses(store, task)
-        if isinstance(attachments, TaskStatus):  # it waits, and says for what
+        if isinstance(attachments, TaskStatus):  # the task stays pending, with the reason
             return {**fields, "status": attachments}
         volumes.bind(store, task, change.node_id)
         fields |= {
@@ -453,12 +458,12 @@ def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str
             "generic_resources": claimed,
         }
     if status is not None and (status.state < TaskState.ASSIGNED or change.node_id or task.node_id):
-        fields["status"] = _forward(task.status, status)
+        fields["status"] = _advance_status(task.status, status)
     return fields
 
 
 def _may_place(store: Store, task: Task, node_id: str) -> bool:
-    """A task is placed once, while somebody wants it, and on a node that exists."""
+    """Whether a task is active and on no other node, and the node exists."""
     return task.node_id in {"", node_id} and task.is_active and store.node(node_id) is not None
 
 
@@ -466,20 +471,20 @@ def _may_place(store: Store, task: Task, node_id: str) -> bool:
 def _annotate_tasks(store: Store, command: commands.AnnotateTasks, now: Instant) -> Outcome:
     if store.effective_format < formats.V0_2:
         return STALE
-    for note in command.annotations:
-        task = store.task(note.id)
+    for annotation in command.annotations:
+        task = store.task(annotation.id)
         if task is None:
             continue
         fields: dict[str, Any] = {}
         revision = task.eviction.revision if task.eviction else 0
-        if note.eviction is not None and note.eviction.revision == revision:
-            fields["eviction"] = replace(note.eviction, revision=revision + 1, at=now)
-            _announce_eviction(store, task, note.eviction)
-        if note.nominated_node is not None:
-            fields["nominated_node"] = note.nominated_node
-        if note.usage is not None:
-            fields["usage"] = None if note.usage == Resources() else note.usage
-        _set(store, task, now, **fields)
+        if annotation.eviction is not None and annotation.eviction.revision == revision:
+            fields["eviction"] = replace(annotation.eviction, revision=revision + 1, at=now)
+            _announce_eviction(store, task, annotation.eviction)
+        if annotation.nominated_node is not None:
+            fields["nominated_node"] = annotation.nominated_node
+        if annotation.usage is not None:
+            fields["usage"] = None if annotation.usage == Resources() else annotation.usage
+        _update_task(store, task, now, **fields)
     return None
 
 
@@ -497,9 +502,11 @@ def _report_tasks(store: Store, command: commands.ReportTasks, now: Instant) -> 
         if task is None or task.node_id != command.node_id:
             continue
         # A node's clock may run ahead; restart windows count in the managers' time.
-        status = _forward(task.status, replace(report.status, at=min(report.status.at, now)))
+        status = _advance_status(task.status, replace(report.status, at=min(report.status.at, now)))
         in_time = status != task.status and task.late_at > now
-        _set(store, task, now, status=status, late_at=Instant(0) if in_time else task.late_at)
+        _update_task(
+            store, task, now, status=status, late_at=Instant(0) if in_time else task.late_at
+        )
 
 
 @applies
@@ -513,7 +520,7 @@ def _delete_tasks(store: Store, command: commands.DeleteTasks, _now: Instant) ->
 def _attach_container(store: Store, command: commands.AttachContainer, now: Instant) -> Outcome:
     new = command.container
     old = store.container(new.id)
-    attachments = state_attachments.allocate_attachments(store, new, old)
+    attachments = allocate_attachments(store, new, old)
     if isinstance(attachments, Refusal):
         return attachments
     if old is None or attachments != old.attachments:
@@ -552,10 +559,10 @@ def _report_containers(store: Store, command: commands.ReportContainers, now: In
             store.put_container(replace(new, version=store.index, updated_at=now))
 
 
-def _forward(old: TaskStatus, new: TaskStatus) -> TaskStatus:
-    """The later of two statuses: states only grow; in one state the newer report counts.
+def _advance_status(old: TaskStatus, new: TaskStatus) -> TaskStatus:
+    """The later of two statuses: states only advance, and in the same state ``new`` wins.
 
-    A container that was once reported stays known, so that its logs can be found.
+    The result keeps a container that was reported earlier, so that its logs can be found.
     """
     if new.state < old.state:
         return old
@@ -564,17 +571,17 @@ def _forward(old: TaskStatus, new: TaskStatus) -> TaskStatus:
     return new
 
 
-def _set(store: Store, task: Task, now: Instant, **fields: Any) -> None:  # noqa: ANN401 - struct fields
-    """Write a task if anything of it changes."""
+def _update_task(store: Store, task: Task, now: Instant, **fields: Any) -> None:  # noqa: ANN401 - struct fields
+    """Write a task with these fields, unless it has them already."""
     if all(getattr(task, name) == value for name, value in fields.items()):
         return
     store.put_task(_finalize(replace(task, **fields, version=store.index, updated_at=now), now))
 
 
 def _finalize(task: Task, now: Instant) -> Task:
-    """Close what follows by itself, so that no loop has to.
+    """Set the fields of a task that follow from its state, so that no loop has to.
 
-    Nobody wants a task that has ended; one that no agent has seen ends when nobody wants it.
+    An ended task is no longer active. An inactive task that was never assigned ends at once.
     """
     if task.status.state.ended:
         ended_at = task.ended_at or now

@@ -1,4 +1,4 @@
-"""The latest changes of a service's spec: what is kept of them, and how they are read."""
+"""Records and reads the latest changes of each service's spec."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
@@ -10,12 +10,11 @@ from swarmlet.model.objects import Author, Revision, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.store import Store, StoreView
 
-#: Changes that are kept of each service: twice what Kubernetes keeps of a deployment. All managers
-#: hold them in memory.
+#: Changes kept of each service, in the memory of all managers: twice the default of Kubernetes.
 KEPT: Final = 20
 
-#: Bytes of the specs kept with them. One of usual size takes some 500; one with a long environment
-#: may take megabytes, and then only the who and when of its changes stay.
+#: The limit on the bytes of their specs. A usual spec has about 500; one with a long environment
+#: may have megabytes, and then only the author and the time of its changes are kept.
 SPEC_BYTES: Final = 32 * 1024
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -25,7 +24,7 @@ _decoder: Final = msgspec.msgpack.Decoder(ServiceSpec)
 def record_revision(
     store: Store, new: Service, old: Service | None, author: Author, reason: str
 ) -> None:
-    """Remember a change that was just written, if it is one of the spec."""
+    """Add a write of a service to its history, if the write changed the spec."""
     if old is not None and old.spec == new.spec:
         return
     revision = Revision(
@@ -39,7 +38,7 @@ def record_revision(
 
 
 def pin_replicas(store: Store, service: Service) -> None:
-    """Keep the number of the last change, so that the autoscaler's is not shown as its author's."""
+    """Store the replicas in the last revision, so that autoscaling is not attributed to it."""
     revisions = store.history(service.id)
     if revisions and revisions[-1].replicas is None:
         last = replace(revisions[-1], replicas=service.spec.replicas)
@@ -47,7 +46,7 @@ def pin_replicas(store: Store, service: Service) -> None:
 
 
 def _trim(revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:
-    """The newest, and of those the newest specs."""
+    """Keep the newest ``KEPT`` revisions, and drop their specs beyond ``SPEC_BYTES``."""
     retained = revisions[-KEPT:]
     if sum(len(revision.before or b"") for revision in retained) <= SPEC_BYTES:
         return retained
@@ -61,7 +60,7 @@ def _trim(revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:
 
 
 class SpecChange(NamedTuple):
-    """A change, with the specs on both sides of it; None for one that is not kept, or was not."""
+    """A revision with the specs before and after it; None if a spec is missing or was dropped."""
 
     revision: Revision
     before: ServiceSpec | None
@@ -69,7 +68,7 @@ class SpecChange(NamedTuple):
 
     @property
     def created(self) -> bool:
-        """Whether the service was not there before."""
+        """Whether this change created the service."""
         return self.revision.before == b""
 
 

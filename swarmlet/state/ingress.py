@@ -1,7 +1,7 @@
-"""The networks of published ports: when the one that a cluster begins with is full, more are made.
+"""Ingress networks, which serve published ports. When they are full, another one is created.
 
-A service is in it only because its tasks need addresses, and nobody looks for it there. So any of
-these networks will do, for each task alone. One whose subnet somebody chose stays alone.
+A service is attached to one only because its tasks need addresses, and no name is resolved there.
+So each task may use any of them. If a user chose the subnet of the first, no more are created.
 """
 
 import hashlib
@@ -21,40 +21,35 @@ from swarmlet.state import formats
 from swarmlet.state.ipam import first_free_subnet, with_safety_margin
 from swarmlet.state.store import Store, StoreView
 
-#: Free addresses of a network that grows.
+#: The free capacity that is reported while another ingress network can be created.
 _UNLIMITED: Final = 1 << 16
 
 
-def list_ingress_networks(view: StoreView) -> list[Network]:
-    """All of them, the first one first."""
-    return list(view.ingress_networks())
-
-
 def removed_together(view: StoreView, network_id: str) -> list[str]:
-    """The networks that go with one when it is removed: with the first of these, all."""
-    network_ids = [network.id for network in list_ingress_networks(view)]
+    """The networks that are removed with this one: the first ingress network takes all others."""
+    network_ids = [network.id for network in view.ingress_networks()]
     return network_ids if network_ids[:1] == [network_id] else [network_id]
 
 
 def ingress_for_service(view: StoreView, old: Service | None, now: Instant) -> Network | None:
-    """The one for a service: where it is, or where there is room, or the first; None: none is."""
-    candidates = list_ingress_networks(view)
+    """The ingress network for a service: its current one, else one with room, else the first."""
+    candidates = view.ingress_networks()
     attached_ids = {attachment.network_id for attachment in old.attachments} if old else set[str]()
     current = next((network for network in candidates if network.id in attached_ids), None)
     return current or view.ingress_with_capacity(now) or next(iter(candidates), None)
 
 
 def free_capacity(view: StoreView, network_id: str, now: Instant) -> int:
-    """How many addresses can be given to those who are to join a network."""
+    """How many addresses can be allocated in a network, counting all ingress networks as one."""
     if not _has_alternatives(view, network_id):
         return view.free_addresses(network_id, now)
     if _next_subnet(view):
         return _UNLIMITED
-    return sum(view.free_addresses(network.id, now) for network in list_ingress_networks(view))
+    return sum(view.free_addresses(network.id, now) for network in view.ingress_networks())
 
 
 def is_full(view: StoreView, network_id: str, now: Instant) -> bool:
-    """Whether nobody who is to join a network gets an address."""
+    """Whether no address can be allocated in a network, counting all ingress networks as one."""
     if view.free_addresses(network_id, now):
         return False
     if not _has_alternatives(view, network_id):
@@ -63,25 +58,25 @@ def is_full(view: StoreView, network_id: str, now: Instant) -> bool:
 
 
 def network_with_capacity(store: Store, network_id: str) -> str:
-    """Where somebody who is to join a network gets an address; there, if nowhere."""
+    """The network to allocate from: this one, or another ingress network if it is full."""
     if not _has_alternatives(store, network_id) or store.free_addresses(network_id, store.at):
         return network_id
     available = store.ingress_with_capacity(store.at)
     if available is not None:
         return available.id
     subnet = _next_subnet(store)
-    return _make(store, subnet) if subnet else network_id
+    return _add_ingress_network(store, subnet) if subnet else network_id
 
 
 def _has_alternatives(view: StoreView, network_id: str) -> bool:
-    """Whether others will do as well as a network."""
+    """Whether a network is an ingress network, in a format that allows several."""
     network = view.network(network_id)
     return network is not None and network.spec.ingress and view.effective_format >= formats.V0_2
 
 
-def _make(store: Store, subnet: str) -> str:
-    """Make one more, like the first, and say which."""
-    first = list_ingress_networks(store)[0]
+def _add_ingress_network(store: Store, subnet: str) -> str:
+    """Create another ingress network like the first, and return its identifier."""
+    first = store.ingress_networks()[0]
     names = (f"{first.spec.name}-{number}" for number in count(2))
     name = next(name for name in names if store.network_by_name(name) is None)
     digest = hashlib.sha256(f"{first.id} {store.index} {name}".encode()).digest()
@@ -100,8 +95,8 @@ def _make(store: Store, subnet: str) -> str:
 
 
 def _next_subnet(view: StoreView) -> str:
-    """The subnet of one more; "" when there can be none."""
-    ingress_networks, cluster = list_ingress_networks(view), view.cluster
+    """The subnet for another ingress network; "" if none can be created."""
+    ingress_networks, cluster = view.ingress_networks(), view.cluster
     if not ingress_networks or ingress_networks[0].spec.addresses.subnet:
         return ""
     pools = (cluster.address_pools if cluster else ()) or DEFAULT_POOLS
@@ -114,10 +109,10 @@ def _next_subnet(view: StoreView) -> str:
 
 
 def _node_subnets(view: StoreView, pools: tuple[str, ...]) -> Iterator[str]:
-    """What nodes route themselves; but a route as wide as a pool leaves room for narrower ones."""
+    """The subnets that nodes route themselves, except those that cover a whole pool."""
     reported = {s for node in view.nodes() if node.description for s in node.description.subnets}
     for text in sorted(reported):
-        with suppress(ValueError):  # a node may say anything
+        with suppress(ValueError):  # a node may report anything
             subnet = ipaddress.IPv4Network(text)
             if not any(ipaddress.IPv4Network(pool).subnet_of(subnet) for pool in pools):
                 yield text

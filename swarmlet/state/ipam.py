@@ -20,8 +20,8 @@ import msgspec
 from swarmlet.model.networks import CROWDED_SUBNETS, DEFAULT_POOLS, NODE_POOL
 from swarmlet.runtime.clock import SECOND, Instant
 
-#: Nobody may still believe in an address's last owner when it gets a new one: resolvers keep an
-#: answer for 5 s at most, and a node that missed the news for this long is lost.
+#: The quarantine of a released address, so that nothing still maps it to its last owner: resolvers
+#: cache an answer for at most 5 s, and a node that gets no updates for this long is down.
 REST: Final = 10 * SECOND
 
 #: The usual prefix length of a site or a cloud network. A host has routes to only a part of it.
@@ -29,7 +29,7 @@ _SITE_LENGTH: Final = 16
 
 
 class PoolSnapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a snapshot keeps of a pool, besides the owners: where the ring stands, and who rests."""
+    """A pool in a snapshot: its cursor, and its quarantined addresses with their release times."""
 
     network_id: str
     cursor: int
@@ -37,7 +37,7 @@ class PoolSnapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AddressPool:
-    """The addresses of one network. Addresses are texts outside, offsets in the subnet inside."""
+    """The addresses of one network. Callers use strings; the pool stores offsets in the subnet."""
 
     def __init__(self, subnet: str, pool: str, reserved: tuple[str, ...]) -> None:
         network, part = ipaddress.IPv4Network(subnet), ipaddress.IPv4Network(pool or subnet)
@@ -49,35 +49,35 @@ class AddressPool:
         self._owners: dict[int, str] = {}
         # in the order of their release
         self._quarantined: OrderedDict[int, Instant] = OrderedDict()
-        #: When the resting addresses of the ring were released, sorted: clocks may step back.
+        #: The release times of the ring's quarantined addresses, sorted: clocks may step back.
         self._release_times: list[Instant] = []
         self._cursor = self._first
         reserved_here = sum(self._first <= offset <= self._last for offset in self._reserved)
-        #: Addresses of the ring that have no owner, resting ones included.
+        #: The number of addresses in the ring without an owner, quarantined ones included.
         self.unowned = self._last - self._first + 1 - reserved_here
 
     @property
     def owners(self) -> dict[str, str]:
-        """Who has which address."""
+        """The owner of each allocated address."""
         return {self._text(offset): owner for offset, owner in self._owners.items()}
 
     @property
     def holders(self) -> Collection[str]:
-        """The owners alone, once for each address."""
+        """The owners of the allocated addresses, once for each address."""
         return self._owners.values()
 
     @property
     def allocated(self) -> int:
-        """How many addresses somebody has."""
+        """The number of allocated addresses."""
         return len(self._owners)
 
     def free(self, now: Instant) -> int:
-        """How many addresses could be given now. Changes nothing: a leader's loops ask it."""
+        """The number of addresses that can be allocated now. Does not change the pool."""
         times = self._release_times
         return self.unowned - (bisect_right(times, now) - bisect_right(times, now - REST))
 
     def allocate(self, owner: str, now: Instant) -> str:
-        """Give the next free address to ``owner``; "" when there is none."""
+        """Allocate the next free address to ``owner``; return "" if there is none."""
         self._expire_quarantine(now)
         ring = chain(range(self._cursor, self._last + 1), range(self._first, self._cursor))
         for offset in filterfalse(self._owners.__contains__, ring):
@@ -89,16 +89,16 @@ class AddressPool:
         return ""
 
     def has(self, address: str) -> bool:
-        """Whether an address is of the subnet, and nobody's by definition (a gateway's)."""
+        """Whether an address is in the subnet and is not reserved, as the gateway is."""
         offset = self._offset(address)
         return 1 <= offset <= self._hosts and offset not in self._reserved
 
     def owner(self, address: str) -> str:
-        """Who has an address, or ""."""
+        """The owner of an address, or ""."""
         return self._owners.get(self._offset(address), "")
 
     def reserve(self, owner: str, address: str) -> None:
-        """Note that ``owner`` has an address."""
+        """Record ``owner`` as the owner of a given address."""
         offset = self._offset(address)
         since = self._quarantined.pop(offset, None)
         if offset not in self._owners and self._in_ring(offset):
@@ -108,7 +108,7 @@ class AddressPool:
         self._owners[offset] = owner
 
     def release(self, owner: str, address: str, now: Instant) -> None:
-        """Take an address back, unless somebody else has it."""
+        """Release an address into quarantine, unless it has another owner."""
         offset = self._offset(address)
         if self._owners.get(offset) == owner:
             del self._owners[offset]
@@ -118,15 +118,15 @@ class AddressPool:
                 insort(self._release_times, now)
 
     def snapshot(self, network_id: str) -> PoolSnapshot:
-        """What :meth:`restore` needs."""
+        """The cursor and the quarantined addresses, for :meth:`restore`."""
         return PoolSnapshot(network_id, self._cursor, tuple(self._quarantined.items()))
 
-    def restore(self, quarantine: PoolSnapshot) -> None:
-        """Undo :meth:`snapshot`; the owners come from their own objects."""
-        self._cursor = quarantine.cursor
-        self._quarantined = OrderedDict(quarantine.resting)
+    def restore(self, saved: PoolSnapshot) -> None:
+        """Restore the cursor and the quarantine; the owners come from the stored objects."""
+        self._cursor = saved.cursor
+        self._quarantined = OrderedDict(saved.resting)
         self._release_times = sorted(
-            released_at for offset, released_at in quarantine.resting if self._in_ring(offset)
+            released_at for offset, released_at in saved.resting if self._in_ring(offset)
         )
 
     def _in_ring(self, offset: int) -> bool:
@@ -152,7 +152,7 @@ class AddressPool:
 
 
 def _is_quarantined(since: Instant, now: Instant) -> bool:
-    """Whether an address still rests; a time to come is that of a clock that was wrong."""
+    """Whether an address is still quarantined. A release time in the future is a clock error."""
     return since <= now < since + REST
 
 
@@ -179,10 +179,10 @@ def _bounds(subnet: str) -> tuple[int, int]:
 def subnets_to_avoid(
     pools: tuple[str, ...], size: int, foreign: Collection[str], used_subnets: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """The subnets of hosts (``foreign``) that a new network must not overlap: all if there is room.
+    """The hosts' subnets (``foreign``) that a new network must avoid: all, if there is room.
 
-    Otherwise a route to half of a pool or more is taken for a default route of its kind. A network
-    inside of it has the more specific route, and hides no more of it than it covers.
+    Otherwise a route that covers half of a pool or more is treated like a default route and left
+    out: a network inside it has the more specific route, and hides only its own addresses.
     ``used_subnets`` are the subnets of other networks.
     """
     if first_free_subnet(pools, size, [*used_subnets, *foreign, NODE_POOL]):
@@ -195,9 +195,9 @@ def subnets_to_avoid(
 def with_safety_margin(
     pools: tuple[str, ...], size: int, avoided: Collection[str], used_subnets: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """``avoided`` and, as far as the pools have room, what hosts may reach by a default route.
+    """Widen ``avoided`` by subnets that hosts may reach by default route, if the pools have room.
 
-    That is the site around each avoided subnet, and the crowded part of the default pool.
+    These are the /16 around each avoided subnet, and the commonly used part of the default pool.
     """
     sites = sorted(set(map(_site, avoided)))
     crowded = CROWDED_SUBNETS if pools == DEFAULT_POOLS else ()

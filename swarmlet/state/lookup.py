@@ -1,4 +1,4 @@
-"""Finding one object by what a user calls it: identifier, name, or the start of an identifier."""
+"""Finds an object by a user's reference: its identifier, its name, or an identifier's prefix."""
 
 from collections.abc import Callable, Iterable
 from typing import TypeVar
@@ -11,53 +11,53 @@ S = TypeVar("S", bound=StoreObject)
 
 
 def find_node(view: StoreView, reference: str) -> Node:
-    """The node of that identifier, hostname or unique prefix of an identifier."""
+    """The node with this identifier, hostname or unique prefix of an identifier."""
     return view.node(reference) or _find("node", view.nodes(), reference, lambda n: n.hostname)
 
 
 def node_name(view: StoreView, node_id: str) -> str:
-    """What messages call a node: its hostname, or else its identifier."""
+    """A node's name for messages: its hostname, or else its identifier."""
     node = view.node(node_id)
     return (node.hostname if node else "") or node_id
 
 
 def find_service(view: StoreView, reference: str) -> Service:
-    """The service of that identifier, name or unique prefix of an identifier."""
+    """The service with this identifier, name or unique prefix of an identifier."""
     service = view.service(reference) or view.service_by_name(reference)
     return service or _find("service", view.services(), reference, lambda s: s.spec.name)
 
 
 def find_secret(view: StoreView, reference: str) -> Secret:
-    """The secret of that identifier, name or unique prefix of an identifier."""
+    """The secret with this identifier, name or unique prefix of an identifier."""
     secret = view.secrets.get(reference) or view.secrets.by_name(reference)
     return secret or _find("secret", view.secrets.all(), reference, lambda s: s.spec.name)
 
 
 def find_config(view: StoreView, reference: str) -> Config:
-    """The config of that identifier, name or unique prefix of an identifier."""
+    """The config with this identifier, name or unique prefix of an identifier."""
     config = view.configs.get(reference) or view.configs.by_name(reference)
     return config or _find("config", view.configs.all(), reference, lambda c: c.spec.name)
 
 
 def find_network(view: StoreView, reference: str) -> Network | None:
-    """The network of that identifier, name or unique prefix of an identifier; None if none."""
+    """The network with this identifier, name or unique prefix of an identifier, or None."""
     return network_by_name(view, reference) or network_by_prefix(view, reference)
 
 
 def network_by_name(view: StoreView, reference: str) -> Network | None:
-    """The network of that whole identifier or name."""
+    """The network with this full identifier or name."""
     return view.network(reference) or view.network_by_name(reference)
 
 
 def network_by_prefix(view: StoreView, prefix: str) -> Network | None:
-    """The network whose identifier begins so; None if there is none."""
+    """The network whose identifier has this prefix; None if there is none."""
     if not any(prefix and network.id.startswith(prefix) for network in view.networks()):
         return None
     return _find("network", view.networks(), prefix, lambda n: n.spec.name)
 
 
 def find_task(view: StoreView, reference: str) -> Task:
-    """The task of that identifier, full name or unique prefix of an identifier."""
+    """The task with this identifier, full name or unique prefix of an identifier."""
     task = view.task(reference.rpartition(".")[2])  # a task's name ends with its identifier
     if task is not None and reference in {task.id, task.name}:
         return task

@@ -1,8 +1,8 @@
-"""What a task holds: its slot, and generic resources of its node.
+"""The slots that tasks of jobs occupy, and the generic resources that tasks hold on a node.
 
-The orchestrator decides on a job by :class:`JobSlots`, and the state machine drops by it what was
-decided too late: a slot never has two wanted tasks, nor has a job more than may run at a time,
-whoever led when.
+The orchestrator plans a job with :class:`JobSlots`, and the state machine uses it to drop late
+decisions. So even across leaders, a slot never has two active tasks, and a job never exceeds its
+limit of concurrent tasks.
 """
 
 from typing import Final
@@ -14,12 +14,12 @@ from swarmlet.state.store import SlotKey, StoreView
 
 # --- slots --------------------------------------------------------------------------------------
 
-#: More tasks than any job has: those of a global one are limited by its nodes alone.
+#: The limit of a global job, which runs on all its nodes at once.
 _NO_LIMIT: Final = 1 << 62
 
 
 def may_run(view: StoreView, task: Task) -> bool:
-    """Whether a task may have a process on a living node, wanted or not."""
+    """Whether a task, active or not, may still have a process on a node that is not down."""
     state = task.status.state
     if state < TaskState.ASSIGNED or state.ended:
         return False
@@ -28,7 +28,7 @@ def may_run(view: StoreView, task: Task) -> bool:
 
 
 def is_done(service: Service, task: Task) -> bool:
-    """Whether a task completed its slot of the present execution."""
+    """Whether a task has completed its slot in the job's current execution."""
     is_current = task.spec_version == service.spec_version
     return is_current and service.spec.is_job and task.status.state is TaskState.COMPLETE
 
@@ -42,11 +42,10 @@ def is_open(view: StoreView, service: Service, key: SlotKey) -> bool:
 
 
 class JobSlots:
-    """The slots of a job's present execution: done, taken or open.
+    """The slots of a job's current execution: done, taken or open.
 
-    Tasks of earlier executions take slots and room as well, until they have stopped: two executions
-    never overlap further than one of them may by itself. ``capacity`` is how many tasks may be
-    added.
+    ``capacity`` is the number of tasks that may be added. Tasks of earlier executions count until
+    they have stopped, so overlapping executions together keep to the limit of concurrent tasks.
     """
 
     def __init__(self, view: StoreView, service: Service) -> None:
@@ -59,7 +58,7 @@ class JobSlots:
         self.capacity -= sum(may_run(view, task) for task in view.stopping_tasks(service.id))
 
     def occupy(self, key: SlotKey) -> None:
-        """A task is there for a slot, or will be."""
+        """Mark a slot as taken by a new task."""
         self._occupied.add(key)
         self.capacity -= 1
 
@@ -73,17 +72,15 @@ class JobSlots:
 
 
 # --- generic resources --------------------------------------------------------------------------
-# Who holds which of a node's generic resources: decided where a placement is written.
-#
-# So no two tasks can get the same one, whatever two leaders thought at a time. A task holds its own
-# until it has ended.
+# A node's generic resources are assigned when a placement is applied, so no two tasks get the same
+# one, even from two leaders. A task holds its resources until it has ended.
 
-#: The scheduler's words, for the one node that it chose on older knowledge.
+#: The scheduler's message, for a node that it chose on an outdated state.
 NONE_LEFT: Final = "no suitable node (insufficient resources on 1 node)"
 
 
 def node_inventory(node: Node | None) -> ResourceInventory:
-    """All that a node has."""
+    """All generic resources of a node."""
     description = node.description if node else None
     return ResourceInventory(description.resources.generic_resources if description else ())
 
@@ -91,7 +88,7 @@ def node_inventory(node: Node | None) -> ResourceInventory:
 def claim_resources(
     store: StoreView, task: Task, node_id: str
 ) -> tuple[GenericResource, ...] | None:
-    """What a task gets of a node; None when too little of it is free."""
+    """The generic resources that a task gets on a node; None if too few are free."""
     requests = task.spec.reservations.generic_resources
     if task.generic_resources or not requests:
         return task.generic_resources
@@ -103,7 +100,7 @@ def claim_resources(
 
 
 def has_completed(view: StoreView, job: Service) -> bool:
-    """Whether all slots of a job's present execution have a task that completed."""
+    """Whether all slots of a job's current execution have a completed task."""
     tasks = [t for t in view.tasks_of_service(job.id) if t.spec_version == job.spec_version]
     completed = {task.slot_key for task in tasks if task.status.state is TaskState.COMPLETE}
     replicated = job.spec.mode.replicated_job

@@ -1,4 +1,4 @@
-"""Applies the commands about scheduled jobs, and says which tasks their runs still need."""
+"""Applies the command about scheduled jobs, and decides which tasks their runs still need."""
 
 from typing import Final
 
@@ -47,7 +47,7 @@ def _trim(status: ScheduleStatus) -> ScheduleStatus:
 
 
 def run_accepts(view: StoreView, task: Task) -> bool:
-    """Whether the run of a new task goes on, and has neither filled nor completed its slot."""
+    """Whether a new task's run is in progress, and has no active or completed task in its slot."""
     run = (view.schedule(task.service_id) or ScheduleStatus()).run(task.job_iteration)
     if run is None or run.state is not RunState.RUNNING:
         return False

@@ -1,6 +1,6 @@
-"""Who uses which secrets and configs."""
+"""Checks the references of services to secrets and configs."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final
 
 from swarmlet.errors import InvalidInput
@@ -10,7 +10,7 @@ from swarmlet.state.commands import Refusal
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
 
-#: A reference: an identifier, and the name that it stands for.
+#: The identifier and the name of a secret or config, as a spec refers to it.
 FileReference = tuple[str, str]
 
 
@@ -28,7 +28,7 @@ def _configs(spec: ServiceSpec) -> list[FileReference]:
     ]
 
 
-#: What a spec refers to, by kind.
+#: For each kind, the function that lists a spec's references.
 _REFERENCES: Final[dict[str, Callable[[ServiceSpec], list[FileReference]]]] = {
     "secret": _secrets,
     "config": _configs,
@@ -36,7 +36,7 @@ _REFERENCES: Final[dict[str, Callable[[ServiceSpec], list[FileReference]]]] = {
 
 
 def referencing_services(view: StoreView, kind: str, ident: str) -> list[str]:
-    """Names of the services that a secret or a config cannot be taken from."""
+    """Names of the services that refer to a secret or a config, and so prevent its removal."""
     references_of = _REFERENCES[kind]
     return sorted(
         service.spec.name
@@ -46,10 +46,9 @@ def referencing_services(view: StoreView, kind: str, ident: str) -> list[str]:
 
 
 def missing_references(view: StoreView, new: Service, old: Service | None) -> Refusal | None:
-    """Why a service cannot be written: it names what is not there.
+    """Refuse a service that has a new reference to a secret or config that does not exist.
 
-    What it or its previous spec had before is no news: a rollback must not be refused, for whatever
-    it misses its tasks say.
+    References of its current or previous spec are not checked, so that a rollback is never refused.
     """
     before = [] if old is None else [old.spec, *filter(None, [old.previous_spec])]
     tables: dict[str, NamedTable[Secret] | NamedTable[Config]] = {
@@ -58,13 +57,13 @@ def missing_references(view: StoreView, new: Service, old: Service | None) -> Re
     }
     for kind, references_of in _REFERENCES.items():
         old_references = {reference for spec in before for reference in references_of(spec)}
-        lost = [
+        missing = [
             name
             for ident, name in references_of(new.spec)
             if (ident, name) not in old_references and not _exists(tables[kind], ident, name)
         ]
-        if lost:
-            return Refusal(InvalidInput.code, _not_found(kind, lost))
+        if missing:
+            return Refusal(InvalidInput.code, _not_found(kind, missing))
     return None
 
 
@@ -73,7 +72,6 @@ def _exists(table: NamedTable[Secret] | NamedTable[Config], ident: str, name: st
     return stored is not None and stored.spec.name == name
 
 
-def _not_found(kind: str, names: Iterable[str]) -> str:
-    missing_names = list(names)
+def _not_found(kind: str, missing_names: list[str]) -> str:
     kinds = kind if len(missing_names) == 1 else f"{kind}s"
     return f"rpc error: code = InvalidArgument desc = {kinds} not found: {', '.join(missing_names)}"

@@ -1,4 +1,4 @@
-"""The whole store as bytes: one versioned msgpack array. Checksums and encryption are below it."""
+"""The store as bytes: one versioned msgpack array. Consensus adds checksums and encryption."""
 
 import hashlib
 import heapq
@@ -51,7 +51,7 @@ Snapshot: Final = cast(
 _decoder: Final = msgspec.msgpack.Decoder(Snapshot)
 _task_decoder: Final = msgspec.msgpack.Decoder(Task)
 
-#: Objects that are encoded at once, and tasks that are sorted at once: no other thread runs then.
+#: How many objects are encoded, and tasks sorted, in one call, during which no other thread runs.
 _PIECE: Final = 20
 _SORT_RUN: Final = 1_000
 
@@ -75,10 +75,10 @@ def snapshot_store(store: Store) -> Callable[[], bytes]:
 
 
 def digest(store: Store) -> Callable[[], bytes]:
-    """As :func:`snapshot_store`, but the result is a digest of the tables.
+    """Copy the tables now, and return a function that computes their digest in any thread.
 
-    It is the same on all managers that have applied the same log. An empty table counts for
-    nothing: a later release may have more of them.
+    The digest is the same on all managers that have applied the same log. An empty table does not
+    affect it, because a later version may have more tables.
     """
     copy = _copy_tables(store)
 
@@ -116,7 +116,7 @@ def _sort_tasks(tasks: list[Task]) -> list[Task]:
 
 
 def _pieces(table: object) -> Iterator[object]:
-    """A list or a dict as short ones; any other value as it is."""
+    """Split a list or a dict into short ones; yield any other value whole."""
     if not isinstance(table, list | dict):
         yield table
         return
@@ -127,7 +127,7 @@ def _pieces(table: object) -> Iterator[object]:
 
 
 def _header(value: object) -> bytes:
-    """What msgpack writes before the items of a list or a dict."""
+    """The msgpack header of a list or a dict; nothing for any other value."""
     if not isinstance(value, list | dict):
         return b""
     packer = msgpack.Packer(buf_size=16)
@@ -150,8 +150,8 @@ def _decode(data: bytes) -> tuple[_CoreTables, list[Task]]:
 
 
 def _deduplicate(tasks: Iterator[Task]) -> Iterator[Task]:
-    """The same tasks, with one object for what they have in common."""
-    # By the encoded form: equal labels may differ in order, and all managers hold the same bytes.
+    """Yield the tasks so that equal specs, names and ports share one object in memory."""
+    # Compare encoded forms: equal labels may differ in order, which the bytes must keep.
     templates: dict[bytes, Task] = {}
     for task in tasks:
         common = (task.service_id, task.service_name, task.spec, task.spec_version, task.ports)
@@ -175,7 +175,7 @@ def restore_store(data: bytes) -> Store:
     store.format = store.effective_format = max(snapshot.format, formats.FIRST)
     if snapshot.cluster is not None:
         store.put_cluster(snapshot.cluster)
-    for network in snapshot.networks:  # first: the others have addresses in them
+    for network in snapshot.networks:  # first: other objects have addresses in them
         store.put_network(network)
     store.restore_pools(snapshot.rested)
     for node in snapshot.nodes:

@@ -1,9 +1,9 @@
 """Tables and indexes of the replicated state.
 
-The tables are plain dicts of immutable objects, changed only by :mod:`swarmlet.state.fsm` between
-two awaits of the event loop. So a reader needs no copy and no lock: a :class:`StoreView` is valid
-until its reader's next ``await``. Cost grows with the change: every look-up that a loop needs has
-an index here, kept up to date by the two methods that write each table.
+The tables hold immutable objects, and only :mod:`swarmlet.state.fsm` changes them, between two
+awaits of the event loop. So a reader needs no copy and no lock: a :class:`StoreView` is valid until
+its reader's next ``await``. Every lookup that a loop needs has an index here, so that the cost of a
+loop grows with the change, not with the cluster.
 """
 
 from collections import defaultdict
@@ -56,20 +56,20 @@ SlotKey = tuple[str, int, str]
 #: A published port: protocol and number.
 PortKey = tuple[str, int]
 
-#: What users are told of as events. Tasks have none, as in Docker: their containers have.
+#: The objects whose changes are events. As in Docker, tasks have none; their containers do.
 EventSubject: TypeAlias = Node | Service | Network | Secret | Config
 
-#: An object as it was and as it is; None: it was not there, or is no more.
+#: An object before and after a write; None if it did not exist, or was removed.
 ObjectChange: TypeAlias = tuple[EventSubject | None, EventSubject | None]
 
 _NONE: Final[dict[str, Task]] = {}
 
-#: Tasks that a scan looks at in one step, which takes about a millisecond.
+#: The number of tasks in one step of a scan, which takes about a millisecond.
 SCAN_BATCH: Final = 2_000
 
 
 class ServiceNotice(NamedTuple):
-    """What a feature did to a service, and why. It becomes an event and is not stored."""
+    """A feature's message about a service. It becomes an event and is not stored."""
 
     service: Service
     topic: str
@@ -155,7 +155,7 @@ class StoreView:
         self.network_names = NameIndex()
         self._pools: dict[str, AddressPool] = {}
         self._ingress: list[tuple[Network, AddressPool]] = []
-        self._members: dict[str, dict[str, Service]] = {}
+        self._services_by_network: dict[str, dict[str, Service]] = {}
         self._published: dict[PortKey, str] = {}
         self._containers: dict[str, AttachedContainer] = {}
         self._containers_by_node: dict[str, dict[str, AttachedContainer]] = {}
@@ -171,7 +171,7 @@ class StoreView:
         self.service_names = NameIndex()
         self._tasks_by_service: dict[str, dict[str, Task]] = {}
         self._globals: dict[str, Service] = {}
-        self._wanted_tasks: dict[str, dict[str, Task]] = {}
+        self._active_tasks: dict[str, dict[str, Task]] = {}
         self._stopping: dict[str, dict[str, Task]] = {}
         self._evictions: dict[str, dict[str, Task]] = {}
         self._steady: dict[str, dict[SlotKey, Task]] = {}
@@ -179,7 +179,7 @@ class StoreView:
         self._tasks_by_node: dict[str, dict[str, Task]] = {}
         self._tasks_by_slot: dict[SlotKey, dict[str, Task]] = {}
         self._unassigned: dict[str, Task] = {}
-        #: By the beginnings of containers' identifiers.
+        #: By the short identifier of the container.
         self._tasks_by_container: dict[str, dict[str, Task]] = {}
 
     @property
@@ -188,14 +188,14 @@ class StoreView:
         return self._epochs.values
 
     def last_edit_index(self, ident: str) -> int:
-        """The index at which a person last changed the cluster or a node; 0: there is none.
+        """The index at which a user last changed the cluster or a node; 0 if it does not exist.
 
-        It is only remembered: after a snapshot it is the version that the object has there.
+        The index is not stored: after a snapshot is restored, it is the object's version.
         """
         return self._edit_indexes.get(ident, 0)
 
     def node(self, node_id: str) -> Node | None:
-        """The node of that identifier."""
+        """The node with this identifier."""
         return self._nodes.get(node_id)
 
     def nodes(self) -> Collection[Node]:
@@ -215,11 +215,11 @@ class StoreView:
         return self._nodes_by_key.get(key, ())
 
     def service(self, service_id: str) -> Service | None:
-        """The service of that identifier."""
+        """The service with this identifier."""
         return self._services.get(service_id)
 
     def service_by_name(self, name: str) -> Service | None:
-        """The service of that name."""
+        """The service with this name."""
         service_id = self.service_names.owner(name)
         return None if service_id is None else self._services[service_id]
 
@@ -228,11 +228,11 @@ class StoreView:
         return self._services.values()
 
     def global_services(self) -> Iterable[Service]:
-        """Services that want one task on each node."""
+        """The services that run one task on each node."""
         return self._globals.values()
 
     def history(self, service_id: str) -> tuple[Revision, ...]:
-        """The latest changes of a service's spec, the oldest first; see state.history."""
+        """The latest changes of a service's spec, the oldest first."""
         return self.histories.rows.get(service_id, ())
 
     def schedule(self, service_id: str) -> ScheduleStatus | None:
@@ -248,11 +248,11 @@ class StoreView:
         return self.tombstones.rows.get(service_id)
 
     def network(self, network_id: str) -> Network | None:
-        """The network of that identifier."""
+        """The network with this identifier."""
         return self._networks.get(network_id)
 
     def network_by_name(self, name: str) -> Network | None:
-        """The network of that name."""
+        """The network with this name."""
         network_id = self.network_names.owner(name)
         return None if network_id is None else self._networks[network_id]
 
@@ -260,40 +260,40 @@ class StoreView:
         """All networks."""
         return self._networks.values()
 
-    def ingress_networks(self) -> Iterable[Network]:
-        """The networks of published ports, the oldest first."""
-        return (network for network, _ in self._ingress)
+    def ingress_networks(self) -> list[Network]:
+        """The ingress networks, which serve published ports, the oldest first."""
+        return [network for network, _ in self._ingress]
 
     def ingress_with_capacity(self, now: Instant) -> Network | None:
-        """The first of them that has a free address."""
+        """The oldest ingress network that has a free address."""
         return next((net for net, pool in self._ingress if pool.unowned and pool.free(now)), None)
 
     def services_in(self, network_id: str) -> Iterable[Service]:
-        """Services whose tasks join a network."""
-        return self._members.get(network_id, {}).values()
+        """The services whose tasks are attached to a network."""
+        return self._services_by_network.get(network_id, {}).values()
 
     def address_owners(self, network_id: str) -> dict[str, str]:
-        """Who has which address of a network: identifiers of services, tasks and containers."""
+        """The identifier of the service, task or container for each used address of a network."""
         pool = self._pools.get(network_id)
         return {} if pool is None else pool.owners
 
     def address_holders(self, network_id: str) -> Collection[str]:
-        """The same identifiers without their addresses, at no cost."""
+        """Identifiers of the owners of a network's addresses; cheaper than ``address_owners``."""
         pool = self._pools.get(network_id)
         return () if pool is None else pool.holders
 
     def allocated_addresses(self, network_id: str) -> int:
-        """How many addresses of a network somebody has."""
+        """The number of allocated addresses in a network."""
         pool = self._pools.get(network_id)
         return 0 if pool is None else pool.allocated
 
     def free_addresses(self, network_id: str, now: Instant) -> int:
-        """How many addresses of a network could be given now."""
+        """The number of addresses of a network that can be allocated now."""
         pool = self._pools.get(network_id)
         return 0 if pool is None else pool.free(now)
 
     def container(self, ident: str) -> AttachedContainer | None:
-        """The attached container of that identifier."""
+        """The attached container with this identifier."""
         return self._containers.get(ident)
 
     def containers_on_node(self, node_id: str) -> Iterable[AttachedContainer]:
@@ -301,16 +301,16 @@ class StoreView:
         return self._containers_by_node.get(node_id, {}).values()
 
     def publisher(self, key: PortKey) -> Service | None:
-        """The service that has a published port on all nodes."""
+        """The service that publishes this port on all nodes."""
         service_id = self._published.get(key)
         return None if service_id is None else self._services[service_id]
 
     def task(self, task_id: str) -> Task | None:
-        """The task of that identifier."""
+        """The task with this identifier."""
         return self._tasks.get(task_id)
 
     def task_by_container(self, container: str) -> Task | None:
-        """The task whose container's identifier begins so; at least :data:`SHORT_ID` long."""
+        """The task of a container, by a prefix of its identifier of at least ``SHORT_ID``."""
         tasks = self._tasks_by_container.get(container[:SHORT_ID], _NONE).values()
         return next((task for task in tasks if task.container_id.startswith(container)), None)
 
@@ -323,11 +323,11 @@ class StoreView:
         return self._tasks_by_service.get(service_id, _NONE).values()
 
     def active_tasks(self, service_id: str) -> Collection[Task]:
-        """Those tasks of a service that fill its slots, see :attr:`Task.is_active`."""
-        return self._wanted_tasks.get(service_id, _NONE).values()
+        """The tasks that fill a service's slots; see :attr:`Task.is_active`."""
+        return self._active_tasks.get(service_id, _NONE).values()
 
     def stopping_tasks(self, service_id: str) -> Collection[Task]:
-        """Tasks of a service that are not wanted and have not ended yet."""
+        """The tasks of a service that should stop and have not ended yet."""
         return self._stopping.get(service_id, _NONE).values()
 
     def open_evictions(self) -> Mapping[str, Mapping[str, Task]]:
@@ -335,11 +335,11 @@ class StoreView:
         return self._evictions
 
     def steady_slots(self, service_id: str) -> Mapping[SlotKey, Task]:
-        """Slots whose only living task is wanted, runs and reports no error; with that task."""
+        """The slots whose only live task is active and runs without error, with that task."""
         return self._steady.get(service_id, {})
 
     def unsteady_slots(self, service_id: str) -> Collection[SlotKey]:
-        """All other slots of a service that have tasks."""
+        """The slots of a service that have tasks and are not in :meth:`steady_slots`."""
         return self._unsteady.get(service_id, {})
 
     def tasks_on_node(self, node_id: str) -> Collection[Task]:
@@ -347,7 +347,7 @@ class StoreView:
         return self._tasks_by_node.get(node_id, _NONE).values()
 
     def tasks_in_slot(self, key: SlotKey) -> Collection[Task]:
-        """All attempts at one slot, see :attr:`Task.slot_key`."""
+        """All tasks of one slot, ended ones included; see :attr:`Task.slot_key`."""
         return self._tasks_by_slot.get(key, _NONE).values()
 
     def unassigned(self) -> Iterable[Task]:
@@ -434,7 +434,7 @@ class Store(StoreView):
         self.change.networks.add(network.id)
 
     def delete_network(self, network_id: str) -> None:
-        """Remove a network that nobody uses."""
+        """Remove an unused network."""
         old = self._networks.pop(network_id)
         self.record_write(old, None)
         self.network_names.release(old.spec.name)
@@ -443,22 +443,22 @@ class Store(StoreView):
         self.change.networks.add(network_id)
 
     def allocate_address(self, network_id: str, owner: str) -> str:
-        """Give an address of a network to a service or task; "" when there is none."""
+        """Allocate an address of a network to ``owner``; return "" if none is free."""
         pool = self._pools.get(network_id)
         return "" if pool is None else pool.allocate(owner, self.at)
 
     def is_allocatable(self, network_id: str, address: str) -> bool:
-        """Whether an address is one that somebody can have there, taken or not."""
+        """Whether an address is in a network's subnet and not reserved; it may be in use."""
         pool = self._pools.get(network_id)
         return pool is not None and pool.has(address)
 
     def address_owner(self, network_id: str, address: str) -> str:
-        """Who has an address of a network; "" while nobody has."""
+        """The identifier of the owner of an address in a network, or ""."""
         pool = self._pools.get(network_id)
         return "" if pool is None else pool.owner(address)
 
     def release_addresses(self, owner: str, attachments: Iterable[Attachment]) -> None:
-        """Take back the addresses that ``owner`` has there."""
+        """Release the addresses that ``owner`` has in these attachments."""
         for attachment in attachments:
             pool = self._pools.get(attachment.network_id)
             if pool is not None and attachment.address:
@@ -471,13 +471,13 @@ class Store(StoreView):
                 pool.reserve(owner, attachment.address)
 
     def snapshot_pools(self) -> list[PoolSnapshot]:
-        """What a snapshot keeps of the networks' addresses, beside the objects."""
+        """The cursor and the quarantined addresses of each address pool, for a snapshot."""
         return [self._pools[k].snapshot(k) for k in sorted(self._pools)]
 
-    def restore_pools(self, quarantines: Iterable[PoolSnapshot]) -> None:
-        """Take over what a snapshot kept."""
-        for quarantine in quarantines:
-            self._pools[quarantine.network_id].restore(quarantine)
+    def restore_pools(self, pools: Iterable[PoolSnapshot]) -> None:
+        """Restore the cursors and quarantined addresses of the address pools."""
+        for pool in pools:
+            self._pools[pool.network_id].restore(pool)
 
     def put_service(self, service: Service) -> None:
         """Insert or replace a service."""
@@ -488,7 +488,7 @@ class Store(StoreView):
             self._unindex_service(old, retained=service.attachments)
         self._reserve_addresses(service.id, service.attachments)
         for attachment in service.attachments:
-            self._members.setdefault(attachment.network_id, {})[service.id] = service
+            self._services_by_network.setdefault(attachment.network_id, {})[service.id] = service
         for key in ingress_ports(service.ports):
             self._published[key] = service.id
         self._services[service.id] = service
@@ -500,7 +500,7 @@ class Store(StoreView):
         self.change.services.add(service.id)
 
     def _index_cronjob_tool(self, service_id: str, *, is_tool: bool) -> None:
-        """When the tool comes or goes, the services with its labels change hands."""
+        """Mark services with swarm-cronjob's labels as changed when that tool comes or goes."""
         if is_tool != (service_id in self._cronjob_tools):
             self._cronjob_tools ^= {service_id}
             labelled = (s.id for s in self.services() if CRONJOB_ENABLE.name in s.spec.labels)
@@ -522,12 +522,12 @@ class Store(StoreView):
         addresses = {attachment.address for attachment in retained}
         self.release_addresses(old.id, (a for a in old.attachments if a.address not in addresses))
         for attachment in old.attachments:
-            _discard(self._members, attachment.network_id, old.id)
+            _discard(self._services_by_network, attachment.network_id, old.id)
         for key in ingress_ports(old.ports):
             del self._published[key]
 
     def put_task(self, task: Task) -> None:
-        """Insert or replace a task. It has its addresses until it has ended."""
+        """Insert or replace a task. It keeps its addresses until it has ended."""
         old = self._tasks.get(task.id)
         if old is not None:
             self._unindex(old, task)
@@ -553,7 +553,7 @@ class Store(StoreView):
 
     def _index_state(self, task: Task) -> None:
         if task.is_active:
-            self._wanted_tasks.setdefault(task.service_id, {})[task.id] = task
+            self._active_tasks.setdefault(task.service_id, {})[task.id] = task
             if task.status.state <= TaskState.PENDING:
                 self._unassigned[task.id] = task
         elif not task.status.state.ended:
@@ -587,21 +587,21 @@ class Store(StoreView):
         self.change.containers.add(container.id)
 
     def delete_container(self, ident: str) -> None:
-        """Forget an attached container."""
+        """Remove an attached container and release its addresses."""
         old = self._containers.pop(ident)
         self.release_addresses(ident, old.attachments)
         _discard(self._containers_by_node, old.node_id, ident)
         self.change.containers.add(ident)
 
     def replace_volumes(self, old: Iterable[VolumeGroup], new: Iterable[VolumeGroup]) -> None:
-        """Replace groups of volumes."""
+        """Remove the volume groups in ``old``, and insert those in ``new``."""
         for groups, write in ((old, self.volumes.remove), (new, self.volumes.add)):
             for group in groups:
                 write(group)
                 self.change.volumes.update(group.names)
 
     def take_change(self) -> ChangeSet:
-        """What was touched since the last call."""
+        """Return the changes since the last call, and start a new change set."""
         change, self.change = self.change, ChangeSet()
         return change
 
@@ -610,7 +610,7 @@ class Store(StoreView):
         self._written.append((old, new))
 
     def take_written(self) -> list[ObjectChange]:
-        """What was written since the last call, in order, but for tasks and containers."""
+        """Return the writes since the last call that become events, in order."""
         written, self._written = self._written, []
         return written
 
@@ -622,12 +622,15 @@ class Store(StoreView):
         self.change.services.add(service.id)
 
     def take_notices(self) -> list[ServiceNotice]:
-        """What was announced since the last call, in order."""
+        """Return the notices about services since the last call, in order."""
         notices, self._notices = self._notices, []
         return notices
 
     def _unindex(self, task: Task, new: Task | None = None) -> None:
-        """Entries that ``new`` overwrites stay, unless format 5 depends on their order."""
+        """Remove a task from the indexes.
+
+        Entries that ``new`` will overwrite stay, unless format 5 depends on their order.
+        """
         _discard(self._tasks_by_service, task.service_id, task.id)
         _discard(self._tasks_by_node, task.node_id, task.id)
         if new is None or new.slot_key != task.slot_key:
@@ -635,7 +638,7 @@ class Store(StoreView):
         if new is None or new.container_id != task.container_id:
             _discard(self._tasks_by_container, task.container_id[:SHORT_ID], task.id)
         if new is None or not new.is_active:
-            _discard(self._wanted_tasks, task.service_id, task.id)
+            _discard(self._active_tasks, task.service_id, task.id)
         _discard(self._stopping, task.service_id, task.id)
         if task.eviction is not None:
             _discard(self._evictions, task.service_id, task.id)
@@ -652,11 +655,11 @@ class Store(StoreView):
             self._unsteady.setdefault(service_id, {})[key] = None
 
     def attached_containers(self) -> list[AttachedContainer]:
-        """All attached containers, in the snapshot's order."""
+        """All attached containers, sorted by identifier."""
         return [self._containers[k] for k in sorted(self._containers)]
 
     def core_tables(self) -> tuple[list[Node], list[Service], list[Task], list[Network]]:
-        """Shallow copies of the tables, sorted but for the tasks, which may be too many."""
+        """Copies of the nodes, services, tasks and networks. All but the many tasks are sorted."""
         return (
             [self._nodes[k] for k in sorted(self._nodes)],
             [self._services[k] for k in sorted(self._services)],
@@ -684,7 +687,7 @@ def task_batches(tasks: Iterable[Task]) -> Iterator[list[Task]]:
 
 
 def full_change_set(view: StoreView) -> ChangeSet:
-    """Where a loop begins: a change that touches all but the tasks, too many for one step."""
+    """A change set of everything, for a loop's first pass. The many tasks are left out."""
     change = ChangeSet()
     change.cluster = True
     change.networks.update(network.id for network in view.networks())
@@ -716,7 +719,7 @@ def _is_steady(task: Task) -> bool:
 
 
 def _discard(index: dict[_K, dict[_I, _V]], key: _K, ident: _I) -> None:
-    """Take an object out of an index; an empty entry goes too: indexes must not grow for ever."""
+    """Remove an object from an index, and the entry of its key if that becomes empty."""
     entry = index.get(key)
     if entry is None:
         return

@@ -26,13 +26,13 @@ class VolumeAffinity(NamedTuple):
 
 
 def follows_volumes(view: StoreView, task: Task) -> bool:
-    """Whether a task goes where the groups of its volumes are."""
+    """Whether a task must run on the node of its volumes: its service has not opted out."""
     service = view.service(task.service_id)
     return service is None or not volume_labels.is_opted_out(service.spec.labels)
 
 
 def groups_of(view: StoreView, task: Task) -> list[VolumeGroup]:
-    """The groups that decide where a task runs."""
+    """The volume groups that decide where a task runs."""
     if not view.volumes or not follows_volumes(view, task):
         return []
     groups = map(view.volumes.get, task_volumes(task))
@@ -40,18 +40,18 @@ def groups_of(view: StoreView, task: Task) -> list[VolumeGroup]:
 
 
 def tasks_of(view: StoreView, *names: str) -> list[Task]:
-    """The tasks that follow these volumes, ended ones included."""
+    """The tasks that are bound to these volumes, ended ones included."""
     idents = sorted({ident for name in names for ident in view.volumes.task_ids(name)})
     return [task for task in map(view.task, idents) if task and follows_volumes(view, task)]
 
 
 def related_groups(view: StoreView, ident: str) -> list[VolumeGroup]:
-    """The groups that name a node, a service or the key of a repository."""
+    """The volume groups that refer to a node, a service or a backup repository."""
     return list(filter(None, map(view.volumes.get, sorted(view.volumes.related(ident)))))
 
 
 def repository_user(view: StoreView, repository: str) -> VolumeGroup | None:
-    """The group that works on a repository now."""
+    """The volume group that has a running operation on a backup repository."""
     groups = related_groups(view, repository)
     return next(
         (g for g in groups if any(op.repository == repository for op in g.operations)), None
@@ -59,7 +59,7 @@ def repository_user(view: StoreView, repository: str) -> VolumeGroup | None:
 
 
 def must_stop_first(view: StoreView, service: Service, task: Task) -> bool:
-    """Whether the replacement of a task would write a managed volume that this one has open."""
+    """Whether a task must stop before its replacement starts: both write a managed volume."""
     spec = service.spec
     if not task.spec.container.mounts or not volume_labels.exclusive_sources(spec):
         return False
@@ -69,14 +69,14 @@ def must_stop_first(view: StoreView, service: Service, task: Task) -> bool:
 
 
 def group_labels(view: StoreView, group: VolumeGroup) -> dict[str, str]:
-    """The labels of a group's owners. If they differ, the first service by name counts."""
+    """The merged labels of the services that own a volume group; the first by name wins."""
     services = filter(None, (view.service(service_id) for service_id, _ in group.owners))
     specs = sorted((service.spec for service in services), key=lambda spec: spec.name, reverse=True)
     return {name: value for spec in specs for name, value in spec.labels.items()}
 
 
 def moves_with_drain(view: StoreView, group: VolumeGroup) -> bool:
-    """Whether a group must leave its node. Its tasks run on until most of the data is copied."""
+    """Whether a volume group must leave its draining node. Its tasks run on during the copy."""
     node = view.node(group.primary)
     return (
         node is not None
@@ -87,7 +87,7 @@ def moves_with_drain(view: StoreView, group: VolumeGroup) -> bool:
 
 
 def awaits_move(view: StoreView, task: Task) -> bool:
-    """Whether a drain leaves a task to the move of its volumes."""
+    """Whether a task on a draining node stays until its volumes have moved."""
     return any(moves_with_drain(view, group) for group in groups_of(view, task))
 
 
@@ -99,7 +99,7 @@ def destinations(view: StoreView, task: Task) -> set[str]:
 
 
 def unlocated(view: StoreView, task: Task) -> list[str]:
-    """The volumes of a task that need a group and have none yet. All do if one has."""
+    """A task's volumes that need a group and have none yet. If one has a group, all need one."""
     service = view.service(task.service_id)
     is_managed = service is not None and volume_labels.is_managed(service.spec)
     if view.effective_format < formats.V0_2 or not (is_managed or groups_of(view, task)):
@@ -108,7 +108,7 @@ def unlocated(view: StoreView, task: Task) -> list[str]:
 
 
 def affinity(view: StoreView, task: Task) -> VolumeAffinity:
-    """What the volumes of a task ask of its placement."""
+    """The node that a task's volumes require, or the reason why the task must wait."""
     if not task.spec.container.mounts:
         return VolumeAffinity()
     if names := unlocated(view, task):
@@ -133,13 +133,13 @@ def affinity(view: StoreView, task: Task) -> VolumeAffinity:
 
 
 def _is_original(other: Task, task: Task) -> bool:
-    """Whether ``task`` was to replace ``other``, which goes on because its node is back."""
+    """Whether ``task`` was to replace ``other``, which still runs because its node is back."""
     is_placed = other.is_active and other.status.state >= TaskState.ASSIGNED
     return is_placed and other.id != task.id and other.spec_version == task.spec_version
 
 
 def unavailable_reason(view: StoreView, group: VolumeGroup) -> str:
-    """Why no task can start on a group now; "" if one can."""
+    """Why no task can start with a group's volumes now; "" if one can."""
     if group.candidates:
         nodes = ", ".join(sorted(node_name(view, ident) for ident in group.candidates))
         return (
@@ -172,7 +172,7 @@ def placement_refusal(view: StoreView, task: Task, node_id: str) -> str:
 
 
 def bind(store: Store, task: Task, node_id: str) -> None:
-    """A task is placed: its new volumes belong to that node, and no copy has all writes."""
+    """Update a placed task's groups: new volumes belong to its node, and none is idle any more."""
     for group in groups_of(store, task):
         if not group.primary or group.idle_since:
             primary = group.primary or node_id

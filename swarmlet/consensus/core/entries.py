@@ -1,4 +1,4 @@
-"""What a log entry holds: a kind, a format version of our own, and a msgpack body.
+"""The encoding of a log entry: a kind, swarmlet's format version, and a msgpack body.
 
 The kind is the first byte because PySyncObj reads and writes it there. Its fourth kind (VERSION) is
 never used: a node that does not know the version applies the *next* entry twice.
@@ -26,12 +26,12 @@ FORMAT: Final = 1
 
 NO_OP_COMMAND: Final = bytes([NO_OP])
 
-#: The largest single proposal; what a follower may need to buffer, and a sane unit of one sync.
+#: The size limit of one proposal. It bounds a follower's buffer and the size of one sync.
 MAX_COMMAND_BYTES: Final = 1 << 20
 
 
 class Proposal(NamedTuple):
-    """One command of one client, as it stands in the log."""
+    """One command in the log, with its client's identity and sequence number."""
 
     client: str
     seq: int
@@ -40,7 +40,7 @@ class Proposal(NamedTuple):
 
 
 class TooNew(Damaged):
-    """Data of a later version of swarmlet; this one cannot read it and must not guess."""
+    """The data was written by a later version of swarmlet, and this version cannot read it."""
 
     code = "too-new"
 
@@ -52,18 +52,18 @@ class TooNew(Damaged):
 
 
 def encode_proposals(proposals: list[Proposal]) -> bytes:
-    """One entry for a whole batch: the batch shares its index and its sync."""
+    """Encode a batch of proposals as one entry, so that they share one index and one sync."""
     body: bytes = pack(proposals)
     return bytes((REGULAR, FORMAT)) + body
 
 
 def decode_proposals(command: bytes) -> list[Proposal]:
-    """Undo :func:`encode_proposals`."""
+    """Decode the proposals of an entry."""
     return [Proposal(*fields) for fields in _body(command)]
 
 
 def encode_members(members: list[str]) -> bytes:
-    """Return an entry that carries the whole new configuration, not a change to some other one."""
+    """Encode a membership entry. It lists all members, not a change to an earlier list."""
     body: bytes = pack(sorted(members))
     return bytes((MEMBERSHIP, FORMAT)) + body
 
@@ -103,7 +103,7 @@ def pack(value: object) -> bytes:
 
 
 def pack_with_blob(fields: Sequence[object], blob: bytes) -> bytes:
-    """As ``pack([*fields, blob])``, but other threads run while a large blob is copied."""
+    """Like ``pack([*fields, blob])``, but other threads can run while a large blob is copied."""
     if len(blob) < 1 << 16:
         return pack([*fields, blob])
     head = pack([*fields, None]).removesuffix(pack(None))
@@ -111,5 +111,5 @@ def pack_with_blob(fields: Sequence[object], blob: bytes) -> bytes:
 
 
 def concatenate(*parts: bytes) -> bytes:
-    """Unlike ``+``, a join of large bytes lets other threads run."""
+    """Join bytes. Unlike ``+``, a join of large values lets other threads run."""
     return b"".join(parts)

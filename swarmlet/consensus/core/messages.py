@@ -1,8 +1,8 @@
 """The Raft messages and their frames. Sans-IO.
 
-Every message is typed, so a malformed one is refused here, at the edge, and closes the connection;
-nothing behind this module checks shapes again. Nothing is ever unpickled. A message that only a
-later release understands is skipped, as if it were lost: Raft does not mind.
+Every message is typed, so a malformed one is refused here and closes the connection; no later code
+checks shapes again. Nothing is ever unpickled. A message that only a later version understands is
+skipped as if it were lost, which Raft tolerates.
 """
 
 import struct
@@ -25,11 +25,11 @@ _PREFIX: Final = struct.Struct(">BI")
 
 
 class ProtocolError(Exception):
-    """A peer sent what no correct peer sends; its connection is closed."""
+    """A peer violated the Raft protocol; its connection is closed."""
 
 
 class UnknownMessage(ProtocolError):
-    """A message whose type, or a value in it, is of a later release."""
+    """A message with a type or a value that only a later version knows."""
 
     def __init__(self, kind: str, reason: str) -> None:
         super().__init__(f"not a message: {reason}")
@@ -41,11 +41,11 @@ class _Message(msgspec.Struct, frozen=True, gc=False, array_like=True, tag_field
 
 
 class AppendEntries(_Message, frozen=True, tag="append"):
-    """Leader: entries after (prev_index, prev_term). ``sent`` is its clock, echoed in the ack.
+    """From the leader: entries after (prev_index, prev_term). The response echoes ``sent``.
 
-    ``acked`` is how far the receiver has acknowledged the log in this term, if it votes; ``lost``
-    what its own acknowledgements say of that, if they do. ``prev_checksum`` stands for the entry at
-    ``prev_index`` until the receiver's log has matched; 0 is none.
+    ``sent`` is the leader's clock. ``acked`` is the last index that the receiver, if it votes, has
+    acknowledged in this term. ``lost`` echoes :attr:`AppendResponse.lost`. ``prev_checksum`` is the
+    checksum of the entry at ``prev_index`` until the receiver's log has matched, and then 0.
     """
 
     term: int
@@ -60,11 +60,10 @@ class AppendEntries(_Message, frozen=True, tag="append"):
 
 
 class AppendResponse(_Message, frozen=True, tag="ack"):
-    """Follower: ``next_index`` comes next; ``matched`` says that all before it is the leader's.
+    """From a follower: the next index it needs, and whether its log ``matched`` up to there.
 
-    ``lost`` is when, by its own clock, it first found that it lacks what it acknowledged; 0 if not.
-    ``dialled`` says that a majority can dial it, so that it may lead, and ``dials`` that it can
-    dial the leader.
+    ``lost`` is the time, by its clock, when it first found acknowledged entries missing; else 0.
+    ``dialled``: a majority can dial it, so it may lead. ``dials``: it can dial the leader.
     """
 
     term: int
@@ -77,9 +76,9 @@ class AppendResponse(_Message, frozen=True, tag="ack"):
 
 
 class SnapshotChunk(_Message, frozen=True, tag="chunk"):
-    """Leader: bytes at ``offset`` of the snapshot at (index, snapshot_term), ``total`` long.
+    """From the leader: bytes at ``offset`` of the snapshot at (index, snapshot_term).
 
-    ``acked`` and ``lost`` as in :class:`AppendEntries`.
+    ``total`` is the snapshot's size. ``acked`` and ``lost`` are as in :class:`AppendEntries`.
     """
 
     term: int
@@ -94,7 +93,7 @@ class SnapshotChunk(_Message, frozen=True, tag="chunk"):
 
 
 class ChunkAck(_Message, frozen=True, tag="chunk-ack"):
-    """Follower: how many bytes of that snapshot it has, in order."""
+    """From a follower: it has the first ``have`` bytes of the snapshot at ``index``."""
 
     term: int
     index: int
@@ -103,27 +102,27 @@ class ChunkAck(_Message, frozen=True, tag="chunk-ack"):
 
 
 class RaftHeartbeat(_Message, frozen=True, tag="beat"):
-    """Leader, while its disk is slow: alive. Says nothing about the log."""
+    """From a leader whose disk or loop is slow: a sign of life without any log position."""
 
     term: int
     sent: float
 
 
 class RaftHeartbeatResponse(_Message, frozen=True, tag="alive"):
-    """Follower: echoes a leader's send time without acknowledging any entry."""
+    """From a follower: echoes the leader's send time without acknowledging any entry."""
 
     term: int
     sent: float
 
 
 class StaleTerm(_Message, frozen=True, tag="stale"):
-    """To one that leads or campaigns in an old term: the term that replaced it."""
+    """The reply to a leader or candidate of an old term: the current term."""
 
     term: int
 
 
 class PreVote(_Message, frozen=True, tag="pre-vote"):
-    """Would you vote for me in ``term``? Changes nothing, so a cut-off member disturbs nobody."""
+    """Asks whether the receiver would vote in ``term``. Changes no state, so disrupts no leader."""
 
     term: int
     last_index: int
@@ -131,7 +130,7 @@ class PreVote(_Message, frozen=True, tag="pre-vote"):
 
 
 class PreVoteReply(_Message, frozen=True, tag="pre-vote-reply"):
-    """``granted`` for ``term``; ``current`` lets a candidate that is behind catch up."""
+    """Whether a pre-vote for ``term`` is ``granted``; ``current`` is the sender's own term."""
 
     term: int
     granted: bool
@@ -139,7 +138,7 @@ class PreVoteReply(_Message, frozen=True, tag="pre-vote-reply"):
 
 
 class VoteRequest(_Message, frozen=True, tag="vote"):
-    """``transfer``: the old leader asked for this, so that it is alive is no reason to refuse."""
+    """A candidate's request for a vote. ``transfer``: the old leader asked it to take over."""
 
     term: int
     last_index: int
@@ -148,21 +147,21 @@ class VoteRequest(_Message, frozen=True, tag="vote"):
 
 
 class VoteGranted(_Message, frozen=True, tag="voted"):
-    """A vote."""
+    """A vote for the candidate of ``term``."""
 
     term: int
 
 
 class TimeoutNow(_Message, frozen=True, tag="timeout-now"):
-    """Leader to its chosen successor: campaign at once."""
+    """From the leader to its chosen successor: start an election at once."""
 
     term: int
 
 
 class MemberRemoved(_Message, frozen=True, tag="removed"):
-    """To one that is no member: the configuration committed at ``index`` does not have it.
+    """Notifies a former member that the configuration committed at ``index`` excludes it.
 
-    ``forks`` are the last terms that its cluster shares with members that it went on without.
+    ``forks`` are the last terms that the sender's cluster shared before each forced new cluster.
     """
 
     term: int
@@ -171,13 +170,13 @@ class MemberRemoved(_Message, frozen=True, tag="removed"):
 
 
 class RemovalRejected(_Message, frozen=True, tag="kept"):
-    """Answer to Removed: this member's cluster has gone on too, and has writes of its own."""
+    """The reply to MemberRemoved from a member whose cluster has continued with its own writes."""
 
     term: int
 
 
 class Ping(_Message, frozen=True, tag="ping"):
-    """Dialer of a stream: are you there? Answered by Pong below Raft; silence closes the stream."""
+    """The keep-alive of a stream's dialer. The transport answers it; silence closes the stream."""
 
 
 class Pong(_Message, frozen=True, tag="pong"):
@@ -205,12 +204,12 @@ RaftMessage = (
 
 
 class _MessageHeader(msgspec.Struct, array_like=True):
-    """What all messages have in common."""
+    """The first field of every message: its type."""
 
     type: str
 
 
-#: What decoders raise for bytes that are no message at all.
+#: The errors that decoders raise for bytes that are not a message.
 _UNREADABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -238,7 +237,7 @@ def decode_message(body: bytes) -> RaftMessage:
 
 
 def _decode_error(body: bytes, reason: str) -> ProtocolError:
-    """Why a message is not what its type says: with a type in front, it is a later one."""
+    """The error for an invalid message: UnknownMessage if it has a type, else ProtocolError."""
     try:
         return UnknownMessage(_typed.decode(body).type, reason)
     except _UNREADABLE:
@@ -252,13 +251,13 @@ def _check_entries(message: AppendEntries) -> None:
 
 
 def _ignore(_kind: str, _reason: str) -> None:
-    """Say nothing of a skipped message."""
+    """The default callback for skipped messages, which does nothing."""
 
 
 class FrameReader:
-    """Cuts a byte stream into messages, refusing what is too long before it is buffered.
+    """Splits a byte stream into messages. Refuses an oversized frame before buffering it.
 
-    ``skipped`` is told type and reason of each message that is not understood.
+    ``skipped`` is called with the type and the reason for each message that is not understood.
     """
 
     def __init__(

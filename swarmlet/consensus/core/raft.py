@@ -7,7 +7,7 @@ for the disk, and a member's own copy of an entry counts for the commit only aft
 
 **Elections.** The library counts the votes. This module decides whether a campaign may begin
 (pre-vote), whose votes reach the library, and whether this member votes at all: it does not while
-it hears a leader.
+it has contact with a leader.
 
 **Replication.** The library sees only appends that were checked against the log. Its own
 acknowledgements carry no term and claim too much, so this module replaces them.
@@ -97,57 +97,55 @@ ALWAYS: Final = float("inf")
 
 OutgoingMessage = tuple[str, RaftMessage]
 
-#: Seconds for which a member of another cluster counts after its last word; it says it each second.
+#: Seconds for which a peer of a split cluster is reported after its last message (one a second).
 SPLIT_PEER_TTL: Final = 10.0
 
-#: Seconds for which a member may reach others, and not be dialled by them, before that counts. Each
-#: restart breaks streams, and they are not all back at once.
+#: A connected member counts as undialable after this many seconds without an inbound stream: each
+#: restart breaks streams, and they do not all return at once.
 UNDIALLED_SECONDS: Final = 0.7
 
 #: The part of ``election_min`` for which a leader's lease holds. The rest allows for clocks that
 #: run at different rates, and for members of the first release, whose minimum is 0.65 s.
 LEASE_PART: Final = 0.75
 
-#: Entries a learner may lack when it gets its vote.
+#: The number of entries by which a learner may lag when it becomes a voter.
 MAX_LEARNER_LAG: Final = 10
 
 
-#: Seconds between a leader's first two tries to hand over because others cannot dial it; and at
-#: most.
+#: The first and the longest pause between an undialable leader's attempts to hand over.
 GIVE_WAY_AGAIN: Final = 4.0
 GIVE_WAY_LATEST: Final = 64.0
 
-#: Election timeouts for which a member that others cannot dial gets no vote of one that they can.
+#: For this many election timeouts, a dialable member denies its vote to an undialable one.
 PRECEDENCE: Final = 3
 
 
-#: Proposals applied in one round; then the loop gets its turn: a follower may have
-#: 100,000 to catch up.
+#: The limit on proposals applied in one round: a follower may have 100,000 to catch up.
 APPLY_AT_ONCE: Final = 500
 
-#: So many bytes of an entry count as one more proposal: it may change a thousand tasks.
+#: This many bytes of an entry count as one more proposal: it may change a thousand tasks.
 BYTES_PER_PROPOSAL: Final = 64
 
-#: For what runs with each heartbeat.
+#: Caches peers for the code that runs with each heartbeat.
 _cached_peer: Final = lru_cache(maxsize=64)(RaftPeer)
 
 
 class AppendedEntry(msgspec.Struct, frozen=True):
-    """Where a submitted entry went; ``index`` is None if this member may not append it (now)."""
+    """The index of a submitted entry; None if this member may not append it now."""
 
     ticket: int
     index: int | None
 
 
 class AppliedEntry(msgspec.Struct, frozen=True):
-    """Answers to the proposals of an entry that this member appended as a leader."""
+    """The answers to the proposals of an entry that this member appended as the leader."""
 
     index: int
     answers: list[ProposalResult]
 
 
 class Ready(NamedTuple):
-    """What is to be done, in this order; see the module's docstring."""
+    """The work that a round leaves to the driver: send ``now``, run ``jobs``, send ``later``."""
 
     now: list[OutgoingMessage]
     jobs: list[Callable[[], None]]
@@ -182,7 +180,7 @@ class RaftCore(SyncObjAdapter):
         alone: bool = False,
         known_generation: int = 0,
     ) -> None:
-        """``alone``: be the only member from now on, in a generation after the known one."""
+        """With ``alone``, become the only member, in a generation after ``known_generation``."""
         self.me = own_id
         self._own_peer = RaftPeer(own_id)
         self._machine = machine
@@ -202,29 +200,26 @@ class RaftCore(SyncObjAdapter):
         self.commit = max(self.commit, min(wal.committed, wal.last))
         self._reconfigure()
         if self.configuration.members == (own_id,):
-            self.deadline = now - 1.0  # alone: nobody to wait for
+            self.deadline = now - 1.0  # the only member elects itself at once
 
     def _prepare(self, now: float) -> None:
-        """Set what the library's constructor will find when it walks over this object."""
+        """Set the attributes before the library's constructor, which reads all of them."""
         self._out: list[OutgoingMessage] = []
         self._progress = defaultdict[RaftPeer, Progress](Progress)
-        # Send times that each peer answered, as this leader's clock read then (ReadIndex).
+        # For each peer, the send time of the latest message that it answered (ReadIndex).
         self._acked_at: dict[RaftPeer, float] = {}
         self._last_led_term = -1
         self._successor: RaftPeer | None = None
-        # Booting counts as hearing the leader: a restart must not help to depose a healthy one.
+        # A start counts as leader contact: a restart must not help to depose a healthy leader.
         self._leader_contact_at = now
-        # When each peer became a member: what one of that name said before is another's word.
+        # When each peer became a member. Earlier answers are from a former member of that name.
         self._since: dict[RaftPeer, float] = {}
         self._removed_at = 0
-        # When members of the other cluster of two spoke last: see
-        # swarmlet.consensus.core.replication.
+        # The time of the last message from each peer in the other half of a split cluster.
         self._split_peers: dict[str, float] = {}
-        self._active_configuration: RaftConfiguration | None = (
-            None  # the one that ``voters`` are of
-        )
-        # Who dials this member, and who says to this leader that it cannot: a broken stream may
-        # look whole here. And since when a member that takes part cannot be dialled.
+        self._active_configuration: RaftConfiguration | None = None  # the source of ``voters``
+        # Peers with an inbound stream; followers that report that they cannot dial this leader (a
+        # broken stream may look open here); and since when each connected member is undialable.
         self._callers: set[RaftPeer] = set()
         self._cannot_dial_us: set[RaftPeer] = set()
         self._undialable_since: dict[RaftPeer, float] = {}
@@ -239,7 +234,7 @@ class RaftCore(SyncObjAdapter):
         self._resend = False
         self._read_requested = False
         self._first_to_answer: list[RaftPeer] = []  # since the last heartbeat
-        # Tries to hand over because others cannot dial this leader, and when the next is due.
+        # The attempts of an undialable leader to hand over, and when the next one is due.
         self._step_down_count = 0
         self._step_down_at = NEVER
 
@@ -274,11 +269,11 @@ class RaftCore(SyncObjAdapter):
         return first
 
     def _force_single_member(self, wal: Wal) -> None:
-        """Write a configuration of one behind all that is in the log; the first round syncs it.
+        """Append a configuration with this member alone; the first round syncs it.
 
-        Whatever this member holds will be committed with it: some of that the others have
-        acknowledged without its knowing. A member that was alone before gets the high term too:
-        by that term, nodes accept a state that is older than one they have obeyed.
+        That commits the whole log, since the others may have acknowledged entries without this
+        member's knowledge. A member that was alone before gets the high term too: that term makes
+        nodes accept a state that is older than one they have obeyed.
         """
         fork = max(wal.term, wal.last_term)
         term = fork + FORCED_TERM_GAP
@@ -289,11 +284,11 @@ class RaftCore(SyncObjAdapter):
     # -- input from the driver
 
     def propose(self, proposals: list[Proposal]) -> int:
-        """Submit one entry; the next round says where it went."""
+        """Submit one entry and return its ticket; the next round reports its index."""
         return self._submit(encode_proposals(proposals), None)
 
     def change_members(self, members: set[str]) -> int:
-        """Submit a configuration that differs by one member."""
+        """Submit a configuration that differs by one member, and return its ticket."""
         return self._submit(encode_members(sorted(members)), tuple(sorted(members)))
 
     def _submit(self, command: bytes, members: tuple[str, ...] | None) -> int:
@@ -302,7 +297,7 @@ class RaftCore(SyncObjAdapter):
         return self._tickets
 
     def deliver(self, source: str, message: RaftMessage, now: float) -> None:
-        """Take one message of an authenticated peer."""
+        """Process one message from an authenticated peer."""
         self.set_time(now)
         if (
             self.wal.forks
@@ -315,9 +310,9 @@ class RaftCore(SyncObjAdapter):
         self._reconfigure()
 
     def is_urgent(self, message: RaftMessage) -> bool:
-        """Whether a round should follow soon: the next will do for "I have all that you have".
+        """Whether a message needs a round soon. An acknowledgement of the whole log does not.
 
-        An idle leader hears that from each follower after each heartbeat.
+        An idle leader gets one from each follower after each heartbeat.
         """
         return not (
             isinstance(message, AppendResponse)
@@ -336,12 +331,12 @@ class RaftCore(SyncObjAdapter):
         )
 
     def rekey(self, key: bytes) -> None:
-        """Seal all files with another key: in the next round, or once a snapshot is written."""
+        """Encrypt all files with a new key, in the next round or after a running snapshot."""
         self._new_key = key if key != self._store.key else None
 
     @property
     def rekeying(self) -> bool:
-        """Whether a new key waits for its round."""
+        """Whether a change of the encryption key is still pending."""
         return self._new_key is not None
 
     # -- one round
@@ -352,7 +347,7 @@ class RaftCore(SyncObjAdapter):
         return self.heartbeat_due if self.role == LEADER else self.deadline
 
     def round(self, now: float) -> Ready:
-        """Do what is due and return what must follow."""
+        """Run due elections, commits and replication; return the messages and the disk work."""
         self.set_time(now)
         was_leader, last, commit = self.role == LEADER, self.wal.last, self.commit
         self._campaign_if_due()
@@ -372,7 +367,7 @@ class RaftCore(SyncObjAdapter):
         return self._finish(placements, parallel=was_leader and self.role == LEADER)
 
     def _place(self) -> list[AppendedEntry]:
-        """Append what was submitted, after the commit rule: it must not count before its sync."""
+        """Append the submitted entries. Runs after the commit rule: they count only once synced."""
         if self._successor is not None and self.role == LEADER:
             return []
         submitted, self._submitted = self._submitted, []
@@ -403,10 +398,10 @@ class RaftCore(SyncObjAdapter):
         self.wal.committed = max(self.wal.committed, self.commit)
         older_files = self._reseal()
         jobs += filter(None, [self.wal.pending_write()])
-        return [*jobs, *older_files]  # the segment that was written to is one of them by then
+        return [*jobs, *older_files]  # the segment just written is an older file by then
 
     def _reseal(self) -> list[Callable[[], None]]:
-        """Use the new key from now on. Nothing else may write while older files get it."""
+        """Switch to a new key; return the job that reseals older files. It must run alone."""
         self._resealing = self._new_key is not None and not self._snapshotting
         if self._new_key is None or self._snapshotting:
             return []
@@ -422,7 +417,7 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this member believes that it leads."""
+        """Whether this member considers itself the leader."""
         return self.role == LEADER
 
     @property
@@ -442,7 +437,7 @@ class RaftCore(SyncObjAdapter):
         elif not self.is_voter:
             self.deadline = self.now + self.settings.election_max
             if self._member_since() is not None:
-                self._request_pre_votes()  # not to win: members answer that this one was removed
+                self._request_pre_votes()  # not to win, but to learn whether it was removed
         elif not self._may_campaign:
             self.deadline = self.now + self.election_timeout()
             self.leader_peer = None
@@ -461,7 +456,7 @@ class RaftCore(SyncObjAdapter):
         up_to_date = (m.last_term, m.last_index) >= (self.wal.last_term, self.wal.last)
         granted = not self._is_sticky() and m.term > self.term and up_to_date
         granted = granted and not self._has_precedence(peer, m)
-        if granted:  # let it try first: fewer split votes
+        if granted:  # let the candidate go first: fewer split votes
             self.deadline = max(self.deadline, self.now + self.settings.election_min / 2)
         self._emit(peer, PreVoteReply(m.term, granted=granted, current=self.term))
 
@@ -474,14 +469,14 @@ class RaftCore(SyncObjAdapter):
         return bool(self.configuration.members)
 
     def _is_sticky(self) -> bool:
-        """Whether the leader was heard so recently that voting for another would disturb it."""
+        """Whether the last leader contact is so recent that this member refuses to vote."""
         since = self.last_quorum_contact() if self.role == LEADER else self._leader_contact_at
         return self.now - since < self.settings.election_min
 
     def _has_precedence(self, peer: RaftPeer, m: PreVote) -> bool:
         """Whether this member should lead rather than a candidate with the same log.
 
-        Others can dial it, and not the candidate. That counts for a while: it may fail to win.
+        It should if it is dialable and the candidate is not, but only for a while: it may not win.
         """
         return (
             not self.is_dialable(peer.id)
@@ -508,7 +503,7 @@ class RaftCore(SyncObjAdapter):
             self._pre_votes, self._may_campaign, self.deadline = None, True, NEVER
 
     def emit_raw(self, peer: RaftPeer, raw: RawMessage) -> None:
-        """Translate the few messages that the library still makes itself."""
+        """Translate and queue the vote messages, the only ones that the library still creates."""
         if raw["type"] == "request_vote":
             self._votes = {self._own_peer}
             transfer = self._transfer_term == self.term
@@ -542,7 +537,7 @@ class RaftCore(SyncObjAdapter):
             self.hand_to_library(peer, {"type": "response_vote", "term": m.term})
 
     def _is_old(self, peer: RaftPeer, term: int) -> bool:
-        """Whether a leader or candidate is of an old term; it is told so."""
+        """Whether a leader's or candidate's term is outdated; if so, reply with StaleTerm."""
         if term >= self.term:
             return False
         self._emit(peer, StaleTerm(self.term))
@@ -555,7 +550,7 @@ class RaftCore(SyncObjAdapter):
     # -- replication: the leader
 
     def replicate_all(self) -> None:
-        """Heartbeat: everybody gets something."""
+        """Send a heartbeat, or pending entries, to every voter and learner."""
         self.heartbeat_due = next_tick(self.now, self.settings.heartbeat)
         self._read_requested, self._first_to_answer = False, []
         for progress in self._progress.values():
@@ -564,7 +559,7 @@ class RaftCore(SyncObjAdapter):
         self._replicate(self.voters | self.learners, beat=True)
 
     def heartbeats(self, now: float) -> list[OutgoingMessage]:
-        """Return what to send while the disk is slow: alive, nothing else."""
+        """Return the heartbeats to send between rounds, while the disk or the loop is slow."""
         self.set_time(now)
         if self.role != LEADER:
             return []
@@ -585,7 +580,7 @@ class RaftCore(SyncObjAdapter):
                 self._send_entries(peer, progress, beat=beat)
 
     def _lacks_configuration(self, peer: RaftPeer) -> bool:
-        """Whether a learner must start from a snapshot that has the present configuration.
+        """Whether a learner must start from a snapshot that has the current configuration.
 
         It must never hold an older one as its newest. A former member of its name may vote in
         that one, even alone: if the learner were cut off there, it would elect itself.
@@ -621,7 +616,7 @@ class RaftCore(SyncObjAdapter):
         )
 
     def _durable_index(self, peer: RaftPeer) -> int:
-        """How much of the log a follower may never lose. A learner counts for nothing yet."""
+        """The index up to which a follower must never lose its log; 0 for a learner."""
         return self.match_index[peer] if peer in self.voters else 0
 
     def _send_chunks(self, peer: RaftPeer, progress: Progress, *, beat: bool) -> None:
@@ -649,13 +644,13 @@ class RaftCore(SyncObjAdapter):
             self._emit(peer, RaftHeartbeat(self.term, self.now))
 
     def _on_ack(self, peer: RaftPeer, m: AppendResponse) -> None:
-        if not self._is_answer(peer, m.term, m.sent):
+        if not self._accept_response(peer, m.term, m.sent):
             return
         progress = self._progress[peer]
         progress.dialled = m.dialled
         self._record_dial_report(peer, dials=m.dials)
         if m.lost:
-            # What it acknowledged stays known, so that it stops each time that it is started.
+            # Keep its match index, so that the follower stops again after each start.
             progress.regressed = m.lost
             progress.reset_inflight()
             return
@@ -668,13 +663,13 @@ class RaftCore(SyncObjAdapter):
             self._resend |= self.next_index[peer] <= self.wal.last
         else:
             progress.reset_inflight()
-            if peer in self.learners:  # it may begin anew: nothing depends on what it had
+            if peer in self.learners:  # a learner may start again: no commit depends on it
                 self.match_index[peer] = min(self.match_index[peer], index)
             self.next_index[peer] = max(self.match_index[peer], index) + 1
             self._resend = True
 
     def _on_chunk_ack(self, peer: RaftPeer, m: ChunkAck) -> None:
-        if self._is_answer(peer, m.term, m.sent):
+        if self._accept_response(peer, m.term, m.sent):
             progress = self._progress.get(peer)
             if progress is not None and progress.transfer is not None:
                 if progress.transfer.mark.index == m.index:
@@ -682,12 +677,12 @@ class RaftCore(SyncObjAdapter):
                 self._resend = True
 
     def _on_alive(self, peer: RaftPeer, m: RaftHeartbeatResponse) -> None:
-        self._is_answer(peer, m.term, m.sent)
+        self._accept_response(peer, m.term, m.sent)
 
-    def _is_answer(self, peer: RaftPeer, term: int, sent: float) -> bool:
-        """Whether a follower answers this very leadership; one of another term must not count.
+    def _accept_response(self, peer: RaftPeer, term: int, sent: float) -> bool:
+        """Record a follower's response, and return whether it belongs to this leadership.
 
-        Nor must one of a member of the same name that was removed since.
+        It does not if it has another term, or comes from a former member of the same name.
         """
         if self.role != LEADER or term != self.term or peer not in self.next_index:
             return False
@@ -700,11 +695,11 @@ class RaftCore(SyncObjAdapter):
         return True
 
     def lag(self, member: str) -> int:
-        """Entries that a follower lacks, as its leader knows."""
+        """The number of entries that a follower lacks, as far as the leader knows."""
         return self.wal.last - self.match_index.get(RaftPeer(member), 0)
 
     def regressed_ids(self) -> list[str]:
-        """Followers that said that they lack what they acknowledged."""
+        """The followers that have reported the loss of entries that they had acknowledged."""
         return sorted(peer.id for peer, p in self._progress.items() if p.regressed)
 
     # -- replication: a follower
@@ -759,10 +754,10 @@ class RaftCore(SyncObjAdapter):
         self.hand_to_library(peer, raw)
 
     def _has_lost_entries(self, peer: RaftPeer, m: AppendEntries | SnapshotChunk) -> bool:
-        """Whether entries that were acknowledged are missing here. Raises Damaged if that is sure.
+        """Whether acknowledged entries are missing here. Raises RolledBack once that is certain.
 
-        It is sure once the leader has confirmed it. A message alone may be one that was sent to an
-        earlier member of this name (a node that was demoted and promoted again), and came late.
+        It is certain when the leader has echoed the report. A single message may be a late one for
+        an earlier member of this name (a node that was demoted and promoted again).
         """
         if not has_lost_entries(self.wal, self.term, m):
             return False
@@ -786,7 +781,7 @@ class RaftCore(SyncObjAdapter):
     # -- the state machine: total, deterministic, exactly once
 
     def apply_committed(self) -> None:
-        """Apply some of what is committed."""
+        """Apply committed entries, up to the budget of one round."""
         budget = APPLY_AT_ONCE
         while self.applied_index < self.commit and budget > 0:
             entry = self.wal.at(self.applied_index + 1)
@@ -794,7 +789,7 @@ class RaftCore(SyncObjAdapter):
             self.applied_index = entry[1]
 
     def apply_entry(self, entry: LogEntry) -> int:
-        """Apply one committed entry; return how much work it was."""
+        """Apply one committed entry, and return its cost in proposals."""
         command, index, term = entry
         check_readable(command)
         if command[0] == MEMBERSHIP:
@@ -811,7 +806,7 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def snapshot_index(self) -> int:
-        """Where the newest snapshot ends."""
+        """The index of the last entry in the newest snapshot."""
         return self._store.mark.index
 
     def _background(self) -> Callable[[], SavedSnapshot] | None:
@@ -837,10 +832,10 @@ class RaftCore(SyncObjAdapter):
         ) or grown >= max(self.settings.snapshot_bytes, last_size)
 
     def snapshot_taken(self, snapshot: SavedSnapshot) -> None:
-        """Note that the background work of an earlier round is done and durable."""
+        """Adopt a snapshot that the background job has saved, and trim the log."""
         self._snapshotting = False
         if snapshot.snapshot.mark.index <= self._store.mark.index:
-            return  # the leader's own came in between
+            return  # a newer one from the leader was installed meanwhile
         mark = snapshot.snapshot.mark
         self._store.adopt(snapshot.snapshot, snapshot.blob)
         self.wal.trim(self._first_retained_index(mark), durable=mark)
@@ -848,7 +843,7 @@ class RaftCore(SyncObjAdapter):
         self._resend = True  # a learner may wait for it
 
     def _first_retained_index(self, mark: LogPosition) -> int:
-        """Oldest entry worth keeping for followers that lag, while that costs little memory."""
+        """The oldest index to keep for lagging followers; a large log keeps fewer entries."""
         sending = [p.transfer.mark.index for p in self._progress.values() if p.transfer]
         if self.wal.size < 2 * self.settings.snapshot_bytes:
             return min([mark.index - self.settings.retain_entries, *sending])
@@ -857,7 +852,7 @@ class RaftCore(SyncObjAdapter):
         return mark.index
 
     def _install(self, blob: bytes) -> bool:
-        """Replace the state by the leader's; False if the bytes are damaged (never stored then)."""
+        """Replace the state with the leader's snapshot; if that is damaged, return False."""
         try:
             snapshot = decode_snapshot(blob)
         except Damaged as exc:
@@ -884,7 +879,7 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def may_read(self) -> bool:
-        """Whether this leader knows everything committed before its term."""
+        """Whether this member leads and has applied everything committed before its term."""
         return (
             self.role == LEADER
             and self.no_op_index is not None
@@ -892,9 +887,9 @@ class RaftCore(SyncObjAdapter):
         )
 
     def has_lease(self, now: float) -> bool:
-        """Whether this leader has applied every write, and nobody else can have been elected yet.
+        """Whether this leader has applied every write, and no other can have been elected yet.
 
-        Members give no vote for ``election_min`` after they heard it. This relies on its clock.
+        Members do not vote for ``election_min`` after a message of the leader. Relies on its clock.
         """
         return (
             self.may_read
@@ -904,23 +899,23 @@ class RaftCore(SyncObjAdapter):
         )
 
     def request_quorum_check(self) -> None:
-        """Let the next round ask a majority, whose answers renew :meth:`last_quorum_contact`."""
+        """Make the next round send heartbeats to a majority, to renew the quorum contact."""
         self._read_requested = True
 
     def _quick_majority(self) -> set[RaftPeer]:
-        """As many voters as make a majority with this one: the first to answer the last heartbeat.
+        """The fastest voters at the last heartbeat that form a majority with this member.
 
-        To ask costs more than all else that a read does, here and there. One that has fallen silent
-        since holds up a read until the next heartbeat, which asks everybody.
+        These heartbeats are the main cost of a read. If one of the voters has fallen silent since,
+        the read waits for the next regular heartbeat, which goes to all.
         """
         required = (len(self.voters) + 1) // 2
         quick = [peer for peer in self._first_to_answer if peer in self.voters][:required]
         return set(quick) if len(quick) == required else self.voters
 
     def last_quorum_contact(self, witness: ReadRequester | None = None) -> float:
-        """Newest time such that a majority answered something sent then or later.
+        """The latest time such that a majority answered a message sent at that time or later.
 
-        ``witness`` need not be asked, if it was in this term.
+        ``witness`` counts as having answered if its request is from this term.
         """
         answered_at = self._acked_at
         if witness is not None and witness.term == self.term:
@@ -952,7 +947,7 @@ class RaftCore(SyncObjAdapter):
         )
 
     def _may_become(self, members: tuple[str, ...]) -> bool:
-        """One change of one member at a time, by a leader that has committed in its own term."""
+        """Whether a change is allowed now: it adds or removes one member, not this leader."""
         difference = set(members) ^ set(self.configuration.members)
         return len(difference) == 1 and self.me in members and self.may_change
 
@@ -964,9 +959,9 @@ class RaftCore(SyncObjAdapter):
             self._track(peer)
 
     def drop_learner(self, member: str) -> None:
-        """Stop replicating to it."""
+        """Stop replicating to a learner."""
         self.learners.discard(RaftPeer(member))
-        self._forget(RaftPeer(member))
+        self._untrack(RaftPeer(member))
 
     def learner_ids(self) -> list[str]:
         """Members that receive the log and do not vote."""
@@ -980,7 +975,7 @@ class RaftCore(SyncObjAdapter):
         """Make the library's sets follow the newest configuration in the log."""
         if self.role != LEADER:
             for peer in self.learners:
-                self._forget(peer)  # what it acknowledged is nothing to the next leadership
+                self._untrack(peer)  # its acknowledgements are void in the next leadership
             self.learners.clear()
             self._successor = None
             if self._cannot_dial_us:
@@ -1001,7 +996,7 @@ class RaftCore(SyncObjAdapter):
             self.learners.discard(peer)
             self._track(peer)
         for peer in self.voters - peers:
-            self._forget(peer)
+            self._untrack(peer)
         self.voters = peers
         self._update_own_dialability()
 
@@ -1011,7 +1006,7 @@ class RaftCore(SyncObjAdapter):
         self._since.setdefault(peer, self.now)
         self.last_answer[peer] = self.now
 
-    def _forget(self, peer: RaftPeer) -> None:
+    def _untrack(self, peer: RaftPeer) -> None:
         for table in (self.next_index, self.match_index):
             table.pop(peer, None)
         for times in (self.last_answer, self._acked_at, self._since):
@@ -1022,7 +1017,7 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def removed(self) -> bool:
-        """Whether this member was removed, and not let in again since."""
+        """Whether this member was removed, and has not been added again since."""
         return self._removed_at > (self._member_since() or 0)
 
     def _member_since(self) -> int | None:
@@ -1036,7 +1031,7 @@ class RaftCore(SyncObjAdapter):
             self._removed_at = index
 
     def removal_notice(self, member: str) -> MemberRemoved | None:
-        """What a former member is told; None for one that is a member, or may be one."""
+        """The notice for a former member; None if it is, or may still be, a member."""
         current = self.configuration
         if (
             member in current.members
@@ -1068,7 +1063,7 @@ class RaftCore(SyncObjAdapter):
                 self.become_follower(self.term + 1)
 
     def _refuse_removal(self, peer: RaftPeer) -> None:
-        """Stay a member, and say so: to give way would throw away what was acknowledged."""
+        """Reject a removal notice, because leaving would discard acknowledged writes."""
         if self.removed:
             self.deadline = self.now + self.election_timeout()
         self._removed_at = 0
@@ -1080,15 +1075,15 @@ class RaftCore(SyncObjAdapter):
             self._split_peers[peer.id] = self.now
 
     def split_peers(self, now: float) -> list[str]:
-        """Managers of another cluster that was this one, and has writes that this one lacks."""
+        """The recently seen managers of a split cluster's other half, which has its own writes."""
         return sorted(
             peer for peer, seen_at in self._split_peers.items() if now - seen_at < SPLIT_PEER_TTL
         )
 
     def _is_from_old_cluster(self, member: str, term: int) -> bool:
-        """Whether a message is of those that this member went on without.
+        """Whether a message comes from a member that was left behind by a forced new cluster.
 
-        Their terms and this cluster's must never mix.
+        The terms of the two clusters must never mix.
         """
         is_member = member in self.configuration.members or RaftPeer(member) in self.learners
         return not is_member and fork_term(self.wal.forks, term) is not None
@@ -1096,7 +1091,7 @@ class RaftCore(SyncObjAdapter):
     # -- connectivity
 
     def contact_ids(self) -> set[str]:
-        """Everybody this member may have to send to."""
+        """The identifiers of all peers that this member may have to send to."""
         ids = set(self.configuration.members)
         if self.learners:
             ids.update(self.learner_ids())
@@ -1108,9 +1103,9 @@ class RaftCore(SyncObjAdapter):
         return ids
 
     def set_streams(self, member: str, *, dials: bool, dialled: bool) -> None:
-        """A stream came up or went down: what was on the old one is lost.
+        """Record that a stream to a member opened or closed; messages in flight are lost.
 
-        ``dials``: the one that this member dialled is up; ``dialled``: the other one's is.
+        ``dials``: the outbound stream is open. ``dialled``: the inbound stream is open.
         """
         peer = RaftPeer(member)
         (self.reachable.add if dials or dialled else self.reachable.discard)(peer)
@@ -1121,7 +1116,7 @@ class RaftCore(SyncObjAdapter):
             self._progress[peer].reset_inflight()
 
     def is_reachable(self, member: str) -> bool:
-        """Whether a stream to that member is up, whoever dialled it."""
+        """Whether a stream to a member is open, in either direction."""
         return RaftPeer(member) in self.reachable
 
     def is_responsive(self, member: str) -> bool:
@@ -1140,13 +1135,13 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def is_dialled(self) -> bool:
-        """Whether a majority, this member included, has dialled it."""
+        """Whether a majority, counting this member itself, has dialled this member."""
         return self._is_majority(self.voters & self._callers - self._cannot_dial_us)
 
     def is_dialable(self, member: str) -> bool:
         """Whether others can dial a member, as agents and other managers must dial a leader.
 
-        One that only dials itself takes part in Raft, which uses both directions of each stream.
+        An undialable member still takes part in Raft, which uses both directions of each stream.
         """
         since = self._undialable_since.get(_cached_peer(member))
         return since is None or self.now - since < UNDIALLED_SECONDS
@@ -1155,7 +1150,7 @@ class RaftCore(SyncObjAdapter):
         return 2 * (len(others) + 1) > len(self.voters) + 1
 
     def _record_dial_report(self, peer: RaftPeer, *, dials: bool) -> None:
-        """A follower says whether it can dial this leader."""
+        """Record a follower's report of whether it can dial this leader."""
         if dials is (peer in self._cannot_dial_us):
             (self._cannot_dial_us.discard if dials else self._cannot_dial_us.add)(peer)
             self._update_own_dialability()
@@ -1167,9 +1162,9 @@ class RaftCore(SyncObjAdapter):
             self._undialable_since.pop(peer, None)
 
     def _update_own_dialability(self) -> None:
-        """Note whether this member takes part though others cannot dial it.
+        """Record whether this member is connected to a majority that cannot dial it.
 
-        One without a majority knows nothing of that: the others may be off.
+        Without a majority that is unknown: the others may be down.
         """
         has_quorum = self._is_majority(self.voters & self.reachable)
         self._set_undialable(self._own_peer, undialable=has_quorum and not self.is_dialled)
@@ -1178,23 +1173,23 @@ class RaftCore(SyncObjAdapter):
 
     @property
     def transferring(self) -> bool:
-        """Whether a hand-over is under way."""
+        """Whether a leadership transfer is in progress."""
         return self._successor is not None
 
     def start_transfer(self, member: str, *, until: float) -> None:
-        """Append nothing more until ``member`` has it all and took over, or until that time."""
+        """Start a leadership transfer; append nothing until ``member`` leads or ``until``."""
         self._successor, self._successor_until = RaftPeer(member), until
         self._timeout_now_sent_at = NEVER
         self._resend = True
 
     def _send_timeout_now(self) -> None:
-        """Tell the successor to campaign once it has everything."""
+        """Send TimeoutNow to the successor once it has the whole log."""
         successor = self._successor
         if successor is None:
             return
         if self.now > self._successor_until or successor not in self.voters:
             self._successor = None
-            self._resend = True  # what was held back goes out
+            self._resend = True  # send what was held back
         elif (
             self.match_index[successor] == self.wal.last
             and self.now - self._timeout_now_sent_at > self.settings.heartbeat
@@ -1211,7 +1206,7 @@ class RaftCore(SyncObjAdapter):
     def _transfer_if_undialable(self) -> None:
         """Hand over if others cannot dial this leader, and can dial another member.
 
-        Where that one does not take over, the next is tried, and ever more seldom.
+        If that member does not take over, the next one is tried, with growing pauses.
         """
         if self.is_dialable(self.me):
             self._step_down_count, self._step_down_at = 0, NEVER
@@ -1221,18 +1216,16 @@ class RaftCore(SyncObjAdapter):
                 successor = successors[self._step_down_count % len(successors)]
                 self.start_transfer(successor, until=self.now + 2 * self.settings.election_max)
                 pause = min(GIVE_WAY_AGAIN * 2**self._step_down_count, GIVE_WAY_LATEST)
-                self._step_down_count, self._step_down_at = (
-                    self._step_down_count + 1,
-                    self.now + pause,
-                )
+                self._step_down_count += 1
+                self._step_down_at = self.now + pause
 
     def successors(self) -> list[str]:
-        """Members that answer this leader: first those that others can dial, then by their lag."""
+        """The connected voters, as candidates for a transfer: dialable ones first, then by lag."""
         candidates = sorted(peer.id for peer in self.voters & self.reachable)
         return sorted(candidates, key=lambda member: (not self._may_lead(member), self.lag(member)))
 
     def _may_lead(self, member: str) -> bool:
-        """Whether a majority can dial a follower, as it says, and this leader is part of that."""
+        """Whether a follower reports that a majority can dial it, and this leader can too."""
         progress = self._progress.get(RaftPeer(member))
         return self.is_dialable(member) and progress is not None and progress.dialled
 

@@ -1,7 +1,7 @@
 """Log replication: a follower's progress, how entries fit its log, and logs that have forked.
 
 PySyncObj sends without limit and steps back with each acknowledgement; here a window bounds what is
-under way, so that neither a slow follower nor a large snapshot fills memory.
+in flight, so that neither a slow follower nor a large snapshot fills memory.
 """
 
 import zlib
@@ -16,20 +16,20 @@ from swarmlet.errors import RolledBack
 
 # --- progress of followers ----------------------------------------------------------------------
 
-#: Bytes of commands in one message: a sync and a TLS write of sensible size.
+#: The limit on bytes of commands in one message, and so in one sync and one TLS write.
 MESSAGE_BYTES: Final = 1 << 20
-#: Bytes unacknowledged towards one follower before only heartbeats go out.
+#: The limit on unacknowledged bytes for one follower; beyond it only heartbeats are sent.
 WINDOW_BYTES: Final = 8 << 20
-#: Messages unacknowledged: many small ones are as bad as few large ones.
+#: The limit on unacknowledged messages: many small ones cost as much as a few large ones.
 WINDOW_MESSAGES: Final = 256
 
 CHUNK_BYTES: Final = 256 << 10
-#: Chunks of a snapshot under way at once: 2 MiB keep a 100 ms link busy at 20 MB/s.
+#: Chunks of a snapshot in flight at once: 2 MiB keep a 100 ms link busy at 20 MB/s.
 WINDOW_CHUNKS: Final = 8
 
 
 class SnapshotTransfer:
-    """One snapshot being sent. It keeps its own bytes: a newer one must not restart it."""
+    """A snapshot being sent to a follower. It keeps its bytes, so a newer one cannot restart it."""
 
     def __init__(self, mark: LogPosition, blob: bytes) -> None:
         self.mark = mark
@@ -48,7 +48,7 @@ class SnapshotTransfer:
         return offset, data
 
     def acknowledge(self, received: int) -> None:
-        """Note how far the follower is; one that lost its beginning starts again."""
+        """Record how many bytes the follower has; if it has lost some, resend from there."""
         if received > self._acked:
             self._acked, self._progressed = min(received, len(self.blob)), True
             self._sent = max(self._sent, self._acked)
@@ -56,7 +56,7 @@ class SnapshotTransfer:
             self._acked = self._sent = received
 
     def rewind_if_stuck(self) -> None:
-        """Rewind if nothing moved since the last heartbeat."""
+        """Resend from the last acknowledged byte if there was no progress since the last call."""
         if not self._progressed:
             self.rewind()
         self._progressed = False
@@ -67,59 +67,57 @@ class SnapshotTransfer:
 
 
 class Progress:
-    """One follower, as its leader sees it."""
+    """The leader's record of one follower: entries in flight, and any snapshot transfer."""
 
     def __init__(self) -> None:
         self.transfer: SnapshotTransfer | None = None
-        self._flight: deque[tuple[int, int]] = deque()
+        self._in_flight: deque[tuple[int, int]] = deque()
         self._bytes = 0
-        #: When the follower found, by its clock, that it lacks what it acknowledged; else 0.
+        #: When the follower found acknowledged entries missing, by its own clock; else 0.
         self.regressed = 0.0
-        #: Whether a majority can dial the follower, as it says.
+        #: Whether the follower reports that a majority can dial it.
         self.dialled = True
 
     def has_room(self) -> bool:
         """Whether more entries may be sent before an acknowledgement."""
-        return self._bytes < WINDOW_BYTES and len(self._flight) < WINDOW_MESSAGES
+        return self._bytes < WINDOW_BYTES and len(self._in_flight) < WINDOW_MESSAGES
 
     def record_sent(self, entries: list[LogEntry]) -> None:
-        """Count entries that went out."""
+        """Add a sent batch of entries to the window."""
         size = sum(len(entry[0]) for entry in entries)
-        self._flight.append((entries[-1][1], size))
+        self._in_flight.append((entries[-1][1], size))
         self._bytes += size
 
     def acknowledge(self, index: int) -> None:
-        """Entries up to ``index`` arrived."""
+        """Remove the entries up to ``index`` from the window: the follower has them."""
         self.regressed = 0.0
-        while self._flight and self._flight[0][0] <= index:
-            self._bytes -= self._flight.popleft()[1]
+        while self._in_flight and self._in_flight[0][0] <= index:
+            self._bytes -= self._in_flight.popleft()[1]
         if self.transfer is not None and index >= self.transfer.mark.index:
             self.transfer = None
 
     def reset_inflight(self) -> None:
-        """Forget what was under way: a new connection, or the follower asks for something else."""
-        self._flight.clear()
+        """Empty the window, after a new connection or a rejected append."""
+        self._in_flight.clear()
         self._bytes = 0
         if self.transfer is not None:
             self.transfer.rewind()
 
 
 # --- log matching -------------------------------------------------------------------------------
-# How a leader's entries fit a follower's log: the rule that PySyncObj gets wrong.
-#
-# Stock, a late or short append cuts acknowledged entries that do not conflict with it, and repair
-# goes back one entry a round trip. Here what matches is trimmed off first, an acknowledgement never
-# covers more than was compared, and a conflict names the first index of its term. A follower that
-# lacks what it acknowledged knows it by what its leader says of that.
+# In stock PySyncObj, a late or short append truncates acknowledged entries that do not conflict
+# with it, and repair goes back one entry for each round trip. Here, matching entries are removed
+# from the append first, an acknowledgement covers only what was compared, and a conflict names the
+# first index of its term. A follower detects lost entries from the leader's ``acked`` index.
 
 
-_WHOSE_COPY: Final = "this manager, or most of the others, started from an older copy of a disk"
+_OLD_COPY_HINT: Final = "this manager, or most of the others, started from an older copy of a disk"
 
 
 class AppendMatch(NamedTuple):
-    """An append made harmless. ``hint`` is where the leader should start if it does not fit.
+    """An append that is safe for the library. On a mismatch, ``hint`` is the index to retry at.
 
-    ``matched`` is the last index known to be the leader's: what the ack and the commit may cover.
+    ``matched`` is the last index known to equal the leader's: the limit for the ack and the commit.
     """
 
     prev_index: int
@@ -130,12 +128,11 @@ class AppendMatch(NamedTuple):
 
 
 def has_lost_entries(wal: Wal, term: int, message: AppendEntries | SnapshotChunk) -> bool:
-    """Whether this log lacks what it acknowledged to the very leader of ``message``.
+    """Whether this log lacks entries that it acknowledged to the leader that sent ``message``.
 
-    An acknowledgement leaves once the disk has the entries and the term; until that term is over
-    nothing contradicts them, and a message of it can only name what was acknowledged before. So no
-    delay, reordering or restart makes this true: only a disk that lied or was exchanged, or another
-    member of the same name before this one.
+    An acknowledgement is sent only once the entries and the term are on disk, and nothing
+    overwrites them during that term. So no delay, reordering or restart makes this true: only a
+    disk that lost synced data or was exchanged, or an earlier member of the same name.
     """
     if not message.acked:
         return False
@@ -170,19 +167,23 @@ def match_append(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     if not entries and wal.last > prev:
         prev = wal.last  # nothing contradicts the rest of the log: keep it
     elif prev < commit:
-        raise RolledBack(f"the leader would remove entries that are committed here: {_WHOSE_COPY}")
+        raise RolledBack(
+            f"the leader would remove entries that are committed here: {_OLD_COPY_HINT}"
+        )
     return AppendMatch(prev, wal.at(prev)[2], entries, max(end, commit), None)
 
 
 def entry_checksum(wal: Wal, index: int) -> int:
-    """What stands for the command of an entry; 0 for the first, whose command may be gone."""
+    """The CRC of an entry's command; 0 for the first entry, whose command may be gone."""
     return 0 if index == wal.first else zlib.crc32(wal.at(index)[0])
 
 
 def _require_same_entry(*, is_same: bool) -> None:
-    """Index and term name one entry, unless a majority from old copies has used a term again."""
+    """Raise RolledBack if entries of one index and term differ: old disk copies reused a term."""
     if not is_same:
-        raise RolledBack(f"the leader has another entry of the same index and term: {_WHOSE_COPY}")
+        raise RolledBack(
+            f"the leader has another entry of the same index and term: {_OLD_COPY_HINT}"
+        )
 
 
 def _has_entry(wal: Wal, entry: LogEntry) -> bool:
@@ -192,7 +193,7 @@ def _has_entry(wal: Wal, entry: LogEntry) -> bool:
 def _conflict(wal: Wal, commit: int, index: int) -> int:
     """Return the first index of the term that conflicts at ``index``, but nothing committed."""
     if index <= commit:
-        raise RolledBack(f"a committed entry differs from the leader's: {_WHOSE_COPY}")
+        raise RolledBack(f"a committed entry differs from the leader's: {_OLD_COPY_HINT}")
     term = wal.at(index)[2]
     while index > commit + 1 and wal.at(index - 1)[2] == term:
         index -= 1
@@ -202,27 +203,27 @@ def _conflict(wal: Wal, commit: int, index: int) -> int:
 # --- forks --------------------------------------------------------------------------------------
 # A split cluster: one manager continued alone, and a majority of the others came back without it.
 #
-# Who goes on alone does so in a term far from any that the others know, and notes the last term
-# that both share: its fork (docs/design/consensus.md). Whatever has a later term and is not of its
-# own log was written by the others since, and may have been acknowledged to somebody.
+# That manager continues in a term far above the others', and records the last term that they share:
+# the fork (docs/design/consensus.md). An entry of a later term that is not in its own log was
+# written by the others since, and may have been acknowledged to a client.
 
-#: Terms between the last one that a member knows and the one in which it goes on alone: entries
-#: are told apart by index and term, and the others may have written some that it never heard of.
+#: The number of terms that a forced new cluster skips. Entries are identified by index and term,
+#: and the others may have used terms that the surviving member never saw.
 FORCED_TERM_GAP: Final = 1 << 20
 
 
 def generation_of(term: int) -> int:
-    """How often a member has gone on alone before a term."""
+    """The generation of a term: how many forced new clusters came before it."""
     return term // FORCED_TERM_GAP
 
 
 def fork_term(forks: Sequence[int], term: int) -> int | None:
-    """The last term that one who is in ``term`` shares with a cluster; None if it is of it."""
+    """The fork at which a member in ``term`` was left behind; None if it is in this cluster."""
     return next((fork for fork in forks if term < fork + FORCED_TERM_GAP), None)
 
 
 def has_own_writes(wal: Wal, fork: int) -> bool:
-    """Whether a log holds commands of later terms than ``fork``, or held some: a snapshot may."""
+    """Whether a log has commands of terms after ``fork``, or its snapshot may have some."""
     for position in reversed(range(len(wal))):
         command, _, term = wal[position]
         if term <= fork:

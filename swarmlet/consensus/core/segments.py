@@ -1,11 +1,10 @@
-"""The log on disk: numbered segments of frames, one frame a sync.
+"""The log on disk: numbered segments of frames, one frame for each sync.
 
-A frame is written only after the one before it was synced. So a bad frame with a good one behind it
-was damaged *after* it had been promised durable (Damaged), while a bad frame at the very end is
-what a crash in the middle of a write leaves behind (dropped: nobody was told it is there). No file
-is ever appended to by a second process: the first write after a start begins a new segment, whose
-header says how many frames of its predecessor count. That keeps nonces unique and makes a lost tail
-visible.
+A frame is written only after the previous one was synced. So a bad frame before a good one was
+damaged *after* it was durable, which raises Damaged. A bad frame at the very end is a write torn by
+a crash, and is dropped: it was never acknowledged. A process never appends to an earlier one's
+file: its first write begins a new segment, whose header gives the number of valid frames in the
+previous one. That keeps nonces unique and makes a lost tail visible.
 """
 
 import re
@@ -22,16 +21,16 @@ from swarmlet.consensus.disk import Disk
 from swarmlet.errors import JOIN_ANEW, Damaged
 from swarmlet.security.sealed import SALT_BYTES, RecordSealer, new_salt
 
-#: One fact of the log; see :mod:`swarmlet.consensus.core.wal` for the kinds.
+#: One record of the log; see :mod:`swarmlet.consensus.core.wal` for the kinds.
 WalRecord = tuple[object, ...]
 
 #: The first field of a record that holds an entry; its second is the entry's index.
 ENTRY: Final = 0
 
-#: For :meth:`SegmentWriter.rotate`: nothing of any older segment counts any more.
+#: For :meth:`SegmentWriter.rotate`: all older segments are obsolete.
 ALL: Final = 1 << 63
 
-#: Files removed after one write: there may be thousands, and others wait for the write.
+#: The limit on files removed after one write: there may be thousands, and callers wait.
 REMOVED_AT_ONCE: Final = 50
 
 FORMAT: Final = 1
@@ -45,7 +44,7 @@ _NAME: Final = re.compile(r"wal-(\d{16})")
 
 
 class Segment(NamedTuple):
-    """One file: its number, the frames that count, and the highest entry index in it."""
+    """A segment file: its number, its count of valid frames, and its highest entry index."""
 
     number: int
     frames: int
@@ -58,10 +57,10 @@ class Segment(NamedTuple):
 
 
 class LoadedSegments(NamedTuple):
-    """What the disk held.
+    """The records and segments read from disk, and the bytes of a ``torn`` last frame.
 
-    ``unsure``: frames were appended to the newest segment, and no later one says that they were
-    synced. The first frame of a segment needs no witness: the file got its name after the sync.
+    ``unsure``: frames were appended to the newest segment, and nothing proves that they were
+    synced. The first frame of a segment needs no proof: the file is renamed after its sync.
     """
 
     records: list[WalRecord]
@@ -83,7 +82,7 @@ def is_segment(name: str) -> bool:
 
 
 def load_segments(disk: Disk, key: bytes) -> LoadedSegments:
-    """Read every segment in order; raise Damaged unless what was ever synced is all there."""
+    """Read all segments in order. Raises Damaged if anything that was synced is missing."""
     names = [name for name in disk.names() if is_segment(name)]
     parsed = [_read_segment(name, disk.read(name), key) for name in names]
     records: list[WalRecord] = []
@@ -156,7 +155,7 @@ def _read_header(name: str, raw: bytes, key: bytes) -> tuple[int, int, RecordSea
 
 
 def _frame_at(raw: bytes, offset: int, ordinal: int) -> bytes | None:
-    """Return the sealed body of frame ``ordinal`` if a whole one stands at ``offset``."""
+    """Return the sealed body of frame ``ordinal`` if it is intact at ``offset``."""
     if len(raw) - offset < _FRAME.size:
         return None
     magic, frame_number, length, crc = _FRAME.unpack_from(raw, offset)
@@ -172,7 +171,7 @@ def _frame_crc(ordinal: int, body: bytes) -> int:
 
 
 def _refuse_holes(name: str, raw: bytes, offset: int, ordinal: int) -> None:
-    """Raise Damaged if any later frame is whole: then the bad one had been synced before it."""
+    """Raise Damaged if a later frame is intact, which proves that the bad one was synced."""
     for later_offset in _find_all(raw, _FRAME_MAGIC, offset + 1):
         if len(raw) - later_offset < _FRAME.size:
             return
@@ -216,7 +215,7 @@ class SegmentWriter:
 
     def __init__(self, disk: Disk, key: bytes, segments: list[Segment]) -> None:
         self._disk = disk
-        #: What the next segment is sealed with.
+        #: The encryption key of the next segment.
         self.key = key
         self._old = segments
         self._dropped: deque[Segment] = deque()
@@ -228,7 +227,7 @@ class SegmentWriter:
 
     @property
     def segments(self) -> int:
-        """How many files there are."""
+        """The number of segment files on disk."""
         return len(self._dropped) + len(self._old) + self.has_begun
 
     @property
@@ -247,8 +246,8 @@ class SegmentWriter:
     def rotate(self, records: list[WalRecord], *, drop_to: int) -> None:
         """Begin a new segment with ``records``; drop old ones with no entry beyond ``drop_to``.
 
-        Only a prefix may go: what a later segment cuts must not come back to life. With
-        :data:`ALL`, older segments count for nothing even if a crash brings them back.
+        Only a prefix of the segments is dropped, so that truncated entries cannot reappear. With
+        :data:`ALL`, older segments are ignored even if a crash brings them back.
         """
         frames_before = self._old[-1].frames if self._old else 0
         if self._sealer is not None:

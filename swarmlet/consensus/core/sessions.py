@@ -1,7 +1,6 @@
-"""Exactly-once: a proposal repeated under the same identity is answered, not applied, again.
+"""Exactly-once proposals: a retry with the same identity gets the stored answer.
 
-Part of the replicated state: the same on every member, bounded by rules that depend on nothing but
-the log.
+The sessions are part of the replicated state, so their limits depend only on the log.
 """
 
 from collections import OrderedDict
@@ -12,16 +11,16 @@ from swarmlet.consensus.core.entries import Proposal
 from swarmlet.consensus.interface import StateMachine
 from swarmlet.errors import Damaged
 
-#: Clients remembered; the one that proposed least recently is forgotten first. A manager proposes
-#: under one identity for each of its lives, so this is thousands of manager restarts.
+#: The limit on sessions; the least recently used is dropped first. A manager uses one session for
+#: each start, so this covers thousands of restarts.
 MAX_CLIENTS: Final = 4096
 
-#: Answers kept for one client whose floor does not rise; then its oldest are forgotten.
+#: The limit on answers kept for a client whose floor does not rise; the oldest are dropped.
 MAX_ANSWERS: Final = 4096
 
 
 class ProposalResult(NamedTuple):
-    """What became of a proposal: the state machine's bytes, or why there are none."""
+    """The result of a proposal: the state machine's answer, or an error text if not ``ok``."""
 
     ok: bool
     value: bytes
@@ -31,7 +30,7 @@ STALE: Final = ProposalResult(ok=False, value=b"stale: the client said it would 
 
 
 class ApplyFailed(Damaged):
-    """The state machine raised: nobody knows how much of the entry is in its state now.
+    """The state machine raised an exception, so the entry may be partly applied.
 
     So this member stops before it applies anything else; its next start begins from a snapshot.
     """
@@ -55,10 +54,10 @@ class ApplyFailed(Damaged):
 
 
 def apply_command(machine: StateMachine, index: int, command: bytes) -> ProposalResult:
-    """Apply a command. Raises Damaged if that fails, for whatever reason.
+    """Apply a command. Raises Damaged if that fails for any reason.
 
-    Others may have applied it: who skipped it, or has a half of it, would differ from them for
-    good, and silently.
+    Other members may have applied it. One that skipped it, or applied a part, would silently and
+    permanently differ from them.
     """
     try:
         return ProposalResult(ok=True, value=machine.apply(index, command))
@@ -69,7 +68,7 @@ def apply_command(machine: StateMachine, index: int, command: bytes) -> Proposal
 
 
 class ClientSession:
-    """One client: nothing below ``floor`` is remembered."""
+    """The stored answers of one client, by sequence number from ``floor`` on."""
 
     __slots__ = ("floor", "results")
 
@@ -78,13 +77,13 @@ class ClientSession:
         self.results = answers
 
     def raise_floor(self, floor: int) -> None:
-        """Forget what the client will not ask for again."""
+        """Drop the answers below ``floor``, which the client will not request again."""
         if floor > self.floor:
             self.floor = floor
             self.results = {seq: a for seq, a in self.results.items() if seq >= floor}
 
     def record(self, seq: int, answer: ProposalResult) -> None:
-        """Keep an answer, within bounds."""
+        """Store an answer, and drop the oldest beyond ``MAX_ANSWERS``."""
         self.results[seq] = answer
         if len(self.results) > MAX_ANSWERS:
             self.raise_floor(min(self.results) + 1)
@@ -95,7 +94,7 @@ SessionSnapshot = tuple[str, int, list[tuple[int, bool, bytes]]]
 
 
 class ClientSessions:
-    """All clients, least recently heard first."""
+    """The sessions of all clients, least recently used first."""
 
     def __init__(self) -> None:
         self._clients: OrderedDict[str, ClientSession] = OrderedDict()
@@ -103,7 +102,7 @@ class ClientSessions:
     def apply_once(
         self, proposal: Proposal, apply: Callable[[bytes], ProposalResult]
     ) -> ProposalResult:
-        """Apply a proposal, unless it was: then return the answer it got."""
+        """Apply a proposal, or return its stored answer if it was applied before."""
         session = self._session(proposal)
         cached = session.results.get(proposal.seq)
         if cached is not None:
@@ -115,14 +114,14 @@ class ClientSessions:
         return answer
 
     def snapshot(self) -> list[SessionSnapshot]:
-        """Return everything, in order: the order decides whom the limit forgets."""
+        """Return all sessions in order of use, which decides the next one to be dropped."""
         return [
             (client, s.floor, [(seq, a.ok, a.value) for seq, a in s.results.items()])
             for client, s in self._clients.items()
         ]
 
-    def load(self, frozen: list[SessionSnapshot]) -> None:
-        """Undo :meth:`snapshot`."""
+    def load(self, sessions: list[SessionSnapshot]) -> None:
+        """Replace all sessions with those of a snapshot."""
         self._clients = OrderedDict(
             (
                 client,
@@ -130,7 +129,7 @@ class ClientSessions:
                     floor, {seq: ProposalResult(bool(ok), value) for seq, ok, value in answers}
                 ),
             )
-            for client, floor, answers in frozen
+            for client, floor, answers in sessions
         )
 
     def _session(self, proposal: Proposal) -> ClientSession:

@@ -1,6 +1,6 @@
 """Snapshots: how one is encoded, sealed, kept on disk, and received in chunks.
 
-A snapshot's plain form (what travels between managers, over TLS) is a header with format version
+A snapshot's plain form (as sent between managers, over TLS) is a header with format version
 and CRC, then msgpack. On disk each member seals it with its own key. Files are named by index and
 never overwritten, so one that is being taken and one that is being installed cannot collide.
 """
@@ -28,7 +28,7 @@ _NAME: Final = re.compile(r"snapshot-\d{16}")
 
 
 class RaftSnapshot(NamedTuple):
-    """The whole replicated state at ``mark``."""
+    """The whole replicated state at the log position ``mark``."""
 
     mark: LogPosition
     configuration: RaftConfiguration
@@ -37,7 +37,7 @@ class RaftSnapshot(NamedTuple):
 
 
 def encode_snapshot(snapshot: RaftSnapshot) -> bytes:
-    """Return the form that travels."""
+    """Encode a snapshot, unencrypted, as it is sent to other managers."""
     mark, configuration = snapshot.mark, snapshot.configuration
     fields = [mark.index, mark.term, configuration.index, configuration.members, snapshot.sessions]
     body = pack_with_blob(fields, snapshot.state)
@@ -45,7 +45,7 @@ def encode_snapshot(snapshot: RaftSnapshot) -> bytes:
 
 
 def decode_snapshot(blob: bytes) -> RaftSnapshot:
-    """Undo :func:`encode_snapshot`; raise Damaged or TooNew."""
+    """Decode and verify a snapshot. Raises Damaged or TooNew."""
     body = memoryview(blob)[_HEADER.size :]
     if _version(blob) > FORMAT:
         raise TooNew("a snapshot", _version(blob))
@@ -77,14 +77,14 @@ class SnapshotStore:
 
     def __init__(self, disk: Disk, key: bytes) -> None:
         self._disk = disk
-        #: What files are sealed with.
+        #: The encryption key of the files.
         self.key = key
         self.blob: bytes | None = None
         self.mark = LogPosition(0, 0)
         self.configuration = RaftConfiguration(0, ())
 
     def load(self) -> RaftSnapshot | None:
-        """Read the newest file. An older one is no way out: the log may not reach back to it."""
+        """Read the newest snapshot. Never an older one: the log may not reach back to it."""
         names = [name for name in self._disk.names() if _NAME.fullmatch(name)]
         if not names:
             return None
@@ -100,7 +100,7 @@ class SnapshotStore:
         return snapshot
 
     def adopt(self, snapshot: RaftSnapshot, blob: bytes) -> None:
-        """Let it be the newest; what makes it durable is :meth:`save`."""
+        """Make a snapshot the newest one in memory; :meth:`save` writes it to disk."""
         self.blob, self.mark, self.configuration = blob, snapshot.mark, snapshot.configuration
 
     def save(self, mark: LogPosition, blob: bytes) -> None:
@@ -136,14 +136,14 @@ def take_snapshot(
 
 
 class SnapshotReceiver:
-    """A snapshot on its way in: chunks count only in order, and of one and the same snapshot."""
+    """Assembles an incoming snapshot. Accepts only consecutive chunks of the same snapshot."""
 
     def __init__(self) -> None:
         self._mark: LogPosition | None = None
         self._buffer = bytearray()
 
     def feed(self, mark: LogPosition, offset: int, data: bytes) -> int:
-        """Take a chunk if it is the next one; return how many bytes of that snapshot are here."""
+        """Add a chunk if it is the next one, and return the number of bytes received so far."""
         if mark != self._mark:
             self._mark, self._buffer = mark, bytearray()
         if offset == len(self._buffer):
@@ -151,6 +151,6 @@ class SnapshotReceiver:
         return len(self._buffer)
 
     def complete(self) -> bytes:
-        """Hand the whole out and forget it."""
+        """Return the assembled snapshot, and reset the receiver."""
         blob, self._buffer, self._mark = bytes(self._buffer), bytearray(), None
         return blob

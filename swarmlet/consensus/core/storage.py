@@ -24,7 +24,7 @@ from swarmlet.errors import Damaged
 def bootstrap_from_state(
     state: bytes, index: int, *, member: str, directory: Path, key: bytes
 ) -> None:
-    """Write a snapshot, and the log that stands on it. Blocks. Raises DiskFailed."""
+    """Write a snapshot of ``state`` and an empty log after it. Blocks. Raises DiskFailed."""
     mark = LogPosition(index, 0)
     snapshot = RaftSnapshot(mark, RaftConfiguration(index, (member,)), [], state)
     with closing(FileDisk(directory)) as disk:
@@ -38,11 +38,9 @@ def bootstrap_from_state(
 
 
 # --- key rotation -------------------------------------------------------------------------------
-# Sealing all files of a member with another key, file by file.
-#
-# Each is replaced whole, so an interruption leaves some with the old key and some with the new one;
-# done again, it goes on from there. What the old key does not open has the new one, or is damaged:
-# who reads it says that.
+# Each file is replaced atomically, so an interruption leaves some with the old key and some with
+# the new one, and a second run finishes the work. A file that the old key does not open has the new
+# key, or is damaged, which its reader will report.
 
 
 def reseal(disk: Disk, *, old: bytes, new: bytes) -> None:

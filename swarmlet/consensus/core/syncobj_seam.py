@@ -1,7 +1,7 @@
-"""The seam: PySyncObj 0.3.17 without threads, sockets, clock, randomness, pickle, or files.
+"""Adapts PySyncObj 0.3.17 to run without threads, sockets, clock, randomness, pickle, or files.
 
 Two attributes of its module are replaced, and private methods are overridden by their mangled
-names; that is why the version is pinned exactly. What is left of it here: terms and states, the
+names; that is why the version is pinned exactly. The library still provides terms and states, the
 election, the commit rule, and a follower's append.
 """
 
@@ -27,12 +27,12 @@ LEADER: Final = 2
 RawMessage = dict[str, Any]
 
 
-#: What Python puts before the library's private names.
+#: The prefix of the library's private names after name mangling.
 _PRIVATE: Final = "_SyncObj__"
 
 
 class _FrozenTime:
-    """The time of the call that is being worked on; set by whoever calls into the library."""
+    """The library's clock: returns the time that was set before the call into the library."""
 
     now: float = 0.0
 
@@ -44,7 +44,7 @@ _TIME: Final = _FrozenTime()
 
 
 class _NoPickle:
-    """Stands where the library keeps pickle: none of the paths that are left may need it."""
+    """Replaces the library's pickle module, and fails if any remaining code path uses it."""
 
     @staticmethod
     def dumps(*_: object) -> bytes:
@@ -73,7 +73,7 @@ class RaftPeer(int, Node):  # type: ignore[misc]  # the library has no types
     id: str = ""  # pyright: ignore[reportIncompatibleMethodOverride]
 
     def __new__(cls, name: str) -> Self:
-        """Return the member of that name."""
+        """Return the peer with this name."""
         return int.__new__(cls, int.from_bytes(name.encode()))
 
     def __init__(self, name: str) -> None:
@@ -90,7 +90,7 @@ class _CoreTransport(Transport):  # type: ignore[misc]  # the library has no typ
         self.core: SyncObjAdapter | None = None
 
     def send(self, node: RaftPeer, message: RawMessage) -> bool:
-        """Pass on; only a core under construction sends to nobody."""
+        """Pass a message to the core; drop it while the core is still being constructed."""
         if self.core is not None:
             self.core.emit_raw(node, message)
         return True
@@ -143,8 +143,10 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # the library has no types
         self.settings = settings
         self._rng = rng
         _TIME.now = now
-        outlet = _CoreTransport()
-        super().__init__(RaftPeer(own_id), [], conf=_library_settings(settings), transport=outlet)
+        transport = _CoreTransport()
+        super().__init__(
+            RaftPeer(own_id), [], conf=_library_settings(settings), transport=transport
+        )
         self._poller = _NoPoller()
         self._raft_log = wal
         self._load_dump = False
@@ -152,16 +154,16 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # the library has no types
         self.term = max(wal.term, wal.last_term)
         self._voted_for = wal.vote if wal.term == self.term else None
         self.commit = self.applied_index = wal.first
-        outlet.core = self
+        transport.core = self
 
     @staticmethod
     def set_time(now: float) -> None:
-        """Say what time it is for whatever the library does next."""
+        """Set the time that the library sees in the following calls."""
         _TIME.now = now
 
     @property
     def now(self) -> float:
-        """The time of the call that is being worked on."""
+        """The time that was last set with :meth:`set_time`."""
         return _TIME.now
 
     @abstractmethod
@@ -170,29 +172,29 @@ class SyncObjAdapter(SyncObj):  # type: ignore[misc]  # the library has no types
 
     @abstractmethod
     def apply_committed(self) -> None:
-        """Apply what is committed."""
+        """Apply committed entries to the state machine."""
 
     @abstractmethod
     def replicate_all(self) -> None:
-        """Send entries, snapshots or heartbeats to everybody."""
+        """Send entries, snapshots or heartbeats to all voters and learners."""
 
     def hand_to_library(self, peer: RaftPeer, raw: RawMessage) -> None:
-        """Let the library handle a message that was filtered and made harmless."""
+        """Pass a message that the core has validated to the library."""
         getattr(self, _PRIVATE + "onMessageReceived")(peer, raw)
 
     def tick_library(self) -> None:
-        """Elections, commit, step-down, apply, replication, as they are due."""
+        """Let the library run its due elections, commits, step-down, apply and replication."""
         self.doTick(0)
 
     def become_follower(self, term: int) -> None:
-        """Adopt a newer term."""
+        """Adopt a newer term, and become a follower without a known leader."""
         getattr(self, _PRIVATE + "setCurrentTerm")(term, None)
         getattr(self, _PRIVATE + "setState")(FOLLOWER)
         self.leader_peer = None
         self.deadline = self.now + self.election_timeout()
 
     def election_timeout(self) -> float:
-        """Draw one."""
+        """Return a random election timeout."""
         spread = self.settings.election_max - self.settings.election_min
         return self.settings.election_min + spread * self._rng.random()
 

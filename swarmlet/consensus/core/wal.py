@@ -1,14 +1,14 @@
-"""The Raft log: entries in memory, and what of them is not yet on disk.
+"""The Raft log: its entries in memory, and the records that are not yet on disk.
 
-Records are facts in order: an entry was added, entries from an index on were cut, term and vote
-became so, the log was replaced by a snapshot. Nothing is rewritten; a whole segment goes once a
-snapshot covers it. What is committed is noted along with other records, and when this member stops:
-one that starts alone after a crash knows all but the last writes; the leader says the rest.
+The disk holds a sequence of records: an entry was added, the log was truncated, term and vote
+changed, a snapshot replaced the log. Nothing is rewritten in place; a segment is deleted once a
+snapshot covers it. The commit index is written along with other records and at shutdown. So after a
+crash, a member knows all but the last commits, and learns the rest from the leader.
 
-After a sync that failed the kernel takes what it could not write for written. The next process can
-read it, too, until the machine loses power; its own sync has nothing to do, and succeeds. So a
-start does not believe what it reads: unless a later write proves that all of it was synced, the
-whole log is written anew, into a new file, before anything is said that relies on it.
+After a failed sync the kernel treats the unwritten pages as clean. The next process can read them
+until the machine loses power, and its own sync succeeds without writing. So a start does not trust
+what it reads: unless a later write proves that everything was synced, the whole log is rewritten to
+a new file before any message that relies on it is sent.
 """
 
 from collections.abc import Callable
@@ -28,12 +28,12 @@ _RESET: Final = 3
 _COMMIT: Final = 4
 _FORK: Final = 5
 
-#: Of so many segments a start makes one. Each start that writes something adds a segment.
+#: With this many segments, a start merges them into one. Each start that writes adds a segment.
 MANY_SEGMENTS: Final = 16
 
 
 class LogPosition(msgspec.Struct, frozen=True):
-    """Where a snapshot stands in the log."""
+    """The index and term of a log entry, such as the last one in a snapshot."""
 
     index: int
     term: int
@@ -47,22 +47,22 @@ class RaftConfiguration(msgspec.Struct, frozen=True):
 
 
 class Wal:
-    """The log, in the shape PySyncObj expects of a journal where it touches it."""
+    """The write-ahead log, with the methods that PySyncObj calls on its journal."""
 
     def __init__(self, disk: Disk, key: bytes) -> None:
         loaded = load_segments(disk, key)
         self._writer = SegmentWriter(disk, key, loaded.segments)
-        #: Differs from every earlier life on this disk that wrote anything.
+        #: Differs from that of every earlier start that wrote to this disk.
         self.life = 1 + (loaded.segments[-1].number if loaded.segments else 0)
         self.empty_disk = not loaded.segments
         self.torn = loaded.torn
         self.term = 0
         self.vote: str | None = None
-        #: Every entry up to here is committed. Its note stands behind those entries in the log, so
-        #: a log that lost its tail lost the note first.
+        #: The commit index. Its record follows the committed entries in the log, so a log that lost
+        #: its tail lost that record first.
         self.committed = 0
         self._recorded_commit = 0
-        #: Terms after which this member went on without the others, oldest first.
+        #: The terms after which this member forced a new cluster, oldest first.
         self.forks: list[int] = []
         self.configurations: list[RaftConfiguration] = []
         self._entries: list[LogEntry] = []
@@ -70,15 +70,15 @@ class Wal:
         for record in loaded.records:
             self._replay(record)
         self._pending: list[WalRecord] = []
-        #: The next write shall hold the whole log.
+        #: Whether the next write must contain the whole log.
         self._needs_rewrite = loaded.unsure or len(loaded.segments) >= MANY_SEGMENTS
         if not self._needs_rewrite:
             disk.sync(segment.name for segment in loaded.segments)
-        #: The next write begins a segment, also if there is nothing new to note.
+        #: Whether the next write begins a segment, even without new records.
         self._rotate = self._needs_rewrite or self.empty_disk
         self._drop_to = 0
 
-    # -- what is there
+    # -- reading
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -92,7 +92,7 @@ class Wal:
 
     @property
     def first(self) -> int:
-        """Index of the oldest entry; only its index and term may be asked for."""
+        """Index of the oldest entry, of which only index and term are valid."""
         return self._entries[0][1]
 
     @property
@@ -107,25 +107,25 @@ class Wal:
 
     @property
     def size(self) -> int:
-        """Bytes of all commands held."""
+        """The total bytes of the commands in the log."""
         return self._bytes
 
     @property
     def segments(self) -> int:
-        """Files on disk."""
+        """The number of segment files on disk."""
         return self._writer.segments
 
     @property
     def bytes_written(self) -> int:
-        """Bytes given to the disk since the start."""
+        """The bytes written to disk since the start."""
         return self._writer.bytes_written
 
     def at(self, index: int) -> LogEntry:
-        """Return the entry with that index, which must be held."""
+        """Return the entry with this index, which must be in the log."""
         return self._entries[index - self.first]
 
     def holds(self, mark: LogPosition) -> bool:
-        """Whether the entry with that index is here, and of that term."""
+        """Whether the log has the entry with this index and term."""
         return bool(self._entries) and (
             self.first <= mark.index <= self.last and self.at(mark.index)[2] == mark.term
         )
@@ -140,7 +140,7 @@ class Wal:
         return self._entries[begin:position]
 
     def rekey(self, key: bytes) -> None:
-        """Seal with another key from the next write on."""
+        """Use a new encryption key from the next write on."""
         self._writer.key, self._rotate = key, True
 
     # -- changes, as PySyncObj calls them
@@ -151,32 +151,32 @@ class Wal:
         self._pending.append((ENTRY, index, term, command))
 
     def deleteEntriesFrom(self, position: int) -> None:  # noqa: N802 -- PySyncObj calls it so
-        """Cut the entry at ``position`` and all behind it."""
+        """Delete the entry at ``position`` and all later ones."""
         index = self._entries[position][1] if position < len(self._entries) else self.last + 1
         self._truncate_from(index)
         self._pending.append((_CUT, index))
 
     def setCurrentTerm(self, term: int, vote: str | None) -> None:  # noqa: N802 -- as above
-        """Note term and vote; they are durable before any message that depends on them leaves."""
+        """Record term and vote; they are synced before any message that depends on them."""
         if (term, vote) != (self.term, self.vote):
             self.term, self.vote = term, vote
             self._pending.append((_VOTE, term, vote))
 
     def fork(self, term: int) -> None:
-        """Note that whatever others write in later terms than this is not of this log."""
+        """Record a fork: entries that other members write after ``term`` are not of this log."""
         self.forks.append(term)
         self._pending.append((_FORK, term))
 
     def setRaftCommitIndex(self, index: int) -> None:  # noqa: N802 -- as above
-        """Do nothing: :attr:`committed` is set once a round, when all of it is known."""
+        """Do nothing: the core sets :attr:`committed` once, at the end of each round."""
 
     def onOneSecondTimer(self) -> None:  # noqa: N802 -- as above
-        """Do nothing."""
+        """Do nothing: PySyncObj calls this on its journal, but this log needs no timer."""
 
     # -- snapshots
 
     def anchor(self, mark: LogPosition) -> None:
-        """At start: make the log stand on the snapshot at ``mark``, or refuse to go on."""
+        """At start, join the log to the snapshot at ``mark``. Raises Damaged if there is a gap."""
         if self.holds(mark):
             return
         if not self._entries or self.first == mark.index + 1:
@@ -191,7 +191,7 @@ class Wal:
         self.reset(mark)  # a crash came between an installed snapshot and the log's reset
 
     def reset(self, mark: LogPosition) -> None:
-        """Throw the log away: a snapshot, durable by then, stands in its place."""
+        """Discard the log in favour of the snapshot at ``mark``, which must be saved first."""
         self._entries = [(NO_OP_COMMAND, mark.index, mark.term)]
         self.configurations = []
         self._bytes = 0
@@ -199,7 +199,7 @@ class Wal:
         self._rotate, self._drop_to = True, ALL
 
     def trim(self, keep_from: int, *, durable: LogPosition) -> None:
-        """Forget entries before ``keep_from``; the snapshot at ``durable`` is safely on disk."""
+        """Drop the entries before ``keep_from`` that the saved snapshot at ``durable`` covers."""
         count = max(0, min(keep_from, durable.index) - self.first)
         self._bytes -= sum(len(entry[0]) for entry in self._entries[:count])
         del self._entries[:count]
@@ -222,10 +222,10 @@ class Wal:
         return partial(self._writer.append, records) if records else None
 
     def final_write(self) -> Callable[[], None] | None:
-        """Return the blocking write that notes what is committed when nothing follows, if need be.
+        """Return the blocking write that records the commit index at shutdown, if it is needed.
 
-        A :meth:`pending_write` notes all there is to note: after one that was left out, this is
-        None. So it is in a life that wrote nothing: such lives leave no files behind.
+        It is None if the last :meth:`pending_write` recorded that index, or if records are still
+        pending. It is also None if nothing was written since the start, which then leaves no file.
         """
         if self._pending or self._rotate or not self._writer.has_begun:
             return None
@@ -234,10 +234,10 @@ class Wal:
         self._recorded_commit = self.committed
         return partial(self._writer.append, [(_COMMIT, self.committed)])
 
-    # -- inside
+    # -- records
 
     def _all_records(self) -> list[WalRecord]:
-        """Records that make this log from nothing; term, vote and forks are in each segment."""
+        """The records that rebuild the whole log. Term, vote and forks are in each segment."""
         _, index, term = self._entries[0]
         entries = ((ENTRY, i, t, command) for command, i, t in self._entries[1:])
         return [(_RESET, index, term), *entries]

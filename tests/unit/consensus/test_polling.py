@@ -21,7 +21,7 @@ async def cluster(tmp_path):
 
 
 def streams(member):
-    return set(member._peers._polled.values())
+    return set(member._transport._polled.values())
 
 
 def follower(cluster):
@@ -43,7 +43,7 @@ async def test_pings_share_the_writes_of_messages_or_go_alone(cluster, autojump_
     leader = (await cluster.leader()).leadership.leader
     puts = {}
     for name, member in cluster.members.items():
-        for peer, connection in member._peers._outbound.items():
+        for peer, connection in member._transport._outbound.items():
             connection.put = puts[name, peer] = mock.Mock(wraps=connection.put)
     await trio.sleep(10.1)
     assert len(puts) == 6
@@ -70,7 +70,7 @@ async def test_work_does_not_wait_for_a_heartbeat(cluster, autojump_clock, call)
 async def test_a_broken_stream_is_replaced(cluster, autojump_clock, fault):
     leader = await cluster.leader()
     before, term = streams(leader), leader.leadership.term
-    far_end = cluster.members[follower(cluster)]._peers._inbound[leader.leadership.leader]
+    far_end = cluster.members[follower(cluster)]._transport._inbound[leader.leadership.leader]
     if fault == "closed":
         far_end.scope.cancel()
     elif fault == "rubbish":
@@ -86,7 +86,7 @@ async def test_a_broken_stream_is_replaced(cluster, autojump_clock, fault):
 async def test_a_leader_that_hears_nobody_steps_down(cluster, autojump_clock):
     leader = await cluster.leader()
     for member in set(cluster.members.values()) - {leader}:
-        member._peers.send = mock.Mock()
+        member._transport.send = mock.Mock()
     await trio.sleep(LAN.leader_timeout + 2 * LAN.heartbeat)
     assert not leader.leadership.is_leader
     assert not streams(leader)
@@ -99,7 +99,7 @@ async def long_round(clock, seconds, followers):
         clock.jump(0.05)
         now = trio.current_time()
         for member in followers:
-            for source, message in member._peers.poll_all(now):
+            for source, message in member._transport.poll_all(now):
                 member._core.deliver(source, message, now)
             member._send(member._core.round(now).now)
 
@@ -123,10 +123,10 @@ async def test_a_leader_with_a_busy_loop_keeps_the_lead(cluster, autojump_clock,
 
 async def test_a_loop_that_stays_busy_ends_the_heartbeats(cluster, autojump_clock):
     leader = await cluster.leader()
-    leader._peers.send = mock.Mock()
+    leader._transport.send = mock.Mock()
     started = trio.current_time()
     await long_round(autojump_clock, 3 * SLOW_DISK_SECONDS, ())
-    messages = [call.args[1] for call in leader._peers.send.call_args_list]
+    messages = [call.args[1] for call in leader._transport.send.call_args_list]
     last = max(message.sent for message in messages if isinstance(message, RaftHeartbeat))
     assert SLOW_DISK_SECONDS - 1 < last - started <= SLOW_DISK_SECONDS
 
@@ -134,7 +134,7 @@ async def test_a_loop_that_stays_busy_ends_the_heartbeats(cluster, autojump_cloc
 async def test_a_heartbeat_overtakes_entries_that_wait(cluster, autojump_clock):
     leader, name = await cluster.leader(), follower(cluster)
     beat = RaftHeartbeat(leader.leadership.term, trio.current_time())
-    leader._peers._outbound[name].put(bytes(16 << 20))
-    leader._peers.send(name, beat)
-    far_end = cluster.members[name]._peers._outbound[leader.leadership.leader]
+    leader._transport._outbound[name].put(bytes(16 << 20))
+    leader._transport.send(name, beat)
+    far_end = cluster.members[name]._transport._outbound[leader.leadership.leader]
     assert (leader.leadership.leader, beat) in far_end.receive_nowait(trio.current_time())

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import PortConfig
-from swarmlet.state import ingress, snapshot
+from swarmlet.state import snapshot
 from swarmlet.state.commands import (
     DeleteNetwork,
     DeleteService,
@@ -41,7 +41,7 @@ def test_hundreds_of_published_services_run_with_several_replicas():
     tasks = [task for task in world.store.tasks() if task.status.state is TaskState.RUNNING]
     assert len(tasks) == 900
     assert len({place.address for task in tasks for place in task.attachments}) == 900
-    first, *others = [network.spec.name for network in ingress.list_ingress_networks(world.store)]
+    first, *others = [network.spec.name for network in world.store.ingress_networks()]
     assert first == "ingress"
     assert set(others) == {"ingress-2", "ingress-3", "ingress-4", "ingress-5"}
     assert len({network.subnet for network in world.store.networks()}) == 6
@@ -84,9 +84,7 @@ def test_a_subnet_that_somebody_chose_is_kept_and_when_it_is_full_there_is_a_way
     (refused,) = world.do(PutService(service=a_service("web", ports=PORT), expect=0))
     assert isinstance(refused, Refusal)
     assert refused.message.startswith("network ingress has no free address in 10.9.0.0/28: move")
-    assert [network.subnet for network in ingress.list_ingress_networks(world.store)] == [
-        "10.9.0.0/28"
-    ]
+    assert [network.subnet for network in world.store.ingress_networks()] == ["10.9.0.0/28"]
     world.service(a_service("s0", ports=PORT, networks=("other",)))
     world.pass_time(11)
     world.ok(PutService(service=a_service("web", ports=PORT), expect=0))
@@ -102,7 +100,7 @@ def test_with_the_first_network_of_published_ports_all_are_removed():
     world.ok(*(DeleteService(id=f"s{i}") for i in range(254)))
     world.run()
     world.ok(DeleteNetwork(id="id-ingress"))
-    assert ingress.list_ingress_networks(world.store) == []
+    assert world.store.ingress_networks() == []
     world.ok(PutNetwork(network=a_network("ingress", subnet="10.9.0.0/20")))
 
 
@@ -116,6 +114,6 @@ def test_a_further_one_keeps_clear_of_what_nodes_route(level, subnet):
     world.nodes(replace(node, description=replace(node.description, subnets=routed)))
     wishes = [PutService(service=a_service(f"s{i}", ports=PORT), expect=0) for i in range(254)]
     apply(world.store, decode(encode(tuple(wishes), world.now, level)), world.store.index + 1)
-    assert ingress.list_ingress_networks(world.store)[1].subnet == subnet
+    assert world.store.ingress_networks()[1].subnet == subnet
     again = snapshot.restore_store(snapshot.snapshot_store(world.store)())
-    assert ingress.list_ingress_networks(again) == ingress.list_ingress_networks(world.store)
+    assert again.ingress_networks() == world.store.ingress_networks()
