@@ -7,12 +7,12 @@ from swarmlet.api.core.json_stream import Fragments
 from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.runtime.pacing import run_steps
 
-#: An answer of up to this many bytes is sent whole, with its length; a longer one in such chunks.
+#: A response of up to this many bytes is sent whole, with its length; a longer one in such chunks.
 CHUNK_BYTES: Final = 128 * 1024
 
 
 async def respond_json(call: ApiCall, document: Fragments) -> ApiResponse:
-    """Answer with a document. It ends with a newline, as those of Go's encoder do."""
+    """Build the response for a JSON document. It ends with a newline, as with Go's encoder."""
     fragments = chain(document, (b"\n",))
     first, has_more = await _next_chunk(call, fragments)
     if not has_more:
@@ -24,7 +24,7 @@ async def respond_json(call: ApiCall, document: Fragments) -> ApiResponse:
 
 
 async def send_fragments(call: ApiCall, fragments: Fragments) -> None:
-    """Send fragments in an answer that has begun.
+    """Send JSON fragments as the body of a response whose headers have been sent.
 
     Raises ResponseTruncated if the client stops reading.
     """
@@ -35,7 +35,7 @@ async def send_fragments(call: ApiCall, fragments: Fragments) -> None:
 
 
 async def _next_chunk(call: ApiCall, fragments: Fragments) -> tuple[bytes, bool]:
-    """The next chunk, and whether more may follow."""
+    """Encode the next chunk of a response. Also returns whether more may follow."""
     chunk = b"".join(await run_steps(_up_to(CHUNK_BYTES, fragments)))
     return chunk, len(chunk) >= CHUNK_BYTES
 

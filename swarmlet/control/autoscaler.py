@@ -1,7 +1,8 @@
 """How many replicas an autoscaled service needs, by the rules of Kubernetes' autoscaler.
 
 All windows count in seconds of the leader's monotonic clock. They are not replicated: a new leader
-fills them with the present number, so it shrinks a service later than the last one, never earlier.
+fills them with the current number, so it shrinks a service later than the old leader, never
+earlier.
 """
 
 import math
@@ -34,16 +35,16 @@ from swarmlet.state.commands import ScaleService
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import related_groups
 
-#: A problem, or its end, is recorded after so many decisions in a row. The next problem of the
-#: service is recorded so many seconds later at the earliest.
+#: A problem, or its end, is recorded after this many decisions in a row. The service's next problem
+#: is recorded this many seconds later at the earliest.
 PROBLEM_DECISIONS: Final = 3
 PROBLEM_SPACING: Final = 60.0
 
-#: If a decision is so many seconds late, the leader stood still, and the windows begin anew.
+#: If a decision is this many seconds late, the leader was stalled, and the windows restart.
 _MAX_GAP: Final = 15.0
 
-#: A service whose tasks use this part of their CPU target is at work. Autoscaling keeps them
-#: between that and the whole target.
+#: A service is not idle if its tasks use this fraction of their CPU target. Autoscaling keeps them
+#: between this fraction and the target.
 _AT_WORK: Final = 0.5
 
 #: Rounding errors must not add a task.
@@ -56,7 +57,7 @@ _EPSILON: Final = 1e-9
 def needed_replicas(
     target: ScalingTarget, reading: MetricReading, replicas: int, tolerance: float
 ) -> int:
-    """What one metric asks for. A starting task is assumed idle to grow, and needed to shrink."""
+    """The replicas that one metric needs. Starting tasks cause no growth, and are not removed."""
     if not reading.tasks:
         return replicas
     ratio = reading.total / reading.tasks / target.value
@@ -71,7 +72,7 @@ def needed_replicas(
 
 
 def format_figure(metric: str, value: float, base: float = 0) -> str:
-    """A value of a metric, as its label spells it."""
+    """Format a metric's value as in its label; with ``base``, as a percentage of it."""
     if base:
         return f"{value / base:.0%}"
     if metric == "memory":
@@ -107,24 +108,24 @@ def _describe(target: ScalingTarget, load: "ServiceLoad", replicas: int) -> str:
 
 
 class ServiceLoad(NamedTuple):
-    """Readings by metric, the seconds without traffic (None: unknown), and what forbids sleep."""
+    """The measured load of a service. ``idle`` is the seconds without traffic; None if unknown."""
 
     readings: Mapping[str, MetricReading]
     idle: float | None = None
     sleep_problem: str = ""
     #: Why the service stays awake without traffic.
     needed_for: str = ""
-    #: How many tasks serve, and those of them that are above a target.
+    #: The number of serving tasks, and the IDs of tasks that are above a target.
     serving: int | None = None
     busy: tuple[str, ...] = ()
-    #: Replicas that will serve nobody until a user acts.
+    #: Replicas that keep failing until a user acts.
     failing: int = 0
-    #: See :class:`ScalingStatus`; None if there is no news.
+    #: See :class:`ScalingStatus`; None if unchanged.
     data_nodes: tuple[str, ...] | None = None
 
 
 class Recommendation(NamedTuple):
-    """A number of replicas, its reason, and what keeps the autoscaler from doing its job."""
+    """A recommended number of replicas, its reason, and any problem that hinders autoscaling."""
 
     replicas: int
     reason: str
@@ -149,11 +150,11 @@ class _SlidingMaximum:
 
 
 class ServiceScaler:
-    """Decides for one service, for as long as its policy and the leader stay the same."""
+    """The autoscaler of one service. It lives while the policy and the leader stay the same."""
 
     def __init__(self, policy: ScalingPolicy) -> None:
         self.policy = policy
-        #: The last load, and what followed from it.
+        #: The last load, and the recommendation for it.
         self.load = ServiceLoad({})
         self.latest: Recommendation | None = None
         self._highest = _SlidingMaximum(policy.down_window)
@@ -195,7 +196,7 @@ class ServiceScaler:
         manual: int = 0,
         held: str = "",
     ) -> Recommendation:
-        """The next number of replicas.
+        """Recommend the next number of replicas for this load.
 
         ``manual``: see :class:`ScalingStatus`. ``held`` says why the service must not shrink.
         """
@@ -222,7 +223,7 @@ class ServiceScaler:
             self._busy_at = now
         figures = [_describe(target, load, replicas) for target in policy.targets]
         if not replicas:
-            # Nobody knows whether work waits while the query fails.
+            # While the query fails, work may be waiting.
             wakes = query.total > 0 or self._failed_queries >= PROBLEM_DECISIONS
             wanted, remark = wanted if policy.sleeps and wakes else 0, ""
         elif load.needed_for and self._is_idle(load, now):
@@ -244,7 +245,7 @@ class ServiceScaler:
         return self.latest
 
     def _is_idle(self, load: ServiceLoad, now: float) -> bool:
-        """Whether it has had neither clients nor work. CPU that is unknown may be in use."""
+        """Whether the service has had neither clients nor work. Unknown CPU use counts as work."""
         cpu = load.readings.get("cpu", MetricReading())
         if cpu.error or cpu.starting:
             return False
@@ -253,7 +254,7 @@ class ServiceScaler:
         return self.policy.sleeps and min(load.idle or 0, quiet) >= self.policy.idle
 
     def _stabilize(self, replicas: int, needed: int, now: float) -> tuple[int, str]:
-        """Apply the range, the windows and the limits. The text says which of them mattered."""
+        """Limit ``needed`` by range, windows and rate limits; the text names the one that held."""
         policy = self.policy
         needed = policy.clamp(needed)
         lowest, highest = -self._negated_lowest.add(-needed, now), self._highest.add(needed, now)
@@ -281,7 +282,7 @@ class ServiceScaler:
         return max(0, step - abs(replicas - start))
 
     def _manual(self, status: ScalingStatus, now: float) -> int:
-        """The direction of a manual change that still holds."""
+        """The direction (1 or -1) of a manual scaling whose hold has not expired; otherwise 0."""
         if not status.manual:
             self._hold = None
             return 0
@@ -290,7 +291,7 @@ class ServiceScaler:
         return status.manual if now < self._hold[1] else 0
 
     def _problem(self, status: ScalingStatus, result: Recommendation, now: float) -> str:
-        """The problem to record. One that comes and goes must not fill the log."""
+        """The problem to record, debounced so that a flapping one does not fill the Raft log."""
         self._unrecorded = self._unrecorded + 1 if result.problem != status.problem else 0
         is_early = result.problem and now < self._problem_at + PROBLEM_SPACING
         if self._unrecorded < PROBLEM_DECISIONS or is_early:
@@ -302,7 +303,7 @@ class ServiceScaler:
 
 
 def _reason_to_hold(service: Service, load: ServiceLoad) -> str:
-    """Why a service must not shrink, or "". That would remove tasks that work."""
+    """Why a service must not shrink now, or "". Shrinking would remove tasks that work."""
     if load.serving and runs_once(service.spec):
         return "held, because its tasks are not started again"
     if updater.is_paused(service):
@@ -311,7 +312,7 @@ def _reason_to_hold(service: Service, load: ServiceLoad) -> str:
 
 
 def affinity_reason(view: StoreView, policies: PolicyIndex, service_id: str) -> str:
-    """Which service needs this one awake, or "". Its tasks could not start, and so not wake it."""
+    """A message that names a service whose affinity keeps this one awake, or ""."""
     dependents = policies.affinities(view, service_id).required_by - {service_id}
     for other in filter(None, map(view.service, sorted(dependents))):
         if other.spec.replicas or view.active_tasks(other.id):
@@ -320,7 +321,7 @@ def affinity_reason(view: StoreView, policies: PolicyIndex, service_id: str) -> 
 
 
 def backup_reason(view: StoreView, service_id: str) -> str:
-    """Which backup keeps a service awake, or "". Sleep would end its command half way."""
+    """A message that names a running backup, which keeps a service awake, or ""."""
     for group in related_groups(view, service_id):
         if any(op.kind is OperationKind.BACKUP for op in group.operations):
             return f"{group.title} is being backed up"
@@ -334,7 +335,7 @@ def wake_command(
     policies: PolicyIndex,
     timestamp: Instant,
 ) -> ScaleService | None:
-    """The command that wakes a sleeping service, if it must wake. A paused one wakes too."""
+    """The command that wakes a sleeping service, if needed, even while autoscaling is paused."""
     policy = None if service.spec.replicas else scaling_policy(service.spec)
     if policy is None or not policy.sleeps:
         return None
@@ -360,7 +361,7 @@ def _scale_command(service: Service, result: Recommendation, timestamp: Instant)
 
 
 def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
-    """The lines of ``service why`` that follow from the replicated state."""
+    """The lines about autoscaling in ``service why`` that follow from the replicated state."""
     policy, status = scaling_policy(service.spec), service.scaling or ScalingStatus()
     if policy is None:
         return

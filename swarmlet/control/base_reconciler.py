@@ -14,12 +14,12 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskChange
 from swarmlet.state.store import SlotKey, StoreView
 
-#: When a new task may start, unless something is said.
+#: The default ``not_before`` of a new task: no delay.
 AT_ONCE: Final = Instant(0)
 
 
 class BaseReconciler:
-    """Tasks to stop, to forget and to make; ``wake_at`` is when to look again.
+    """Collects a service's tasks to stop, remove and create; ``wake_at`` is the next deadline.
 
     Each kind of step concerns at most ``limit`` slots. The rest follows when these are applied.
     """
@@ -47,11 +47,11 @@ class BaseReconciler:
         self._new = defaultdict[int, list[NewTask]](list)
 
     def reconcile(self) -> None:
-        """Decide."""
+        """Collect the task changes that the service needs now."""
         raise NotImplementedError
 
     def commands(self) -> list[AnyCommand]:
-        """The decision. Stops come first: a slot must never have two wanted tasks."""
+        """The collected commands. Stops come first: a slot must never have two active tasks."""
         commands = list(change_commands(self._changes))
         commands += (
             CreateTasks(service_id=self.service.id, spec_version=version, tasks=tuple(tasks))
@@ -69,11 +69,11 @@ class BaseReconciler:
         return list(islice(self.index.slots(condition), self.limit))
 
     def stop(self, task: Task) -> None:
-        """Ask a task to stop; its slot is empty or its successor's."""
+        """Set a task's desired state to SHUTDOWN."""
         self._changes.append(shut_down(task.id))
 
     def remove_task(self, task: Task) -> None:
-        """Ask a task to go, its history and its container included."""
+        """Mark a task for removal, together with its record and its container."""
         if task.desired < TaskState.REMOVE:
             self._changes.append(TaskChange(id=task.id, desired=TaskState.REMOVE))
 
@@ -85,7 +85,7 @@ class BaseReconciler:
         not_before: Instant = AT_ONCE,
         version: Service | None = None,
     ) -> None:
-        """Make a task for a slot; one that is held is prepared, and waits to be let go.
+        """Create a task for a slot. With ``on_hold`` it is prepared, but does not start yet.
 
         It has the stable version of the service, unless another ``version`` is given.
         """
@@ -103,10 +103,10 @@ class BaseReconciler:
         )
 
     def add_canary(self, key: SlotKey) -> None:
-        """Make a task of a release's new version, beside the stable task of a slot."""
+        """Create a task of a release's new version, beside the stable task of a slot."""
         canary = NewTask(id=self._new_id(), slot=key[1], node_id=key[2])
         self._new[self.service.spec_version].append(canary)
 
     def requeue_at(self, deadline: Instant | None) -> None:
-        """Something is due then; None is never."""
+        """Decide again at this deadline at the latest; None adds no deadline."""
         self.wake_at = earlier(self.wake_at, deadline)

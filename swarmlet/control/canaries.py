@@ -52,7 +52,7 @@ def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> Any
         plan.add_canary(slot.key)
     if surplus or (min(state.share, step.share) < 100 and _make_room(plan)):
         return None
-    # Healthy canaries are better than a refusal, unless the step shall keep all clients from them.
+    # Healthy canaries are better than refused connections, unless the step gives them no traffic.
     target = 100 if step.share and _old_version_fails(plan) else step.share
     waiting = _waiting_for(plan, wanted, target)
     share = min(state.share, target) if waiting else target
@@ -74,7 +74,7 @@ def _old_version_fails(plan: BaseReconciler) -> bool:
 
 
 def _make_room(plan: BaseReconciler) -> bool:
-    """Remove a canary that has the place which a stable task needs; returns whether it did."""
+    """Remove a canary whose room a pending stable task needs. Returns whether it removed one."""
     view = plan.view
     pending = next((slot.task for slot in plan.index.slots(SlotCondition.STABLE_PENDING)), None)
     if pending is None or any(may_run(view, t) for t in view.stopping_tasks(plan.service.id)):

@@ -11,7 +11,7 @@ from swarmlet.state.store import StoreView
 
 
 def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
-    """Where a port is open to everybody in spite of the label."""
+    """Warnings about older nodes, where a port is open to all clients despite the allow label."""
     if ALLOW.name not in spec.labels or not spec.ports:
         return
     if view.format < formats.V0_3:
@@ -33,7 +33,7 @@ def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
-    """The limit, so that ``service why`` explains refused clients, and where it does not hold."""
+    """The lines of ``service why`` about allowed clients, and about nodes that ignore the limit."""
     if service.ports and ALLOW.read(service.spec.labels):
         yield f"published ports are limited to {service.spec.labels[ALLOW.name]}"
     yield from warnings(view, service.spec)

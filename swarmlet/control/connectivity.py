@@ -1,4 +1,4 @@
-"""Which nodes do not reach each other, by their own probes and by where they are."""
+"""Finds pairs of nodes that cannot reach each other, from their probes and NAT status."""
 
 from collections.abc import Iterator
 from itertools import islice
@@ -17,7 +17,7 @@ from swarmlet.state.store import StoreView
 
 _MAX_LINES: Final = 5
 
-#: Nodes without a path that are named for each node.
+#: The limit of unreachable peers that are listed for each node.
 _MAX_PEERS: Final = 50
 
 #: For each node, the nodes that it does not reach, and why.
@@ -25,14 +25,14 @@ Gaps = dict[str, dict[str, str]]
 
 
 def daemon_host(node: Node) -> str:
-    """Where other nodes connect to a node's daemon: behind NAT, inside the overlay."""
+    """The address of a node's daemon for other nodes; behind NAT, its overlay address."""
     return node_address(node.number) if node.behind_nat else node.status.addr
 
 
 def find_gaps(view: StoreView, *, encrypted: bool = True) -> Gaps:
-    """The pairs of ready nodes that exchange no packets of networks, from both ends.
+    """The pairs of ready nodes that cannot exchange overlay traffic, listed under both nodes.
 
-    ``encrypted``: also those that lack only the packets of encrypted networks.
+    With ``encrypted``, also pairs that fail only in encrypted networks.
     """
     encryption = forwarding.cluster_encryption(view)
     ready = [node for node in view.nodes() if node.status.state is NodeState.READY]
@@ -49,10 +49,10 @@ def find_gaps(view: StoreView, *, encrypted: bool = True) -> Gaps:
     pairs = [(peers[n], peers[o]) for n in peers for o in reports.get(n, ()) if o in peers]
     port = view.cluster.data_port if view.cluster else DEFAULT_DATA_PORT
     gaps: Gaps = {}
-    for one, other in tunnels:
-        if one in peers and other in peers:
+    for node_id, other in tunnels:
+        if node_id in peers and other in peers:
             reason = f"in encrypted networks, {_unanswered(lane_ports(port))}"
-            gaps.setdefault(one, {})[other] = gaps.setdefault(other, {})[one] = reason
+            gaps.setdefault(node_id, {})[other] = gaps.setdefault(other, {})[node_id] = reason
     for first, second in (*pairs, *_without_path(list(peers.values()), encryption)):
         reason = paths.obstacle(first, second) or _silence(first, second, port)
         gaps.setdefault(first.id, {})[second.id] = gaps.setdefault(second.id, {})[first.id] = reason
@@ -60,7 +60,7 @@ def find_gaps(view: StoreView, *, encrypted: bool = True) -> Gaps:
 
 
 def isolated_nodes(view: StoreView) -> set[str]:
-    """The nodes that exchange packets of networks with no other ready node."""
+    """The nodes that cannot exchange overlay traffic with any other ready node."""
     gaps = find_gaps(view, encrypted=False)
     ready = sum(node.status.state is NodeState.READY for node in view.nodes()) if gaps else 0
     return {node_id for node_id, others in gaps.items() if len(others) >= ready - 1}
@@ -69,12 +69,12 @@ def isolated_nodes(view: StoreView) -> set[str]:
 def _without_path(
     peers: list[PeerRecord], encryption: Encryption
 ) -> Iterator[tuple[PeerRecord, PeerRecord]]:
-    translated = [peer for peer in peers if peer.behind_nat]
+    behind_nat = [peer for peer in peers if peer.behind_nat]
     for peer in peers:
         lacks_tunnel = bool(paths.tunnel_lack(peer))
         if lacks_tunnel or peer.behind_nat:
             needs_all = lacks_tunnel and (peer.behind_nat or encryption >= Encryption.SEND)
-            others = (other for other in (peers if needs_all else translated) if other is not peer)
+            others = (other for other in (peers if needs_all else behind_nat) if other is not peer)
             yield from ((peer, other) for other in islice(others, _MAX_PEERS))
 
 
@@ -96,16 +96,16 @@ def require_encryptable(view: StoreView, wanted: Encryption) -> None:
             advice="upgrade all nodes",
         )
     peers = (forwarding.peer_record(node) for node in view.nodes() if node.description)
-    if lacks := [lack for peer in peers if peer and (lack := paths.tunnel_lack(peer))]:
+    if obstacles := [obstacle for peer in peers if peer and (obstacle := paths.tunnel_lack(peer))]:
         raise FailedPrecondition(
-            f"the cluster cannot encrypt all traffic: {paths.name_some(lacks)}",
+            f"the cluster cannot encrypt all traffic: {paths.name_some(obstacles)}",
             advice="sudo swarmlet doctor names what to install there, and a node notices it "
             "within a minute; or remove the node",
         )
 
 
 def service_notes(view: StoreView, service: Service) -> Iterator[str]:
-    """The gaps between a service's tasks and nodes that may have clients of it."""
+    """Lines that name the nodes from which clients cannot reach a service's tasks."""
     networks = (view.network(attachment.network_id) for attachment in service.attachments)
     encrypted = any(network and network.spec.encrypted for network in networks)
     if service.attachments and (gaps := find_gaps(view, encrypted=encrypted)):

@@ -1,7 +1,7 @@
-"""What a decider returns: commands to propose, and when to look again though nothing changed.
+"""The result of a control decision: commands to propose, and times at which to decide again.
 
 Every ``decide`` of this package is a pure function of a :class:`~swarmlet.state.store.StoreView`,
-what became dirty, and the time. It is idempotent: when its commands have been applied, the same
+the changed IDs, and the time. It is idempotent: when its commands have been applied, the same
 call returns nothing. See docs/design/control.md.
 """
 
@@ -11,24 +11,24 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.objects import TaskState
+from swarmlet.model.objects import Task, TaskState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, ChangeTasks, TaskChange
 from swarmlet.state.store import SlotKey
 
-#: For ``steady_since``, if all stamps are from one clock that never jumped.
+#: The ``steady_since`` to use if all timestamps are from one clock that never jumped.
 ALWAYS_STEADY: Final = Instant(0)
 
-#: What a decider is asked about: a service, a node, or a slot.
+#: The key of an object that needs a decision: a service, a node, or a slot.
 DirtyKey = str | SlotKey
 
 
 class Decision(msgspec.Struct, frozen=True):
     """Commands in the order in which they must be applied, in one proposal.
 
-    ``wake_at`` is the earliest of ``again``: when which of the dirty ids must be looked at again
-    though nothing changes (see :class:`WakeupTimers`). ``deferred`` ids were not decided, because
-    the step was long enough: they stay dirty.
+    ``again`` maps IDs to the time at which to decide on them again even without a change (see
+    :class:`WakeupTimers`); ``wake_at`` is the earliest such time. ``deferred`` IDs did not fit into
+    this step, and stay dirty.
     """
 
     commands: tuple[AnyCommand, ...] = ()
@@ -38,7 +38,7 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 class WakeupTimers:
-    """What becomes dirty by time alone. A loop keeps one; a new leader starts with all dirty."""
+    """The deadlines at which a control loop decides on IDs again, even without a change."""
 
     def __init__(self) -> None:
         self._deadlines: dict[DirtyKey, Instant] = {}
@@ -46,7 +46,7 @@ class WakeupTimers:
         self._last_now = Instant(0)
 
     def schedule(self, decided_ids: Iterable[DirtyKey], decision: Decision) -> None:
-        """These ids were decided, and the decision says when to look at some of them again."""
+        """Replace the deadlines of the decided IDs with the decision's new ones."""
         for ident in (*decided_ids, *decision.again):
             if ident in self._deadlines:
                 del self._queue[bisect_left(self._queue, (self._deadlines.pop(ident), ident))]
@@ -55,9 +55,9 @@ class WakeupTimers:
             insort(self._queue, (deadline, ident))
 
     def due(self, now: Instant, limit: int | None = None) -> set[DirtyKey]:
-        """What must be decided again by now; with a limit, the earliest of it.
+        """The IDs whose deadline has passed; with ``limit``, only the earliest ones.
 
-        After the clock was set back, all deadlines are in doubt.
+        After the clock was set back, all IDs are due.
         """
         before, self._last_now = self._last_now, now
         if now < before - SECOND:
@@ -66,7 +66,7 @@ class WakeupTimers:
 
     @property
     def wake_at(self) -> Instant | None:
-        """When the next one is due."""
+        """The earliest deadline, or None."""
         return self._queue[0][0] if self._queue else None
 
 
@@ -76,7 +76,7 @@ def build_decision(commands: Sequence[AnyCommand], wakeups: Mapping[DirtyKey, In
 
 
 def earlier(instant: Instant | None, other: Instant | None) -> Instant | None:
-    """The earlier of two wake-up times; None is never."""
+    """The earlier of two wake-up times; None means never."""
     if instant is None or other is None:
         return other if instant is None else instant
     return min(instant, other)
@@ -91,10 +91,20 @@ def is_far_ahead(deadline: int, period: int, now: Instant) -> bool:
 
 
 def change_commands(changes: list[TaskChange]) -> tuple[AnyCommand, ...]:
-    """One command for these changes, or none."""
+    """A tuple with one command for these task changes; empty if there are none."""
     return (ChangeTasks(changes=tuple(changes)),) if changes else ()
 
 
+def without_rpc_prefix(message: str) -> str:
+    """A refusal's message without the gRPC prefix that Docker's clients expect in it."""
+    return message.rpartition(" desc = ")[2]
+
+
+def short_reason(task: Task) -> str:
+    """A task's stored error without Docker's prefix "task: "."""
+    return task.status.reason.removeprefix("task: ")
+
+
 def shut_down(task_id: str) -> TaskChange:
-    """Ask a task to stop."""
+    """The change that sets a task's desired state to SHUTDOWN."""
     return TaskChange(id=task_id, desired=TaskState.SHUTDOWN)

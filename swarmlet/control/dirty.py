@@ -1,4 +1,4 @@
-"""What each decider must look at again after a change of the store: cost grows with the change."""
+"""Finds the slots and nodes that need a new decision after a change of the store."""
 
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
@@ -7,27 +7,27 @@ from swarmlet.state.store import ChangeSet, SlotKey, StoreView
 
 
 def take_batch(view: StoreView, backlog: ChangeSet, limit: int) -> ChangeSet:
-    """Take out of a change a part that concerns about ``limit`` tasks, or one larger object."""
+    """Remove and return a part of ``backlog`` with about ``limit`` tasks, or one larger object."""
     part = ChangeSet()
     part.cluster, backlog.cluster = backlog.cluster, False
     part.networks, backlog.networks = backlog.networks, set()
     part.containers, backlog.containers = backlog.containers, set()
     part.keys, backlog.keys = backlog.keys, part.keys
     part.tasks.update(backlog.tasks.popitem() for _ in range(min(limit, len(backlog.tasks))))
-    budget = limit - len(part.tasks)
+    room = limit - len(part.tasks)
     for source, target, tasks_of in (
         (backlog.nodes, part.nodes, view.tasks_on_node),
         (backlog.services, part.services, view.tasks_of_service),
     ):
-        while source and budget > 0:
+        while source and room > 0:
             ident = source.pop()
             target.add(ident)
-            budget -= 1 + len(tasks_of(ident))
+            room -= 1 + len(tasks_of(ident))
     return part
 
 
 def touched_slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
-    """Slots in which a task changed, or the node of a task."""
+    """The slots in which a task, or the node of a task, has changed."""
     keys = {task.slot_key for task in change.tasks.values()}
     for node_id in change.nodes:
         keys.update(task.slot_key for task in view.tasks_on_node(node_id))
@@ -37,7 +37,7 @@ def touched_slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
 def dirty_nodes(view: StoreView, change: ChangeSet) -> set[str]:
     """Nodes for :mod:`.enforcer`: those that changed, and those that may not suit a new task.
 
-    The latter because a node may have changed between a placement and its commit.
+    A node may have changed between a placement and its commit.
     """
     node_ids = {
         task.node_id
@@ -48,7 +48,7 @@ def dirty_nodes(view: StoreView, change: ChangeSet) -> set[str]:
 
 
 def _is_node_eligible(view: StoreView, task: Task) -> bool:
-    """Whether the node of a task is known to suit it, without a look at its other tasks."""
+    """Whether a task's node certainly suits it, without examining the node's other tasks."""
     node, service = view.node(task.node_id), view.service(task.service_id)
     if node is None or not keeps_tasks(node) or not is_eligible(task.spec, node):
         return False
@@ -57,7 +57,7 @@ def _is_node_eligible(view: StoreView, task: Task) -> bool:
 
 
 def dirty_slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
-    """Slots for :mod:`.reaper`. A change of the cluster may be one of the history limit."""
+    """The slots for :mod:`.reaper`; all of them if the cluster's history limit may have changed."""
     keys = touched_slots(view, change)
     others = (service.id for service in view.services()) if change.cluster else ()
     for service_id in change.services.union(others):

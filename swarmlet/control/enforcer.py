@@ -1,9 +1,8 @@
 """Evicts tasks from nodes that are drained, down or removed, or that no longer fit them.
 
-A paused node keeps its tasks, and so does a suspect one (DISCONNECTED): it may yet come back. What
-runs on one that is down goes on there if that comes back in time (:mod:`.lost_nodes`). After a day
-nobody waits for it any more: its tasks are ORPHANED, and what they held (addresses above all) is
-free again.
+A paused node keeps its tasks, and so does a suspect one (DISCONNECTED): it may yet come back. Tasks
+on a down node continue if the node returns in time (:mod:`.lost_nodes`). After a day they become
+ORPHANED, and their addresses and other resources are released.
 
 A drain queues the replicas of services with update settings or a proxy for the :mod:`.migrator`.
 """
@@ -46,9 +45,9 @@ ORPHANED_AFTER: Final = Nanos(24 * 3600 * SECOND)
 def decide(
     view: StoreView, nodes: Iterable[str], now: Instant, steady_since: Instant = ALWAYS_STEADY
 ) -> Decision:
-    """Ask the tasks to stop that must leave these nodes; give up those that cannot be asked."""
+    """Stop the tasks that must leave these nodes, and orphan those of nodes that are long down."""
     changes: list[TaskChange] = []
-    notes: list[TaskAnnotation] = []
+    annotations: list[TaskAnnotation] = []
     wakeups: dict[DirtyKey, Instant] = {}
     templates: dict[str, TaskTemplate] = {}
     for node_id in sorted(set(nodes)):
@@ -56,13 +55,13 @@ def decide(
             if not _drains_gradually(view, task):
                 changes.append(shut_down(task.id))
             elif eviction := _drain_eviction(task, now):
-                notes.append(evictions.record(task, eviction))
-        given_up_at = _orphan_deadline(view, node_id, now, steady_since)
-        if given_up_at is None:
+                annotations.append(evictions.record(task, eviction))
+        orphaned_at = _orphan_deadline(view, node_id, now, steady_since)
+        if orphaned_at is None:
             continue
-        if now < given_up_at:
-            jobs_leave_at = Instant(given_up_at - ORPHANED_AFTER + lost_nodes.JOB_GRACE)
-            wakeups[node_id] = jobs_leave_at if now < jobs_leave_at else given_up_at
+        if now < orphaned_at:
+            jobs_leave_at = Instant(orphaned_at - ORPHANED_AFTER + lost_nodes.JOB_GRACE)
+            wakeups[node_id] = jobs_leave_at if now < jobs_leave_at else orphaned_at
         else:
             orphaned = TaskStatus(
                 state=TaskState.ORPHANED, at=now, message="its node has been down for a long time"
@@ -70,11 +69,13 @@ def decide(
             changes += [
                 TaskChange(id=task.id, status=orphaned) for task in _active_tasks(view, node_id)
             ]
-    return build_decision(change_commands(changes) + evictions.annotation_commands(notes), wakeups)
+    return build_decision(
+        change_commands(changes) + evictions.annotation_commands(annotations), wakeups
+    )
 
 
 def _drain_eviction(task: Task, now: Instant) -> Eviction | None:
-    """The record of a drain, unless the task has it. A move of a rebalance becomes part of it."""
+    """A drain's eviction for a task; None if it has one. It takes over a rebalance's open move."""
     old, reason = task.eviction, EvictionReason.DRAIN
     if old is None or not old.is_open:
         return Eviction(reason=reason, since=now)
@@ -84,7 +85,7 @@ def _drain_eviction(task: Task, now: Instant) -> Eviction | None:
 
 
 def _drains_gradually(view: StoreView, task: Task) -> bool:
-    """Whether a task that must go runs on until its turn comes and its successor is there."""
+    """Whether a task on a drained node keeps running until the migrator has replaced it."""
     service = view.service(task.service_id)
     return (
         service is not None
@@ -102,7 +103,7 @@ def _drains_gradually(view: StoreView, task: Task) -> bool:
 def _orphan_deadline(
     view: StoreView, node_id: str, now: Instant, steady_since: Instant
 ) -> Instant | None:
-    """When nobody waits any more for the tasks of a node that is down."""
+    """When the tasks of a down node become orphaned; None if there are none."""
     node = view.node(node_id)
     if node is None or node.status.state is not NodeState.DOWN or not _active_tasks(view, node_id):
         return None
@@ -114,7 +115,7 @@ def _active_tasks(view: StoreView, node_id: str) -> list[Task]:
 
 
 def keeps_tasks(node: Node | None) -> bool:
-    """Whether tasks on a node may stay there at all."""
+    """Whether a node may keep its tasks: it exists, and is neither down nor drained."""
     return (
         node is not None
         and node.status.state is not NodeState.DOWN
@@ -129,9 +130,9 @@ def _tasks_to_evict(
     steady_since: Instant,
     templates: dict[str, TaskTemplate],
 ) -> list[Task]:
-    """Wanted tasks on a node that must go.
+    """The active tasks that must leave a node.
 
-    Of resources only those with a name or a number are looked at: the engine may have lost some.
+    Only generic resources are checked against the node's capacity: the engine may have lost some.
     """
     node = view.node(node_id)
     wanted_tasks = [task for task in view.tasks_on_node(node_id) if task.is_active]
@@ -162,7 +163,7 @@ def _overcommitted_tasks(view: StoreView, node: Node) -> set[str]:
 
 
 def _placement_spec(view: StoreView, task: Task, templates: dict[str, TaskTemplate]) -> TaskSpec:
-    """The spec whose constraints count: they may have changed without a need for a new task."""
+    """The spec whose constraints apply to a task. They can change without replacing the task."""
     service = view.service(task.service_id)
     if service is None or task.spec_version == service.spec_version:
         return task.spec

@@ -1,4 +1,4 @@
-"""Writes and words the records of evictions, for drains, rebalancing and preemption."""
+"""Helpers for the eviction records of tasks that a drain, rebalance or preemption moves."""
 
 from collections.abc import Iterator, Sequence
 
@@ -11,18 +11,18 @@ from swarmlet.state.store import StoreView
 
 
 def record(task: Task, eviction: Eviction) -> TaskAnnotation:
-    """Replace the eviction of a task, unless somebody else does so first."""
+    """An annotation that replaces a task's eviction, unless another write changes it first."""
     revision = task.eviction.revision if task.eviction else 0
     return TaskAnnotation(id=task.id, eviction=replace(eviction, revision=revision))
 
 
 def advance(task: Task, state: EvictionState, message: str = "") -> TaskAnnotation:
-    """Take the eviction of a task to another state. A message becomes an event."""
+    """An annotation that changes the state of a task's eviction. A message becomes an event."""
     return record(task, replace(eviction_of(task), state=state, message=message))
 
 
 def eviction_of(task: Task) -> Eviction:
-    """The record of a task that is known to have one."""
+    """The eviction record of a task that is known to have one."""
     assert task.eviction is not None
     return task.eviction
 
@@ -37,7 +37,7 @@ def is_queued(task: Task, reason: EvictionReason) -> bool:
 
 
 def is_movable(task: Task) -> bool:
-    """Whether a task is a replica that runs: no job, and not tied to its node as a global one."""
+    """Whether a task is a running replica, and belongs to neither a job nor a global service."""
     return bool(task.slot) and task.job_iteration is None and task.status.state is TaskState.RUNNING
 
 
@@ -48,16 +48,16 @@ def is_drained(view: StoreView, task: Task) -> bool:
 
 
 def rebalancing_tasks(view: StoreView) -> Iterator[Task]:
-    """The tasks that a rebalance has not finished with."""
+    """The tasks whose move by a rebalance is queued or in progress."""
     for tasks in view.open_evictions().values():
         yield from (t for t in tasks.values() if eviction_of(t).reason is EvictionReason.REBALANCE)
 
 
 def annotation_commands(annotations: Sequence[TaskAnnotation]) -> tuple[AnyCommand, ...]:
-    """One command for these annotations, or none."""
+    """A tuple with one command for these annotations; empty if there are none."""
     return (AnnotateTasks(annotations=tuple(annotations)),) if annotations else ()
 
 
 def slot_name(task: Task) -> str:
-    """``web.3``; only the service for a task of a global one."""
+    """A task's slot as in ``web.3``; only the service's name if the service is global."""
     return f"{task.service_name}.{task.number}" if task.slot else task.service_name

@@ -1,4 +1,4 @@
-"""The version that worked before an update, and the slots that keep it.
+"""A service's fallback: the version that worked before an update, and the slots that keep it.
 
 While an update is paused, or none of its tasks has come up, only the update itself may exchange the
 old version for the new one. A task that is added, moved or replaced for another reason gets the old
@@ -22,7 +22,7 @@ from swarmlet.model.volume_labels import has_local_data
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import StoreView
 
-#: A task whose predecessors failed counts as working once it has run for so long.
+#: A task whose predecessors failed counts as working once it has run this long.
 STEADY_AFTER: Final = 60 * SECOND
 
 #: A larger spec is not kept: with the present and the previous one it must fit into a log entry.
@@ -32,9 +32,9 @@ MAX_BYTES: Final = 200 * 1024
 def with_fallback(
     view: StoreView, old: Service, new: Service, now: Instant, *, has_failed: bool = False
 ) -> Service:
-    """``new``, an update or a rollback of ``old``, with a record of the version that works.
+    """The updated or rolled back service ``new``, with the last working version as its fallback.
 
-    If the version of ``old`` ``has_failed``, only one from before it can be that.
+    With ``has_failed``, the version of ``old`` itself cannot be the fallback.
     """
     status = new.update_status
     if status is None or not status.state.in_progress or new.spec.is_job:
@@ -53,7 +53,7 @@ def with_fallback(
 
 
 def _released_beside(service: Service, working: Fallback) -> Service:
-    """A release that follows an unfinished update has the version before that as its stable one."""
+    """Make the fallback the stable version of a release that follows an unfinished update."""
     status, previous = service.update_status, service.previous_spec
     if not (status and status.release and previous and has_same_endpoint(working.spec, previous)):
         return service
@@ -71,7 +71,7 @@ def _is_too_large(fallback: Fallback) -> bool:
 
 
 def with_working_predecessor(service: Service) -> Service:
-    """A service that was just updated, whose rollback passes over a version that has failed."""
+    """Make the fallback the service's previous spec, so that a rollback skips a failed version."""
     old, previous = service.fallback, service.previous_spec
     if old is None or previous is None or is_same_version(old.spec, previous):
         return service
@@ -80,7 +80,7 @@ def with_working_predecessor(service: Service) -> Service:
 
 
 def _with_endpoint(fallback: Fallback, spec: ServiceSpec, version: int) -> Fallback:
-    """New tasks get the service's ports and networks, and so need a spec version of their own."""
+    """The fallback with the ports and networks of ``spec``, under a spec version of its own."""
     template = replace(fallback.spec.task_template, networks=spec.effective_networks)
     adapted = replace(
         fallback.spec, task_template=template, networks=(), endpoint_spec=spec.endpoint_spec
@@ -96,7 +96,7 @@ def _working_version(view: StoreView, service: Service, now: Instant) -> Fallbac
         return earlier
     template = TaskTemplate(view, service)
     own = list(filter(template.is_up_to_date, view.tasks_of_service(service.id)))
-    if status and (status.state.in_progress or status.state.paused):  # its version is in doubt
+    if status and (status.state.in_progress or status.state.paused):  # its version is unproven
         works = any(_is_steady(view, task, now) for task in own)
     else:
         has_run = may_sleep(service.spec) or any(task.running_at for task in own)
@@ -123,7 +123,7 @@ def _has_failed_twice(view: StoreView, task: Task) -> bool:
 
 
 def available(view: StoreView, service: Service) -> Service | None:
-    """The service as it was before its unfinished update, if tasks can still be made of that."""
+    """The service from before its unfinished update, if its secrets and configs still exist."""
     fallback = service.fallback
     if fallback is None:
         return None
@@ -135,7 +135,7 @@ def available(view: StoreView, service: Service) -> Service | None:
 
 
 def last_old_task(fallback: Service, tasks: Iterable[Task]) -> Task | None:
-    """The task of the old version that a slot has, or had last."""
+    """A slot's current task of the fallback version, or else its last one."""
     old = (
         t for t in tasks if t.spec_version <= fallback.spec_version and t.desired < TaskState.REMOVE
     )
@@ -178,7 +178,7 @@ def _started(tasks: Iterable[Task]) -> Iterator[Task]:
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
-    """Lines for :mod:`.service_notes`."""
+    """The lines of ``service why`` about the version that tasks keep during a paused update."""
     if not (service.update_status and service.update_status.state.paused and service.fallback):
         return
     if available(view, service):

@@ -1,4 +1,4 @@
-"""Which nodes may run a task, and in Docker's words why the others may not.
+"""The scheduler's node filters, and Docker's messages for the nodes that they reject.
 
 A pipeline in swarmkit's order (manager/scheduler/pipeline.go): a node is counted under the first
 filter that it fails, so the counts of an explanation add up to the number of nodes.
@@ -19,7 +19,7 @@ from swarmlet.model.specs import Platform, Resources, TaskSpec
 
 
 class FilterReason(enum.IntEnum):
-    """Why a node was refused, in the order of the pipeline."""
+    """The filter that rejected a node, in the order in which the filters run."""
 
     NOT_READY = 0
     RESOURCES = 1
@@ -35,23 +35,23 @@ class FilterReason(enum.IntEnum):
 
 _NO_NODE: Final = "no suitable node"
 
-#: Docker's words. Those with {} end in "1 node" or "N nodes".
+#: Docker's message for each filter. {} is "1 node" or "N nodes", and {on} is " on " with that.
 _WORDS: Final = {
     FilterReason.NOT_READY: "{} not available for new tasks",
-    FilterReason.RESOURCES: "insufficient resources on {}",
-    FilterReason.PLUGIN: "missing plugin on {}",
-    FilterReason.CONSTRAINT: "scheduling constraints not satisfied on {}",
-    FilterReason.PLATFORM: "unsupported platform on {}",
-    FilterReason.HOST_PORT: "host-mode port already in use on {}",
+    FilterReason.RESOURCES: "insufficient resources{on}",
+    FilterReason.PLUGIN: "missing plugin{on}",
+    FilterReason.CONSTRAINT: "scheduling constraints not satisfied{on}",
+    FilterReason.PLATFORM: "unsupported platform{on}",
+    FilterReason.HOST_PORT: "host-mode port already in use{on}",
     FilterReason.MAX_REPLICAS: "max replicas per node limit exceed",
-    FilterReason.ENCRYPTION: "encrypted networks are not possible on {}",
-    FilterReason.AFFINITY: "affinity with {required} not satisfied on {}",
-    FilterReason.ANTI_AFFINITY: "anti-affinity with {forbidden} not satisfied on {}",
+    FilterReason.ENCRYPTION: "encrypted networks are not possible{on}",
+    FilterReason.AFFINITY: "affinity with {required} not satisfied{on}",
+    FilterReason.ANTI_AFFINITY: "anti-affinity with {forbidden} not satisfied{on}",
 }
 
 
 class TaskRequirements(msgspec.Struct, frozen=True):
-    """What a task asks of its node; the same for all tasks of one service and version."""
+    """What a task requires of its node; the same for all tasks of one service and version."""
 
     service_id: str
     reservations: Resources
@@ -67,7 +67,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
     def from_task(
         cls, task: Task, *, encrypted: bool = False, affinities: Affinities = NO_AFFINITIES
     ) -> "TaskRequirements":
-        """What this task asks; ``encrypted``: one of its networks is."""
+        """The requirements of a task. ``encrypted``: one of its networks is encrypted."""
         placement = task.spec.effective_placement
         return cls(
             service_id=task.service_id,
@@ -92,7 +92,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
         return self.failed_colocation_filter(load) if reason is None else reason
 
     def mismatch(self, node: Node) -> FilterReason | None:
-        """What the node is not, however empty it is."""
+        """The first filter that a node fails regardless of its load, such as a constraint."""
         if self.plugins and not _has_plugins(self.plugins, node):
             return FilterReason.PLUGIN
         if self.constraints and not node_matches(self.constraints, node):
@@ -104,13 +104,13 @@ class TaskRequirements(msgspec.Struct, frozen=True):
         return None
 
     def failed_capacity_filter(self, load: NodeInfo) -> FilterReason | None:
-        """Like :meth:`failed_filter`, for what placing a task changes: the rest was checked."""
+        """Like :meth:`failed_filter`, but only the filters that depend on the node's load."""
         if not load.has_capacity(self.reservations):
             return FilterReason.RESOURCES
         return self.failed_colocation_filter(load)
 
     def failed_colocation_filter(self, load: NodeInfo) -> FilterReason | None:
-        """Whether tasks on the node leave no place for another one, resources aside."""
+        """The host port, replica limit or affinity filter that a node fails, if any."""
         if self.ports and any(port in load.ports for port in self.ports):
             return FilterReason.HOST_PORT
         if self.max_replicas and load.services.get(self.service_id, 0) >= self.max_replicas:
@@ -118,7 +118,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
         return None if self.affinities is NO_AFFINITIES else self.failed_affinity_filter(load)
 
     def failed_affinity_filter(self, load: NodeInfo) -> FilterReason | None:
-        """Whether the node lacks a service that the task needs, or has one that it excludes."""
+        """The affinity or anti-affinity filter that a node fails, if any."""
         if any(other not in load.services for other in self.affinities.required):
             return FilterReason.AFFINITY
         if any(other in load.services for other in self.affinities.forbidden):
@@ -127,7 +127,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
 
 
 def explain(reasons: Iterable[FilterReason], affinities: Affinities = NO_AFFINITIES) -> str:
-    """Why no node was found, given why each one was refused; the commonest reason first."""
+    """The "no suitable node" error, from the filter that rejected each node; commonest first."""
     counts = sorted(Counter(reasons).items(), key=lambda item: (-item[1], item[0]))
     return _explanation(
         [(reason, "1 node" if count == 1 else f"{count} nodes") for reason, count in counts],
@@ -136,19 +136,17 @@ def explain(reasons: Iterable[FilterReason], affinities: Affinities = NO_AFFINIT
 
 
 def explain_briefly(reasons: Iterable[FilterReason], affinities: Affinities = NO_AFFINITIES) -> str:
-    """Like :func:`explain`, in words that stay the same while nodes come and go.
+    """Like :func:`explain`, but the text stays the same while nodes join and leave.
 
     It has no counts, and names unavailable nodes only if there are no others.
     """
     kinds = set(reasons)
     shown = sorted(kinds - {FilterReason.NOT_READY} or kinds)
-    return _explanation([(reason, "nodes") for reason in shown], affinities).replace(
-        " on nodes", ""
-    )
+    return _explanation([(reason, "") for reason in shown], affinities)
 
 
 def is_explanation(text: str) -> bool:
-    """Whether a task's error says that the filters refused it, and nothing else."""
+    """Whether a task's stored error is the filters' "no suitable node" message and nothing else."""
     return text == _NO_NODE or (text.startswith(_NO_NODE) and text.endswith(")"))
 
 
@@ -157,7 +155,10 @@ def _explanation(reasons: list[tuple[FilterReason, str]], affinities: Affinities
         "required": " and ".join(sorted(affinities.required.values())),
         "forbidden": " and ".join(sorted(affinities.forbidden.values())),
     }
-    parts = [_WORDS[reason].format(nodes, **names) for reason, nodes in reasons]
+    parts = [
+        _WORDS[reason].format(nodes or "nodes", on=nodes and f" on {nodes}", **names)
+        for reason, nodes in reasons
+    ]
     return f"{_NO_NODE} ({'; '.join(parts)})" if parts else _NO_NODE
 
 
@@ -180,7 +181,7 @@ def matches_platform(platforms: tuple[Platform, ...], node: Node) -> bool:
 
 
 def is_eligible(spec: TaskSpec, node: Node) -> bool:
-    """Whether a task may stay where it is: what a node *is*, not how full it is."""
+    """Whether a node meets a task's constraints and platforms, regardless of its load."""
     return node_matches(spec.effective_placement.constraints, node) and matches_platform(
         spec.effective_placement.platforms, node
     )
@@ -204,7 +205,7 @@ def _plugins(spec: TaskSpec) -> tuple[tuple[str, str], ...]:
 
 
 def _has_plugins(required: tuple[tuple[str, str], ...], node: Node) -> bool:
-    """A node that reports no plugin of a type is not judged by it (older engines do not)."""
+    """Whether a node has the plugins. A type that it does not report (older engines) passes."""
     plugins = node.description.plugins if node.description else ()
     reported_types = {plugin.type for plugin in plugins}
     present = {(plugin.type, plugin.name.removesuffix(":latest")) for plugin in plugins}

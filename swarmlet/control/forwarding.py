@@ -2,7 +2,7 @@
 
 A node gets the records of the networks that its own tasks and containers are in, and of everything
 that is published (any node takes a client's packet to any published service). All nodes and
-networks are told to all: there are few, and they change seldom.
+networks are sent to every node: there are few, and they seldom change.
 """
 
 from collections.abc import Mapping
@@ -48,14 +48,14 @@ _REACH: Final = {NodeState.DOWN: Reachability.LOST, NodeState.DISCONNECTED: Reac
 
 
 def cluster_encryption(view: StoreView) -> Encryption:
-    """How far the cluster encrypts all traffic; not at all while a manager's release is older."""
+    """The level of cluster-wide encryption; off while a manager runs an older version."""
     if view.cluster is None or view.format < formats.V0_3:
         return Encryption.OFF
     return encryption_of(view.cluster.spec.labels)
 
 
 def peer_record(node: Node, encryption: Encryption = Encryption.OFF) -> PeerRecord | None:
-    """A node that packets can be sent to; None before its address is known."""
+    """The forwarding record of a node; None until its address is known."""
     if not node.number or not node.status.addr:
         return None
     description = node.description
@@ -73,7 +73,7 @@ def peer_record(node: Node, encryption: Encryption = Encryption.OFF) -> PeerReco
 
 
 def network_record(network: Network) -> NetworkRecord:
-    """A network."""
+    """The forwarding record of a network."""
     return NetworkRecord(
         id=network.id,
         name=network.spec.name,
@@ -88,7 +88,7 @@ def network_record(network: Network) -> NetworkRecord:
 
 
 def service_record(service: Service) -> ServiceRecord | None:
-    """A service that has a network; None for others."""
+    """The forwarding record of a service; None if it is in no network."""
     if not service.attachments:
         return None
     ports = tuple(
@@ -118,13 +118,13 @@ def service_record(service: Service) -> ServiceRecord | None:
 
 
 def published_at(record: ServiceRecord, labels: Mapping[str, str]) -> ServiceRecord:
-    """The record with the addresses that these labels name."""
+    """A service's record with the publish addresses from these labels."""
     addresses = publish_addresses(labels)
     if addresses == EVERYWHERE:
         return record
     return replace(
         record,
-        # Also older nodes keep the ports from IPv4 clients if only the relay's address has them.
+        # With the relay's address here, older nodes also close the ports to IPv4 clients.
         publish_address="" if addresses.ipv4 == ANY_IPV4 else addresses.ipv4 or RELAY_TARGET,
         ipv6_address=addresses.ipv6,
         ipv4_only=addresses == (ANY_IPV4, ""),
@@ -132,7 +132,7 @@ def published_at(record: ServiceRecord, labels: Mapping[str, str]) -> ServiceRec
 
 
 def task_record(view: StoreView, task: Task) -> TaskRecord | None:
-    """A task that has addresses and has not ended; None for others."""
+    """The forwarding record of a task; None if it has no address or has ended."""
     host = view.node(task.node_id)
     if host is None or task.status.state.ended or not any(a.address for a in task.attachments):
         return None
@@ -153,13 +153,13 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
 
 
 def container_record(view: StoreView, attached: AttachedContainer) -> TaskRecord | None:
-    """An attached container; all is ready for it before it runs."""
+    """The forwarding record of a plain container, even before it runs; None without its node."""
     host = view.node(attached.node_id)
     return container_record_on(attached, host.number) if host else None
 
 
 def container_record_on(attached: AttachedContainer, number: int) -> TaskRecord:
-    """An attached container on the node of that number."""
+    """The forwarding record of a plain container on the node with this number."""
     return TaskRecord(
         id=attached.id,
         service_id="",
@@ -173,12 +173,12 @@ def container_record_on(attached: AttachedContainer, number: int) -> TaskRecord:
 
 
 def _hostname(view: StoreView, task: Task, host: Node) -> str:
-    """The one that was asked for; a template is filled in as the node does it."""
+    """The hostname from a task's spec, with a template expanded as its node does it."""
     hostname = task.spec.container.hostname
     if not is_template(hostname):
         return hostname
     owner = view.service(task.service_id)
-    facts = TemplateContext(
+    context = TemplateContext(
         service_id=task.service_id,
         service_name=task.service_name,
         labels=owner.spec.labels if owner else {},
@@ -191,18 +191,18 @@ def _hostname(view: StoreView, task: Task, host: Node) -> str:
         job=task.job_iteration is not None,
     )
     try:
-        return expand_text(hostname, TemplateScope(facts.fields))
+        return expand_text(hostname, TemplateScope(context.fields))
     except BadTemplate:
-        return ""  # no container comes of it
+        return ""  # the node will reject the task
 
 
 def _default_hostname(task: Task) -> str:
-    """What a container calls itself unless told otherwise: programs tell it to their peers."""
+    """The engine's default hostname of a container, which programs may send to their peers."""
     return task.container_id[:SHORT_ID]
 
 
 def is_serving(task: Task) -> bool:
-    """Whether new connections may go to a task: it runs, is healthy, and shall go on."""
+    """Whether a task may get new connections: it runs, is healthy, and is not about to stop."""
     runs = task.status.state is TaskState.RUNNING and not task.status.halted
     return runs and task.desired <= TaskState.RUNNING
 
@@ -218,23 +218,23 @@ def _weight(task: Task) -> int:
 
 
 def networks_on(view: StoreView, node_id: str) -> frozenset[str]:
-    """The networks that a node takes part in: those of its containers, and of its living tasks."""
+    """The networks of a node's plain containers and of its tasks that have not ended."""
     containers = view.containers_on_node(node_id)
-    found = {a.network_id for c in containers for a in c.attachments if a.address}
+    network_ids = {a.network_id for c in containers for a in c.attachments if a.address}
     for task in view.tasks_on_node(node_id):
         for a in task.attachments:
-            if a.network_id not in found and a.address and not task.status.state.ended:
-                found.add(a.network_id)
-    return frozenset(found)
+            if a.network_id not in network_ids and a.address and not task.status.state.ended:
+                network_ids.add(a.network_id)
+    return frozenset(network_ids)
 
 
 def is_published(service: Service | None) -> bool:
-    """Whether every node forwards to a service."""
+    """Whether a service publishes a port through the routing mesh."""
     return service is not None and any(port.publish_mode != "host" for port in service.ports)
 
 
 def find_record(view: StoreView, ident: str) -> ForwardingRecord | None:
-    """The record of an object of any kind, if it has one."""
+    """The forwarding record of the task, container, service, node or network with this ID."""
     if stored_task := view.task(ident):
         return task_record(view, stored_task)
     if attached := view.container(ident):
@@ -248,7 +248,7 @@ def find_record(view: StoreView, ident: str) -> ForwardingRecord | None:
 
 
 def topics(view: StoreView, record: ForwardingRecord) -> tuple[str, ...]:
-    """A node needs a record if it subscribes to one of these."""
+    """The topics of a record. A node receives the record if it subscribes to one of them."""
     if not isinstance(record, TaskRecord | ServiceRecord):
         return (TOPOLOGY,)
     if is_published(
@@ -259,5 +259,5 @@ def topics(view: StoreView, record: ForwardingRecord) -> tuple[str, ...]:
 
 
 def subscriptions(view: StoreView, node_id: str) -> frozenset[str]:
-    """The topics that a node needs."""
+    """The topics of forwarding records that a node subscribes to."""
     return networks_on(view, node_id) | {TOPOLOGY, PUBLISHED}

@@ -1,8 +1,8 @@
-"""Does a service run as asked, and if not, why? The one answer, read from its tasks.
+"""Decides from a service's tasks whether it runs as specified, and if not, why.
 
-A slot (:attr:`.objects.Task.slot_key`) runs if one of its tasks runs and shall. So the two tasks of
-a slot in a start-first update count once, and the old one counts until it is replaced.
-The store knows which slots simply run; only the others are looked at closely.
+A slot (:attr:`.objects.Task.slot_key`) runs if it has a task that runs and is desired to run. So
+the two tasks of a slot in a start-first update count once, and the old one counts until it is
+replaced. The store indexes the steady slots; only the others are examined one by one.
 """
 
 from collections import Counter
@@ -36,8 +36,8 @@ _T = TypeVar("_T")
 
 _FAILURES: Final = frozenset({TaskState.FAILED, TaskState.REJECTED})
 
-#: A computation that yields between short steps. The state may change there, so each slot is read
-#: in one step, and only once.
+#: A computation in short steps (:mod:`swarmlet.runtime.pacing`). The state may change between
+#: steps, so each slot is read in one step, and only once.
 Steps = Generator[None, None, _T]
 
 #: The tasks of each slot, in the order of the slots.
@@ -45,7 +45,7 @@ _Slots = list[list[Task]]
 
 
 class SlotProblem(msgspec.Struct, frozen=True):
-    """Why one slot does not run: what ``task`` says, and how often it came to that."""
+    """Why one slot does not run: the cause, the task that shows it, and how often it occurred."""
 
     cause: SlotProblemCause
     task: Task
@@ -62,7 +62,7 @@ class SlotProblem(msgspec.Struct, frozen=True):
 
 
 class TaskCounts(msgspec.Struct, frozen=True):
-    """Of a job ``wanted`` are the tasks at a time, and ``completed`` those that are done."""
+    """Running and desired tasks of a service. For a job, ``wanted`` is its concurrency."""
 
     running: int
     wanted: int
@@ -70,18 +70,18 @@ class TaskCounts(msgspec.Struct, frozen=True):
 
 
 class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a service stands.
+    """The state of a service, its task counts, and the reasons for missing tasks.
 
-    ``updated`` are the slots that run the present version. ``others`` counts what does not run by
-    what it does; ``ended`` are those of them whose work is done. ``automatic``: the cluster began
-    the rollback that is going on, or was the last. ``since`` is when the last of its tasks came up.
-    ``remarks`` are running tasks whose node has something to say of them. ``unheard`` are tasks
-    that may still run on nodes that are down; they count nowhere else. ``failing_checks`` are of
-    tasks that start or run; they change no verdict before the node ends the task.
+    ``updated`` counts the slots that run the current version. ``others`` counts the slots that do
+    not run, by state; ``ended`` of them have completed. ``automatic``: the cluster started the
+    current or last rollback. ``since`` is when the last task came up. ``remarks`` are running tasks
+    with a warning from their node. ``unreachable`` are tasks that may still run on down nodes; they
+    count nowhere else. ``failing_checks`` belong to tasks that start or run; they change no verdict
+    before the node ends the task.
     """
 
     state: ServiceState
-    #: It runs as asked: no task is missing or surplus, and no update is under way or paused.
+    #: No task is missing or surplus, and no update is in progress or paused.
     converged: bool
     counts: TaskCounts
     updated: int = 0
@@ -91,7 +91,7 @@ class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
     automatic: bool = False
     since: Instant = Instant(0)
     remarks: Sequence[Task] = ()
-    unheard: Sequence[Task] = ()
+    unreachable: Sequence[Task] = ()
     failing_checks: Sequence[SlotProblem] = ()
 
     @property
@@ -105,7 +105,7 @@ class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def count_tasks(view: StoreView, service: Service) -> Steps[TaskCounts]:
-    """How many tasks of a service run, and how many shall."""
+    """Count the running and the desired tasks of a service."""
     if is_scheduled_job(view, service):
         return _schedule_health(view, service).counts
     if service.job_status is not None:
@@ -127,7 +127,7 @@ def _count(view: StoreView, service: Service, steady: int, slots: _Slots) -> Ste
 
 
 def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
-    """Where a service stands, and why."""
+    """Compute the state of a service, and the reasons for its missing tasks."""
     if is_scheduled_job(view, service):
         return _schedule_health(view, service)
     if service.job_status is not None:
@@ -160,17 +160,17 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         automatic=automatic,
         since=since,
         remarks=warnings,
-        unheard=(yield from _unreachable_tasks(view, service)),
+        unreachable=(yield from _unreachable_tasks(view, service)),
         failing_checks=(yield from _failing_checks([*task_batches(steady), *slots])),
     )
 
 
 def _failing_checks(batches: Iterable[Iterable[Task]]) -> Steps[list[SlotProblem]]:
-    found: list[SlotProblem] = []
+    problems: list[SlotProblem] = []
     for tasks in batches:
-        found += _check_problems(tasks)
+        problems += _check_problems(tasks)
         yield None
-    return sorted(found, key=attrgetter("task.slot_key"))
+    return sorted(problems, key=attrgetter("task.slot_key"))
 
 
 def _check_problems(tasks: Iterable[Task]) -> list[SlotProblem]:
@@ -179,7 +179,7 @@ def _check_problems(tasks: Iterable[Task]) -> list[SlotProblem]:
 
 
 def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[SlotProblem]]]:
-    """Count slots by what they do, and say why they do not run."""
+    """Count slots by state, and collect the reasons why they do not run."""
     state_counts, reasons = Counter[str](), list[SlotProblem]()
     for tasks in slots:
         state_counts[_slot_state(service, tasks)] += 1
@@ -191,7 +191,7 @@ def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[
 def _survey(
     template: TaskTemplate, steady: list[Task], slots: _Slots
 ) -> Steps[tuple[int, Instant, list[Task]]]:
-    """Of what runs: the slots that are up to date, the latest start, the tasks with a remark."""
+    """Among running tasks: the number of up-to-date slots, the latest start, and warnings."""
     updated, since, warnings = 0, Instant(0), list[Task]()
     for batch in task_batches(steady):
         updated += template.count(batch)
@@ -226,15 +226,17 @@ def _state(
 
 
 def _unreachable_tasks(view: StoreView, service: Service) -> Steps[list[Task]]:
-    down, found = view.down_nodes(), list[Task]()
+    down, unreachable = view.down_nodes(), list[Task]()
     for batch in task_batches(view.tasks_of_service(service.id) if down else ()):
-        found += [t for t in batch if t.node_id in down and t.status.state is TaskState.RUNNING]
+        unreachable += [
+            t for t in batch if t.node_id in down and t.status.state is TaskState.RUNNING
+        ]
         yield None
-    return found
+    return unreachable
 
 
 def _slots(view: StoreView, service: Service) -> Steps[tuple[list[Task], _Slots]]:
-    """The tasks of slots that simply run; and the other slots, without what is to be forgotten."""
+    """The tasks of steady slots, and the other slots without tasks that are marked for removal."""
     steady = list(view.steady_slots(service.id).values())
     keys = list(view.unsteady_slots(service.id))
     if down := set(view.down_nodes()):
@@ -253,12 +255,12 @@ def _slots(view: StoreView, service: Service) -> Steps[tuple[list[Task], _Slots]
 
 
 def _sort_slots(service: Service, keys: Iterable[SlotKey]) -> list[SlotKey]:
-    """By node or by number, which is several times quicker than by the whole key."""
+    """Sort slots by node or by number, which is several times faster than by the whole key."""
     return sorted(keys, key=itemgetter(2 if service.spec.is_global else 1))
 
 
 def _slot_tasks(view: StoreView, key: SlotKey) -> list[Task]:
-    """The tasks of a slot. One on a node that is down does not count as wanted."""
+    """The tasks of a slot. A task on a down node is shown as desired to stop."""
     down = view.down_nodes()
     return [
         lost_nodes.displayed_task(view, t) if t.node_id in down else t
@@ -269,7 +271,7 @@ def _slot_tasks(view: StoreView, key: SlotKey) -> list[Task]:
 def _counted_slots(
     view: StoreView, service: Service, slots: _Slots, replicas: int
 ) -> Steps[_Slots]:
-    """The slots that count: those with a wanted task, then those whose task ended by itself."""
+    """The slots that count as replicas: those with an active task, or one that ended by itself."""
     live: list[bool] = []
     for tasks in slots:
         live.append(any(task.is_active for task in tasks))
@@ -319,12 +321,12 @@ def _is_finished(service: Service, tasks: Iterable[Task]) -> bool:
 
 
 def _starting_task(tasks: Iterable[Task]) -> Task | None:
-    """The newest task of a slot that is wanted and does not run."""
+    """The newest task of a slot that is desired to run but does not run yet."""
     return restart.newest_attempt(task for task in tasks if task.is_active and not _runs(task))
 
 
 def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
-    """What a slot does."""
+    """The state of a slot in one word, such as "running" or "waiting"."""
     if any(map(_runs, tasks)):
         return "running"
     starting, last = _starting_task(tasks), restart.newest_attempt(tasks)
@@ -336,7 +338,7 @@ def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
 
 
 def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProblem]:
-    """Why a slot, or what shall replace its task, does not run."""
+    """The reason why a slot's task, or its replacement, does not run."""
     starting = _starting_task(tasks)
     if starting is None and any(map(_runs, tasks)) and not service.spec.is_job:
         return
@@ -374,7 +376,7 @@ def _is_failure(task: Task) -> bool:
 
 
 def _last_failure(tasks: Iterable[Task]) -> Iterator[SlotProblem]:
-    """After a rollback the tasks that failed are of a version that is no more."""
+    """The newest failure among these tasks, even if their version was rolled back."""
     if last := restart.newest_attempt(filter(_is_failure, tasks)):
         yield SlotProblem(SlotProblemCause.FAILING, last)
 
@@ -385,11 +387,11 @@ def _last_failure(tasks: Iterable[Task]) -> Iterator[SlotProblem]:
 def _execution(view: StoreView, service: Service) -> Steps[tuple[TaskCounts, _Slots]]:
     """The counts of a job's present execution, and its slots that have not completed.
 
-    Wanted are the tasks at a time; of a global job, the nodes that have yet to complete one.
+    ``wanted`` is the concurrency; for a global job, the nodes that have not completed a task.
     """
     job = service.spec.mode.replicated_job
     running = attempted = completed = 0
-    open_: _Slots = []
+    open_slots: _Slots = []
     keys = [*view.steady_slots(service.id), *view.unsteady_slots(service.id)]
     for key in _sort_slots(service, keys):
         tasks = [t for t in _slot_tasks(view, key) if t.spec_version == service.spec_version]
@@ -398,21 +400,21 @@ def _execution(view: StoreView, service: Service) -> Steps[tuple[TaskCounts, _Sl
             completed += 1
         elif tasks:
             attempted += any(task.is_active or restart.ended_by_itself(task) for task in tasks)
-            open_.append(tasks)
+            open_slots.append(tasks)
         yield None
     return TaskCounts(
         running, attempted if job is None else job.max_concurrent or 0, completed
-    ), open_
+    ), open_slots
 
 
 def total_completions(service: Service, counts: TaskCounts) -> int:
-    """How many tasks of a job shall complete."""
+    """How many tasks of a job must complete."""
     job = service.spec.mode.replicated_job
     return counts.wanted + counts.completed if job is None else job.total_completions or 0
 
 
 def _schedule_health(view: StoreView, service: Service) -> ServiceHealth:
-    """A scheduled job runs as asked unless its last run failed, or a task finds no node."""
+    """The health of a scheduled job: converged unless its last run failed or a task has no node."""
     status, active = view.schedule(service.id) or ScheduleStatus(), view.active_tasks(service.id)
     reasons = [SlotProblem(SlotProblemCause.NO_PLACE, t) for t in active if is_unschedulable(t)]
     last = status.last(RunState.COMPLETE, RunState.FAILED)
@@ -435,10 +437,12 @@ def _schedule_health(view: StoreView, service: Service) -> ServiceHealth:
 
 
 def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
-    """A job is where it shall be when a task of each slot has completed."""
-    counts, open_ = yield from _execution(view, service)
-    others, reasons = yield from _explain(service, open_)
-    others["waiting"] += max(0, total_completions(service, counts) - counts.completed - len(open_))
+    """The health of a job: converged when a task of each slot has completed."""
+    counts, open_slots = yield from _execution(view, service)
+    others, reasons = yield from _explain(service, open_slots)
+    others["waiting"] += max(
+        0, total_completions(service, counts) - counts.completed - len(open_slots)
+    )
     causes = [reason.cause for reason in reasons]
     state = ServiceState.STARTING
     if counts.completed >= total_completions(service, counts):
@@ -455,22 +459,22 @@ def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         counts=counts,
         others={word: number for word, number in others.items() if number},
         reasons=reasons,
-        unheard=(yield from _unreachable_tasks(view, service)),
-        failing_checks=(yield from _failing_checks(open_)),
+        unreachable=(yield from _unreachable_tasks(view, service)),
+        failing_checks=(yield from _failing_checks(open_slots)),
     )
 
 
-# --- what no node has ---------------------------------------------------------------------------
+# --- unmet requirements -------------------------------------------------------------------------
 # Names the requirements of a task that no node meets, to explain why it is pending.
 #
-# Docker's words only count the nodes that refuse a task (:func:`.filters.explain`).
+# Docker's message only counts the nodes that refuse a task (:func:`.filters.explain`).
 
 _MEMORY: Final = "memory"
 _PROCESSORS: Final = "processors"
 
 
 def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
-    """In a line each; nothing where the count of nodes says all."""
+    """One line for each requirement of a pending task that keeps it from being placed."""
     needs = TaskRequirements.from_task(task)
     if not any(node.schedulable for node in view.nodes()):
         return ("no node takes new tasks: see swarmlet node ls",)
@@ -509,7 +513,7 @@ def _unmet(constraints: tuple[str, ...], loads: list[NodeInfo]) -> Iterator[str]
 
 
 def _missing_resources(reservations: Resources, loads: list[NodeInfo]) -> Iterator[str]:
-    """Resources of which no node has enough; if each is to be had, that they are not together."""
+    """Name the resources that no node has enough of, or say that no node has all at once."""
     required = {kind: quantity for kind, quantity in _amounts(reservations).items() if quantity}
     free = {load.node.hostname: _free(load) for load in loads}
     any_shortage = False
@@ -517,7 +521,7 @@ def _missing_resources(reservations: Resources, loads: list[NodeInfo]) -> Iterat
         max_free, host = max((rest.get(kind, 0), host) for host, rest in free.items())
         if quantity > max_free:
             any_shortage = True
-            largest = _quantity(kind, max_free).removesuffix(f" {kind}").removesuffix(" of")
+            largest = _amount(kind, max_free)
             yield f"it reserves {_quantity(kind, quantity)}; at most {largest} is free, on {host}"
     if not any_shortage:
         summary = " and ".join(_quantity(kind, quantity) for kind, quantity in required.items())
@@ -525,7 +529,7 @@ def _missing_resources(reservations: Resources, loads: list[NodeInfo]) -> Iterat
 
 
 def _free(load: NodeInfo) -> dict[str, float]:
-    """What is left of a node's resources."""
+    """The unreserved resources of a node."""
     owned = _amounts(load.node.description.resources) if load.node.description else {}
     reserved = {_MEMORY: load.memory, _PROCESSORS: load.cpus / 1e9, **load.generic}
     return {kind: max(0, quantity - reserved.get(kind, 0)) for kind, quantity in owned.items()}
@@ -537,8 +541,8 @@ def _amounts(resources: Resources) -> dict[str, float]:
 
 
 def _quantity(kind: str, quantity: float) -> str:
-    return (
-        f"{format_bytes(quantity)} of memory"
-        if kind == _MEMORY
-        else f"{round(quantity, 2):g} {kind}"
-    )
+    return f"{_amount(kind, quantity)} {'of memory' if kind == _MEMORY else kind}"
+
+
+def _amount(kind: str, quantity: float) -> str:
+    return format_bytes(quantity) if kind == _MEMORY else f"{round(quantity, 2):g}"

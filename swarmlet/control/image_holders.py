@@ -1,6 +1,6 @@
-"""Which nodes hold an image, so that none takes the last copy with it when it goes.
+"""Chooses the nodes that hold an image, so that no departing node takes the last copy with it.
 
-A node goes if it is drained, or is among the ``leavers``: the nodes that are leaving the cluster.
+A node departs if it is drained, or is among the ``leavers``, which are leaving the cluster.
 """
 
 import hashlib
@@ -14,7 +14,7 @@ from swarmlet.model.specs import Availability
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
-#: Images that one message names.
+#: The limit of images that one message names.
 _MAX_NAMED: Final = 5
 
 
@@ -23,7 +23,7 @@ def _is_drained(node: Node) -> bool:
 
 
 def has_staying_holder(view: StoreView, image: StoredImage, leavers: Collection[str]) -> bool:
-    """Whether a node holds the image that is up and does not go."""
+    """Whether the image is on a node that is up, not drained and not leaving."""
     nodes = map(view.node, live_holders(view, image))
     return any(node and not _is_drained(node) and node.id not in leavers for node in nodes)
 
@@ -31,7 +31,7 @@ def has_staying_holder(view: StoreView, image: StoredImage, leavers: Collection[
 def surplus_holders(
     view: StoreView, image: StoredImage, leavers: Collection[str] = ()
 ) -> tuple[str, ...]:
-    """Holders to forget. One that is down stays, because it may come back with the last copy."""
+    """The holders to drop from an image. A down node stays: it may return with the last copy."""
     nodes = {ident: view.node(ident) for ident in image.holders}
     ready = [node for node in nodes.values() if node and node.status.state is NodeState.READY]
     ready.sort(key=lambda node: (node.id in leavers, _is_drained(node)))
@@ -42,7 +42,7 @@ def surplus_holders(
 def next_holder(
     view: StoreView, image: StoredImage, avoid: Collection[str], leavers: Collection[str] = ()
 ) -> str | None:
-    """The node that shall copy an image now, if any.
+    """The node that should copy an image next, if any.
 
     Nodes are ranked by rendezvous hashing of the repository, so that its images share their layers.
     """
@@ -66,7 +66,7 @@ def last_copies(
     leavers: Collection[str] = (),
     failed: Mapping[str, Collection[str]] | None = None,
 ) -> list[StoredImage]:
-    """The pushed images, with a tag or in use, that would be gone from the cluster with a node.
+    """The pushed images, tagged or in use, whose last copy is on this node.
 
     ``failed`` has, by image, the holders that could not confirm their copy.
     """
@@ -83,7 +83,7 @@ def last_copies(
 
 
 def describe_loss(view: StoreView, node_id: str, images: Sequence[StoredImage]) -> str:
-    """``only node w1 has the image app:2``."""
+    """Describe a node's last copies, as in ``only node w1 has the image app:2``."""
     names = [
         f"{image.repository}:{image.tags[0]}" if image.tags else image.id
         for image in images[:_MAX_NAMED]
@@ -94,7 +94,7 @@ def describe_loss(view: StoreView, node_id: str, images: Sequence[StoredImage]) 
 
 
 def require_other_copies(view: StoreView, node_id: str) -> None:
-    """Refuse to forget a node that is down with the last copy. Raises FailedPrecondition."""
+    """Refuse to remove a node that has the last copy of an image. Raises FailedPrecondition."""
     if lost := last_copies(view, node_id):
         raise FailedPrecondition(
             describe_loss(view, node_id, lost),

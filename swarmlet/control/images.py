@@ -1,4 +1,4 @@
-"""Decisions of the image store: what a task pulls, which nodes hold an image, and when it goes."""
+"""Decisions of the image store: what a task pulls, how many copies exist, what is deleted."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
@@ -19,7 +19,7 @@ def settings(view: StoreView) -> ImageSettings:
 
 
 def image_source(view: StoreView, image: str) -> ImageSource | None:
-    """What a task pulls from the store; None if its engine finds the image itself."""
+    """The stored image that a task pulls; None if its engine pulls from elsewhere."""
     stored = view.images.resolve(image) if view.images else None
     if stored is not None and not stored.cached:
         return ImageSource(stored.id)
@@ -39,12 +39,12 @@ def live_holders(view: StoreView, image: StoredImage) -> list[str]:
 
 
 def wanted_copies(view: StoreView) -> int:
-    """How many nodes shall hold each image."""
+    """How many nodes should hold each image."""
     return max(1, min(settings(view).copies, len(view.nodes()) - len(view.down_nodes())))
 
 
 def count_short_of_copies(view: StoreView) -> int:
-    """How many images have fewer copies than that."""
+    """How many images have fewer live copies than the cluster's setting asks for."""
     wanted = wanted_copies(view)
     return sum(len(live_holders(view, image)) < wanted for image in view.images.ordered())
 
@@ -68,7 +68,7 @@ def check_copies(view: StoreView, spec: ServiceSpec, old: Service | None) -> lis
 
 
 def service_notes(view: StoreView, service: Service) -> Iterator[str]:
-    """Where a service's image is, if it is in the store."""
+    """The line of ``service why`` that names the nodes which hold the service's stored image."""
     image = view.images.resolve(service.spec.task_template.container.image) if view.images else None
     if image is None:
         return
@@ -83,9 +83,9 @@ def service_notes(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
-    """Identifiers of images, each with a service that runs it or can roll back to it.
+    """Pairs of an image ID and a service that runs the image or can roll back to it.
 
-    None is a step of work; the state may change there.
+    Yields None between short steps, where the state may change.
     """
     for service in list(view.services()) if view.images else ():
         earlier = (change.before for change in spec_changes(view, service))
@@ -103,13 +103,13 @@ def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
 
 
 def index_parts(images: Iterable[StoredImage]) -> set[str]:
-    """The identifiers that the manifests in these indexes have."""
+    """The image IDs of the manifests that these multi-platform indexes list."""
     indexes = (image for image in images if image.media_type in INDEX_TYPES)
     return {f"{i.repository}@{blob}" for i in indexes for blob in i.blobs if blob != i.digest}
 
 
 def with_parts(images: Collection[StoredImage], ids: Iterable[str]) -> set[str]:
-    """These images, the manifests of those that are indexes, and what refers to any of them."""
+    """These image IDs, plus the manifests of indexes among them, plus the referrers of all."""
     kept = set(ids)
     kept |= index_parts(image for image in images if image.id in kept)
     return {i.id for i in images if i.id in kept or f"{i.repository}@{i.subject}" in kept}
@@ -118,7 +118,7 @@ def with_parts(images: Collection[StoredImage], ids: Iterable[str]) -> set[str]:
 def age_images(
     images: Collection[StoredImage], used: Iterable[str], *, elapsed: int, keep: int
 ) -> tuple[list[ImageChange], list[str]]:
-    """Count ``elapsed`` seconds for unused images; returns these changes, and the images to delete.
+    """Age unused images by ``elapsed`` seconds. Returns the changes, and the images to delete.
 
     The leader counts seconds and compares no dates, so a jump of the clock deletes nothing.
     """

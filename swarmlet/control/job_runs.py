@@ -10,7 +10,13 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from swarmlet.control import restart
-from swarmlet.control.decision import change_commands, earlier, is_far_ahead, shut_down
+from swarmlet.control.decision import (
+    change_commands,
+    earlier,
+    is_far_ahead,
+    short_reason,
+    shut_down,
+)
 from swarmlet.control.filters import is_eligible
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.job_runs import JobRun, RunState
@@ -44,7 +50,7 @@ class RunReconciler:
         self._limit = limit
 
     def reconcile(self, run: JobRun, new_id: Callable[[], str]) -> JobRun:
-        """Take an open run a step further. Returns it as it is then."""
+        """Advance an open run by one step, and return its new record."""
         view, service = self._view, self._service
         slots: defaultdict[SlotKey, list[Task]] = defaultdict(list)
         for task in view.tasks_of_service(service.id):
@@ -77,7 +83,7 @@ class RunReconciler:
         return run
 
     def _apply_time_limit(self, run: JobRun) -> JobRun:
-        """The run, told to stop if its time is up. Waiting and retries count too."""
+        """Mark a run as stopping if its time limit has passed. Waiting and retries count too."""
         limit = self._policy.timeout
         if not limit:
             return run
@@ -109,7 +115,7 @@ class RunReconciler:
     def _stop_unwanted(
         self, run: JobRun, live: Sequence[Task], wanted: set[SlotKey], done: set[SlotKey]
     ) -> None:
-        """A task that has begun may finish, even if its node was paused or the job has changed."""
+        """Stop a run's surplus tasks. A started task may finish on a paused node or an old spec."""
         stops = [
             shut_down(task.id)
             for task in live
@@ -122,7 +128,7 @@ class RunReconciler:
         self.commands += change_commands(stops[: self._limit])
 
     def _is_outdated(self, task: Task) -> bool:
-        """Whether a task would be made differently now."""
+        """Whether a task's spec or ports differ from the service's current ones."""
         service = self._service
         if task.spec_version == service.spec_version:
             return False
@@ -167,7 +173,7 @@ class RunReconciler:
         if not stopped and not failed:
             run = replace(run, state=RunState.COMPLETE)
         elif not stopped:
-            reason = task.status.reason.removeprefix("task: ") or "its node is no longer available"
+            reason = short_reason(task) or "its node is no longer available"
             count = f"{len(failed)} of {len(results)} tasks: " if len(results) > 1 else ""
             run = replace(run, message=f"{count}{reason}")
         node, container = self._view.node(task.node_id), task.status.container
@@ -182,7 +188,7 @@ class RunReconciler:
 
 
 def max_runs(policy: SchedulePolicy) -> int:
-    """How many runs may go on at the same time."""
+    """How many runs of a scheduled job may overlap."""
     return 2 if policy.overlap == "allow" else 1
 
 
@@ -193,5 +199,5 @@ def waiting_reason(view: StoreView, service: Service) -> str:
 
 
 def _result_rank(task: Task) -> tuple[bool, bool, int]:
-    """Which attempt stands for its slot: the greatest."""
+    """The sort key whose maximum is the attempt that gives a slot's result."""
     return task.status.state is TaskState.COMPLETE, restart.ended_by_itself(task), task.version

@@ -1,21 +1,21 @@
 """Two-step failure detection: a silent node is *suspect* first and *down* later.
 
-A state machine without I/O: the dispatcher tells it what it hears, with its monotonic clock, and
-asks it when the time came (:meth:`FailureDetector.tick`). What it knows is about this leadership
-only; the judged states are in the store. Rules (docs/design/manager.md):
+A state machine without I/O: the dispatcher reports heartbeats with its monotonic clock, and calls
+:meth:`FailureDetector.tick`. The detector's records last for one leadership; the resulting node
+states are in the store. Rules (docs/design/manager.md):
 
 * Only silence counts. A lost connection is not death: a daemon that restarts within the time is
   never noticed.
-* A goodbye before a restart gives a longer time; one before a shutdown is believed at once.
-* While a peer still hears the node (asked when it becomes suspect), it has twice the time.
-* A new leader gives every node it has not heard twice the time, counted from its own start. While
-  other nodes still arrive, such a node may be waiting for its turn: it has the usual time from the
-  last arrival on.
-* When the times become shorter, silence counts from the change.
-* When the detector itself was late (the leader was frozen), everybody's time is moved by as much.
-* Where most of the others are silent and live all the same, it is the leader that is not reached:
-  no node that answers its peers is down then. Nor is any while the leader has no link itself, or
-  hears no node at all, not even its own, which works.
+* A goodbye before a restart extends the timeout; one before a shutdown counts at once.
+* Peers probe a suspect node. While one of them reaches it, its timeout is doubled.
+* A new leader doubles the timeout of nodes that have not connected, counted from its own start.
+  While other nodes still connect, such a node may be queued: it gets the usual timeout from the
+  last connection on.
+* When the timeouts become shorter, silence counts from the change.
+* When the detector itself was late (the leader was frozen), all deadlines move by as much.
+* If most other nodes are silent but answer probes, the leader is the unreachable one: no node that
+  answers probes goes down. Nor does any while the leader has no link, or receives no heartbeats at
+  all, not even from its own working node.
 * When most nodes of a large cluster are silent at once, they have a minute more. The last ones keep
   that time while others still return.
 """
@@ -32,28 +32,28 @@ from swarmlet.model.objects import HEARD_BY_OTHERS, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime.clock import SECOND, Instant, Seconds, next_tick
 
-#: How long a daemon that said that it restarts may take, containers going on meanwhile.
+#: The timeout for a daemon that announced a restart. Its containers keep running meanwhile.
 RESTART_GRACE: Final = Seconds(15.0)
 
 #: Seconds for which no node is down while most nodes of a large cluster are silent.
 MASS_SILENCE_GRACE: Final = 60.0
 
-#: Lateness of a tick above which the leader itself must have stood still, not the nodes.
+#: A tick that is later than this many seconds means that the leader stalled, not the nodes.
 STALL_THRESHOLD: Final = 1.0
 
 #: Longest time between two ticks, so that a freeze is noticed.
 TICK: Final = 0.5
 
-#: Seconds between two questions to peers about a suspect, and for which their answer counts.
+#: Seconds between two probes of a suspect node, and for which a probe's success counts.
 ASK_AGAIN: Final = 1.0
 PROBE_RESULT_TTL: Final = 3.0
 
 
-#: By so much the clock of a former leader may be ahead without being wrong.
+#: The tolerance for a former leader's clock being ahead.
 _CLOCK_DIFFERENCE: Final = 3600 * SECOND
 
-#: The status message of a node that was silent from the beginning of a leadership. Nobody knows for
-#: how long before: all managers may have been off.
+#: The status message of a node that was silent from the start of a leadership. How long it was
+#: silent before is unknown: all managers may have been off.
 UNHEARD: Final = "not heard since this manager began to lead"
 
 
@@ -69,7 +69,7 @@ class LivenessTimeouts(msgspec.Struct, frozen=True):
 
     @classmethod
     def for_cluster(cls, spec: ClusterSpec, nodes: int = 0) -> "LivenessTimeouts":
-        """Those of a cluster with so many nodes."""
+        """The timeouts for a cluster with this spec and number of nodes."""
         suspect, down = failure_timeouts(spec, nodes)
         return cls(
             suspect / SECOND, down / SECOND, heartbeat_period(ClusterSpec(), nodes) / HEARTBEAT
@@ -77,7 +77,7 @@ class LivenessTimeouts(msgspec.Struct, frozen=True):
 
 
 class SessionState(enum.Enum):
-    """What is known of a node's session with this leader."""
+    """The state of a node's session with this leader."""
 
     NONE = "none"  # not seen since this leadership began
     CONNECTED = "connected"
@@ -95,9 +95,9 @@ class NodeTransition(msgspec.Struct, frozen=True):
 
 
 class LivenessResult(msgspec.Struct, frozen=True):
-    """What a tick found. ``probes``: nodes to ask others about. Tick again at ``wake_at``.
+    """The result of a tick: state changes, nodes for peers to probe, and the next tick's time.
 
-    ``unreached``: most of the others live, and do not get through to this leader.
+    ``unreached``: most other nodes are alive, but cannot reach this leader.
     """
 
     transitions: tuple[NodeTransition, ...]
@@ -107,22 +107,22 @@ class LivenessResult(msgspec.Struct, frozen=True):
 
 
 class _NodeLiveness:
-    """What is known of one node."""
+    """The failure detector's record of one node."""
 
-    __slots__ = ("answered_until", "asked_at", "heard_at", "session", "silent")
+    __slots__ = ("heard_at", "probed_at", "reachable_until", "session", "silent")
 
     def __init__(self, heard_at: float) -> None:
         self.heard_at = heard_at
         self.session = SessionState.NONE
-        self.silent = False  # found suspect or down since it was last heard
-        self.asked_at = float("-inf")  # when peers were asked about it
-        self.answered_until = float("-inf")  # until when it counts that one of them heard it
+        self.silent = False  # suspect or down since its last heartbeat
+        self.probed_at = float("-inf")  # when peers last probed it
+        self.reachable_until = float("-inf")  # when the last successful probe expires
 
 
 class FailureDetector:
     """The failure detector of one leadership. All times are monotonic seconds.
 
-    ``own_id`` is the leader's own node: it hears itself whatever happens to its network.
+    ``own_id`` is the leader's own node, whose heartbeats arrive whatever happens to the network.
     """
 
     def __init__(self, settings: LivenessTimeouts, started_at: float, *, own_id: str = "") -> None:
@@ -130,7 +130,7 @@ class FailureDetector:
         self._own_id = own_id
         self._records: dict[str, _NodeLiveness] = {}
         self._expected = started_at + TICK
-        #: Nodes of the first tick that have not been heard since, and when the last one arrived.
+        #: Nodes of the first tick that have not connected yet, and when the last of them connected.
         self._awaited_nodes: set[str] | None = None
         self._last_arrival = float("-inf")
         #: When there was last no mass silence, and until when one lasts unless more nodes return.
@@ -138,7 +138,7 @@ class FailureDetector:
         self._recovers_until = float("-inf")
 
     def configure(self, settings: LivenessTimeouts, now: float) -> None:
-        """Judge by other times. Agents have kept to the old ones until now."""
+        """Change the timeouts. If they shrink, silence counts from now."""
         if settings.suspect_after < self.settings.suspect_after:
             for record in self._records.values():
                 if not record.silent:
@@ -146,7 +146,7 @@ class FailureDetector:
         self.settings = settings
 
     def on_heartbeat(self, node_id: str, now: float) -> None:
-        """The node was heard: whatever was suspected is over."""
+        """Record a heartbeat, which clears any suspicion of the node."""
         record = self._record(node_id, now)
         if self._awaited_nodes and node_id in self._awaited_nodes:
             self._awaited_nodes.remove(node_id)
@@ -156,47 +156,47 @@ class FailureDetector:
         record.heard_at = max(record.heard_at, now)
         record.session = SessionState.CONNECTED
         record.silent = False
-        record.asked_at = record.answered_until = float("-inf")
+        record.probed_at = record.reachable_until = float("-inf")
 
     def on_disconnect(self, node_id: str, now: float) -> None:
-        """The connection broke without a goodbye. Nothing but silence follows from that."""
+        """Record a connection that broke without a goodbye. The node's timeouts stay the same."""
         record = self._record(node_id, now)
         if record.session is SessionState.CONNECTED:
             record.session = SessionState.LOST
 
     def has_seen(self, node_id: str) -> bool:
-        """Whether the node was heard in this leadership."""
+        """Whether the node has connected during this leadership."""
         record = self._records.get(node_id)
         return record is not None and record.session is not SessionState.NONE
 
     def on_goodbye(self, node_id: str, now: float, *, restart: bool) -> None:
-        """The node ends its session on purpose."""
+        """Record that a node ended its session on purpose, for a restart or a shutdown."""
         record = self._record(node_id, now)
         record.heard_at = max(record.heard_at, now)
         record.session = SessionState.RESTARTING if restart else SessionState.GONE
         record.silent = False
-        record.asked_at = record.answered_until = float("-inf")
+        record.probed_at = record.reachable_until = float("-inf")
 
     def on_probe_result(self, node_id: str, now: float, *, reachable: bool) -> None:
-        """A peer answered whether it hears the node. One that does outweighs any that do not."""
+        """Record a peer's probe of a silent node. One success outweighs any number of failures."""
         record = self._records.get(node_id)
         if record is not None and record.silent and reachable:
-            record.answered_until = now + PROBE_RESULT_TTL * self.settings.stretch
+            record.reachable_until = now + PROBE_RESULT_TTL * self.settings.stretch
 
     def is_unresponsive(self, node_id: str) -> bool:
-        """Whether a node was found suspect or down since it was last heard."""
+        """Whether a node has become suspect or down since its last heartbeat."""
         record = self._records.get(node_id)
         return record is not None and record.silent
 
     def is_isolated(self) -> bool:
-        """Whether no other node is heard."""
+        """Whether the leader has other nodes, and none of them is responsive."""
         others = self._peer_records()
         return bool(others) and not any(map(_is_responsive, others))
 
     def tick(
         self, now: float, nodes: Mapping[str, NodeState], *, has_link: bool = True
     ) -> LivenessResult:
-        """Judge the nodes of the store, given the states they have there.
+        """Check the timeouts of all nodes, given their stored states.
 
         ``has_link``: the leader's own network interface has a link.
         """
@@ -211,15 +211,15 @@ class FailureDetector:
             _reset_deadlines(self._peer_records(), now)
         unreached = self._defer_reachable_suspects(now)
         transitions, probes = [], []
-        wake_at, ask_again = next_tick(now, TICK), ASK_AGAIN * self.settings.stretch
-        doubtful = sorted(self._nodes_to_evaluate(nodes, wake_at))
-        self._defer_mass_silence(doubtful, nodes, now)
-        for node_id in doubtful:
+        wake_at, probe_interval = next_tick(now, TICK), ASK_AGAIN * self.settings.stretch
+        candidates = sorted(self._nodes_to_evaluate(nodes, wake_at))
+        self._defer_mass_silence(candidates, nodes, now)
+        for node_id in candidates:
             record = self._record(node_id, now)
             state, deadline = self._evaluate(record, now)
             wake_at = min(wake_at, deadline)
-            if state is NodeState.DISCONNECTED and now - record.asked_at >= ask_again:
-                record.asked_at = now
+            if state is NodeState.DISCONNECTED and now - record.probed_at >= probe_interval:
+                record.probed_at = now
                 probes.append(node_id)
             record.silent |= state is not NodeState.READY
             if _needs_transition(record, nodes[node_id], state):
@@ -228,7 +228,7 @@ class FailureDetector:
         return LivenessResult(tuple(transitions), tuple(probes), Seconds(wake_at), unreached)
 
     def _nodes_to_evaluate(self, nodes: Mapping[str, NodeState], until: float) -> list[str]:
-        """All nodes but those that are connected, ready, and stay so until then: usually none."""
+        """The nodes whose state may change by ``until``: usually none."""
         recent, ready, connected = (
             until - self.settings.suspect_after,
             NodeState.READY,
@@ -245,10 +245,10 @@ class FailureDetector:
         return [record for node_id, record in self._records.items() if node_id != self._own_id]
 
     def _is_overloaded(self, now: float) -> bool:
-        """Whether no node gets through to this leader, not even its own, which could run tasks.
+        """Whether no node's heartbeats arrive, not even those of the leader's own working node.
 
-        After a change of the leader on machines that are too busy, all look for it for long. Were
-        they down, the first to find it would get the tasks of all.
+        After a change of the leader on overloaded machines, all nodes need long to find it. If they
+        were marked down, the first to connect would get all tasks.
         """
         own_record = self._records.get(self._own_id)
         any_responsive = any(map(_is_responsive, self._records.values()))
@@ -257,10 +257,10 @@ class FailureDetector:
         )
 
     def _defer_reachable_suspects(self, now: float) -> bool:
-        """Keep suspects from being down that answer their peers, if they are most of the others.
+        """Keep suspects that answer probes from going down, if they are most of the other nodes.
 
-        Returns whether they are. One or a few may have lost their own way out: those are judged as
-        ever, or nobody would run their tasks.
+        Returns whether they are. A few such nodes may have a network fault of their own: those go
+        down as usual, so that their tasks run elsewhere.
         """
         others = self._peer_records()
         alive = sum(_is_reachable_by_peer(record, now) for record in others if record.silent)
@@ -276,15 +276,15 @@ class FailureDetector:
         return True
 
     def _defer_mass_silence(
-        self, doubtful: list[str], nodes: Mapping[str, NodeState], now: float
+        self, candidates: list[str], nodes: Mapping[str, NodeState], now: float
     ) -> None:
         """Wait if most nodes of a large cluster are suspect: overload is the likely cause.
 
         Probes fail then too, and to replace all those tasks would add to the load. The nodes
         return one after the other, so the wait goes on while they do.
         """
-        not_down = [node_id for node_id in doubtful if nodes[node_id] is not NodeState.DOWN]
-        living = len(nodes) - len(doubtful) + len(not_down)
+        not_down = [node_id for node_id in candidates if nodes[node_id] is not NodeState.DOWN]
+        living = len(nodes) - len(candidates) + len(not_down)
         silent = [self._records[node_id] for node_id in not_down if self.is_unresponsive(node_id)]
         is_majority = cluster_size(living) > 0 and 2 * len(silent) > living
         if is_majority:
@@ -295,7 +295,7 @@ class FailureDetector:
             self._majority_heard_at, self._recovers_until = now, float("-inf")
 
     def _defer_down(self, records: Iterable[_NodeLiveness], now: float) -> None:
-        """Keep silent nodes from being down now. They are asked about all the while."""
+        """Restart the time until silent nodes go down. They stay suspect, and are still probed."""
         for record in records:
             if record.silent:
                 suspect_at, _ = self._deadlines(record, now)
@@ -308,14 +308,14 @@ class FailureDetector:
         return record
 
     def _compensate_for_stall(self, now: float) -> None:
-        """Move everybody's time by ours when this tick comes far too late."""
+        """Extend all deadlines by the leader's own stall if this tick comes far too late."""
         late = now - self._expected
         if late > STALL_THRESHOLD:
             for record in self._records.values():
                 record.heard_at = min(now, record.heard_at + late)
 
     def _evaluate(self, record: _NodeLiveness, now: float) -> tuple[NodeState, float]:
-        """The state that a node's silence deserves, and until when."""
+        """The state of a node by the length of its silence, and when that state ends."""
         if record.session is SessionState.GONE:
             return NodeState.DOWN, float("inf")
         suspect_at, down_at = self._deadlines(record, now)
@@ -342,15 +342,15 @@ class FailureDetector:
 
 
 def _reset_deadlines(records: Iterable[_NodeLiveness], now: float) -> None:
-    """Give nodes a new leader's time: they could not be heard."""
+    """Restart the nodes' timeouts as a new leader does, because no heartbeat could arrive."""
     for record in records:
         if record.session is not SessionState.GONE:
             record.session, record.heard_at = SessionState.NONE, now
 
 
 def _is_reachable_by_peer(record: _NodeLiveness, now: float) -> bool:
-    """Whether a peer has heard a node that the leader does not hear."""
-    return now < record.answered_until
+    """Whether a peer's probe has recently reached a silent node."""
+    return now < record.reachable_until
 
 
 def _is_responsive(record: _NodeLiveness) -> bool:
@@ -367,10 +367,10 @@ _SEVERITY: Final = {
 
 
 def _needs_transition(record: _NodeLiveness, stored_state: NodeState, new_state: NodeState) -> bool:
-    """Whether the judgement changes what the store says.
+    """Whether a node's stored state must change to the newly evaluated one.
 
-    Silence can make a node worse at any time. Better it gets only by being heard again: neither a
-    peer's late answer nor time that was forgiven brings it back.
+    Silence can make the state worse at any time. Only a heartbeat makes it better: neither a late
+    probe result nor an extended deadline does.
     """
     if _SEVERITY[new_state] > _SEVERITY[stored_state]:
         return True
@@ -395,8 +395,9 @@ def has_newer_certificate(
 ) -> bool:
     """Whether a node must have replaced a certificate that ended at ``expired``.
 
-    It was heard after that, which it cannot have been with this one. ``responsive``: in this
-    leadership. A time in the future is from a wrong clock, and proves nothing.
+    The node was connected after that time, which the expired certificate would not allow.
+    ``responsive`` refers to this leadership. A time in the future is from a wrong clock, and proves
+    nothing.
     """
     if status.state is NodeState.READY and responsive:
         return True

@@ -18,8 +18,8 @@ class _Account(msgspec.Struct, frozen=True):
 def with_login(service: Service, auth: str) -> Service:
     """The service with a new ``X-Registry-Auth``, which also renews those of its earlier versions.
 
-    Otherwise a rollback, or an old task during an update, would pull with an expired one. A version
-    whose image is another repository's, and was pulled with another account, keeps its own.
+    Otherwise a rollback, or an old task during an update, would pull with an expired login. A
+    version with another repository and another account keeps its own login.
     """
     account = _account(auth)
 
@@ -40,7 +40,7 @@ def with_login(service: Service, auth: str) -> Service:
 
 
 def login_for(service: Service, spec: ServiceSpec, old: str) -> str:
-    """The login for an earlier spec of a service, which had the ``old`` one at its time."""
+    """The registry login for an earlier spec: the current one if it applies, otherwise ``old``."""
     is_same_repository = _image(spec).name == _image(service.spec).name
     is_same_account = bool(old) and _account(old) == _account(service.registry_auth)
     is_renewal = is_same_repository or (is_same_account and is_same_registry(spec, service.spec))
@@ -48,7 +48,7 @@ def login_for(service: Service, spec: ServiceSpec, old: str) -> str:
 
 
 def is_same_registry(spec: ServiceSpec, other: ServiceSpec) -> bool:
-    """Whether a login for the image of one spec may go to the registry of the other's."""
+    """Whether the images of two specs are in the same registry, so that they may share a login."""
     return _image(spec).registry == _image(other).registry
 
 

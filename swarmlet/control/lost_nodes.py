@@ -1,16 +1,16 @@
-"""Tasks on nodes that are down: they may still run there, and then go on when their node is back.
+"""Rules for tasks on down nodes, which may still run and continue when their node returns.
 
-Whoever is silent may only stand still (a snapshot of a VM, a live migration, a cable). So a task of
-a service stays wanted on a node that is down, and its slot gets a successor at once. When the node
-is heard again, one of the two goes (docs/design/manager.md):
+A silent node may only be paused (a snapshot of a VM, a live migration, a cable). So a service's
+task stays active on a down node, and its slot gets a successor at once. When the node reconnects,
+one of the two is stopped (docs/design/manager.md):
 
 * The one that runs stays. If both run, the older one stays: it has its data.
 * But once a successor has run for :data:`SETTLED_AFTER`, its predecessor is given up.
 
-A job's task is carried out once, if that can be: it gets a successor after :data:`JOB_GRACE`.
+A job's task should run only once, so it gets a successor only after :data:`JOB_GRACE`.
 
 No wrong clock decides any of this: a successor is recorded as the younger task, and waits count
-only time for which this leader has watched its own clock run (``steady_since``).
+only time for which this leader's clock has not jumped (``steady_since``).
 """
 
 from collections.abc import Collection, Iterable
@@ -24,27 +24,28 @@ from swarmlet.runtime.clock import JUMP, SECOND, Instant, Nanos
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.store import StoreView
 
-#: How long a successor runs until it has the slot for good. A switch restarts and a VM is moved in
-#: less; whoever restores a backup into the successor needs longer, and must not lose that again.
+#: How long a successor runs until it keeps the slot for good. A switch restarts and a VM is moved
+#: in less; a user who restores a backup into the successor needs longer, and must not lose that
+#: data.
 SETTLED_AFTER: Final = Nanos(5 * 60 * SECOND)
 
-#: How long a node is down before its jobs are begun anew elsewhere: a VM stands still for seconds,
-#: and what is carried out twice (a migration, a payment run) does more harm than what is late.
+#: How long a node is down before its jobs restart elsewhere. A VM pauses for seconds, and a job
+#: that runs twice (a migration, a payment run) does more harm than a late one.
 JOB_GRACE: Final = Nanos(15 * SECOND)
 
-#: Said of a task on a node that is down.
+#: The error that is shown for a task on a down node.
 MAY_RUN: Final = "its node is down; the task may still run there"
 
 
 def is_down(node: Node | None) -> bool:
-    """Whether managers do not hear a node any more."""
+    """Whether a node exists and is marked as down."""
     return node is not None and node.status.state is NodeState.DOWN
 
 
 def may_resume(node: Node | None, task: Task) -> bool:
-    """Whether a task may run on a node that is down, and is wanted there when that comes back.
+    """Whether a task may still run on a down node, and may continue if that node returns.
 
-    What had not begun to run there has nothing to lose.
+    A task that had not started has nothing to lose, and does not resume.
     """
     return (
         node is not None
@@ -63,7 +64,7 @@ def _has_left(node: Node) -> bool:
 
 
 def wait_start(stamp: Instant, now: Instant, steady_since: Instant) -> Instant:
-    """From when a wait counts that began at ``stamp``: never from too early.
+    """The start of a wait that was recorded at ``stamp``, corrected for untrustworthy clocks.
 
     Since ``steady_since`` this manager leads and its clock has not jumped. An earlier stamp, or one
     in the future, is from another clock.
@@ -72,7 +73,7 @@ def wait_start(stamp: Instant, now: Instant, steady_since: Instant) -> Instant:
 
 
 def awaits_reconnect(node: Node, task: Task, now: Instant, steady_since: Instant) -> bool:
-    """Whether a task stays wanted on a node that is down, unless a successor settles."""
+    """Whether a task on a down node stays active, until a successor has run long enough."""
     down_since = wait_start(node.status.since, now, steady_since)
     in_time = task.job_iteration is None or now < down_since + JOB_GRACE
     return in_time and may_resume(node, task)
@@ -81,7 +82,7 @@ def awaits_reconnect(node: Node, task: Task, now: Instant, steady_since: Instant
 def replacement_final_at(
     task: Task, successor: Task, now: Instant, steady_since: Instant
 ) -> Instant | None:
-    """When ``successor`` has the slot of a lost task for good; None while it does not run."""
+    """When ``successor`` replaces a lost task for good; None while it does not run."""
     if not _is_up(successor):
         return None
     if age_rank(successor) < age_rank(task):
@@ -90,20 +91,20 @@ def replacement_final_at(
 
 
 def survivor_rank(task: Task) -> tuple[bool, int, str]:
-    """Which of two tasks in a slot stays, if both are up to date: the greater."""
+    """The sort key whose maximum stays of two up-to-date tasks in a slot: running, then older."""
     created_at, ident = age_rank(task)
     return (_is_up(task), -created_at, ident)
 
 
 def age_rank(task: Task) -> tuple[Instant, str]:
-    """The older, the less."""
+    """The sort key that orders tasks from oldest to newest."""
     return (max(task.created_at, task.not_before), task.id)
 
 
 def successor_not_before(view: StoreView, slot: Iterable[Task], now: Instant) -> Instant:
-    """What makes a new task younger than the lost ones of its slot; 0 if the clock does that.
+    """A ``not_before`` that makes a new task younger than the lost ones of its slot.
 
-    It does not if it is behind the clock by which they were created.
+    It is 0 unless this leader's clock is behind the clock that dated those tasks.
     """
     lost = (task for task in slot if may_resume(view.node(task.node_id), task))
     latest = max((age_rank(task)[0] for task in lost), default=None)
@@ -111,9 +112,9 @@ def successor_not_before(view: StoreView, slot: Iterable[Task], now: Instant) ->
 
 
 def stop_ended(view: StoreView, node_id: str, running: Collection[str]) -> list[TaskChange]:
-    """Stop what does not run on a node that comes back, and whose successor does.
+    """Stop a returning node's tasks that no longer run there and have a running successor.
 
-    Before the node is ready: it would start these tasks again first.
+    Call this before the node becomes ready, or it would restart these tasks first.
     """
     node = view.node(node_id)
     return [
@@ -139,9 +140,9 @@ def _is_up(task: Task) -> bool:
 
 
 def displayed_task(view: StoreView, task: Task) -> Task:
-    """A task as users see it: on a node that is down, it is to stop until that is back.
+    """A task as users see it: on a down node, its desired state is shown as SHUTDOWN.
 
-    So clients send nobody to it, and count its successor alone.
+    So clients send it no traffic, and count only its successor.
     """
     if not may_resume(view.node(task.node_id), task):
         return task

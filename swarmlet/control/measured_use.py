@@ -1,4 +1,4 @@
-"""What tasks use, as far as the replicated state needs to know it to place them."""
+"""The measured CPU and memory use of tasks, stored coarsely in the state for placement."""
 
 from collections.abc import Mapping
 from itertools import islice
@@ -15,12 +15,12 @@ _TOLERANCE: Final = 0.25
 _MIN_NANO_CPUS: Final = 50_000_000
 _MIN_BYTES: Final = 16 << 20
 
-#: The estimate for a new task is the mean of so many others.
+#: The estimate for a new task is the mean of this many other tasks.
 _SAMPLE: Final = 50
 
 
 def expected_usage(view: StoreView, service_id: str) -> Resources | None:
-    """What a new task will use, going by the present tasks of its service or by earlier ones."""
+    """Estimate a new task's CPU and memory use from its service's current or earlier tasks."""
     for tasks in (view.active_tasks(service_id), view.tasks_of_service(service_id)):
         if sample := list(islice((task.usage for task in tasks if task.usage), _SAMPLE)):
             return Resources(
@@ -33,7 +33,7 @@ def expected_usage(view: StoreView, service_id: str) -> Resources | None:
 def usage_change(
     view: StoreView, task: Task, measured: Mapping[str, TaskUsage]
 ) -> TaskAnnotation | None:
-    """The new figures of a task, if they are worth an entry in the log."""
+    """An annotation with a task's measured use, if it changed enough to be worth a log entry."""
     node, usage, stored = view.node(task.node_id), measured.get(task.id), task.usage or Resources()
     if usage is None or node is None or node.description is None:
         return None

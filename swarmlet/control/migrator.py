@@ -27,18 +27,18 @@ from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskAnnota
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
-#: A drain tries again so long after a successor failed. It also waits so long for a place for the
-#: last replica of a service, and for a service that the successor must run beside.
+#: A drain retries this long after a successor failed. It also waits this long for room for the last
+#: replica of a service, and for a service that the successor must run beside.
 RETRY_DELAY: Final = 5 * SECOND
 
-#: A drain stops a task after so many failed successors. The scheduler avoids a node after five.
+#: A drain stops a task after this many failed successors. The scheduler avoids a node after five.
 MAX_FAILURES: Final = 6
 
-#: A drain keeps to parallelism and delay for so long. At its deadline it waits for no successor.
+#: A drain obeys parallelism and delay for this long. After its deadline it waits for no successor.
 DRAIN_PACING: Final = 10 * 60 * SECOND
 DRAIN_DEADLINE: Final = 15 * 60 * SECOND
 
-#: Tasks that one decision writes to.
+#: The limit of tasks that one decision changes.
 _STEP: Final = 100
 
 
@@ -65,7 +65,7 @@ class Migrator:
         self._now = now
         self._new_id = new_id
         self._policy = update_policy(service.stable.spec.update_config)
-        self._notes: list[TaskAnnotation] = []
+        self._annotations: list[TaskAnnotation] = []
         self._inherited: list[TaskAnnotation] = []
         self._changes: list[TaskChange] = []
         #: By spec version.
@@ -87,19 +87,19 @@ class Migrator:
                 self.cancel(task, "another move of its service failed")
             return
         for task in queued:
-            if len(self._notes) >= _STEP:
+            if len(self._annotations) >= _STEP:
                 break
             if not 0 < self._policy.parallelism <= busy or self._skips_queue(task):
                 busy += self._start(task)
         for node_id, successor in self._placed:
             self._nodes.loads[node_id].add_task(successor, -1)
-        if busy or self._notes or self._expects_room:
+        if busy or self._annotations or self._expects_room:
             self.blocked.clear()
 
     def commands(self) -> tuple[AnyCommand, ...]:
-        """The decision. A successor without a record would be stopped as one too many."""
+        """The collected commands. Evictions come first, or a successor would count as surplus."""
         return (
-            *evictions.annotation_commands(self._notes),
+            *evictions.annotation_commands(self._annotations),
             *(
                 CreateTasks(service_id=self._service.id, spec_version=version, tasks=tuple(tasks))
                 for version, tasks in self._new.items()
@@ -109,14 +109,14 @@ class Migrator:
         )
 
     def cancel(self, task: Task, reason: str) -> None:
-        """Give a move up."""
+        """Cancel a task's move, and record the reason."""
         target = node_name(self._view, eviction_of(task).target)
         message = f"{slot_name(task)} did not move to {target}: {reason}"
-        self._notes.append(evictions.advance(task, EvictionState.CANCELLED, message))
+        self._annotations.append(evictions.advance(task, EvictionState.CANCELLED, message))
 
     def _finish(self, task: Task, message: str = "") -> None:
         self._stop(task)
-        self._notes.append(evictions.advance(task, EvictionState.DONE, message))
+        self._annotations.append(evictions.advance(task, EvictionState.DONE, message))
 
     def _stop(self, task: Task) -> None:
         if task.is_active:
@@ -130,7 +130,7 @@ class Migrator:
         return True
 
     def _has_drained_for(self, task: Task, period: int) -> bool:
-        """Whether a drain has lasted so long. A new leader's clock may be a little behind."""
+        """Whether a task's drain has lasted ``period``; a new leader's clock may lag a little."""
         eviction = eviction_of(task)
         return (
             eviction.reason is EvictionReason.DRAIN
@@ -141,7 +141,7 @@ class Migrator:
     # Moves that have started.
 
     def _follow(self, task: Task, delay: int) -> bool:
-        """Take a move further. Returns whether it counts for the parallelism."""
+        """Advance a started move. Returns whether it counts for the parallelism."""
         successor = self._view.task(eviction_of(task).successor)
         if successor is not None and restart.ended_by_itself(successor):
             self._fail(task, successor.status.reason or "its successor ended")
@@ -198,7 +198,7 @@ class Migrator:
             again = replace(
                 eviction, state=EvictionState.QUEUED, message=message, failures=failures
             )
-            self._notes.append(evictions.record(task, again))
+            self._annotations.append(evictions.record(task, again))
         else:
             self._finish(task)  # the restart policy has the slot now
 
@@ -219,7 +219,7 @@ class Migrator:
         if eviction.reason is EvictionReason.REBALANCE:
             return self._start_at_target(task, eviction.target)
         if not evictions.is_drained(self._view, task):
-            self._notes.append(evictions.advance(task, EvictionState.CANCELLED))
+            self._annotations.append(evictions.advance(task, EvictionState.CANCELLED))
         elif not eviction.message or self._has_passed(eviction.at, RETRY_DELAY):
             starting = self._adopt_successor(task)
             if eviction.failures < MAX_FAILURES:
@@ -233,7 +233,7 @@ class Migrator:
         return True
 
     def _adopt_successor(self, task: Task) -> str:
-        """The successor that an update has made, or "". One that is stuck may have to give way."""
+        """The ID of a successor that an update has created, or "". Stops stuck successors."""
         for other in self._view.tasks_in_slot(task.slot_key):
             is_starting = other.is_active and not is_running(other)
             if other.id == task.id or not is_starting or self._service.is_canary(other):
@@ -254,7 +254,7 @@ class Migrator:
 
     @cached_property
     def _fallback(self) -> Service | None:
-        """The version that works, while an update is paused or none of its tasks runs."""
+        """The last working version, while an update is paused or none of its tasks runs."""
         old = fallback.available(self._view, self._service)
         if old is None or updater.is_paused(self._service):
             return old
@@ -316,4 +316,4 @@ class Migrator:
         started = replace(
             eviction_of(task), state=EvictionState.STARTED, successor=successor, message=message
         )
-        self._notes.append(evictions.record(task, started))
+        self._annotations.append(evictions.record(task, started))

@@ -1,6 +1,6 @@
 """How full each node is: what the scheduler ranks by, kept up to date change by change.
 
-A :class:`NodeSet` is a function of the store alone: built from a view or led along by changes, it
+A :class:`NodeSet` is a function of the store alone: built from a view or updated by changes, it
 is the same (tests/property). So it can be thrown away at any time, and a new leader builds its own.
 """
 
@@ -25,12 +25,12 @@ _FAILED: Final = frozenset({TaskState.FAILED, TaskState.REJECTED})
 
 
 class NodeInfo:
-    """One node and what its tasks take.
+    """One node and the load of its tasks.
 
-    ``tasks`` and ``services`` count the tasks that are wanted there; resources and ports are held
-    until a task has ended, wanted or not. ``failures`` are by service and version, then by task.
-    ``stopping`` counts the tasks that are not wanted and have not ended. The excess is what tasks
-    use beyond their reservations. A pending task counts on the node that it is nominated for.
+    ``tasks`` and ``services`` count the active tasks; resources and ports are held until a task has
+    ended, active or not. ``failures`` are by service and version, then by task. ``stopping`` counts
+    the tasks that are no longer active and have not ended. The excess is what tasks use beyond
+    their reservations. A pending task counts on the node that it is nominated for.
     """
 
     __slots__ = (
@@ -60,7 +60,7 @@ class NodeInfo:
     __hash__ = None  # type: ignore[assignment]  # mutable
 
     def copy(self) -> "NodeInfo":
-        """A load on which tasks can be added and removed without changing this one."""
+        """A copy on which tasks can be added and removed without changing this load."""
         other = copy.copy(self)
         other.services, other.ports = dict(self.services), dict(self.ports)
         other.generic, other.named = dict(self.generic), dict(self.named)
@@ -68,7 +68,7 @@ class NodeInfo:
 
     @property
     def capacity(self) -> Resources:
-        """All that the node has."""
+        """The node's total resources."""
         return self.node.description.resources if self.node.description else _NO_RESOURCES
 
     def utilization(self, task: Task) -> float:
@@ -80,7 +80,7 @@ class NodeInfo:
         return max(cpus / (capacity.nano_cpus or 1), memory / (capacity.memory_bytes or 1))
 
     def has_capacity(self, reservations: Resources) -> bool:
-        """Whether these reservations fit beside the present ones. Nothing asked always fits."""
+        """Whether these reservations fit beside the current ones. Empty reservations always fit."""
         description = self.node.description
         capacity = description.resources if description else _NO_RESOURCES
         if reservations.nano_cpus and reservations.nano_cpus > capacity.nano_cpus - self.cpus:
@@ -103,17 +103,17 @@ class NodeInfo:
         )
 
     def add_task(self, task: Task, sign: int = 1) -> None:
-        """Count a wanted task that holds its resources; ``sign`` -1 takes it back."""
+        """Add an active task and its reservations to the load; ``sign`` -1 subtracts them."""
         self.count_task(task, sign)
         self.reserve(task, sign)
 
     def count_task(self, task: Task, sign: int) -> None:
-        """Count a wanted task."""
+        """Add ``sign`` to the task counts of the node and of the task's service."""
         self.tasks += sign
         _add(self.services, task.service_id, sign)
 
     def reserve(self, task: Task, sign: int) -> None:
-        """Reserve what a task holds until it has ended."""
+        """Add a task's resources and host ports to the load; ``sign`` -1 subtracts them."""
         reservations = task.spec.reservations
         self.cpus += sign * reservations.nano_cpus
         self.memory += sign * reservations.memory_bytes
@@ -129,7 +129,7 @@ class NodeInfo:
             _add(self.ports, port, sign)
 
     def recent_failures(self, service: str, spec_version: int, since: Instant) -> int:
-        """Tasks of a service and version that failed here since then."""
+        """How many tasks of a service and version have failed on this node since a time."""
         times = self.failures.get((service, spec_version))
         return sum(failed_at >= since for failed_at in times.values()) if times else 0
 
@@ -145,13 +145,13 @@ class NodeSet:
 
     @classmethod
     def from_view(cls, view: StoreView) -> "NodeSet":
-        """Build it from scratch."""
+        """Build the loads of all nodes from the state."""
         nodes = cls()
         nodes.reset(view)
         return nodes
 
     def reset(self, view: StoreView) -> None:
-        """Start anew, when changes may have been missed."""
+        """Rebuild all loads from the state, because changes may have been missed."""
         self.loads = {node.id: NodeInfo(node) for node in view.nodes()}
         self._counted_tasks = {}
         self.policies.update(view, (service.id for service in view.services()), cluster=True)
@@ -159,7 +159,7 @@ class NodeSet:
             self._add(task)
 
     def update(self, view: StoreView, change: ChangeSet) -> None:
-        """Follow what an entry touched. Cost grows with the change."""
+        """Update the loads with the changes of a log entry. The cost grows with the change."""
         self.policies.update(view, change.services, cluster=change.cluster)
         for task_id in change.tasks:
             self._remove(task_id)
@@ -227,7 +227,7 @@ def host_ports(ports: tuple[PortConfig, ...]) -> tuple[HostPort, ...]:
 
 
 def _counts(task: Task) -> bool:
-    """Whether a task says anything about its node: it sits there, or it failed there."""
+    """Whether a task affects its node's load or rank: it occupies the node, or failed there."""
     state = task.status.state
     return (state >= TaskState.ASSIGNED and not state.ended) or state in _FAILED
 
@@ -255,7 +255,7 @@ def _count_failure(load: NodeInfo, task: Task, sign: int) -> None:
 
 
 def _add(counts: dict[_K, int], key: _K, amount: int) -> None:
-    """Add to a counter; what falls to zero goes, so that equal loads are equal."""
+    """Add to a counter. A key that reaches zero is deleted, so that equal loads compare equal."""
     total = counts.get(key, 0) + amount
     if total:
         counts[key] = total

@@ -1,4 +1,4 @@
-"""Services and jobs to tasks: one wanted task in each slot, replaced when the template changes.
+"""Creates and stops tasks so that each slot of a service or job has one up-to-date task.
 
 A replicated service has as many slots as replicas; a global one has a slot on each node that fits.
 Jobs, whose tasks complete, have rules of their own (see below).
@@ -56,7 +56,7 @@ def decide(
 
 
 class Orchestrator:
-    """Decides like :func:`decide`, in steps of about ``limit`` slots, at the cost of the change."""
+    """Reconciles services incrementally, in steps of about ``limit`` slots."""
 
     def __init__(self, new_id: Callable[[], str], limit: int) -> None:
         self._new_id = new_id
@@ -66,7 +66,7 @@ class Orchestrator:
         self._last_turn: dict[str, int] = {}
 
     def update(self, view: StoreView, change: ChangeSet) -> set[str]:
-        """Follow what an entry touched. Returns the services that need a decision."""
+        """Mark the slots that a log entry changed. Returns the services that need a decision."""
         keys = dirty.touched_slots(view, change)
         keys.update((s.id, 0, node_id) for node_id in change.nodes for s in view.global_services())
         for key in keys:
@@ -85,15 +85,15 @@ class Orchestrator:
         commands: list[AnyCommand] = []
         wakeups: dict[DirtyKey, Instant] = {}
         deferred: set[DirtyKey] = set()
-        budget = self._limit
+        room = self._limit
         for service_id in sorted(set(services), key=self._order):
-            if budget <= 0:
+            if room <= 0:
                 deferred.add(service_id)
                 continue
             self._last_turn[service_id] = next(self._turns)
             service = view.service(service_id)
             if service is None:  # removed: its tasks are the reaper's
-                budget -= self._forget(service_id)
+                room -= self._drop_index(service_id)
                 deferred |= {service_id} & self._indexes.keys()
                 continue
             runs = schedules.decide(view, service, now, self._new_id, self._limit)
@@ -102,28 +102,28 @@ class Orchestrator:
                 wakeups[service_id] = runs.wake_at
             if runs.commands or schedules.is_scheduled_job(view, service):
                 self._indexes.pop(service_id, None)
-                budget -= 1 + len(view.tasks_of_service(service_id))
-                budget -= sum(len(c.tasks) for c in runs.commands if isinstance(c, CreateTasks))
+                room -= 1 + len(view.tasks_of_service(service_id))
+                room -= sum(len(c.tasks) for c in runs.commands if isinstance(c, CreateTasks))
                 continue
             if service_id not in self._indexes:
                 self._indexes[service_id] = SlotIndex(view, service)
             index = self._indexes[service_id]
             # Slots from all over a large index cost twice as much as those at its end.
-            budget -= index.refresh(view, service, now, max(1, self._limit // 2), steady_since)
+            room -= index.refresh(view, service, now, max(1, self._limit // 2), steady_since)
             if index.stale:
                 deferred.add(service_id)
                 continue
-            maker = _reconciler_for(service.spec)
-            plan = maker(view, service, now, self._new_id, index=index, limit=self._limit)
+            reconciler_type = _reconciler_for(service.spec)
+            plan = reconciler_type(view, service, now, self._new_id, index=index, limit=self._limit)
             plan.reconcile()
             commands += plan.commands()
-            budget -= plan.size
+            room -= plan.size
             if (wake_at := earlier(plan.wake_at, runs.wake_at)) is not None:
                 wakeups[service_id] = wake_at
         return replace(build_decision(commands, wakeups), deferred=frozenset(deferred))
 
-    def _forget(self, service_id: str) -> int:
-        """Free a part of the index of a service; returns how many slots that were."""
+    def _drop_index(self, service_id: str) -> int:
+        """Free a part of a removed service's index. Returns the number of freed slots."""
         index = self._indexes.get(service_id)
         removed = index.shrink(self._limit) if index else 0
         if removed < self._limit:
@@ -136,24 +136,24 @@ class Orchestrator:
 
 
 def _reconciler_for(spec: ServiceSpec) -> type[BaseReconciler]:
-    """What decides of services of this mode."""
+    """The reconciler class for a service's mode."""
     if spec.is_job:
         return GlobalJobReconciler if spec.is_global else ReplicatedJobReconciler
     return _GlobalReconciler if spec.is_global else _ReplicatedReconciler
 
 
 class _ReplicatedReconciler(ServiceReconciler):
-    """So many slots, numbered from 1. After scaling down, numbers may have gaps."""
+    """Reconciles a replicated service. Slots count from 1, and may have gaps after scaling down."""
 
     def scale(self) -> bool:
-        """See :class:`ServiceReconciler`."""
+        """Add or remove slots to match the replicas. Returns whether one step was enough."""
         index = self.index
         occupied = index.count(SlotCondition.RUNNING) + index.count(SlotCondition.STARTING)
         missing = self.service.spec.replicas - occupied
         self.cutoff = (SlotRank.DISPLACED, 0, "")
         if missing > 0:
             self._fill_empty(missing)
-        # What does not run goes first.
+        # Slots that do not run are removed first.
         order = chain(
             reversed(index.positions(SlotCondition.STARTING)),
             self._busy_last(self._running_surplus()),
@@ -170,7 +170,7 @@ class _ReplicatedReconciler(ServiceReconciler):
         return -missing <= self.limit
 
     def _busy_last(self, running: Iterable[SlotPosition]) -> Iterator[SlotPosition]:
-        """The same slots, but those last whose tasks the autoscaler has found busy."""
+        """Reorder slots so that those with tasks that the autoscaler found busy come last."""
         busy = set(self.service.scaling.busy if self.service.scaling else ())
         spared = []
         for position in running:
@@ -195,7 +195,7 @@ class _ReplicatedReconciler(ServiceReconciler):
                 yield from _pick_from_busiest_nodes(running)
 
     def _fill_empty(self, missing: int) -> None:
-        """Take so many empty slots into the service, by rank and number."""
+        """Add ``missing`` empty slots to the service, by rank and number."""
         index = self.index
         free = missing - index.count(SlotCondition.EMPTY, (SlotRank.FREE, 0, ""))
         if free < 0:
@@ -212,21 +212,21 @@ class _ReplicatedReconciler(ServiceReconciler):
 
 
 class _GlobalReconciler(ServiceReconciler):
-    """One slot on each node that fits, number 0. A paused node keeps its task and gets no new."""
+    """Reconciles a global service: one slot on each suitable node. Paused nodes get no new task."""
 
     def scale(self) -> bool:
-        """See :class:`ServiceReconciler`."""
+        """Create a task on each suitable node that lacks one."""
         for slot in self.first_slots(SlotCondition.STARTABLE):
             self.fill_slot(slot.key)
         return True
 
     def keeps_running(self, task: Task) -> bool:
-        """See :class:`ServiceReconciler`. Two tasks on a node cannot bind the same host port."""
+        """Whether an old task may run beside its replacement: not if they share a host port."""
         return not set(host_ports(task.ports)) & set(host_ports(self.service.spec.ports))
 
 
 def _pick_from_busiest_nodes(running: Mapping[str, list[SlotPosition]]) -> Iterator[SlotPosition]:
-    """The slots of these nodes: each time the highest one of the node that has most left."""
+    """Yield the nodes' slots, each time the highest slot of the node that has most left."""
     heap = [(-len(slots), -slots[-1][1], node_id) for node_id, slots in running.items() if slots]
     heapq.heapify(heap)
     while heap:
@@ -248,14 +248,14 @@ def _pick_from_busiest_nodes(running: Mapping[str, list[SlotPosition]]) -> Itera
 
 
 class _JobReconciler(BaseReconciler):
-    """What one job needs."""
+    """The base class of the reconcilers for jobs."""
 
     def slots(self) -> Iterable[SlotKey]:
         """The slots that may get a task now, in the order in which they begin."""
         raise NotImplementedError
 
     def reconcile(self) -> None:
-        """See :class:`.base_reconciler.BaseReconciler`."""
+        """Stop the job's unwanted tasks, and create as many as its concurrency allows."""
         for slot in self.first_slots(SlotCondition.ACTIONABLE):
             self._changes += slot.stops
         if self.service.is_stopped:
@@ -269,10 +269,10 @@ class _JobReconciler(BaseReconciler):
 
 
 class ReplicatedJobReconciler(_JobReconciler):
-    """So many completions, so many at a time."""
+    """Reconciles a replicated job: a total of completions, with limited concurrency."""
 
     def slots(self) -> Iterable[SlotKey]:
-        """See :class:`_JobReconciler`."""
+        """The free slots up to the job's total completions, in ascending order."""
         job = self.service.spec.mode.replicated_job
         total = job.total_completions or 0 if job else 0
         numbers = takewhile(lambda number: number <= total, map(self.index.free_number, count()))
@@ -280,8 +280,8 @@ class ReplicatedJobReconciler(_JobReconciler):
 
 
 class GlobalJobReconciler(_JobReconciler):
-    """One completion on each node that fits, also on those that come later."""
+    """Reconciles a global job: one completion on each suitable node, including later ones."""
 
     def slots(self) -> Iterable[SlotKey]:
-        """See :class:`_JobReconciler`."""
+        """The slots of the suitable nodes on which a task may start now."""
         return (slot.key for slot in self.index.slots(SlotCondition.STARTABLE))

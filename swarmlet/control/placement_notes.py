@@ -20,22 +20,22 @@ _MAX_SLOTS: Final = 50
 
 
 def policy_notes(view: StoreView, service: Service) -> Iterator[str]:
-    """The settings that count for a service, and those that cannot work."""
-    own, cluster = service.spec.labels, view.cluster.spec.labels if view.cluster else {}
+    """Lines that list a service's placement settings, and warn of those that cannot work."""
+    labels, cluster = service.spec.labels, view.cluster.spec.labels if view.cluster else {}
     settings = [
         f"{label.name.removeprefix(placement.PREFIX)} "
-        + (own[label.name] if label.name in own else f"{cluster[label.name]} (cluster)")
+        + (labels[label.name] if label.name in labels else f"{cluster[label.name]} (cluster)")
         for label in placement.GROUP.on(Place.SERVICE)
-        if label.name in own or (label.name in cluster and Place.CLUSTER in label.places)
+        if label.name in labels or (label.name in cluster and Place.CLUSTER in label.places)
     ]
     if not settings:
         return
     yield "; ".join(settings)
     for label in placement.AFFINITY_LABELS:
-        for name in label.get(own, ()):
+        for name in label.get(labels, ()):
             if find_partner(view, service, name) is None:
                 yield f"{label.name} names {name}, and there is no such service"
-    policy = placement.placement_policy(own, cluster)
+    policy = placement.placement_policy(labels, cluster)
     if view.format < formats.V0_2 and (policy.measured or policy.priority):
         yield placement.NEEDS_UPGRADE
     elif policy.measured and (usage := expected_usage(view, service.id)):
@@ -44,7 +44,7 @@ def policy_notes(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def eviction_notes(view: StoreView, service: Service) -> Iterator[str]:
-    """The moves under way, and the preemptions whose slots do not run again yet."""
+    """Lines about a service's current moves, and about preempted slots that do not run yet."""
     tasks = view.open_evictions().get(service.id, {}).values()
     yield from islice(filter(None, (eviction_of(task).message for task in tasks)), _MAX_LINES)
     if queued := sum(not task.is_leaving for task in tasks):

@@ -1,4 +1,4 @@
-"""All that gives tasks a node: the scheduler, the migrator and automatic rebalancing.
+"""The leader's placement loop: the scheduler, the migrator and automatic rebalancing.
 
 They share one loop and take turns in it, so no two of them give away the same room.
 """
@@ -19,16 +19,16 @@ from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
 from swarmlet.state.store import ChangeSet, StoreView
 
-#: What can be dirty, besides the services that have moves.
+#: The dirty keys besides the IDs of services that have moves.
 _PENDING: Final = "*pending"
 _REBALANCE: Final = "*rebalance"
 
-#: How often automatic rebalancing looks whether what it waits for is over.
+#: The interval at which postponed automatic rebalancing is retried.
 _RECHECK: Final = 10 * SECOND
 
 
 class Placer:
-    """The decider of the scheduler's loop. ``limit`` is the number of tasks in one step."""
+    """Decides for the placement loop. ``limit`` is the number of tasks in one step."""
 
     def __init__(self, new_id: Callable[[], str], limit: int) -> None:
         self._new_id = new_id
@@ -42,12 +42,12 @@ class Placer:
         self._stalled: set[str] = set()
 
     def retry(self) -> None:
-        """The last decision was not committed."""
+        """Repeat the last decision, because it was not committed."""
         self._queue.retry()
         self._auto.retry()
 
     def update(self, view: StoreView, change: ChangeSet) -> set[str]:
-        """Follow what an entry touched. Returns what needs a decision."""
+        """Take in the changes of a log entry. Returns the keys that need a decision."""
         version = self.policies.version
         self._queue.update(view, change)
         dirty = {_PENDING} if self._queue.has_work else set[str]()
@@ -114,7 +114,7 @@ class _AutoRebalancer:
         self._has_proposed = False
 
     def update(self, view: StoreView, change: ChangeSet, *, new_policy: bool) -> bool:
-        """Follow what an entry touched. Returns whether the delay starts anew."""
+        """Take in the changes of a log entry. Returns whether they restart the delay."""
         self._has_proposed = False
         node_ids = change.nodes
         if change.cluster and new_policy and view.cluster is not None:
@@ -139,7 +139,7 @@ class _AutoRebalancer:
         self._plans_all |= self._has_proposed
 
     def decide(self, view: StoreView, now: Instant) -> Decision:
-        """Wait, or take the plan some steps further, or queue its moves."""
+        """Wait for the delay, or compute some steps of the plan, or queue its finished moves."""
         if self._delay is None or not (self._plans_all or self._postponed):
             return Decision()
         latest = Instant(now + self._delay)

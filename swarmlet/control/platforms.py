@@ -1,4 +1,4 @@
-"""Whether any node has the processor and the system that a service's image is made for."""
+"""Checks that some node has the architecture and operating system of a service's image."""
 
 from collections.abc import Iterable
 
@@ -25,19 +25,19 @@ def check_platform(
     nodes = _candidates(view, spec) if platforms else []
     if not nodes or any(matches_platform(platforms, node) for node in nodes):
         return []
-    own = _names(node.description.platform for node in nodes if node.description)
+    node_platforms = _names(node.description.platform for node in nodes if node.description)
     which = (
         "its constraints allow" if spec.template.effective_placement.constraints else "take tasks"
     )
     message = (
         f"no node can run {f'service {spec.name}' if spec.name else 'the image'}: "
-        f"{image.partition('@')[0]} is for {_names(platforms)}, "
-        f"but the nodes that {which} are {own}"
+        f"{image.partition('@')[0]} is for {', '.join(_names(platforms))}, "
+        f"but the nodes that {which} are {', '.join(node_platforms)}"
     )
     is_idle = not (spec.is_global or spec.is_job or spec.replicas or is_asleep(spec))
     is_needed = _is_harmed(view, old, spec) if old else required and not spec.is_global
     if stated and is_needed and not is_idle:
-        first = own.partition(",")[0]
+        first = node_platforms[0]
         raise FailedPrecondition(
             message,
             advice=f"use an image for {first}: in a stack file, set platforms: [{first}] under "
@@ -47,7 +47,7 @@ def check_platform(
 
 
 def _candidates(view: StoreView, spec: ServiceSpec) -> list[Node]:
-    """The nodes that would get its tasks, whatever the image."""
+    """The nodes that would get a spec's tasks if the image's platform did not matter."""
     constraints, down = spec.template.effective_placement.constraints, view.down_nodes()
     return [
         node
@@ -58,7 +58,7 @@ def _candidates(view: StoreView, spec: ServiceSpec) -> list[Node]:
 
 
 def _is_harmed(view: StoreView, service: Service, new: ServiceSpec) -> bool:
-    """Whether a service would lose the nodes of its present spec, or the tasks that run."""
+    """Whether an update that no node can run would replace a spec or tasks that do work."""
     old = service.spec.template
     platforms = old.effective_placement.platforms
     if any(matches_platform(platforms, node) for node in _candidates(view, service.spec)):
@@ -67,7 +67,7 @@ def _is_harmed(view: StoreView, service: Service, new: ServiceSpec) -> bool:
     return is_other and any(task.running_at for task in view.active_tasks(service.id))
 
 
-def _names(platforms: Iterable[Platform]) -> str:
-    """Stock clients list attestations too, as the platform "unknown"."""
+def _names(platforms: Iterable[Platform]) -> list[str]:
+    """The sorted names of platforms, without "unknown", which Docker uses for attestations."""
     names = {f"{p.os}/{normalize_architecture(p.architecture)}" for p in platforms}
-    return ", ".join(sorted(names - {"unknown/unknown"} or names))
+    return sorted(names - {"unknown/unknown"} or names)

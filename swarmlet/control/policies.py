@@ -18,19 +18,19 @@ class Affinities(NamedTuple):
     #: Services that must run on its node, and services that must not; with their names.
     required: Mapping[str, str] = {}
     forbidden: Mapping[str, str] = {}
-    #: Services that it would like to have on its node, and not to have.
+    #: Services that it prefers on its node, and services that it avoids.
     preferred: frozenset[str] = frozenset()
     avoided: frozenset[str] = frozenset()
-    #: Services that need it on their nodes, and services that would like to have it there.
+    #: Services that require it on their nodes, and services that prefer it there.
     required_by: frozenset[str] = frozenset()
     preferred_by: frozenset[str] = frozenset()
 
     def cost(self, service_id: str, counts: Mapping[str, int]) -> tuple[int, int]:
-        """How one more task on a node changes the unmet needs of others, and all unmet wishes."""
-        wishes = sum(other not in counts for other in self.preferred) + _total(self.avoided, counts)
+        """How one more task on a node changes others' unmet affinities, and unmet soft ones."""
+        soft = sum(other not in counts for other in self.preferred) + _total(self.avoided, counts)
         if service_id in counts:
-            return 0, wishes
-        return -_total(self.required_by, counts), wishes - _total(self.preferred_by, counts)
+            return 0, soft
+        return -_total(self.required_by, counts), soft - _total(self.preferred_by, counts)
 
 
 NO_AFFINITIES: Final = Affinities()
@@ -41,7 +41,7 @@ def _total(services: Iterable[str], counts: Mapping[str, int]) -> int:
 
 
 class PolicyIndex:
-    """Holds only services that have placement labels. ``version`` grows with each change."""
+    """The policies of services with placement labels. ``version`` grows with each change."""
 
     def __init__(self) -> None:
         self.version = 0
@@ -56,7 +56,7 @@ class PolicyIndex:
         self._mentioned_by: dict[str, set[str]] = {}
 
     def update(self, view: StoreView, service_ids: Iterable[str], *, cluster: bool) -> None:
-        """Follow a change of these services, and perhaps of the cluster."""
+        """Update the index after a change of these services, and of the cluster if ``cluster``."""
         before = self.version
         if cluster and view.cluster is not None:
             labels = placement.placement_labels(view.cluster.spec.labels)
@@ -90,11 +90,11 @@ class PolicyIndex:
             self._mentioned_by.setdefault(name, set()).add(service_id)
 
     def policy(self, service_id: str) -> PlacementPolicy:
-        """The policy of a service."""
+        """The placement policy of a service, or the cluster's default."""
         return self._policies.get(service_id, self._default)
 
     def affinities(self, view: StoreView, service_id: str) -> Affinities:
-        """The relations of a service; :data:`NO_AFFINITIES` itself if it has none."""
+        """The affinities of a service; the object :data:`NO_AFFINITIES` if it has none."""
         service = view.service(service_id) if self._mentions else None
         if service is None:
             return NO_AFFINITIES
@@ -105,8 +105,8 @@ class PolicyIndex:
 
         def named_by(owner: Service, kind: str) -> dict[str, str]:
             names = getattr(self.policy(owner.id), kind)
-            found = ((name, find_partner(view, owner, name)) for name in names)
-            return dict((s.id, s.spec.name) if s else (f"?{name}", name) for name, s in found)
+            partners = ((name, find_partner(view, owner, name)) for name in names)
+            return dict((s.id, s.spec.name) if s else (f"?{name}", name) for name, s in partners)
 
         def naming(kind: str) -> dict[str, str]:
             return {
@@ -127,5 +127,5 @@ class PolicyIndex:
 
 def find_partner(view: StoreView, service: Service, name: str) -> Service | None:
     """The service that a name in an affinity of ``service`` means."""
-    found = map(view.service_by_name, placement.full_names(service.spec, name))
-    return next(filter(None, found), None)
+    partners = map(view.service_by_name, placement.full_names(service.spec, name))
+    return next(filter(None, partners), None)

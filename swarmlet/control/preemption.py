@@ -20,7 +20,7 @@ from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.volume_labels import has_local_data
 from swarmlet.state.store import StoreView
 
-#: One decision tries so many nodes for a service, and compares so many that work for each task.
+#: One decision tries this many nodes for a service, and compares this many options for each task.
 MAX_TRIALS: Final = 64
 _COMPARED: Final = 8
 
@@ -33,7 +33,7 @@ class Preemption(NamedTuple):
 
 
 class Preemptor:
-    """Finds room for the tasks of one service and version.
+    """Finds tasks to preempt for the pending tasks of one service and version.
 
     ``evicted`` are the victims of this decision so far, by identifier.
     """
@@ -50,14 +50,14 @@ class Preemptor:
         self._takes_spares = False
 
     def take_spares(self, *, allowed: bool) -> None:
-        """Say whether the next task is the first of a service that wakes."""
+        """Allow taking canaries and autoscaled replicas, for the first task of a waking service."""
         if allowed != self._takes_spares:
             self._takes_spares = allowed
             self._gain.cache_clear()
 
     def candidates(self, loads: Iterable[NodeInfo]) -> list[NodeInfo]:
         """The nodes that are worth a trial, by an estimate; the most promising first."""
-        ranked, asked = [], self._needs.reservations
+        ranked, reservations = [], self._needs.reservations
         for load in loads if self._trials else ():
             if not load.node.schedulable or self._needs.mismatch(load.node) is not None:
                 continue
@@ -69,14 +69,14 @@ class Preemptor:
                     priorities.append(gain[0])
                     cpus += count * gain[1]
                     memory += count * gain[2]
-            is_enough = cpus >= asked.nano_cpus and memory >= asked.memory_bytes
+            is_enough = cpus >= reservations.nano_cpus and memory >= reservations.memory_bytes
             if load.stopping or (priorities and is_enough):
                 order = (not load.stopping, min(priorities, default=0), self._replicas(load))
                 ranked.append((order, load.node.id, load))
         return [load for _, _, load in sorted(ranked)]
 
     def choose(self, candidates: list[NodeInfo]) -> Preemption | None:
-        """The cheapest way to place one more task. Nodes that have none leave ``candidates``."""
+        """The cheapest preemption for one more task. Removes hopeless nodes from ``candidates``."""
         return min(islice(self._options(candidates), _COMPARED), key=self._cost, default=None)
 
     def _options(self, candidates: list[NodeInfo]) -> Iterator[Preemption]:
@@ -93,7 +93,7 @@ class Preemptor:
         return bool(option.victims), highest, self._replicas(option.load), len(option.victims)
 
     def _victims(self, load: NodeInfo) -> list[Task] | None:
-        """Remove all that may go, then put back what fits: by priority, then by age."""
+        """The tasks to preempt on a node, low priority and young first; None if none would do."""
         trial = after_stops(self._view, load, self._evicted)
         lower = []
         for task in self._possible_victims(load):
@@ -114,23 +114,27 @@ class Preemptor:
     def _possible_victims(self, load: NodeInfo) -> Iterator[Task]:
         evicted = filter(None, map(self._view.task, self._evicted))
         taken = Counter(task.service_id for task in evicted) if self._takes_spares else Counter()
-        own = self._priority(self._needs.service_id)
+        own_priority = self._priority(self._needs.service_id)
         for task in sorted(self._view.tasks_on_node(load.node.id), key=lambda t: (-t.slot, t.id)):
             stays = task.is_active and task.id not in self._evicted and _holds_room(task)
             if not stays or task.job_iteration is not None or not self._gain(task.service_id):
                 continue
             service = self._view.service(task.service_id)
-            if service is None or self._priority(service.id) < own or service.is_canary(task):
+            if (
+                service is None
+                or self._priority(service.id) < own_priority
+                or service.is_canary(task)
+            ):
                 yield task
             elif taken[service.id] < spare_replicas(self._view, service):
                 taken[service.id] += 1
                 yield task
 
     def _may_give_way(self, service: Service) -> bool:
-        priority, own = self._priority(service.id), self._priority(self._needs.service_id)
-        if self._takes_spares and priority == own and service.id != self._needs.service_id:
+        priority, own_priority = self._priority(service.id), self._priority(self._needs.service_id)
+        if self._takes_spares and priority == own_priority and service.id != self._needs.service_id:
             return bool(service.release or spare_replicas(self._view, service))
-        return priority < own
+        return priority < own_priority
 
     def _gain_from(self, service_id: str) -> tuple[int, int, int] | None:
         """The priority, processors and memory of a service's tasks, if they may be victims."""
@@ -148,10 +152,10 @@ class Preemptor:
         return priority, reserved.nano_cpus, reserved.memory_bytes
 
     def _is_protected(self, service_id: str) -> bool:
-        """A service inherits the priority of those that must run beside it."""
+        """Whether a service of at least the pending task's priority must run beside this one."""
         dependents = self._policies.affinities(self._view, service_id).required_by
-        own = self._priority(self._needs.service_id)
-        return any(self._priority(other) >= own for other in dependents)
+        own_priority = self._priority(self._needs.service_id)
+        return any(self._priority(other) >= own_priority for other in dependents)
 
     def _priority(self, service_id: str) -> int:
         return self._policies.policy(service_id).priority

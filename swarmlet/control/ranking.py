@@ -16,7 +16,7 @@ _BYTES_PER_NANO_CPU: Final = 4
 
 
 class NodeRank(NamedTuple):
-    """The lower the better; an earlier field counts before all later ones."""
+    """The sort key of a node for a task: lower is better, and earlier fields weigh more."""
 
     #: The share in use, if the task would make the node full.
     overload: float
@@ -32,7 +32,7 @@ class NodeRank(NamedTuple):
 def rank_node(
     load: NodeInfo, task: Task, policy: PlacementPolicy, affinities: Affinities
 ) -> NodeRank:
-    """Rank a node that does not count the task yet."""
+    """Rank a node for a task that is not yet part of the node's load."""
     share = load.utilization(task) if policy.measured else 0.0
     return NodeRank(
         share if share > FULL else 0.0,
@@ -44,7 +44,7 @@ def rank_node(
 
 
 def preference_rank(policy: PlacementPolicy, node: Node | None) -> int:
-    """The position of the first preference that a node meets."""
+    """The index of a policy's first ``prefer`` rule that a node meets."""
     for index, rule in enumerate(policy.prefer):
         if node is not None and node_matches((rule,), node):
             return index
@@ -59,6 +59,6 @@ def pack_order(load: NodeInfo) -> tuple[int, ...]:
 
 
 def spread_levels(task: Task) -> list[str]:
-    """The attributes of nodes over whose values the tasks of a service are spread first."""
+    """The node attributes that a task's spread preferences name, in their order."""
     preferences = task.spec.effective_placement.preferences
     return [item.spread.spread_descriptor for item in preferences if item.spread is not None]

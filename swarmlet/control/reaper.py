@@ -24,12 +24,12 @@ from swarmlet.state.placement import is_done
 from swarmlet.state.schedules import run_needs
 from swarmlet.state.store import SlotKey, StoreView
 
-#: A slot that moves keeps so many ended tasks: the scheduler avoids nodes where several failed.
+#: A slot that moves keeps this many ended tasks: the scheduler avoids nodes where several failed.
 _FAILED_SUCCESSORS: Final = 20
 
 
 def decide(view: StoreView, slots: Iterable[SlotKey], now: Instant) -> Decision:
-    """Forget what may go of these slots (:attr:`Task.slot_key`)."""
+    """Delete the removed tasks and surplus history of these slots (:attr:`Task.slot_key`)."""
     limit = HISTORY_LIMIT if view.cluster is None else history_limit(view.cluster.spec)
     deletable: list[str] = []
     orphans: list[TaskChange] = []
@@ -43,7 +43,7 @@ def decide(view: StoreView, slots: Iterable[SlotKey], now: Instant) -> Decision:
                 for task in tasks
                 if task.desired < TaskState.REMOVE and not task.status.state.ended
             ]
-            deletable += [task.id for task in tasks if _may_go(view, task)]
+            deletable += [task.id for task in tasks if _is_deletable(view, task)]
             continue
         if len(tasks) < limit and all(_is_history(view, task) for task in tasks):
             continue  # most slots: the history has room
@@ -66,8 +66,8 @@ def _is_history(view: StoreView, task: Task) -> bool:
     )
 
 
-def _may_go(view: StoreView, task: Task) -> bool:
-    """Whether a task that nobody will ask for again can be forgotten."""
+def _is_deletable(view: StoreView, task: Task) -> bool:
+    """Whether an unneeded task can be deleted: it has ended, or no live node runs it."""
     state = task.status.state
     if state.ended:
         return True
@@ -80,8 +80,8 @@ def _may_go(view: StoreView, task: Task) -> bool:
 def _history(
     view: StoreView, service: Service, tasks: list[Task], limit: int, now: Instant
 ) -> tuple[list[str], Instant | None]:
-    """Surplus tasks of one slot, and when some that are kept for the guard may go."""
-    deletable = [t.id for t in tasks if t.desired >= TaskState.REMOVE and _may_go(view, t)]
+    """A slot's tasks to delete, and when the restart rate limit stops needing some others."""
+    deletable = [t.id for t in tasks if t.desired >= TaskState.REMOVE and _is_deletable(view, t)]
     ended_tasks = sorted(
         (t for t in tasks if t.status.state.ended and t.desired < TaskState.REMOVE),
         key=_end_order,
@@ -103,9 +103,9 @@ def _history(
             deletable.append(task.id)  # its slot went with its node
             continue
         if task is last and is_vacant and restart.ended_by_itself(task):
-            continue  # it tells the restart policy whether the slot may be filled again
+            continue  # the restart policy needs it to decide whether to refill the slot
         if task.id in needed_by_update or (schedule is None and is_done(service, task)):
-            continue  # it tells what became of the slot: in an update, in a job
+            continue  # it records the slot's result in an update or a job
         if (keep is None or index < keep) and not orphan:
             continue
         guarded_until = Instant(task.created_at + GUARD_PERIOD)
@@ -117,14 +117,14 @@ def _history(
 
 
 def _end_order(task: Task) -> tuple[int, Instant, str]:
-    """Ended tasks by the log entry that last wrote them, which no wrong clock changes."""
+    """Sort ended tasks by the log entry that last wrote them, which no wrong clock changes."""
     return (task.version, task.created_at, task.id)
 
 
 def _retention_limit(service: Service, limit: int) -> int | None:
     """How many ended tasks of a slot stay; None for all (a negative limit, as in Docker).
 
-    The task that is wanted has its place in the limit, as in Docker.
+    The active task counts towards the limit, as in Docker.
     """
     if limit < 0:
         return None

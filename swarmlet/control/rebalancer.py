@@ -2,7 +2,7 @@
 
 The planner moves tasks on a copy of the nodes' loads until no single move is an improvement. So a
 second plan is empty. The search ends because each move lowers a sum over the whole cluster, and
-raises none that counts more (docs/design/control.md).
+raises no sum of a higher priority (docs/design/control.md).
 """
 
 from collections import Counter, defaultdict
@@ -31,7 +31,7 @@ from swarmlet.state import volumes
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import StoreView
 
-#: A plan fits into one proposal.
+#: The limit of moves in a plan, so that it fits into one proposal.
 MAX_MOVES: Final = 1_000
 
 _NODES_PER_STEP: Final = 100
@@ -75,23 +75,23 @@ def is_unsettled(view: StoreView, service: Service) -> bool:
 
 
 class RebalancePlan:
-    """A plan for some services; it is complete when :meth:`compute` is exhausted.
+    """The moves that rebalance some services; complete when :meth:`compute` is exhausted.
 
     The state may change between its steps. The migrator checks each move again when it starts.
     """
 
     def __init__(self, view: StoreView, services: Iterable[Service]) -> None:
         self.moves: list[PlannedMove] = []
-        #: Services that are left alone, with the reason; those of them that are so only for now.
+        #: Skipped services with the reason, by name; and the IDs of those to plan again later.
         self.skipped: dict[str, str] = {}
         self.postponed: set[str] = set()
-        #: Another plan has to follow this one.
+        #: Whether another plan has to follow this one.
         self.is_partial = False
         self._view = view
         self._services = [s for s in services if s.spec.replicas]
 
     def compute(self) -> Iterator[None]:
-        """Plan in short steps."""
+        """Compute the moves, yielding between short steps."""
         cluster = _ClusterModel(self._view)
         yield from cluster.build()
         searches = []
@@ -125,7 +125,7 @@ class RebalancePlan:
         return cluster.running[service.id]
 
     def commands(self) -> tuple[AnyCommand, ...]:
-        """Queue the moves."""
+        """The commands that queue the planned moves."""
         reason = EvictionReason.REBALANCE
         return evictions.annotation_commands(
             [
@@ -147,11 +147,11 @@ class _ClusterModel:
         self.spread = Counter[str]()
         self.measured = Counter[str]()
         self._view = view
-        #: What the first task of each sleeping service needs, and the node of its data or "".
+        #: The requirements of each sleeping service's first task, and the node of its data or "".
         self._sleepers: list[tuple[TaskRequirements, str]] = []
 
     def build(self) -> Iterator[None]:
-        """Read the state in short steps."""
+        """Load the nodes' tasks from the state, yielding between short steps."""
         self.policies.update(self._view, (s.id for s in self._view.services()), cluster=True)
         for load in self.loads.values():
             yield None
@@ -170,7 +170,7 @@ class _ClusterModel:
                 )
 
     def last_rooms(self) -> dict[str, list[TaskRequirements]]:
-        """By node, the needs of the sleeping services that could wake on no other one."""
+        """By node, the requirements of the sleeping services that fit on no other node."""
         rooms = defaultdict[str, list[TaskRequirements]](list)
         for needs, home in self._sleepers:
             fitting = (
@@ -183,26 +183,26 @@ class _ClusterModel:
         return rooms
 
     def add(self, load: NodeInfo, task: Task, sign: int) -> None:
-        """Put a task on a node, or with -1 take it off."""
+        """Add a task to a node's load, or subtract it if ``sign`` is -1."""
         policy = self.policies.policy(task.service_id)
         load.add_task(task, sign)
         self.spread[load.node.id] += sign * (not policy.pack)
         self.measured[load.node.id] += sign * policy.measured
 
     def move(self, task: Task, source: str, target: str) -> None:
-        """Take a task from one node to another."""
+        """Move a task between two nodes of the model."""
         self.add(self.loads[source], task, -1)
         self.add(self.loads[target], task, 1)
 
     def undo(self, steps: list[PlannedMove]) -> None:
-        """Put the tasks back where they run."""
+        """Revert these moves in the model."""
         for task, last in {step.task.id: step for step in steps}.values():
             self.move(task, last, task.node_id)
 
     def replay(
         self, moves: list[PlannedMove], needs: dict[str, TaskRequirements]
     ) -> Generator[None, None, bool]:
-        """Make each move as soon as its target has room. Returns whether all of them got there."""
+        """Apply each move as soon as its target has room. Returns whether all moves succeeded."""
         while moves:
             yield None
             blocked = []
@@ -239,7 +239,7 @@ class _ServiceSearch:
             nano_cpus=max((usage.nano_cpus for usage in used), default=0),
             memory_bytes=max((usage.memory_bytes for usage in used), default=0),
         )
-        #: What a target must have room for.
+        #: A stand-in task with the peak usage, which a target node must have room for.
         self._probe = replace(tasks[0], spec=service.spec.template, usage=peak)
         self.needs = scheduler.requirements(view, cluster.policies, self._probe)
         self._levels = spread_levels(self._probe)
@@ -304,7 +304,7 @@ class _ServiceSearch:
         return any(needs.failed_filter(later) is not None for needs in sleeping)
 
     def _source(self, node_id: str) -> tuple[_Position, Task] | None:
-        """The task that would leave a node, unless others there depend on it."""
+        """The first task to leave a node, and its position; None if tasks there depend on it."""
         load, zone = self._cluster.loads[node_id], self._zone(node_id)
         task = self._first_to_leave.get(node_id)
         if task is None:
@@ -347,7 +347,7 @@ class _ServiceSearch:
         self._moved[task.id] = PlannedMove(task, target)
 
     def net_moves(self) -> Iterator[PlannedMove]:
-        """The moves without detours: no task leaves a node to which an equal one comes."""
+        """The moves without detours: no task leaves a node that gets one of the same size."""
         by_size = defaultdict[tuple[int, int], list[PlannedMove]](list)
         for move in self._moved.values():
             by_size[_size(move.task)].append(move)

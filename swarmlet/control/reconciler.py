@@ -1,7 +1,7 @@
-"""What one service needs as a whole: which slots are filled, and which are next in an update.
+"""Reconciles a service as a whole: which slots are filled, and which are next in an update.
 
-:mod:`.slot_status` decides all that concerns one slot alone. :mod:`.orchestrator` knows what slots
-there are.
+:mod:`.slot_status` decides all that concerns one slot alone. :mod:`.orchestrator` defines the slots
+of each mode.
 """
 
 from collections.abc import Callable, Iterator
@@ -27,14 +27,14 @@ from swarmlet.state.store import SlotKey, StoreView
 from swarmlet.state.volumes import must_stop_first
 
 #: A wide update takes several tasks of a node together, because a message to a node costs the
-#: leader more than a task in it. It takes at most so many, and only if its parallelism is enough
-#: for so many such batches.
+#: leader more than a task in it. A batch has at most MAX_NODE_BATCH tasks, and the parallelism must
+#: be enough for MIN_BATCHES such batches.
 MAX_NODE_BATCH: Final = 8
 MIN_BATCHES: Final = 25
 
 
 class ServiceReconciler(BaseReconciler):
-    """What one service needs.
+    """Scales, restarts and updates the tasks of one service that is not a job.
 
     The service consists of the slots before ``cutoff``, and of ``new_slots`` more that never had a
     task. :meth:`scale` sets both.
@@ -66,7 +66,7 @@ class ServiceReconciler(BaseReconciler):
         return not must_stop_first(self.view, self.service, task)
 
     def reconcile(self) -> None:
-        """Decide. An update waits until all that must stop anyway is asked to."""
+        """Collect the task changes. An update waits until all other stops have been issued."""
         if self.service.release and (rollback := canaries.check_failures(self)):
             self._update_command = rollback
             return
@@ -80,20 +80,20 @@ class ServiceReconciler(BaseReconciler):
                 self._changes += slot.followups
 
     def commands(self) -> list[AnyCommand]:
-        """See :class:`.base_reconciler.BaseReconciler`."""
+        """The collected task changes, followed by any change of the update's status."""
         if isinstance(self._update_command, PutService):
-            return [self._update_command]  # all else is decided on the spec that comes back
+            return [self._update_command]  # a rollback: all else follows from the restored spec
         commands = super().commands()
         return commands if self._update_command is None else [*commands, self._update_command]
 
     def remove_slot(self, key: SlotKey) -> None:
-        """Give up a slot for good: its tasks go, and its history with them, containers included."""
+        """Remove a slot for good, with its tasks, their history and their containers."""
         self.index.assume(key, None)
         for task in self.view.tasks_in_slot(key):
             self.remove_task(task)
 
     def fill_slot(self, key: SlotKey) -> None:
-        """Make the next attempt at a slot whose restart policy allows one."""
+        """Create the next task of a slot whose restart policy allows one."""
         is_open = updater.is_paused(self.service) or self._is_undecided or self._wakes_for_update
         version = self._evaluator.fallback_for(key) if is_open else None
         start = self._evaluator.next_start(key, version=version)
@@ -132,7 +132,7 @@ class ServiceReconciler(BaseReconciler):
         return self.index.count(condition, self.cutoff)
 
     def _update(self) -> None:
-        """Replace what is not up to date, as far as the update goes by now."""
+        """Advance the rolling update or canary release, or end, pause or roll it back."""
         if updater.is_paused(self.service):
             self._restore_premature()
             return
@@ -147,8 +147,8 @@ class ServiceReconciler(BaseReconciler):
         total = self._count(SlotCondition.IN_SCOPE) + self.new_slots
         if step.is_failed(self._count(SlotCondition.FAILED), total):
             failed = self.index.slots(SlotCondition.FAILED, self.cutoff)
-            proofs = ((s.through or 0, s.proof.id, s.proof) for s in failed if s.proof)
-            self._update_command = step.check_failures(max(proofs)[2])
+            failures = ((s.decided_at or 0, s.attempt.id, s.attempt) for s in failed if s.attempt)
+            self._update_command = step.check_failures(max(failures)[2])
             return
         self._advance()
         if self._is_complete():
@@ -170,12 +170,12 @@ class ServiceReconciler(BaseReconciler):
                 continue
             if is_paused or updater.is_unschedulable(task):
                 self._replace(task, version)
-            else:  # the slot goes to the one that runs first
+            else:  # the task that runs first keeps the slot
                 self._create(slot.key, self.now, predecessor=task, version=version)
 
     @property
     def _is_untried(self) -> bool:
-        """Whether no task has a place. To end now would give up a version that works, untested."""
+        """Whether the update has placed no task, so completing it would drop a working version."""
         skipped = self._count(SlotCondition.SKIPPED)
         return (
             0 < skipped == self._count(SlotCondition.IN_SCOPE) and self.service.fallback is not None
@@ -193,7 +193,7 @@ class ServiceReconciler(BaseReconciler):
         return until <= self.now
 
     def _skip_feasible(self) -> None:
-        """Pass over slots without a place if their version fits where the next task runs."""
+        """Skip unschedulable slots if their version would fit in place of the next running task."""
         slots = self.index.slots
         running = next(chain(slots(SlotCondition.OUTDATED), slots(SlotCondition.RUNNING)), None)
         if running is None:
@@ -207,7 +207,7 @@ class ServiceReconciler(BaseReconciler):
                 self.index.assume(key, self._evaluator.evaluate(key, feasible=True))
 
     def _advance(self) -> None:
-        """Take the next slots: first those that do not run, then as many as there is room for."""
+        """Update the next slots: all that do not run, then as many as the parallelism allows."""
         self._stop_for_replacement()
         expendable = self.first_slots(SlotCondition.EXPENDABLE)
         stand_ins = self.first_slots(SlotCondition.STAND_IN)
@@ -219,20 +219,20 @@ class ServiceReconciler(BaseReconciler):
                 expendable += (slot for slot in stand_ins if updater.is_unschedulable(_task(slot)))
         for slot in expendable:
             self._replace(_task(slot))
-        terms = updater.active_policy(self.service)
+        policy = updater.active_policy(self.service)
         busy = self._count(SlotCondition.BUSY) + self.new_slots
-        queue = chain(self._queued_slots(terms.parallelism), self.index.slots(SlotCondition.RETRY))
+        queue = chain(self._queued_slots(policy.parallelism), self.index.slots(SlotCondition.RETRY))
         for slot in islice(queue, self.limit):
-            if 0 < terms.parallelism <= busy:
+            if 0 < policy.parallelism <= busy:
                 break
             busy += SlotCondition.BUSY not in slot.conditions
-            if terms.start_first and self.keeps_running(_task(slot)):
+            if policy.start_first and self.keeps_running(_task(slot)):
                 self._create(slot.key, self.now, predecessor=slot.task)
             else:
                 self._replace(_task(slot))
 
     def _queued_slots(self, parallelism: int) -> Iterator[SlotStatus]:
-        """Slots that wait for their first turn: the lowest, then its batch, and so on."""
+        """The slots yet to be updated, lowest first, each followed by a batch from its node."""
         size = max(1, min(parallelism // MIN_BATCHES, MAX_NODE_BATCH))
         seen: set[SlotKey] = set()
         for lowest in self.index.slots(SlotCondition.QUEUED):
@@ -244,9 +244,9 @@ class ServiceReconciler(BaseReconciler):
                 yield slot
 
     def _stop_for_replacement(self) -> None:
-        """Stop old tasks whose replacements have no room, if they are too many on their node.
+        """Stop old tasks whose replacements are blocked, on nodes above the replica limit.
 
-        The replacement of another task has their place then.
+        On such a node, the replacement of another task has taken their place.
         """
         max_replicas = self.service.spec.task_template.effective_placement.max_replicas
         if not max_replicas:

@@ -1,4 +1,4 @@
-"""The status of a release in steps: how a new spec starts, continues or promotes it.
+"""The status of a canary release: how a new spec starts, continues or promotes it.
 
 :mod:`.canaries` runs its tasks, and :mod:`.release_analysis` decides when a step has passed.
 """
@@ -21,14 +21,14 @@ from swarmlet.state import formats
 from swarmlet.state.commands import SetUpdateStatus
 from swarmlet.state.store import StoreView
 
-#: What each step waits for at first.
+#: The stored ``waiting`` text with which each step begins.
 STARTING: Final = "the new tasks to start"
 #: Docker's message of an update.
 IN_PROGRESS: Final = "update in progress"
 
 
 def steps_of(spec: ServiceSpec) -> tuple[ReleaseStep, ...]:
-    """The steps that a spec asks for."""
+    """The steps of a canary release that a spec's labels define."""
     return STEPS.get(spec.labels, ())
 
 
@@ -39,7 +39,7 @@ def current_step(service: Service) -> ReleaseStep | None:
 
 
 def step_name(service: Service) -> str:
-    """``step 1 of 2 (10%)``."""
+    """The name of a release's current step, as in ``step 1 of 2 (10%)``."""
     step = current_step(service)
     if service.release is None or step is None:
         return "the last step"
@@ -58,7 +58,7 @@ def at_step(release: Release, step: int) -> Release:
 
 
 def status_command(service: Service, release: Release | None) -> SetUpdateStatus | None:
-    """Record the state of the release, if it is news. Without one, a rolling update follows."""
+    """The command that stores a release's state, if changed. None starts the rolling update."""
     if release == service.release:
         return None
     status = _status(service, release)
@@ -66,7 +66,7 @@ def status_command(service: Service, release: Release | None) -> SetUpdateStatus
 
 
 def pass_step(service: Service, release: Release, *, is_tested: bool) -> SetUpdateStatus:
-    """Go on to the next step, and record it if nothing has tested the new version in this one."""
+    """The command that advances a release by one step, and records an untested step."""
     status = _status(service, at_step(release, release.step + 1))
     if not is_tested:
         status = replace(status, untested_steps=(*status.untested_steps, release.step + 1))
@@ -74,11 +74,11 @@ def pass_step(service: Service, release: Release, *, is_tested: bool) -> SetUpda
 
 
 def evidence_warning(status: UpdateStatus | None) -> str:
-    """Which steps of the latest release have passed by their time alone; "" if none has."""
+    """A warning that names the steps of the last release that passed untested, or ""."""
     if status is None or not status.untested_steps:
         return ""
-    numbers = ", ".join(map(str, dict.fromkeys(status.untested_steps)))
-    steps = "steps" if "," in numbers else "step"
+    untested = dict.fromkeys(status.untested_steps)
+    steps, numbers = "steps" if len(untested) > 1 else "step", ", ".join(map(str, untested))
     return f"{steps} {numbers} passed without evidence: no client connected to the new version"
 
 
@@ -102,7 +102,7 @@ def _message(service: Service) -> str:
 
 
 def notes(_view: StoreView, service: Service) -> Iterator[str]:
-    """Lines for :mod:`.service_notes`."""
+    """The lines of ``service why`` about a canary release, and the commands that control it."""
     status, release, step = service.update_status, service.release, current_step(service)
     if status is not None and status.aborted:
         yield status.message
@@ -127,12 +127,12 @@ def notes(_view: StoreView, service: Service) -> Iterator[str]:
 
 
 def without_promotion(spec: ServiceSpec) -> ServiceSpec:
-    """The spec as it is stored."""
+    """The spec without the promote label, which is a command and is not stored."""
     return replace(spec, labels={k: v for k, v in spec.labels.items() if k != PROMOTE.name})
 
 
 def follow_update(old: Service, new: Service, view: StoreView, now: Instant) -> Service:
-    """Adapt ``new``, an ordinary update of ``old``, to its steps. Raises FailedPrecondition."""
+    """Start, continue or end a canary release for an update. Raises FailedPrecondition."""
     promotion = PROMOTE.read(new.spec.labels)
     if not (old.release or promotion or steps_of(new.spec)):
         return new
@@ -161,7 +161,7 @@ def follow_update(old: Service, new: Service, view: StoreView, now: Instant) -> 
 
 
 def _needs_release(old: Service, spec: ServiceSpec, view: StoreView) -> bool:
-    """Whether a new version meets an old one that can serve meanwhile."""
+    """Whether an update is a canary release: it has steps, and an old version can serve."""
     if not steps_of(spec) or is_same_version(old.stable.spec, spec):
         return False
     if not spec.is_global and not (old.spec.replicas and spec.replicas):

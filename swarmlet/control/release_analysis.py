@@ -32,19 +32,19 @@ from swarmlet.state.store import StoreView
 #: Seconds between two observations, and between two queries.
 INTERVAL: Final = 1.0
 QUERY_INTERVAL: Final = 5.0
-#: A longer pause between observations counts only so much: the leader stood still.
+#: A longer gap between observations counts only as this many seconds: the leader was stalled.
 MAX_GAP: Final = 10.0
 #: Seconds between two records of a step's progress: a tenth of its time so far, within these.
 MIN_CHECKPOINT: Final = 10.0
 MAX_CHECKPOINT: Final = 60.0
 
-#: Connections of a version are counted over so many observations in which it had any.
+#: A version's connections are counted over this many observations in which it had any.
 WINDOW: Final = 60
 #: Fewer failed connections than this, beyond the old version's rate, may be chance.
 MIN_ERRORS: Final = 5
-#: So many results in a row above the maximum fail a release.
+#: This many query results in a row above the maximum fail a release.
 FAILURE_LIMIT: Final = 3
-#: Tasks of each version that are measured, and that a query names.
+#: The limit of tasks of each version that are measured, and that a query names.
 MAX_TASKS: Final = 500
 
 _TOO_FEW: Final = "the new version refused or reset connections, but has had too few to be sure"
@@ -56,9 +56,10 @@ _UNKNOWN_USE: Final = (
     "the new version has had no client, and it is not known whether the old one has"
 )
 
-#: The old version is in use for so many seconds after its last connection, or for a step's time.
+#: The old version counts as in use this long after its last connection, or for a step's duration.
 MIN_IN_USE: Final = 60.0
-#: A new leader watches for so many seconds, or for a step's time, before it finds it unused.
+#: A new leader watches this long, or for a step's duration, before the old version counts as
+#: unused.
 MIN_WATCH: Final = 10.0
 
 
@@ -85,7 +86,7 @@ class _ConnectionWindow:
         self._last: dict[str, TaskTraffic] = {}
 
     def add(self, totals: dict[str, TaskTraffic], now: float) -> None:
-        """Take the totals by task. Those that are new, or have fallen, count from now on."""
+        """Add a sample from the tasks' counters. A new or reset counter counts from now on."""
         growth = _total(
             _Connections(total.opened - last.opened, total.failed - last.failed)
             for ident, total in totals.items()
@@ -101,7 +102,7 @@ class _ConnectionWindow:
 
 
 class ReleaseAnalysis:
-    """What one leader has measured of one release."""
+    """Measures one canary release on this leader, and decides whether its steps pass or fail."""
 
     def __init__(self, traffic: Callable[[Task], TaskTraffic | None]) -> None:
         self._traffic = traffic
@@ -126,7 +127,7 @@ class ReleaseAnalysis:
     def observe(
         self, view: StoreView, service: Service, now: float, result: float | str | None
     ) -> AnyCommand | None:
-        """Measure and decide. ``result`` is that of the due query, or why it has none."""
+        """Measure, and return any resulting command. ``result``: the query's value or error."""
         state, step = service.release, release.current_step(service)
         if state is None or step is None:
             return None
@@ -185,7 +186,7 @@ class ReleaseAnalysis:
         self._observed_at = None if state.waiting else now
 
     def _count_connections(self, view: StoreView, service: Service, now: float) -> str:
-        """Returns why the connections of the canaries are unknown, if they are."""
+        """Sample both versions' connections. Returns why the canaries' are unknown, or ""."""
         serving = _serving_tasks(view, service)
         old, new = (
             {task.id: totals for task in tasks if (totals := self._traffic(task))}
@@ -242,12 +243,12 @@ def _max_errors(service: Service) -> float:
 
 
 def _query_of(service: Service) -> str:
-    """A version without traffic has nothing to compare."""
+    """The release's query; "" while the canaries get no traffic, and so have nothing to compare."""
     return QUERY.get(service.spec.labels, "") if service.release and service.release.share else ""
 
 
 def _serving_tasks(view: StoreView, service: Service) -> tuple[list[Task], list[Task]]:
-    """Stable tasks and canaries."""
+    """The serving tasks of a service: the stable ones, and the canaries."""
     first = service.release.canary_version if service.release else 0
     groups: tuple[list[Task], list[Task]] = ([], [])
     for task in view.active_tasks(service.id):

@@ -1,7 +1,7 @@
 """When the next attempt at a slot may start: now, later, or never.
 
-Derived from the attempts that the store still has, so that a new leader answers the same. Only
-attempts at the present version of the service count: a changed template starts afresh, as in
+The answer is derived from the attempts that the store still has, so a new leader gives the same.
+Only attempts at the service's current version count: a changed template starts afresh, as in
 swarmkit. Sources: swarmkit's orchestrator/restart, and the Engine API's ``RestartPolicy``.
 """
 
@@ -18,13 +18,13 @@ from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant
 
-#: How an attempt ends by itself. SHUTDOWN (we asked) and ORPHANED (its node is gone) are no
-#: failures of the task: nothing is counted for them and nothing waits.
+#: The states of a task that ended by itself. SHUTDOWN (we stopped it) and ORPHANED (its node is
+#: gone) are no failures of the task: they count as no attempt and cause no delay.
 _BY_ITSELF: Final = frozenset({TaskState.COMPLETE, TaskState.FAILED, TaskState.REJECTED})
 
 
 def ended_by_itself(task: Task) -> bool:
-    """Whether a task came to its end without being asked and without losing its node."""
+    """Whether a task completed, failed or was rejected, rather than being stopped or orphaned."""
     return task.status.state in _BY_ITSELF
 
 
@@ -86,12 +86,12 @@ def should_restart(policy: EffectiveRestartPolicy, last: Task) -> bool:
 
 
 def runs_once(spec: ServiceSpec) -> bool:
-    """Whether the tasks of a service are not meant to be begun a second time."""
+    """Whether a service's tasks are meant to run only once: a job, or restart condition none."""
     return spec.is_job or restart_policy(spec.task_template).condition == "none"
 
 
 def _is_exhausted(policy: EffectiveRestartPolicy, history: list[Task], last: Task) -> bool:
-    """Whether the attempts are used up. Each end but the first is that of a restarted task.
+    """Whether a slot has used up the restart policy's attempts. The first run is no restart.
 
     The window reaches back from the last end, not from now: waiting does not bring attempts back.
     The reaper keeps enough ended tasks for this count (``max_attempts`` + 1).
@@ -106,7 +106,7 @@ def _is_exhausted(policy: EffectiveRestartPolicy, history: list[Task], last: Tas
 
 
 def _backoff_until(history: list[Task], now: Instant) -> int:
-    """The earliest start that the guard allows; bounded, whatever clocks did."""
+    """The earliest start that the restart rate limit allows; bounded even if clocks jumped."""
     if len(history) < GUARD_STARTS:
         return now
     return min(history[-GUARD_STARTS].created_at, now) + GUARD_PERIOD

@@ -21,41 +21,41 @@ from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role
 from swarmlet.state.store import StoreView
 
-#: Docker's words (swarmkit's controlapi and raft), matched by clients.
+#: Docker's messages (swarmkit's controlapi and raft), which clients match.
 LAST_MANAGER: Final = "attempting to demote the last manager of the swarm"
 QUORUM_LOSS: Final = "can't remove member from the raft: this would result in a loss of quorum"
 _PRECONDITION: Final = "rpc error: code = FailedPrecondition desc = "
 
 
 def quorum(managers: int) -> int:
-    """How many managers must agree."""
+    """The majority of this many managers."""
     return managers // 2 + 1
 
 
 def effective_role(node: Node) -> Role:
-    """The role that a node shall act in: a demoted manager acts until Raft has let it go."""
+    """The role that a node acts in: a demoted manager stays one until it has left Raft."""
     manager = Role.MANAGER in (node.spec.role, node.role)
     return Role.MANAGER if manager else Role.WORKER
 
 
 def is_to_manage(view: StoreView, node_id: str) -> bool:
-    """Whether operators want a node to be a manager."""
+    """Whether a node's spec asks for the manager role."""
     node = view.node(node_id)
     return node is not None and node.spec.role is Role.MANAGER
 
 
 def has_quorum(voters: Collection[str], answering: AbstractSet[str]) -> bool:
-    """Whether most of these voters answer."""
+    """Whether a majority of these voters is among the answering nodes."""
     return len(answering & set(voters)) >= quorum(len(voters))
 
 
 def demotion_refusal(
     view: StoreView, node_id: str, voters: Collection[str], answering: AbstractSet[str]
 ) -> FailedPrecondition | None:
-    """Why this manager may not be demoted, in Docker's words; None when it may.
+    """Docker's error if demoting this manager would lose the quorum or the last manager.
 
-    What counts are Raft's voters that stay: not this one, none whose demotion is under way, and no
-    node that is only being promoted. A dead manager may go when the others still have a quorum.
+    Only Raft's remaining voters count: not this one, none that is being demoted, and no node that
+    is only being promoted. A dead manager may be demoted if the others still have a quorum.
     """
     if node_id not in voters:
         return None
@@ -71,7 +71,7 @@ def demotion_refusal(
 
 
 def awaits_promotion(view: StoreView, voters: Collection[str]) -> bool:
-    """Whether a node that is ready is to get a vote."""
+    """Whether some ready node is to become a manager and is not a voter yet."""
     return any(
         node.spec.role is Role.MANAGER
         and node.id not in voters
@@ -81,7 +81,7 @@ def awaits_promotion(view: StoreView, voters: Collection[str]) -> bool:
 
 
 def to_demote(view: StoreView, changed: Iterable[str], voters: Iterable[str]) -> list[str]:
-    """Voters, and managers among the changed nodes, that operators do not want as managers."""
+    """The voters, and managers among the changed nodes, whose spec no longer says manager."""
     managers = [node.id for node in map(view.node, changed) if node and node.role is Role.MANAGER]
     return sorted({ident for ident in (*managers, *voters) if not is_to_manage(view, ident)})
 
@@ -114,7 +114,7 @@ def role_change_pending(name: str, role: Role, seconds: float) -> Unavailable:
 
 
 def check_removal(node: Node, *, force: bool) -> None:
-    """Raise FailedPrecondition, in Docker's words, if this node may not be removed."""
+    """Raise FailedPrecondition, with Docker's message, if this node may not be removed."""
     if effective_role(node) is Role.MANAGER:
         raise FailedPrecondition(
             f"{_PRECONDITION}node {node.id} is a cluster manager and is a member of the raft "

@@ -1,8 +1,8 @@
-"""The number of replicas of an autoscaled service when somebody writes its spec.
+"""Decides the number of replicas when a client updates the spec of an autoscaled service.
 
-Clients send whole specs, so the number alone does not say what they mean. The API therefore shows
-the number a second time, in ``CURRENT_LABEL``. A spec without that label comes from a file. A spec
-in which both agree was edited elsewhere. Only if they differ has somebody scaled by hand.
+Clients send whole specs, so the number alone does not show their intent. The API therefore shows
+the number a second time, in ``CURRENT_LABEL``. A spec without that label comes from a file. If both
+agree, the client edited another field. Only if they differ has a user scaled by hand.
 """
 
 from collections.abc import Iterator
@@ -20,14 +20,14 @@ from swarmlet.state.store import StoreView
 
 
 def shown_spec(spec: ServiceSpec) -> ServiceSpec:
-    """The spec as clients read it."""
+    """The spec for API clients: if autoscaled, with its number of replicas repeated in a label."""
     if scaling_policy(spec) is None:
         return spec
     return replace(spec, labels=spec.labels | {CURRENT_LABEL: str(spec.replicas)})
 
 
 def initial_spec(requested: ServiceSpec) -> ServiceSpec:
-    """The spec of a new service. It begins within its range, or asleep."""
+    """The spec of a new service, with replicas within its autoscaling range, or 0 if it sleeps."""
     spec = _without_current(requested)
     policy = scaling_policy(spec)
     return spec.with_replicas(_allowed(policy, spec.replicas)) if policy else spec
@@ -51,7 +51,7 @@ def keep_replicas(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
 def edited_spec(
     service: Service, requested: ServiceSpec, now: Instant
 ) -> tuple[ServiceSpec, ScalingStatus | None]:
-    """The spec and the status after a client's update. Raises InvalidInput."""
+    """The spec and scaling status to store after a client's update. Raises InvalidInput."""
     seen, spec = requested.labels.get(CURRENT_LABEL), _without_current(requested)
     policy, before, wanted = scaling_policy(spec), service.spec.replicas, spec.replicas
     is_untouched = seen == str(wanted)
@@ -71,7 +71,7 @@ def edited_spec(
             f"service {spec.name} is autoscaled, and its labels do not allow {wanted} replicas; "
             f"set {bound.name}={wanted} first"
         )
-    # A start after a stop is no wish for a minimum, and a stop needs no hold.
+    # Starting a stopped service sets no minimum, and stopping one needs no hold.
     manual = (1 if wanted >= before else -1) if wanted and before else 0
     return spec, ScalingStatus(
         at=now,
@@ -83,7 +83,7 @@ def edited_spec(
 
 
 def replaced_settings(old: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
-    """Warn if an update ends a pause or cuts the replicas: a file lacks what was set by hand."""
+    """Warnings if an update resumes paused autoscaling, or cuts replicas by a lower maximum."""
     before, after = scaling_policy(old), scaling_policy(stored)
     if before is None or after is None:
         return
@@ -98,7 +98,7 @@ def replaced_settings(old: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
 
 
 def keep_range(old: ServiceSpec, new: ServiceSpec, stable: ServiceSpec) -> ServiceSpec:
-    """The stable spec of a release, with the range and the pause that an edit has just set."""
+    """The stable spec of a release, with an edit's new minimum, maximum and pause labels."""
     names = [label.name for label in (MIN, MAX, PAUSED)]
     edited = [name for name in names if old.labels.get(name) != new.labels.get(name)]
     labels = {name: value for name, value in stable.labels.items() if name not in edited}
@@ -110,7 +110,7 @@ def keep_range(old: ServiceSpec, new: ServiceSpec, stable: ServiceSpec) -> Servi
 def edit_warnings(
     view: StoreView, requested: ServiceSpec, stored: ServiceSpec, old: ServiceSpec | None = None
 ) -> list[str]:
-    """Why the autoscaler will not act on a spec that was just written, or what it undoes."""
+    """Warnings that the autoscaler will ignore a new spec, or that it undoes manual settings."""
     policy = scaling_policy(stored)
     if policy is not None and view.format < formats.V0_2:
         return ["autoscaling waits until all managers run this release of swarmlet"]

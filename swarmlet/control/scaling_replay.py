@@ -33,7 +33,7 @@ def summarize(history: LoadHistory) -> Iterator[MetricSummary]:
 
 
 def replay(policy: ScalingPolicy, history: LoadHistory) -> Iterator[ReplayStep]:
-    """One step for each PAST_STEP, from the first figure of a target to the last."""
+    """Run a policy over the load history, and yield its replicas for each PAST_STEP."""
     metrics = [target.metric for target in policy.targets]
     times = [at for metric in metrics or ["idle"] for at in history.get(metric, ())]
     if not times:

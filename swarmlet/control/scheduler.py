@@ -52,8 +52,8 @@ from swarmlet.state.store import StoreView
 MAX_FAILURES: Final = 5
 FAILURE_PERIOD: Final = 5 * 60 * SECOND
 
-#: So many waiting tasks of a group count the nodes that refuse them. The others give the reasons
-#: without counts, or each node that joins would have all of them written again.
+#: The errors of this many pending tasks of a group count the nodes that reject them. The others
+#: give the reasons without counts, or each node that joins would cause all of them to be rewritten.
 DETAILED_TASKS: Final = 50
 
 #: Knuth's multiplicative hash. A CRC alone is linear: the same few nodes would win most ties.
@@ -74,22 +74,24 @@ def decide(
     tasks: Iterable[str] | None = None,
     nodes: NodeSet | None = None,
 ) -> Decision:
-    """Place these tasks, or all that wait. ``nodes`` must be up to date; it is left as it was."""
+    """Place these tasks, or all pending ones. ``nodes`` must be up to date, and is left as is."""
     nodes = NodeSet.from_view(view) if nodes is None else nodes
-    round_ = _SchedulingPass(view, nodes, now)
+    scheduling = _SchedulingPass(view, nodes, now)
     waiting = _pending_tasks(view, tasks)
-    round_.discount(_tasks_being_replaced(view, waiting))
+    scheduling.discount(_tasks_being_replaced(view, waiting))
     for group in _groups(waiting, nodes.policies):
-        round_.resolve(group)
-    round_.undo()
-    # An address that was given back rests before it is given again: nothing else tells its end.
-    wake_at = Instant(now + REST) if round_.full else None
-    commands = evictions.annotation_commands(round_.notes) + change_commands(round_.changes)
+        scheduling.resolve(group)
+    scheduling.undo()
+    # A released address is reusable only after a delay, whose end changes no state.
+    wake_at = Instant(now + REST) if scheduling.full_networks else None
+    commands = evictions.annotation_commands(scheduling.annotations) + change_commands(
+        scheduling.changes
+    )
     return Decision(commands, wake_at)
 
 
 def requirements(view: StoreView, policies: PolicyIndex, task: Task) -> TaskRequirements:
-    """All that a task asks of a node."""
+    """A task's requirements for its node, including encryption and affinities."""
     networks = (view.network(attachment.network_id) for attachment in task.attachments)
     encrypts_all = cluster_encryption(view) >= Encryption.SEND
     return TaskRequirements.from_task(
@@ -123,9 +125,9 @@ def assigned_status(now: Instant) -> TaskStatus:
 
 
 def _pending_tasks(view: StoreView, tasks: Iterable[str] | None) -> list[Task]:
-    """Tasks to place, the oldest first; the order does not depend on that of the tables.
+    """The tasks to place, oldest first, regardless of the order of the store's tables.
 
-    But before all others those that replace a task which an update stops (:mod:`.updater`).
+    Successors of tasks that an update stops come before all others (:mod:`.updater`).
     """
     if tasks is None:
         pending = list(view.unassigned())
@@ -138,12 +140,12 @@ def _pending_tasks(view: StoreView, tasks: Iterable[str] | None) -> list[Task]:
 
 
 def priority(view: StoreView, task: Task) -> Priority:
-    """The lower, the sooner a task is placed."""
+    """The sort key of a pending task: lower is placed sooner."""
     return (*scheduling_priority(view, task), task.created_at, task.service_id, task.slot, task.id)
 
 
 def _tasks_being_replaced(view: StoreView, waiting: Iterable[Task]) -> list[Task]:
-    """Tasks that run until one of those that wait takes their slot (a start-first update)."""
+    """The tasks that run until one of these pending tasks replaces them (start-first)."""
     return [
         other
         for task in waiting
@@ -153,9 +155,9 @@ def _tasks_being_replaced(view: StoreView, waiting: Iterable[Task]) -> list[Task
 
 
 def _groups(tasks: Iterable[Task], policies: PolicyIndex) -> Iterable[list[Task]]:
-    """Tasks of one service and version; groups in the order of their first tasks.
+    """Group tasks by service and version, in the order of each group's first task.
 
-    But first by priority, then those that ask for resources by name: others can do with the rest.
+    Groups of a higher priority come first, then those that ask for resources by name.
     """
     groups: dict[tuple[str, int], list[Task]] = {}
     for task in tasks:
@@ -170,12 +172,12 @@ def _groups(tasks: Iterable[Task], policies: PolicyIndex) -> Iterable[list[Task]
 
 
 class _SchedulingPass:
-    """One call of :func:`decide`: placements so far, which later ones must respect."""
+    """The placements of one call of :func:`decide`, which later placements must respect."""
 
     def __init__(self, view: StoreView, nodes: NodeSet, now: Instant) -> None:
         self.changes: list[TaskChange] = []
-        self.notes: list[TaskAnnotation] = []
-        self.full: set[str] = set()  # networks without a free address for a task
+        self.annotations: list[TaskAnnotation] = []
+        self.full_networks: set[str] = set()  # without a free address for a task
         self._view = view
         self._nodes = nodes
         self._free_addresses: dict[str, int] = {}  # addresses left, by network
@@ -188,9 +190,9 @@ class _SchedulingPass:
         self._preemptor: Preemptor | None = None  # of the present group
 
     def discount(self, replaced: Iterable[Task]) -> None:
-        """Rank, and limit the number of replicas on a node, as it will be without these tasks.
+        """Leave tasks that are being replaced out of the nodes' task counts.
 
-        What they hold (resources, ports) they hold until they have ended.
+        Their resources and ports stay reserved until they have ended.
         """
         for task in replaced:
             load = self._nodes.loads.get(task.node_id)
@@ -241,7 +243,7 @@ class _SchedulingPass:
             self._schedule_unpinned(unpinned, group, needs)
 
     def _has_addresses(self, task: Task) -> bool:
-        """Whether each network of a task has an address left; else the task is told."""
+        """Whether each network of a task has a free address. If not, records the task's error."""
         for attachment in task.attachments:
             network_id = attachment.network_id
             if network_id not in self._free_addresses:
@@ -254,13 +256,13 @@ class _SchedulingPass:
                 and not self._free_addresses[network_id]
                 and network is not None
             ):
-                self.full.add(network_id)
+                self.full_networks.add(network_id)
                 self._refuse(task, network_full_message(self._view, network))
                 return False
         return True
 
     def _schedule_preassigned(self, task: Task, needs: TaskRequirements, node_id: str) -> None:
-        """A task of a global service, or with local volumes: only one node can take it."""
+        """Place a task that only one node can take: of a global service, or with local volumes."""
         if not self._has_addresses(task):
             return
         load = self._nodes.loads.get(node_id)
@@ -336,16 +338,16 @@ class _SchedulingPass:
             eviction = Eviction(
                 reason=EvictionReason.PREEMPTION, state=EvictionState.DONE, message=message
             )
-            self.notes.append(evictions.record(victim, eviction))
+            self.annotations.append(evictions.record(victim, eviction))
             self.changes.append(shut_down(victim.id))
             self._evicted.add(victim.id)
         load.add_task(task)
         self._reservations.append((load, task))
-        self.notes.append(TaskAnnotation(id=task.id, nominated_node=load.node.id))
+        self.annotations.append(TaskAnnotation(id=task.id, nominated_node=load.node.id))
         self._refuse(task, f"waiting for other tasks to stop on {host}")
 
     def _schedule_nominated(self, task: Task, needs: TaskRequirements, *, is_allowed: bool) -> None:
-        """The node counts the task already. It gets the node, waits on, or loses its nomination."""
+        """Assign a nominated task to its node, keep it waiting, or withdraw the nomination."""
         load = self._nodes.loads.get(task.nominated_node)
         fits = will_fit = False
         if load is not None and is_allowed:
@@ -356,7 +358,7 @@ class _SchedulingPass:
             )
             load.add_task(task)
         if not will_fit:
-            self.notes.append(TaskAnnotation(id=task.id, nominated_node=""))
+            self.annotations.append(TaskAnnotation(id=task.id, nominated_node=""))
         elif load is not None and fits and self._has_addresses(task):
             self._assign(task, load)
             self._reservations.pop()
@@ -382,11 +384,11 @@ class _SchedulingPass:
         for attachment in task.attachments:
             self._free_addresses[attachment.network_id] -= not attachment.address
         if task.usage is not None:
-            self.notes.append(TaskAnnotation(id=task.id, usage=task.usage))
+            self.annotations.append(TaskAnnotation(id=task.id, usage=task.usage))
         self.changes.append(TaskChange(id=task.id, node_id=load.node.id, status=self._assigned))
 
     def _refuse(self, task: Task, text: str) -> None:
-        """Say why, unless the task says so already: an unchanged reason is not written again."""
+        """Record why a task stays pending, unless it has this error already."""
         if (task.status.err, task.status.message) == (text, PENDING_MESSAGE):
             return
         status = TaskStatus(
@@ -395,7 +397,7 @@ class _SchedulingPass:
         self.changes.append(TaskChange(id=task.id, status=status))
 
     def undo(self) -> None:
-        """Leave the node set as it was: what is committed comes back to it as a change."""
+        """Restore the nodes' loads. Committed placements return to them as changes."""
         for load, task in self._reservations:
             load.add_task(task, -1)
         for load, task in self._discounted:
@@ -403,15 +405,15 @@ class _SchedulingPass:
 
 
 class _SpreadNode(Protocol):
-    """A part of the spread tree."""
+    """A branch or leaf of the tree that spreads tasks over the values of node labels."""
 
     def resolve(self, task: Task) -> NodeInfo | None:
-        """Put one task of the group on the best node in here; None when all are full."""
+        """Put one task on the best node of this subtree; None when all its nodes are full."""
         ...
 
 
 class _LeafFactory:
-    """What all leaves of one group have in common."""
+    """Builds the leaves of the spread tree for one service and version, and ranks their nodes."""
 
     def __init__(
         self,
@@ -453,7 +455,7 @@ class _LeafFactory:
         return failing, rank, tie, node_id, load
 
     def rank(self, load: NodeInfo) -> tuple[bool, int, int, int, str]:
-        """The lower the better. Ties fall differently for each service, the same every time."""
+        """A node's sort key, lower first. A stable hash that varies by service breaks ties."""
         node_id = load.node.id
         failures = load.recent_failures(self.service, self._spec_version, self._since)
         tie = ((zlib.crc32(node_id.encode()) ^ self._seed) * _MIX) & _MASK
@@ -468,7 +470,7 @@ class _LeafFactory:
 
 
 class _Leaf:
-    """Nodes that take one more task, the best first."""
+    """A leaf of the spread tree: a heap of the nodes that can take one more task."""
 
     def __init__(
         self, heap: list[tuple[bool, int, int, int, str, NodeInfo]], common: _LeafFactory
@@ -477,7 +479,6 @@ class _Leaf:
         self._common = common
 
     def resolve(self, task: Task) -> NodeInfo | None:
-        """See :class:`_SpreadNode`."""
         if not self._heap:
             return None
         failing, fewest, total, tie, node_id, load = self._heap[0]
@@ -500,7 +501,6 @@ class _PolicyLeaf:
         self._common = common
 
     def resolve(self, task: Task) -> NodeInfo | None:
-        """See :class:`_SpreadNode`."""
         if not self._heap:
             return None
         load = heapq.heappop(self._heap)[-1]
@@ -514,14 +514,13 @@ class _PolicyLeaf:
 
 
 class _Branch:
-    """The values of one label; each gets the next task when it has the fewest of the service."""
+    """A branch of the spread tree: the label value with the fewest tasks gets the next one."""
 
     def __init__(self, children: list[tuple[int, str, _SpreadNode]]) -> None:
         self._heap = children
         heapq.heapify(self._heap)
 
     def resolve(self, task: Task) -> NodeInfo | None:
-        """See :class:`_SpreadNode`."""
         while self._heap:
             count, value, child = self._heap[0]
             load = child.resolve(task)
@@ -533,7 +532,7 @@ class _Branch:
 
 
 def _grow(loads: Sequence[NodeInfo], levels: Sequence[str], leaf: _LeafFactory) -> _SpreadNode:
-    """The tree below one set of nodes. Nodes without the label are one value of it, as any other.
+    """Build the spread tree for these nodes. A missing label counts as one more value.
 
     A branch counts the tasks on all of its nodes, also on those that take no more: what matters is
     how many tasks are lost with the zone. (swarmkit counts those on suitable nodes only.) Those on

@@ -1,4 +1,4 @@
-"""When a scheduled job runs.
+"""Decides when a scheduled job runs, and when a run is skipped or missed.
 
 One command moves the cursor past a due time and records its run. It names the version of the status
 that it was decided on, so each due time is handled once, whoever leads (docs/design/control.md).
@@ -25,7 +25,8 @@ from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
 from swarmlet.state.store import StoreView
 
-#: A run that is less late is not missed. That covers an election or the restart of a daemon.
+#: A run that is late by less than this is not missed. That covers an election or a daemon's
+#: restart.
 START_DEADLINE: Final = 60 * SECOND
 
 #: If the clock is further behind the cursor, it was wrong, and the new time counts. As in cron.
@@ -70,7 +71,7 @@ def next_run(policy: SchedulePolicy, status: ScheduleStatus) -> Instant | None:
 def decide(
     view: StoreView, service: Service, now: Instant, new_id: Callable[[], str], limit: int
 ) -> Decision:
-    """What the schedule of a service needs now; nothing if it has none."""
+    """The commands that start and advance a service's scheduled runs; none without a schedule."""
     policy = active_policy(view, service)
     if policy is None:
         status = view.schedule(service.id)
@@ -99,7 +100,7 @@ class SchedulePlan:
         self._commands: list[AnyCommand] = []
 
     def commands(self) -> tuple[AnyCommand, ...]:
-        """What was decided."""
+        """The collected commands, followed by the update of the schedule's status if it changed."""
         status = self._status
         runs = tuple(run for run in self._runs.values() if run is not status.run(run.number))
         if not runs and self._cursor == status.cursor:
@@ -139,7 +140,7 @@ class SchedulePlan:
     # --- the leader -----------------------------------------------------------------------------
 
     def reconcile_runs(self, new_id: Callable[[], str], limit: int) -> Instant | None:
-        """Take the open runs further. Returns when a failed task is tried again."""
+        """Advance the open runs. Returns when a failed task is retried."""
         if self._policy.restarts:
             self.stop("the service is no longer a job")
         else:
@@ -162,7 +163,7 @@ class SchedulePlan:
         return Instant(times.next_after(max(self._now, self._cursor.handled_until)))
 
     def _complete_update(self) -> None:
-        """An update replaces no task. Docker's client waits for a job unless it reads that."""
+        """Mark an update as completed at once, or Docker's client would wait for the job to run."""
         service, now = self._service, self._now
         if service.update_status and service.update_status.state is UpdateState.COMPLETED:
             return
@@ -183,7 +184,7 @@ class SchedulePlan:
         )
 
     def _align_cursor(self) -> None:
-        """A schedule that is new, changed or resumed counts from now."""
+        """Move the cursor to now if the schedule is new, changed or resumed."""
         cursor, policy = self._cursor, self._policy
         suspended = cursor.suspended or policy.suspended
         schedule = "" if suspended else f"{policy.expression} {policy.times.zone}"
@@ -255,7 +256,7 @@ class SchedulePlan:
 
 
 def _forced_update(view: StoreView, service: Service, now: Instant) -> PutService:
-    """What swarm-cronjob does at a due time."""
+    """The forced update with which swarm-cronjob restarts a service at a due time."""
     spec, template = service.spec, service.spec.task_template
     spec = replace(spec, task_template=replace(template, force_update=view.index))
     if not spec.is_global:
@@ -269,7 +270,7 @@ def _forced_update(view: StoreView, service: Service, now: Instant) -> PutServic
 
 
 def schedule_notes(view: StoreView, service: Service) -> Iterator[str]:
-    """See :mod:`.service_notes`."""
+    """The lines of ``service why`` about a service's schedule and its latest runs."""
     yield from (f"{name}: {reason}" for name, reason in schedules.cronjob_warnings(service.spec))
     policy = schedule_policy(service.spec)
     if policy is None:
@@ -308,7 +309,7 @@ def _suspension(spec: ServiceSpec, policy: SchedulePolicy) -> tuple[str, str]:
 
 
 def _zone_advice(view: StoreView, policy: SchedulePolicy) -> Iterator[str]:
-    """The time zone of swarm-cronjob goes away with it."""
+    """Advice to set the time zone label, since swarm-cronjob's TZ is lost when it is removed."""
     tool = view.cronjob_tool()
     for variable in tool.spec.task_template.container.env if tool else ():
         name, _, zone = variable.partition("=")

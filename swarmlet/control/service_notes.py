@@ -22,9 +22,12 @@ from swarmlet.state.store import StoreView
 
 
 def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
-    """An older release stores labels unchecked, and Docker's client drops some warnings."""
-    found = (*service_labels.problems(service.spec), *label_places.service_warnings(service.spec))
-    return (f"{name}: {reason}" for name, reason in found)
+    """Problems with a service's labels, which an older version may have stored unchecked."""
+    problems = (
+        *service_labels.problems(service.spec),
+        *label_places.service_warnings(service.spec),
+    )
+    return (f"{name}: {reason}" for name, reason in problems)
 
 
 #: By topic, a word of at most 8 letters. A source has no lines for a service without its feature.
@@ -46,7 +49,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
 
 
 def service_notes(view: StoreView, service: Service) -> tuple[tuple[str, str], ...]:
-    """Pairs of a topic and a line."""
+    """The notes of all features about a service, as pairs of a topic and a line."""
     return tuple(
         (topic, line) for topic, source in _SOURCES.items() for line in source(view, service)
     )

@@ -1,6 +1,6 @@
-"""Which tasks run on after they have left the lists, and for how long (:mod:`.model.proxies`).
+"""Delays the stop of a task until a reverse proxy has dropped it (:mod:`.model.proxies`).
 
-The leader keeps the order to stop from their nodes meanwhile (:mod:`swarmlet.manager.fanout`).
+Meanwhile the leader withholds the stop from the task's node (:mod:`swarmlet.manager.fanout`).
 """
 
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from swarmlet.state.volumes import groups_of
 
 
 def delay_of(view: StoreView, task: Task) -> int:
-    """Nanoseconds that a task runs on which is to stop. One with outdated data stops at once."""
+    """A task's shutdown delay in nanoseconds; 0 if its data is outdated or no other task serves."""
     service = view.service(task.service_id)
     delay = _service_delay(service) if service else 0
     if not delay or not is_served(view, task.service_id):
@@ -23,7 +23,7 @@ def delay_of(view: StoreView, task: Task) -> int:
 
 
 def _service_delay(service: Service) -> int:
-    """During an update, a proxy may still go by the previous labels."""
+    """A service's shutdown delay; during an update, that of its previous spec if it has none."""
     delay, status = shutdown_delay(service.spec), service.update_status
     if delay or SHUTDOWN_DELAY.name in service.spec.labels or service.previous_spec is None:
         return delay
@@ -31,13 +31,13 @@ def _service_delay(service: Service) -> int:
 
 
 def is_served(view: StoreView, service_id: str) -> bool:
-    """Whether a proxy finds a task to turn to. If not, a delay only keeps the successors away."""
+    """Whether a service has a serving task. If not, a delay would only hold up the successors."""
     down = view.down_nodes()
     return any(is_serving(t) and t.node_id not in down for t in view.active_tasks(service_id))
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
-    """Why tasks still run that are to stop."""
+    """The line of ``service why`` about stopping tasks that wait for their shutdown delay."""
     if delay := _service_delay(service):
         down = view.down_nodes()
         tasks = (t for t in view.stopping_tasks(service.id) if t.node_id not in down)

@@ -1,4 +1,4 @@
-"""What a service that may sleep needs to wake: its slot, room, and the nodes that have its data."""
+"""Placement of services that sleep when idle: the slot, room and data that a wake-up needs."""
 
 from swarmlet.control.filters import is_eligible
 from swarmlet.model.defaults import update_policy
@@ -11,7 +11,7 @@ from swarmlet.state.store import StoreView
 
 
 def may_sleep(spec: ServiceSpec) -> bool:
-    """Whether a service has no task while it is idle."""
+    """Whether a service is scaled to zero while it is idle."""
     policy = scaling_policy(spec)
     return policy is not None and policy.sleeps
 
@@ -42,7 +42,7 @@ def spare_replicas(view: StoreView, service: Service) -> int:
 
 
 def first_task(service: Service) -> Task:
-    """The task that a sleeping service will ask a node for."""
+    """A stand-in for the first task that a sleeping service will need when it wakes."""
     return Task(
         id="",
         service_id=service.id,
@@ -61,7 +61,7 @@ def _has_unmanaged_data(spec: ServiceSpec) -> bool:
 
 
 def data_nodes(view: StoreView, service: Service) -> tuple[str, ...] | None:
-    """What :attr:`ScalingStatus.data_nodes` should be; None if the service has no need of it."""
+    """The node of each slot's local data, to remember during sleep; None if not needed."""
     if view.format < formats.V0_3 or not _has_unmanaged_data(service.spec):
         return None
     nodes = dict(enumerate(service.scaling.data_nodes if service.scaling else (), start=1))

@@ -19,7 +19,7 @@ from swarmlet.model.objects import Service
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import SlotKey, StoreView
 
-#: Where a slot stands in all lists: rank, number, node.
+#: The sort key of a slot in all lists: rank, number, node.
 SlotPosition = tuple[int, int, str]
 
 _END: Final[SlotPosition] = (SlotRank.UNUSED + 1, 0, "")
@@ -27,7 +27,7 @@ _NO_STATUS: Final = SlotStatus(("", 0, ""))
 
 
 class SlotIndex:
-    """The status of each slot. Its owner adds to ``stale`` the slots that a change touched."""
+    """A cache of the status of a service's slots. Its owner adds changed slots to ``stale``."""
 
     def __init__(self, view: StoreView, service: Service) -> None:
         self.stale = {*view.steady_slots(service.id), *view.unsteady_slots(service.id)}
@@ -53,7 +53,7 @@ class SlotIndex:
         limit: int,
         steady_since: Instant = ALWAYS_STEADY,
     ) -> int:
-        """Evaluate up to ``limit`` stale slots; returns how many. It is valid when none is left."""
+        """Evaluate up to ``limit`` stale slots, and count them. Valid once none is stale."""
         if service is not self._service:
             self._follow(view, service)
         if now < self._refreshed_at - SECOND:  # the clock was set back
@@ -79,7 +79,7 @@ class SlotIndex:
         self.stale.add(key)
 
     def shrink(self, limit: int) -> int:
-        """Forget up to ``limit`` slots; returns how many. A large index takes long to free."""
+        """Drop up to ``limit`` slots, and count them. A large index takes long to free."""
         keys = list(islice(reversed(self._slots), limit))
         for key in keys:
             self._put(key, None)
@@ -90,7 +90,7 @@ class SlotIndex:
         return self._slots[self._service.id, position[1], position[2]]
 
     def positions(self, condition: SlotCondition) -> list[SlotPosition]:
-        """Where the slots with a condition stand. The list must not be changed."""
+        """The sorted positions of the slots with a condition. The list must not be changed."""
         return self._by_condition[condition]
 
     def count(self, condition: SlotCondition, before: SlotPosition = _END) -> int:
@@ -114,7 +114,7 @@ class SlotIndex:
         return nth + 1 + bisect_right(range(len(numbers)), nth, key=lambda i: numbers[i] - 1 - i)
 
     def last_decided_at(self, before: SlotPosition) -> Instant:
-        """When the last proof came up or failed."""
+        """When the last of an update's deciding attempts came up or failed."""
         times = (
             decided_at
             for decided_at, position in reversed(self._decision_times)
@@ -128,7 +128,7 @@ class SlotIndex:
         return self._expiries[0][0] if self._expiries else None
 
     def _follow(self, view: StoreView, service: Service) -> None:
-        """Note what a change of the service makes stale."""
+        """Mark the slots as stale that a change of the service affects."""
         old, self._service = self._service, service
         if _inputs(old) != _inputs(service):
             self.stale.update(self._slots)
@@ -166,14 +166,14 @@ class SlotIndex:
             yield self._used_numbers, number
         if slot.runs_on not in ("", other.runs_on):
             yield self.running[slot.runs_on], position
-        if slot.through not in (None, other.through):
-            yield self._decision_times, (slot.through, position)
+        if slot.decided_at not in (None, other.decided_at):
+            yield self._decision_times, (slot.decided_at, position)
         if slot.expires_at not in (None, other.expires_at):
             yield self._expiries, (slot.expires_at, slot.key)
 
 
 def _inputs(service: Service) -> object:
-    """All that a :class:`SlotEvaluator` reads of a service, but for the number of replicas."""
+    """The fields of a service that a :class:`SlotEvaluator` reads, except the replicas."""
     spec = service.spec
     template = (service.spec_version, spec.template, service.ports, service.attachments)
     update = (updater.active_policy(service), updater.in_progress(service), not service.release)

@@ -36,20 +36,20 @@ from swarmlet.state.store import SlotKey, StoreView
 class SlotRank(enum.IntEnum):
     """The order in which slots count towards the replicas of their service."""
 
-    #: It has a wanted task. In a job: it cannot get one now.
+    #: The slot has an active task. In a job: it cannot get one now.
     FILLED = enum.auto()
     #: Its task had to leave its node. In a global service: its node fits.
     DISPLACED = enum.auto()
     #: Its task ended by itself, so the restart policy decides.
     ENDED = enum.auto()
-    #: Its number is as good as any unused one.
+    #: The slot is empty, and its number is as good as any unused one.
     FREE = enum.auto()
     #: It gets no task.
     UNUSED = enum.auto()
 
 
 class SlotCondition(enum.IntEnum):
-    """What can be true of a slot."""
+    """The conditions by which a service's slots are indexed. A slot can have several."""
 
     #: Its task runs; it has a task that does not; it has no task.
     RUNNING = enum.auto()
@@ -57,7 +57,7 @@ class SlotCondition(enum.IntEnum):
     EMPTY = enum.auto()
     #: Its next task may be created now. Free slots of a replicated service go by number instead.
     STARTABLE = enum.auto()
-    #: All of its wanted tasks are on nodes that are down.
+    #: All of its active tasks are on nodes that are down.
     LOST = enum.auto()
     #: It has stops or follow-ups.
     ACTIONABLE = enum.auto()
@@ -80,13 +80,13 @@ class SlotCondition(enum.IntEnum):
 
     #: The update has reached it, or must.
     IN_SCOPE = enum.auto()
-    #: The update cannot complete before it.
+    #: The update cannot complete until this slot is done.
     UNFINISHED = enum.auto()
-    #: It takes part of the parallelism: it does not run, has two tasks, or rests after its turn.
+    #: It counts towards the parallelism: it does not run, has two tasks, or waits out the delay.
     BUSY = enum.auto()
     FAILED = enum.auto()
-    #: Its task has no place, and the update waits for it; passes over it; passes over it if the
-    #: new version fits anywhere (:mod:`.updater`).
+    #: Its task has no node, and the update waits for it; skips it; skips it if the new version fits
+    #: anywhere (:mod:`.updater`).
     WAITING = enum.auto()
     SKIPPED = enum.auto()
     SKIPPED_IF_FEASIBLE = enum.auto()
@@ -102,7 +102,7 @@ class SlotCondition(enum.IntEnum):
 
 
 class SlotStatus(msgspec.Struct, gc=False):
-    """The result of :meth:`SlotEvaluator.evaluate`."""
+    """The tasks of one slot, its conditions, and the changes that it needs."""
 
     key: SlotKey
     rank: SlotRank = SlotRank.FILLED
@@ -114,9 +114,9 @@ class SlotStatus(msgspec.Struct, gc=False):
     canary: Task | None = None
     #: The node of ``task``, if that runs.
     runs_on: str = ""
-    #: The proof of the update (:mod:`.updater`), and when it came up or failed.
-    proof: Task | None = None
-    through: Instant | None = None
+    #: The update's deciding attempt (:mod:`.updater`), and when it came up or failed.
+    attempt: Task | None = None
+    decided_at: Instant | None = None
     #: Changes that are due in any case, and those that are due unless ``task`` is replaced.
     stops: tuple[TaskChange, ...] = ()
     followups: tuple[TaskChange, ...] = ()
@@ -125,7 +125,7 @@ class SlotStatus(msgspec.Struct, gc=False):
 
 
 class SlotEvaluator:
-    """Evaluates the slots of one service at one time."""
+    """Computes the status of one service's slots at one time."""
 
     def __init__(
         self, view: StoreView, service: Service, now: Instant, steady_since: Instant = ALWAYS_STEADY
@@ -137,9 +137,9 @@ class SlotEvaluator:
         self._steady_since = steady_since
         self._down = view.down_nodes()
         self._global = service.spec.is_global
-        self._policy = restart_policy(service.spec.task_template)
+        self._restart_policy = restart_policy(service.spec.task_template)
         self._template = TaskTemplate(view, service)
-        self._terms = updater.active_policy(service)
+        self._update_policy = updater.active_policy(service)
         self._updating = updater.in_progress(service)
         self._fallback = fallback.available(view, service)
 
@@ -166,9 +166,9 @@ class SlotEvaluator:
     def next_start(
         self, key: SlotKey, *, from_end: bool = False, version: Service | None = None
     ) -> Instant | None:
-        """When the restart policy allows the next task of a slot; None is never."""
+        """When the restart policy allows the next task of a slot; None means never."""
         return restart.next_start(
-            restart_policy(version.spec.task_template) if version else self._policy,
+            restart_policy(version.spec.task_template) if version else self._restart_policy,
             self._view.tasks_in_slot(key),
             spec_version=(version or self._service).spec_version,
             now=self._now,
@@ -185,7 +185,7 @@ class SlotEvaluator:
             return None
         last = fallback.last_old_task(version, tasks)
         if self._updating and last is not None and restart.ended_by_itself(last):
-            return None  # the update may be the cure, and must not wait for this slot
+            return None  # the update may fix the failure, and must not wait for this slot
         return None if fallback.is_taken(self._view, version, tasks) else version
 
     def is_occupied(self, key: SlotKey, *retained: Task | None) -> bool:
@@ -200,7 +200,7 @@ class SlotEvaluator:
         return sleepers.wakes_beside_last_task(self._service.spec)
 
     def _stable_tasks(self, key: SlotKey) -> list[Task]:
-        """The tasks of a slot without canaries, also those of an abandoned release."""
+        """The tasks of a slot, without the canaries of the current or an abandoned release."""
         tasks = self._view.tasks_in_slot(key)
         if self._releasing is None:
             return list(tasks)
@@ -219,7 +219,7 @@ class SlotEvaluator:
                 return
             if slot.canary is None and task.is_active and task.node_id not in self._down:
                 slot.canary = task
-            else:  # it leaves no history: the rolling update would take it for the slot's proof
+            else:  # it leaves no history: the rolling update would take it for the deciding attempt
                 slot.stops += (TaskChange(id=task.id, desired=TaskState.REMOVE),)
         if slot.canary is not None:
             yield SlotCondition.CANARY
@@ -237,7 +237,7 @@ class SlotEvaluator:
         return fits and self._takes_tasks(key)
 
     def _is_due(self, slot: SlotStatus, deadline: int | None) -> bool:
-        """Whether a time has come. If it is yet to come, the status expires then."""
+        """Whether a deadline has passed. If it is still ahead, the slot's status expires then."""
         if deadline is not None and deadline > self._now:
             slot.expires_at = earlier(slot.expires_at, Instant(deadline))
         return deadline is not None and deadline <= self._now
@@ -261,7 +261,7 @@ class SlotEvaluator:
         return node is not None and keeps_tasks(node) and is_eligible(template, node)
 
     def _job_conditions(self, slot: SlotStatus, tasks: list[Task]) -> Iterator[SlotCondition]:
-        """Earlier executions go, and so do further tries of what a lost node has completed."""
+        """The conditions of a job's slot. Stops earlier executions and needless retries."""
         done = any(is_done(self._service, task) for task in tasks)
         for task in tasks:
             if task.is_active and task.spec_version != self._service.spec_version:
@@ -306,7 +306,8 @@ class SlotEvaluator:
     def _choose(self, slot: SlotStatus, wanted_tasks: list[Task]) -> None:
         """Keep the best task, and its replacement while that starts; stop the others.
 
-        There are more when a node is back whose tasks were replaced, or by mistake (two leaders).
+        A slot has more tasks when a lost node returns after its tasks were replaced, or after two
+        leaders overlapped.
         """
         slot.task = next(iter(wanted_tasks), None)
         if len(wanted_tasks) > 1:
@@ -326,7 +327,7 @@ class SlotEvaluator:
                 and (is_running(old) or self._stands_in(old, new))
             ):
                 slot.task = old  # its turn in the update comes
-                slot.beside = new if self._terms.start_first or old.is_leaving else None
+                slot.beside = new if self._update_policy.start_first or old.is_leaving else None
         if self._global and slot.task is not None and not self._is_node_eligible(slot.task.node_id):
             slot.task = slot.beside = None
         if len(wanted_tasks) > 1 or slot.task is None:
@@ -338,7 +339,7 @@ class SlotEvaluator:
         """Whether a task of the old version was added beside a new one that had not come up."""
         is_later = self._is_fallback(old) and old.created_at >= new.created_at
         may_start = not (old.is_leaving or is_unschedulable(old))
-        return is_later and may_start and self._updating and self._terms.start_first
+        return is_later and may_start and self._updating and self._update_policy.start_first
 
     def _is_fallback(self, task: Task) -> bool:
         return self._fallback is not None and task.spec_version <= self._fallback.spec_version
@@ -346,13 +347,19 @@ class SlotEvaluator:
     def _followups(
         self, slot: SlotStatus, task: Task, lost: Iterable[Task]
     ) -> Iterator[TaskChange]:
-        """Release tasks that are held at READY; stop lost ones whose successor has settled."""
+        """Start tasks that are held at READY, and stop lost ones whose successor has settled."""
         # A move follows the update settings, also after a rollback.
-        terms = update_policy(self._service.spec.update_config) if task.is_leaving else self._terms
-        for candidate in filter(None, (task, slot.beside if terms.start_first else None)):
+        policy = (
+            update_policy(self._service.spec.update_config)
+            if task.is_leaving
+            else self._update_policy
+        )
+        for candidate in filter(None, (task, slot.beside if policy.start_first else None)):
             if (
                 candidate.desired is TaskState.READY
-                and self._is_over(slot, candidate.not_before, max(self._policy.delay, GUARD_PERIOD))
+                and self._is_over(
+                    slot, candidate.not_before, max(self._restart_policy.delay, GUARD_PERIOD)
+                )
                 and not self.is_occupied(slot.key, task, slot.beside)
             ):
                 yield TaskChange(id=candidate.id, desired=TaskState.RUNNING)
@@ -424,7 +431,7 @@ class SlotEvaluator:
     def _is_premature(self, task: Task) -> bool:
         """Whether a new task that does not run should give way to the old version.
 
-        In a running update, that takes start-first, and happens once for each loss of the old one.
+        In a running update this needs start-first, and happens once for each loss of the old task.
         """
         if self._fallback is None or self._is_fallback(task):
             return False
@@ -432,27 +439,27 @@ class SlotEvaluator:
             last = fallback.newest_old_task(self._fallback, self._stable_tasks(task.slot_key))
             spec = self._service.spec
             shares_data = task.node_id and has_local_data(spec.task_template, spec.labels)
-            if shares_data or not (self._terms.start_first and last and last.running_at):
+            if shares_data or not (self._update_policy.start_first and last and last.running_at):
                 return False
         return self.fallback_for(task.slot_key) is not None
 
     def _is_updatable(self, task: Task) -> bool:
-        """A paused node is left out of the update of a global service, as in swarmkit."""
+        """Whether an update covers a task: as in swarmkit, not a global one on a paused node."""
         node = self._view.node(task.node_id) if self._global else None
         return node is None or node.spec.availability is Availability.ACTIVE
 
     def _is_outdated(self, task: Task) -> bool:
-        """Whether the update replaces a task; also one that an earlier update gave up."""
+        """Whether the update must replace a task: it is outdated, or missed an earlier deadline."""
         if task.spec_version == self._service.spec_version:
             return False
         given_up = updater.missed_deadline(task, self._now) and not is_running(task)
         return given_up or not self._template.is_up_to_date(task)
 
     def _may_keep_waiting(self, slot: SlotStatus, starting: Task) -> bool:
-        """Whether a task that does not run yet stays. No update waits for one for ever.
+        """Whether a starting task may stay. Also enforces the update's progress timeout.
 
-        After a long time without news it has a last grace, then it counts as failed. It stays all
-        the same, unless the old task of its slot runs.
+        After the timeout and a grace period, the task counts as failed. It is stopped only if the
+        old task of its slot still runs.
         """
         if not self._updating:
             return True
@@ -468,7 +475,7 @@ class SlotEvaluator:
         if starting.late_at or deadline is None:
             return
         timeout = progress_timeout(starting.spec)
-        if self._is_over(slot, deadline, timeout + self._policy.delay):
+        if self._is_over(slot, deadline, timeout + self._restart_policy.delay):
             # If the clock was set back, the timeout begins anew.
             late_at = Instant(self._now + PROGRESS_GRACE + (timeout if deadline > self._now else 0))
             slot.stops += (TaskChange(id=starting.id, late_at=late_at),)
@@ -477,29 +484,33 @@ class SlotEvaluator:
     def _progress(
         self, slot: SlotStatus, attempts: list[Task], *, required: bool, down: bool, skipped: bool
     ) -> Iterator[SlotCondition]:
-        """What a slot counts for in the update; ``required`` if that must reach it.
+        """The conditions that give a slot's progress in the update, which may be ``required``.
 
-        A slot that failed is given up, or it would hold up the others for ever.
+        A failed slot does not count as busy, or it would hold up the others for ever.
         """
-        proof = slot.proof = updater.deciding_attempt(attempts, self._now)
-        slot.through = updater.decided_at(proof, self._now) if proof else None
-        delay = self._terms.delay
-        longest = max(delay, self._terms.monitor)
-        if slot.through and is_far_ahead(slot.through + longest, longest, self._now):
-            slot.through = Instant(0)  # neither the delay nor the monitor waits for it
-        if proof or required:
+        attempt = slot.attempt = updater.deciding_attempt(attempts, self._now)
+        slot.decided_at = updater.decided_at(attempt, self._now) if attempt else None
+        delay = self._update_policy.delay
+        longest = max(delay, self._update_policy.monitor)
+        if slot.decided_at and is_far_ahead(slot.decided_at + longest, longest, self._now):
+            slot.decided_at = Instant(0)  # neither the delay nor the monitor waits for it
+        if attempt or required:
             yield SlotCondition.IN_SCOPE
-            if slot.through is None and not (proof and skipped):
+            if slot.decided_at is None and not (attempt and skipped):
                 yield SlotCondition.UNFINISHED
-        failed = self._updating and proof and updater.has_failed(self._service, proof, self._now)
+        failed = (
+            self._updating and attempt and updater.has_failed(self._service, attempt, self._now)
+        )
         if failed:
             yield SlotCondition.FAILED
-        rests = slot.through is not None and not self._is_over(slot, slot.through + delay, delay)
+        rests = slot.decided_at is not None and not self._is_over(
+            slot, slot.decided_at + delay, delay
+        )
         if rests or slot.beside or (down and not failed and not skipped):
             yield SlotCondition.BUSY
 
     def _update_conditions(self, slot: SlotStatus, task: Task) -> Iterator[SlotCondition]:
-        """When the update replaces an outdated task."""
+        """The conditions that determine when the update replaces an outdated task."""
         if is_running(task):
             yield SlotCondition.OUTDATED
         if slot.beside is not None:
@@ -514,18 +525,18 @@ class SlotEvaluator:
             if stands_in and self._is_due(slot, updater.progress_deadline(self._service, task)):
                 stands_in = False  # no update waits for ever
             yield SlotCondition.STAND_IN if stands_in else SlotCondition.EXPENDABLE
-        elif slot.proof is None:
+        elif slot.attempt is None:
             yield SlotCondition.QUEUED
         elif self._is_due(slot, self.next_start(slot.key, from_end=True)):
             yield SlotCondition.RETRY
 
 
 def is_running(task: Task) -> bool:
-    """Whether a task is up."""
+    """Whether a task's observed state is RUNNING."""
     return task.status.state is TaskState.RUNNING
 
 
 @cache
 def _intern(conditions: frozenset[SlotCondition]) -> frozenset[SlotCondition]:
-    """One object for equal sets: a set is larger than the rest of a status."""
+    """Share one object among equal sets: a set is larger than the rest of a status."""
     return conditions

@@ -15,7 +15,7 @@ from swarmlet.model.networks import (
 from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid, with_safety_margin
 from swarmlet.state.store import StoreView
 
-#: A link has no more addresses than such a subnet; what is wider, a host routes to many places.
+#: The prefix length of the largest local link. A wider subnet is a route to many networks.
 _LINK: Final = 16
 
 
@@ -27,19 +27,19 @@ class _HostSubnet(NamedTuple):
 
 
 def reserved_subnets(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
-    """The subnets of nodes that the cluster keeps clear of when it chooses one for a network.
+    """The nodes' own subnets, which the automatic choice of a network's subnet must avoid.
 
-    Raises FailedPrecondition when that leaves none, and names who is in the way.
+    Raises FailedPrecondition if no subnet is left, and names the node that is in the way.
     """
     if spec.addresses.subnet:
         return ()
     cluster = view.cluster
     pools = (cluster.address_pools if cluster else ()) or DEFAULT_POOLS
     size = cluster.subnet_size if cluster else DEFAULT_SUBNET_SIZE
-    foreign = list(_foreign(view))
+    host_subnets = list(_host_subnets(view))
     networks = [network.subnet for network in view.networks()]
     avoided_subnets = subnets_to_avoid(
-        pools, size, sorted({route.subnet for route in foreign}), networks
+        pools, size, sorted({route.subnet for route in host_subnets}), networks
     )
     if first_free_subnet(pools, size, [*networks, *avoided_subnets, NODE_POOL]):
         return with_safety_margin(pools, size, avoided_subnets, networks)
@@ -47,7 +47,7 @@ def reserved_subnets(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
     advice = "choose a subnet that nobody uses (--subnet, or ipam in a stack file)"
     conflicts = [
         route
-        for route in foreign
+        for route in host_subnets
         if route.subnet in avoided_subnets and find_overlap(route.subnet, [*pools])
     ]
     if not conflicts:
@@ -60,13 +60,15 @@ def reserved_subnets(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
 
 
 def overlap_warnings(view: StoreView, spec: NetworkSpec) -> list[str]:
-    """Warnings of nodes that route the subnet elsewhere that a user chose for a network.
+    """Warnings about nodes whose routes overlap the subnet that a user chose for a network.
 
-    Raises FailedPrecondition for one that would cut a node off from what it has itself. What an
-    older network has, the state machine refuses with that network's name.
+    Raises FailedPrecondition if the subnet would cut a node off from its own link. An overlap with
+    another network is refused by the state machine, which names that network.
     """
     subnet = spec.addresses.subnet
-    hits = [route for route in _foreign(view) if subnet and find_overlap(subnet, [route.subnet])]
+    hits = [
+        route for route in _host_subnets(view) if subnet and find_overlap(subnet, [route.subnet])
+    ]
     for overlap, hostname in hits:
         length = int(overlap.partition("/")[2])
         if length >= min(_LINK, ipaddress.IPv4Network(subnet).prefixlen):
@@ -82,8 +84,8 @@ def overlap_warnings(view: StoreView, spec: NetworkSpec) -> list[str]:
     ]
 
 
-def _foreign(view: StoreView) -> Iterator[_HostSubnet]:
-    """What nodes say of themselves, as far as it makes sense, and the addresses that they have."""
+def _host_subnets(view: StoreView) -> Iterator[_HostSubnet]:
+    """The valid IPv4 subnets that the nodes report, and the nodes' own addresses."""
     for node in sorted(view.nodes(), key=lambda node: node.hostname):
         subnets = node.description.subnets if node.description else ()
         for text in (*subnets, node.status.addr):

@@ -11,15 +11,15 @@ from swarmlet.model.scaling import ScalingPolicy
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import StoreView
 
-#: What clients cause. A task may also use CPU and memory without any.
+#: The metrics that only clients cause. A task may use CPU and memory without any client.
 TRAFFIC_METRICS: Final = frozenset({"connections", "rate"})
 
-#: So many busy tasks are named in a decision to shrink.
+#: The limit of busy tasks that a decision to shrink names.
 MAX_BUSY: Final = 100
 
 
 class MetricReading(NamedTuple):
-    """The ``total`` of a metric over so many ``tasks``.
+    """The ``total`` of a metric over a number of ``tasks``.
 
     ``starting`` tasks take load, but do not count yet. ``error`` says which figures are missing.
     """
@@ -42,7 +42,7 @@ class MetricReading(NamedTuple):
 
 
 class LoadCounter:
-    """Takes the tasks of a service one by one."""
+    """Adds up the load of a service, one task at a time."""
 
     def __init__(
         self, view: StoreView, service: Service, policy: ScalingPolicy, now: Instant
@@ -75,11 +75,11 @@ class LoadCounter:
             self.busy.append(task.id)
 
     def readings(self) -> dict[str, MetricReading]:
-        """By metric."""
+        """The service's reading for each metric that has a target."""
         return {metric: self._reading(metric) for metric in self._targets}
 
     def _reading(self, metric: str) -> MetricReading:
-        """A version without clients does not count, nor a canary's use beyond its share."""
+        """One metric's reading, without a version that has no clients or a canary's excess use."""
         old, new = self._readings[metric, False], self._readings[metric, True]
         share = self._service.release.share if self._service.release else 0
         total = new.total

@@ -1,4 +1,4 @@
-"""Which of the waiting tasks the scheduler looks at next: a bounded number, and none in vain.
+"""The scheduler's queue of pending tasks: it hands out bounded batches that may make progress.
 
 Tasks wait in groups of one service and version. A group for which a decision changes nothing is
 blocked, like an evaluation in Nomad, until it changes or a node that changed may have room for it.
@@ -18,7 +18,7 @@ from swarmlet.model.objects import Task, TaskState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import ChangeSet, StoreView
 
-#: Ranking so many nodes for a group costs as much as placing one task.
+#: Ranking this many nodes for a group costs as much as placing one task.
 _NODES_PER_TASK: Final = 8
 
 #: The pause after a refresh of explanations, for each task's worth of work in it.
@@ -28,19 +28,19 @@ _GroupKey = tuple[str, int]
 
 
 class _Group:
-    """The waiting tasks of one service and version: in order, and by why they wait."""
+    """The pending tasks of one service and version, sorted by priority and grouped by error."""
 
     def __init__(self) -> None:
         self.order: list[scheduler.Priority] = []
         self.by_error: dict[str, dict[str, None]] = {}
-        #: Of a global service: the nodes for which its last decision still holds.
+        #: For a global service: the nodes for which its last decision still holds.
         self.examined_nodes: set[str] = set()
         #: Tasks that the present pass has yet to read, the first one last.
         self.unread: list[str] = []
 
     @property
     def lacks_node(self) -> bool:
-        """Whether only the filters refuse its tasks, and none waits for a volume or an address."""
+        """Whether all its tasks wait only for a suitable node, not for a volume or an address."""
         return all(is_explanation(error) for error in self.by_error if error)
 
     def add(self, task: Task, priority: scheduler.Priority) -> None:
@@ -58,7 +58,7 @@ class _Group:
 
 
 class TaskQueue:
-    """The waiting tasks and the load of the nodes, led along by changes."""
+    """The pending tasks and the load of the nodes, updated with each change of the state."""
 
     def __init__(self) -> None:
         self.nodes = NodeSet()
@@ -66,7 +66,7 @@ class TaskQueue:
         self._groups: dict[_GroupKey, _Group] = {}
         self._changed: set[_GroupKey] = set()
         #: Blocked groups are retried in passes. A pass ends before the next begins, or frequent
-        #: changes would keep the last groups from their turn.
+        #: changes would starve the last groups.
         self._pass: set[_GroupKey] = set()
         self._retry = False
         self._retry_at: Instant | None = None
@@ -80,17 +80,17 @@ class TaskQueue:
 
     @property
     def has_work(self) -> bool:
-        """Whether a decision may change anything before the time that the last one named."""
+        """Whether a decision is useful now, before the wake-up time of the last one."""
         may_refresh = self._stale and self._refresh_pause is None
         may_retry = self._groups and (self._retry or self._changed_nodes)
         return bool(self._changed or self._pass or self._unscreened or may_retry or may_refresh)
 
     def retry(self) -> None:
-        """Look at all groups again: the last decision was not committed."""
+        """Retry all pending tasks, because the last decision was not committed."""
         self._retry = True
 
     def update(self, view: StoreView, change: ChangeSet) -> None:
-        """Follow what an entry touched."""
+        """Update the queue with the changes of a log entry."""
         version = self.nodes.policies.version
         self.nodes.update(view, change)
         self._retry |= bool(change.volumes) or version != self.nodes.policies.version
@@ -116,7 +116,7 @@ class TaskQueue:
         return task.id in self._tasks and bool(self._tasks[task.id][0].nominated_node)
 
     def decide(self, view: StoreView, now: Instant, limit: int) -> Decision:
-        """Place about ``limit`` tasks, or say why they wait.
+        """Place about ``limit`` tasks, or record why they cannot be placed.
 
         ``limit`` must exceed :data:`.scheduler.DETAILED_TASKS`.
         """
@@ -154,7 +154,7 @@ class TaskQueue:
         self._retry, self._pass_nodes, self._changed_nodes = False, self._changed_nodes, set()
 
     def _screen(self, view: StoreView, limit: int) -> None:
-        """Admit to the pass some of the groups that the changed nodes may help."""
+        """Add some blocked groups to the retry pass, if they may fit on the changed nodes."""
         if not self._unscreened:
             return
         policies = self.nodes.policies
@@ -175,7 +175,7 @@ class TaskQueue:
                 self._admit(key)
 
     def _admit(self, key: _GroupKey) -> None:
-        """Put a group into the pass. If its tasks wait for different things, each one is read."""
+        """Add a group to the retry pass; all of its tasks if they wait for different reasons."""
         self._pass.add(key)
         group = self._groups[key]
         if len(group.by_error) > 1 and not group.lacks_node:
@@ -203,7 +203,7 @@ class TaskQueue:
         return -self.nodes.policies.policy(key[0]).priority, self._groups[key].order[0]
 
     def _next_of(self, group: _Group, limit: int) -> list[str]:
-        """The first tasks of a group; and some that are unread, or that give another reason."""
+        """A group's next batch: its first tasks, plus unread ones or ones with other errors."""
         first, _ = self._tasks[group.order[0][-1]]
         if first.node_id:  # a global service: each task has a node and a reason of its own
             group.unread.clear()
@@ -231,7 +231,7 @@ class TaskQueue:
         group.add(task, priority)
         self._tasks[task.id] = (task, priority)
         if old is not None and _is_reworded(old[0], task):
-            self._stale[key] = None  # more of its tasks may need the new words
+            self._stale[key] = None  # more of its tasks may need the new error text
         else:
             self._changed.add(key)
 

@@ -1,13 +1,11 @@
-"""Which tasks are up to date: they are what would be made of their service now.
+"""Decides which tasks are up to date: those equal to what their service would create now.
 
-Compared by value, as in swarmkit: after a change back (a rollback, yesterday's stack file) a task
-that was never replaced is what it should be, and is left alone. A task of which only the placement
-differs (constraints, preferences, platforms) stays as well, where its node meets the new one. So
-does one whose secrets and configs are the same in another order, and one whose spec has other parts
-that say nothing (``Resources: {}``): each client leaves out what it likes. The stock client writes
-``busybox:latest`` where another one said ``busybox``. Each client names the files of a stack in its
-own way. And no client was shown a name server that is no address, as older releases accepted, so
-the next change of its tasks loses it.
+Specs are compared by value, as in swarmkit: after a change back (a rollback, yesterday's stack
+file) a task that was never replaced is left alone. So is a task whose placement alone differs
+(constraints, preferences, platforms), if its node meets the new one. Differences between clients do
+not count: the order of secrets and configs, empty parts (``Resources: {}``), ``busybox:latest`` for
+``busybox``, and the names of a stack's files. Nor does a name server that is not an address: older
+versions stored it but never showed it, so the next change of the spec drops it.
 """
 
 from collections import defaultdict
@@ -25,7 +23,7 @@ from swarmlet.state.store import StoreView
 
 
 class TaskTemplate:
-    """What tasks of a service are made of. All tasks of one version are made of the same."""
+    """Compares tasks with their service's current template, and caches the result by version."""
 
     def __init__(self, view: StoreView, service: Service) -> None:
         self._view = view
@@ -34,7 +32,7 @@ class TaskTemplate:
         self._equivalent: dict[int, bool] = {}
 
     def is_up_to_date(self, task: Task) -> bool:
-        """Whether a task of the service is up to date: of a job, one of its present execution."""
+        """Whether a task is up to date; for a job, whether it is of the current execution."""
         if task.spec_version == self._service.spec_version:
             return True
         if self._service.spec.is_job:
@@ -47,7 +45,7 @@ class TaskTemplate:
         return node is not None and is_eligible(self._service.spec.task_template, node)
 
     def count(self, tasks: Iterable[Task]) -> int:
-        """How many of these tasks are up to date. For most versions one task tells."""
+        """How many of these tasks are up to date. Usually one task of each version is compared."""
         versions: defaultdict[int, list[Task]] = defaultdict(list)
         for task in tasks:
             versions[task.spec_version].append(task)
@@ -76,18 +74,18 @@ class TaskTemplate:
         version = task.spec_version
         if version not in self._equivalent:
             desired = _without_placement(self._service.spec.template)
-            actual = _with_twin_files(self._view, task.spec, self._service.spec.template)
+            actual = _with_equal_files(self._view, task.spec, self._service.spec.template)
             is_same = _without_placement(actual) == desired
             self._equivalent[version] = is_same and self._has_same_endpoint(task)
         return self._equivalent[version]
 
     def _has_same_endpoint(self, task: Task) -> bool:
-        """Whether it has the service's ports, and is in its networks."""
+        """Whether a task has the service's ports, and is in its networks."""
         service = self._service
         return task.ports == service.ports and self._networks(task) == self._networks(service)
 
     def _networks(self, owner: Task | Service) -> set[tuple[str, tuple[str, ...]]]:
-        """Those of published ports are as good as one."""
+        """The networks and aliases of a task or service. All ingress networks count as the same."""
         pairs = (
             (self._view.network(attachment.network_id), attachment)
             for attachment in owner.attachments
@@ -99,15 +97,15 @@ class TaskTemplate:
 
 
 def is_same_version(first: ServiceSpec, second: ServiceSpec) -> bool:
-    """Whether two specs make the same containers, wherever these run and however reached."""
-    one, other = (_without_placement(replace(s.template, networks=())) for s in (first, second))
-    return one == other
+    """Whether two specs create the same containers, ignoring placement, networks and ports."""
+    left, right = (_without_placement(replace(s.template, networks=())) for s in (first, second))
+    return left == right
 
 
-def _with_twin_files(view: StoreView, spec: TaskSpec, desired: TaskSpec) -> TaskSpec:
-    """A spec with the secrets and configs of the desired one where they are twins of its own.
+def _with_equal_files(view: StoreView, spec: TaskSpec, desired: TaskSpec) -> TaskSpec:
+    """The spec with each secret and config replaced by the desired spec's equal one, if any.
 
-    Of one file of a stack, swarmlet makes ``NAME.DIGEST`` and the stock client makes ``NAME``.
+    For one file of a stack, swarmlet creates ``NAME.DIGEST`` and Docker's client creates ``NAME``.
     """
     container, wanted = spec.container, desired.container
     if (container.secrets, container.configs) == (wanted.secrets, wanted.configs):
@@ -128,7 +126,7 @@ def _with_twin_files(view: StoreView, spec: TaskSpec, desired: TaskSpec) -> Task
 
 
 def _content(file: Secret | Config | None) -> tuple[str, bytes, bool] | None:
-    """What twins have in common: the name without a digest, and what containers get."""
+    """The key by which secrets or configs are equal: the name without a digest, and the content."""
     if file is None:
         return None
     name = file.spec.labels.get(VERSION_LABEL, file.spec.name)
@@ -149,7 +147,7 @@ def _endpoint(spec: ServiceSpec) -> object:
 
 
 def _without_placement(spec: TaskSpec) -> object:
-    """What a spec says beside its placement, with its lists in an order that clients do not choose.
+    """A task spec in a normal form for comparison: no placement, no empty parts, sorted lists.
 
     ``docker stack deploy`` names the files of one secret in a new order each time, and
     ``docker service update`` sorts the mounts and others.

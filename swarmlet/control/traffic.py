@@ -1,4 +1,4 @@
-"""What the leader knows of the traffic of services. Times are seconds of a monotonic clock.
+"""The leader's table of the traffic of services. Times are seconds of a monotonic clock.
 
 Nothing here is replicated: each node repeats its report in every new session. A node reports only
 when its figures change, so they are valid for as long as its session lasts.
@@ -17,7 +17,7 @@ from swarmlet.state.store import StoreView
 OLD_RELEASE: Final = "it runs an older release of swarmlet"
 NO_PACKET_LOG: Final = "see clients-not-noticed in its log"
 
-#: Seconds that TCP pauses at most between two tries to connect.
+#: The longest pause in seconds between two of TCP's connection attempts.
 MAX_SYN_PAUSE: Final = 64.0
 
 
@@ -96,7 +96,7 @@ class TrafficTable:
             self.on_waiting(service_id)
 
     def forget(self, node_id: str) -> None:
-        """Drop all that is known of a node."""
+        """Delete a node's traffic report."""
         self.sleep_blockers.pop(node_id, None)
         self._tasks.pop(node_id, None)
         for service_id in self._awaited.pop(node_id, ()):

@@ -1,11 +1,10 @@
 """Rolling updates and rollbacks: how they start, and their progress as read from the tasks.
 
 An update replaces the tasks that are not up to date (:mod:`.task_template`), slot by slot; its own
-tasks carry the service's ``spec_version``. In each slot one of those is the *proof* of the new
-template: the first that came up, ended by itself, or was given up as late. It tells whether the
-slot failed, and when the slot was through, from where the delay and the monitor count. The reaper
-spares it as long as the update runs, so what there is to remember is in the store
-(docs/design/control.md).
+tasks carry the service's ``spec_version``. In each slot one of those is the *deciding attempt*: the
+first that came up, ended by itself, or missed its deadline. It shows whether the slot failed, and
+when the delay and the monitor period start. The reaper keeps it during the update, so all progress
+is in the store (docs/design/control.md).
 """
 
 from collections.abc import Iterable, Sequence
@@ -15,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control import fallback, release, restart
-from swarmlet.control.decision import is_far_ahead
+from swarmlet.control.decision import is_far_ahead, without_rpc_prefix
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
 from swarmlet.control.nodeset import load_without
@@ -42,22 +41,22 @@ from swarmlet.state.store import StoreView
 
 #: Separates Docker's message of an update from what the update waits for.
 _WAITING: Final = "; waiting for "
-#: So many tasks without a place are named when an update ends; the others are counted.
+#: How many unplaced tasks an update's final message names; the others are counted.
 _MAX_NAMES: Final = 3
 
 #: A spec version that no task has.
 _NO_VERSION: Final = -1
-#: Docker's words for a rollback that nobody but a user began.
+#: Docker's message for a rollback that a user requested.
 MANUAL_ROLLBACK: Final = "manually requested rollback"
-#: Docker's words before the reason of an automatic one.
+#: The start of Docker's message for an automatic rollback.
 _ROLLED_BACK: Final = "update rolled back"
 
-#: How an update ends well, and Docker's words for it.
+#: The state and Docker's message of a successful update or rollback.
 _ENDS: Final = {
     UpdateState.UPDATING: (UpdateState.COMPLETED, "update completed"),
     UpdateState.ROLLBACK_STARTED: (UpdateState.ROLLBACK_COMPLETED, "rollback completed"),
 }
-#: How it stops for a user to decide.
+#: The state and Docker's message of a paused update or rollback.
 _PAUSES: Final = {
     UpdateState.UPDATING: (UpdateState.PAUSED, "update paused"),
     UpdateState.ROLLBACK_STARTED: (UpdateState.ROLLBACK_PAUSED, "rollback paused"),
@@ -65,7 +64,7 @@ _PAUSES: Final = {
 
 
 def with_new_spec(service: Service, spec: ServiceSpec, view: StoreView, now: Instant) -> Service:
-    """The service with a new spec. Raises FailedPrecondition if a release cannot take it."""
+    """The service with a new spec. Raises FailedPrecondition if a canary release forbids it."""
     updated = replace(
         service,
         spec=spec,
@@ -80,17 +79,17 @@ def with_new_spec(service: Service, spec: ServiceSpec, view: StoreView, now: Ins
 def _status_of_update(
     service: Service, spec: ServiceSpec, view: StoreView, now: Instant
 ) -> UpdateStatus | None:
-    """Clients must see ``updating`` before the update is answered, and no older end of one.
+    """The update status to store with a new spec, so that clients never see an outdated one.
 
-    A change that replaces no task leaves a running update to its end; any change but fewer replicas
-    goes on with one that was paused. A job is not updated, but carried out anew.
+    A change that replaces no task lets a running update finish. Any change except fewer replicas
+    resumes a paused update. A job has no update status: it runs again.
     """
     if spec.is_job:
         return None
     old = service.spec
     changed = (old.template, old.ports) != (spec.template, spec.ports)
     if is_paused(service) and not changed and (is_asleep(spec) or spec.replicas < old.replicas):
-        return service.update_status  # the failing slot goes; to go on would take one that works
+        return service.update_status  # the failing slot is removed; resuming would stop a good one
     template = TaskTemplate(view, replace(service, spec=spec, spec_version=_NO_VERSION))
     wanted_tasks = view.active_tasks(service.id)
     # What ports the service will have is only known once the change is written.
@@ -106,7 +105,7 @@ def _status_of_update(
 
 
 def previous_spec(service: Service) -> ServiceSpec:
-    """The spec before the present one. Raises FailedPrecondition if there is none."""
+    """The service's previous spec. Raises FailedPrecondition if there is none."""
     if service.previous_spec is None:
         raise FailedPrecondition(f"service {service.spec.name} does not have a previous spec")
     return service.previous_spec
@@ -117,8 +116,8 @@ def with_previous_spec(
 ) -> Service:
     """The service with its previous spec and the current one exchanged.
 
-    A ``spec`` from further back takes that place; its login for pulls is not known, so the present
-    one stays.
+    If ``spec`` is given, that older spec is restored instead. Its registry login is unknown, so the
+    current login stays.
     """
     if spec is None and service.update_status and service.update_status.aborted:
         raise FailedPrecondition(
@@ -136,20 +135,20 @@ def with_previous_spec(
         previous_spec=service.spec,
         registry_auth=service.registry_auth if spec else service.previous_registry_auth,
         previous_registry_auth=service.registry_auth,
-        # A job has no tasks to take back: with its spec all is done.
+        # A job has no tasks to roll back, so its rollback completes at once.
         update_status=final_status(status, now) if service.spec.is_job else status,
     )
 
 
 def is_automatic_rollback(service: Service) -> bool:
-    """Whether a failed update began the rollback: only a manual one keeps the spec that it left."""
+    """Whether a failed update started the rollback. Only a manual one keeps a previous spec."""
     status = service.update_status
     states = {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_COMPLETED}
     return status is not None and status.state in states and service.previous_spec is None
 
 
 def in_progress(service: Service) -> bool:
-    """Whether an update or a rollback of the service is going on."""
+    """Whether an update or a rollback of the service is in progress."""
     return service.update_status is not None and service.update_status.state.in_progress
 
 
@@ -159,17 +158,22 @@ def is_paused(service: Service) -> bool:
 
 
 def final_status(status: UpdateStatus, now: Instant) -> UpdateStatus:
-    """How an update or a rollback that is in progress looks when it has ended well."""
+    """The status of a running update or rollback after it has succeeded."""
     state, message = _ENDS[status.state]
     if status.aborted and status.message.startswith(_ROLLED_BACK):
-        message = status.message.partition(_WAITING)[0]  # it ends too soon for clients to see why
+        message = _without_waiting(status)  # it ends too soon for clients to see the reason
     if warning := release.evidence_warning(status):
         message += f"; {warning}"
     return replace(status, state=state, completed_at=now, message=message, fallback=None)
 
 
+def _without_waiting(status: UpdateStatus) -> str:
+    """An update's message without the task that it waits for, which is stored only as text."""
+    return status.message.partition(_WAITING)[0]
+
+
 def active_policy(service: Service) -> UpdatePolicy:
-    """What the user asks of the present update, or of the rollback."""
+    """The update policy that applies to the service's current update or rollback."""
     status = service.update_status
     if status is not None and status.state in _ROLLBACK_STATES:
         return update_policy(rollback_config(service.spec))
@@ -185,9 +189,9 @@ _ROLLBACK_STATES: Final = frozenset(
 
 
 def progress_deadline(service: Service, task: Task) -> Instant | None:
-    """When there was no news of a task for too long; None while nobody works on it.
+    """The deadline for a starting task's next status report; None if the task is not starting.
 
-    A task that no node has room for is not overdue: the update says what it waits for.
+    A task that no node has room for has no deadline: the update's message says what it waits for.
     """
     if not TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING:
         return None
@@ -196,14 +200,14 @@ def progress_deadline(service: Service, task: Task) -> Instant | None:
 
 
 def missed_deadline(task: Task, now: Instant) -> bool:
-    """Whether an update has given a task up."""
+    """Whether an update has declared a task failed for not starting in time."""
     if task.late_at <= now:
         return task.late_at > 0
     return is_far_ahead(task.late_at, progress_timeout(task.spec) + PROGRESS_GRACE, now)
 
 
 def deciding_attempt(attempts: Sequence[Task], now: Instant) -> Task | None:
-    """The attempt of a slot that shows what the new template is worth; see above."""
+    """The task that decides a slot's update: the first that ran, ended or missed its deadline."""
     if len(attempts) < 2:
         return next(iter(attempts), None)
     history = sorted(attempts, key=lambda task: (task.created_at, task.id))
@@ -212,7 +216,7 @@ def deciding_attempt(attempts: Sequence[Task], now: Instant) -> Task | None:
 
 
 def decided_at(task: Task, now: Instant) -> Instant | None:
-    """When it was decided what an attempt is worth."""
+    """When a task first ran, ended by itself or missed its deadline; None if it has not yet."""
     times = [task.late_at] if missed_deadline(task, now) else []
     if task.running_at or task.status.state is TaskState.RUNNING:
         times.append(task.running_at or task.created_at)
@@ -222,25 +226,25 @@ def decided_at(task: Task, now: Instant) -> Instant | None:
 
 
 def late_reason(task: Task) -> str:
-    """Why a task counts as failed that missed its deadline."""
+    """The failure message for a task that missed its start deadline."""
     return ": ".join(filter(None, ("it did not start in time", task.status.failed_check)))
 
 
 def has_failed(service: Service, task: Task, now: Instant) -> bool:
-    """Whether the proof of a slot counts as a failure of the update."""
+    """Whether a slot's deciding attempt counts as a failure of the update."""
     if missed_deadline(task, now):
         return True
     if not restart.ended_by_itself(task):
         return False
     policy = restart_policy(service.spec.task_template)
     if task.status.state is TaskState.COMPLETE and not restart.should_restart(policy, task):
-        return False  # it was to end like this
+        return False  # the restart policy allows this exit
     ended_at = task.ended_at or task.status.at
     return not task.running_at or ended_at - task.running_at <= active_policy(service).monitor
 
 
 class UpdateStep:
-    """The next status of an update that is in progress."""
+    """Computes the next status of an update that is in progress."""
 
     def __init__(self, service: Service, now: Instant, *, view: StoreView) -> None:
         self.service = service
@@ -249,13 +253,13 @@ class UpdateStep:
         self._view = view
 
     def is_failed(self, failed: int, total: int) -> bool:
-        """Whether the update stops if so many of its slots have failed."""
+        """Whether the update stops when ``failed`` of its ``total`` slots have failed."""
         if not failed or self.policy.failure_action == "continue":
             return False
         return failed / total > self.policy.max_failure_ratio
 
     def check_failures(self, last: Task) -> AnyCommand:
-        """Pause or roll back, after the failure of this task."""
+        """The command that pauses or rolls back the update after the task ``last`` has failed."""
         action = self.policy.failure_action
         reason = f"due to failure or early termination of task {last.id}{self._error_suffix(last)}"
         status = self._status
@@ -266,13 +270,13 @@ class UpdateStep:
             )
             if refusal is None:
                 return rollback
-            detail = refusal.message.rpartition(" desc = ")[2]  # without what clients match
+            detail = without_rpc_prefix(refusal.message)
             reason += f"; it cannot be rolled back: {detail}"
         state, prefix = _PAUSES[status.state]
         return self._status_command(replace(status, state=state, message=f"{prefix} {reason}"))
 
     def check_completion(self, skipped: Iterable[Task], count: int) -> AnyCommand:
-        """End the update. Its message names the first of ``count`` tasks that it passed over."""
+        """The command that completes the update. Its message names some of the skipped tasks."""
         status = final_status(self._status, self._now)
         if count and status.state is UpdateState.COMPLETED:
             message = f"{status.message}; {self._without_place(skipped, count)}"
@@ -280,7 +284,7 @@ class UpdateStep:
         return self._status_command(status)
 
     def _without_place(self, skipped: Iterable[Task], count: int) -> str:
-        """``web.4, web.5 had no place: no suitable node (…)``."""
+        """Describe skipped tasks, as in ``web.4, web.5 had no place: no suitable node (…)``."""
         tasks = list(islice(skipped, _MAX_NAMES))
         names = [self._name(task) for task in tasks]
         if count > _MAX_NAMES:
@@ -292,8 +296,8 @@ class UpdateStep:
         return f"{task.service_name}.{task.slot or (node.hostname if node else task.node_id)}"
 
     def report_waiting(self, task: Task | None) -> AnyCommand | None:
-        """Say in the update's message for which task without a place it waits, if for any."""
-        base_message = self._status.message.partition(_WAITING)[0]
+        """The command that names an unplaced task in the update's message; None if unchanged."""
+        base_message = _without_waiting(self._status)
         if task is not None:
             base_message += f"{_WAITING}task {task.id}: {task.status.err}"
         return (
@@ -313,7 +317,7 @@ class UpdateStep:
         return f": {task.status.reason}" if task.status.reason else ""
 
     def _can_roll_back(self) -> bool:
-        """Whether the previous spec is another template than the one that failed."""
+        """Whether the previous spec has another template or other ports than the failed one."""
         spec, before = self.service.spec, self.service.previous_spec
         return before is not None and (before.template, before.ports) != (
             spec.template,
@@ -326,13 +330,13 @@ class UpdateStep:
 
 
 def abort_release(view: StoreView, service: Service, reason: str) -> PutService:
-    """Roll back a release that has failed in its present step."""
+    """The command that rolls back a canary release whose current step has failed."""
     message = f"{_ROLLED_BACK} in {release.step_name(service)}: {reason}"
     return _rollback_command(view, service, message)
 
 
 def _rollback_command(view: StoreView, service: Service, message: str) -> PutService:
-    """The previous spec in the place of this one, which cannot be returned to."""
+    """The command that restores the previous spec and discards the failed one."""
     assert service.update_status is not None
     began = service.update_status.started_at
     restored = with_previous_spec(service, began, message=message)
@@ -344,7 +348,7 @@ def _rollback_command(view: StoreView, service: Service, message: str) -> PutSer
 def tasks_to_retain(
     view: StoreView, service: Service, tasks: Sequence[Task], now: Instant
 ) -> set[str]:
-    """Tasks of one slot that updates still count with, by identifier."""
+    """The IDs of a slot's tasks that the reaper must keep, because updates depend on them."""
     needed_tasks = [replaced_task(view, tasks)]
     if in_progress(service):
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
@@ -352,7 +356,7 @@ def tasks_to_retain(
     if old_version := service.fallback:
         needed_tasks.append(fallback.last_old_task(old_version, tasks))
         needed_tasks.append(fallback.newest_old_task(old_version, tasks))
-    if service.release:  # the failure of a canary, or the end that the restart policy asks about
+    if service.release:  # keep failed canaries, and the last exit for the restart policy
         ended = [task for task in tasks if restart.ended_by_itself(task)]
         needed_tasks += [task for task in ended if service.is_canary(task)]
         needed_tasks.append(restart.newest_attempt(ended))
@@ -360,16 +364,16 @@ def tasks_to_retain(
 
 
 # --- capacity that an update frees --------------------------------------------------------------
-# Which places an update takes from a service: those that it frees and nobody gets back.
+# An update must not cost a service replicas by freeing room that the new version cannot use.
 #
 # A slot may have no place when an update begins: its node is off, or no node has room. It loses
-# nothing, and the update passes over it. But when the update stops a task whose successor finds no
+# nothing, and the update skips it. But when the update stops a task whose successor finds no
 # place, the new version may fit nowhere: then the update must not go on and stop the others as
 # well.
 
 
 def is_unschedulable(task: Task) -> bool:
-    """Whether the scheduler looked for a node for a task, and found none."""
+    """Whether the scheduler tried to place a task, and found no node."""
     is_pending = task.is_active and task.status.state <= TaskState.PENDING
     return is_pending and bool(task.status.err) and not task.nominated_node
 
@@ -377,8 +381,8 @@ def is_unschedulable(task: Task) -> bool:
 def replaced_task(view: StoreView, attempts: Iterable[Task]) -> Task | None:
     """The task of a slot that an update stopped, or is about to, while no later one has run.
 
-    Its place is its successor's. None if nothing ran in the slot, or if what ran there is gone for
-    another reason: it ended by itself, or its node was lost or emptied.
+    Its room is reserved for its successor. None if nothing ran in the slot, or if that task is gone
+    for another reason: it ended by itself, or its node was lost or drained.
     """
     history = sorted(
         (task for task in attempts if task.desired < TaskState.REMOVE),
@@ -398,10 +402,10 @@ def replaced_task(view: StoreView, attempts: Iterable[Task]) -> Task | None:
 
 
 def scheduling_priority(view: StoreView, task: Task) -> tuple[bool, int]:
-    """Who is placed first, the lower the sooner: who replaces what an update stops, the last first.
+    """The sort key for placing a task: successors of tasks that an update stopped come first.
 
-    So the room that a task frees is its successor's, not that of others who wait for any. A
-    canary is an extra task, and comes last.
+    So the room that a task frees goes to its successor, not to other pending tasks. The successor
+    of the latest stop leads. A canary is an extra task, and comes last.
     """
     service = view.service(task.service_id)
     if service is not None and service.is_canary(task):
@@ -412,7 +416,7 @@ def scheduling_priority(view: StoreView, task: Task) -> tuple[bool, int]:
 
 
 def was_already_unschedulable(view: StoreView, task: Task) -> bool | None:
-    """Whether a task has no place, and the present update is not the reason.
+    """Whether a task is unschedulable for another reason than the current update.
 
     After an earlier update others may have taken the room. Then the answer is None: it depends on
     whether this version fits at all (:func:`fits_instead`).
@@ -432,6 +436,6 @@ def was_already_unschedulable(view: StoreView, task: Task) -> bool | None:
 
 
 def fits_instead(view: StoreView, task: Task, other: Task) -> bool:
-    """Whether a task would fit on the node of another one, once that is gone."""
+    """Whether ``task`` would fit on the node of ``other`` after ``other`` has ended."""
     load = load_without(view, other)
     return load is not None and TaskRequirements.from_task(task).failed_filter(load) is None

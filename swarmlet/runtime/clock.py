@@ -1,11 +1,11 @@
-"""Time and randomness as arguments: what decision code is handed instead of reading them itself."""
+"""Clocks and random number generators, which decision code receives as arguments."""
 
 import datetime as dt
 import random
 from collections.abc import Callable
 from typing import NewType, Protocol
 
-#: Wall-clock time in nanoseconds since the Unix epoch, UTC. What objects carry and the API shows.
+#: Wall-clock time in nanoseconds since the Unix epoch, UTC, as stored in objects.
 Instant = NewType("Instant", int)
 
 #: A length of time in nanoseconds (the unit of Docker's API).
@@ -21,7 +21,7 @@ JUMP = SECOND
 
 
 class WallClock(Protocol):
-    """Says what time it is."""
+    """A function that returns the current wall-clock time."""
 
     def __call__(self) -> Instant:
         """Nanoseconds since the epoch."""
@@ -41,7 +41,7 @@ class Rng(Protocol):
 
 
 def wall_clock() -> Instant:
-    """Return the real time: the one place that reads it."""
+    """Return the system's wall-clock time. No other code reads it."""
     now = dt.datetime.now(dt.UTC)
     epoch = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
     delta = now - epoch
@@ -50,7 +50,7 @@ def wall_clock() -> Instant:
 
 
 class SteadyClock:
-    """A wall clock that notices its jumps. ``steady_since`` is its time after the last one.
+    """A wall clock that detects its jumps. ``steady_since`` is its time after the last one.
 
     Times from then on can be subtracted from each other, and give the time that has really passed.
     """
@@ -62,7 +62,7 @@ class SteadyClock:
         self._steady_from = monotonic()
 
     def __call__(self) -> Instant:
-        """See :class:`WallClock`."""
+        """Return the current time, and move ``steady_since`` there if the clock has jumped."""
         now, seconds = self._now(), self._monotonic()
         expected = self.steady_since + int((seconds - self._steady_from) * SECOND)
         if abs(now - expected) > JUMP:
@@ -71,7 +71,7 @@ class SteadyClock:
 
 
 def format_time(instant: int) -> str:
-    """A time in a message."""
+    """Format a time for a message, in UTC and to the second."""
     return f"{dt.datetime.fromtimestamp(instant // SECOND, dt.UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 

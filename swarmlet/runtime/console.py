@@ -1,4 +1,4 @@
-"""The one place through which commands print, so that no text from elsewhere steers a terminal.
+"""All output of commands, escaped so that untrusted text cannot control a terminal.
 
 Control characters are spelled out unless the text is a :class:`TrustedText`. Whatever is derived
 from such a text is a plain ``str`` again: a mistake shows an escape sequence, it never obeys one.
@@ -13,12 +13,12 @@ import click
 
 from swarmlet.runtime.plain_text import escape_controls, one_line
 
-#: What may stay in the lines of a container: colours and tabs.
+#: The control sequences that a container's log lines may keep: colours and tabs.
 _COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m|\t)")
 
 
 class TrustedText(str):
-    """Text whose control characters are all meant: swarmlet's own, or typed by its user."""
+    """Text whose control characters are intended: swarmlet's own, or typed by its user."""
 
     __slots__ = ()
 
@@ -31,7 +31,7 @@ def join(*parts: str) -> TrustedText:
 
 
 def style(text: str, colour: str, *, bold: bool | None = None) -> TrustedText:
-    """A text in a colour."""
+    """Escape a text's control characters, and colour it."""
     return TrustedText(click.style(join(text), fg=colour, bold=bold))
 
 
@@ -56,7 +56,7 @@ def write_lines(lines: Iterable[bytes], *, err: bool = False) -> None:
 
 
 def sanitize_line(line: bytes) -> bytes:
-    """A line for a terminal: coloured perhaps, but no more than a line."""
+    """Make a log line safe for a terminal: keep colours and tabs, blank other controls."""
     parts = _COLOUR.split(line.decode(errors="replace").rstrip("\r\n"))
     text = "".join(part if i % 2 else one_line(part) for i, part in enumerate(parts))
     return (f"{text}\x1b[0m\n" if "\x1b" in text else f"{text}\n").encode()
@@ -70,7 +70,7 @@ def write_raw(data: bytes, *, err: bool = False) -> None:
 
 
 def confirm(question: str) -> bool:
-    """Ask for a yes; the default is no."""
+    """Ask the user a yes-or-no question; the default is no."""
     return click.confirm(one_line(question), err=True, default=False)
 
 

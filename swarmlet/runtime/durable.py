@@ -1,7 +1,7 @@
-"""Files that are replaced whole: after a crash the old one or the new one is there, never a half.
+"""Atomic file replacement: after a crash, either the old or the new file is there, complete.
 
-All calls block until the disk has it; inside trio they belong in a thread, unless the caller must
-not go on without.
+All calls block until the data is on disk. Inside trio they belong in a thread, unless nothing else
+may run before the write is done.
 """
 
 import errno
@@ -13,18 +13,18 @@ from typing import Final
 
 from swarmlet.errors import DiskFailed
 
-#: What a replacement is called until it is complete. Only a crash leaves one behind.
+#: The suffix of a new file until it is complete. Only a crash leaves such a file behind.
 TEMPORARY: Final = ".tmp"
 
-#: Seconds until a disk is tried again that refused what can wait: it may have room by then.
+#: Seconds before a failed write that can wait is retried: the disk may have room by then.
 TRY_AGAIN: Final = 10.0
 
-#: Keys, credentials and what seals them: nobody else may even read them.
+#: The file mode for keys and credentials: no other user may read them.
 OWNER_ONLY: Final = 0o600
 
 
 def replace_file(path: Path, data: bytes, *, mode: int = OWNER_ONLY) -> None:
-    """Write aside, sync, rename, sync the directory. Raises OSError."""
+    """Replace a file atomically and durably, through a temporary file. Raises OSError."""
     temporary = path.parent / (path.name + TEMPORARY)
     # A leftover is removed, not reused: its mode may be another.
     temporary.unlink(missing_ok=True)
@@ -37,21 +37,21 @@ def replace_file(path: Path, data: bytes, *, mode: int = OWNER_ONLY) -> None:
             os.fsync(file.fileno())
         temporary.rename(path)
     except BaseException:
-        with suppress(OSError):  # what went wrong is told, and this may go wrong in the same way
+        with suppress(OSError):  # raise the original error; this may fail for the same reason
             temporary.unlink()
         raise
     sync_directory(path.parent)
 
 
 def save_file(path: Path, data: bytes) -> None:
-    """As :func:`replace_file`; a disk that does not take it is a DiskFailed that names the file."""
+    """Replace a file atomically and durably. Raises DiskFailed, which names the file."""
     with write_errors(path):
         replace_file(path, data)
 
 
 @contextmanager
 def write_errors(path: Path) -> Iterator[None]:
-    """Turn what the disk raises into a DiskFailed that names a file or folder."""
+    """Turn an OSError in the block into a DiskFailed that names a file or folder."""
     try:
         yield
     except OSError as exc:
@@ -61,13 +61,13 @@ def write_errors(path: Path) -> Iterator[None]:
 
 
 def save_private_file(path: Path, data: bytes) -> None:
-    """As :func:`save_file`, in a directory of our own that is made when it is first needed."""
+    """Replace a file atomically, creating its private directory if needed. Raises DiskFailed."""
     make_directory(path.parent)
     save_file(path, data)
 
 
 def make_directory(path: Path) -> None:
-    """Make a directory of our own unless it is there. Raises DiskFailed."""
+    """Create a directory that only its owner can access, unless it exists. Raises DiskFailed."""
     try:
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as exc:
@@ -78,9 +78,9 @@ def make_directory(path: Path) -> None:
 
 @contextmanager
 def read_errors(path: Path) -> Iterator[None]:
-    """Tell a disk that fails (a DiskFailed) from a file that is missing or holds something else.
+    """Turn I/O and permission errors of a read into DiskFailed; let other errors pass.
 
-    The former is no reason to restore the file, or to give the node up: the disk may come back.
+    A failing disk is no reason to restore the file or to give up the node: the disk may recover.
     """
     try:
         yield
@@ -92,8 +92,7 @@ def read_errors(path: Path) -> Iterator[None]:
 
 _NOT_ALLOWED: Final = frozenset({errno.EACCES, errno.EPERM})
 
-#: What the kernel says of a disk that does not answer, or whose file system makes no sense; and of
-#: files that are another user's.
+#: The errors of a failing disk, a corrupt file system, and files of another user.
 _FAILING: Final = frozenset({errno.EIO, errno.EUCLEAN}) | _NOT_ALLOWED
 
 
@@ -120,7 +119,7 @@ def disk_advice(exc: OSError) -> str:
 
 
 def sync_directory(path: Path) -> None:
-    """Make durable which files there are. Raises OSError."""
+    """Sync a directory, so that its created and removed files survive a crash. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)

@@ -119,7 +119,7 @@ def run_paced(function: Callable[[], T]) -> T:
 
 
 class RoundGate:
-    """Spreads a burst over several rounds of the loop: many tasks woke, each for a short step.
+    """Spreads a burst of short steps by many woken tasks over several rounds of the loop.
 
     Tasks pass without a checkpoint until the round is long. Then they queue, and ``width`` of them
     go on in each further round.
@@ -129,7 +129,7 @@ class RoundGate:
         self._queue = trio.Semaphore(width)
 
     async def wait(self) -> None:
-        """Return when the caller may take its step."""
+        """Return at once if this round of the loop is short; otherwise queue for a later one."""
         timer = _round_timer.get(None)
         if timer is None:
             _round_timer.set(timer := _RoundTimer())
@@ -164,7 +164,7 @@ class StepAlarm(trio.abc.Instrument):
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Let it fire inside the block."""
+        """Enable the alarm inside the block."""
         trio.lowlevel.add_instrument(self)
         try:
             yield
@@ -173,7 +173,7 @@ class StepAlarm(trio.abc.Instrument):
                 trio.lowlevel.remove_instrument(self)
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """See trio.abc.Instrument."""
+        """Fire the alarm if its deadline has passed."""
         if (now := self._now()) >= self.deadline:
             self.deadline = self._fire(now)
 

@@ -20,7 +20,7 @@ _PACKAGES: Final = {
     "setsid": ("util-linux", "util-linux"),
     "unshare": ("util-linux", "util-linux"),
     "wg": ("wireguard-tools", "wireguard-tools"),
-    "wireguard-go": ("wireguard-go", "kernel-modules"),  # the kernel's own is what they have
+    "wireguard-go": ("wireguard-go", "kernel-modules"),  # Rocky and Alma have only the module
 }
 
 

@@ -3,8 +3,9 @@
 import re
 from typing import Final
 
-#: What a terminal obeys: C0 controls except tab and newline, DEL, C1 controls, line and paragraph
-#: separators, and bidirectional controls. Lone surrogates could be encoded as any byte.
+#: The characters that control a terminal: C0 controls except tab and newline, DEL, C1 controls,
+#: line and paragraph separators, and bidirectional controls. Lone surrogates could be encoded as
+#: any byte.
 _CONTROL: Final = (
     r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 )

@@ -1,4 +1,4 @@
-"""Periodic checks that share timers and wake-ups, which cost an idle daemon more than they do."""
+"""Periodic checks that share one timer, since wake-ups cost an idle daemon more than the checks."""
 
 import math
 from collections.abc import Callable
@@ -15,7 +15,7 @@ _COARSE_FROM: Final = 5.0
 
 
 def coarse_deadline(delay: float) -> float:
-    """The time after a delay. A long one ends on the whole second before, as other timers do."""
+    """The deadline after a delay. A long one is rounded down to a second, to share a wake-up."""
     deadline = trio.current_time() + delay
     return deadline // 1 if delay >= _COARSE_FROM else deadline
 

@@ -11,7 +11,7 @@ FILE: Final = Path("/etc/systemd/system/swarmletd.service")
 
 
 def is_installed() -> bool:
-    """Whether this machine has it."""
+    """Whether swarmletd's systemd unit is installed on this machine."""
     return FILE.exists()
 
 
@@ -23,17 +23,17 @@ def program_path() -> Path:
 
 
 def start_command() -> str:
-    """How the daemon of this machine is started."""
+    """Advice on how to start this machine's daemon, for an error message."""
     if is_installed():
         return "start it (sudo systemctl start swarmletd)"
     return f"set up its service (sudo {program_path()} install)"
 
 
 def restart_command(*, installed: bool) -> str:
-    """How the daemon is restarted on a machine with a unit, or without one."""
+    """Advice on how to restart the daemon, with or without a systemd unit."""
     return "run sudo systemctl restart swarmletd" if installed else "restart swarmletd"
 
 
 def log_command(*, installed: bool) -> str:
-    """What the daemon has said on such a machine."""
+    """Where to read the daemon's log, with or without a systemd unit."""
     return "journalctl -u swarmletd" if installed else "the output of swarmletd"

@@ -1,1 +1,1 @@
-"""What the API reads and writes: bodies, filters, shapes of objects, versions. Pure."""
+"""Request bodies, filters, JSON forms of objects, and versions of the Engine API. Pure."""

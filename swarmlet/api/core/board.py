@@ -1,6 +1,6 @@
 """The rows and events of a dashboard, and which of them it has not received yet.
 
-Cost grows with the change: rows are made of objects that changed, or of which others say something.
+Cost grows with the change: rows are built only for objects that changed or depend on such ones.
 Rows are produced in steps (see :mod:`swarmlet.api.streaming`), and only a hash of each is kept.
 """
 
@@ -12,8 +12,9 @@ from typing import Final
 import msgspec
 
 from swarmlet.api.backend import ManagerHealth
-from swarmlet.api.core.filters import template_of
+from swarmlet.api.core.filters import mode_of, template_of
 from swarmlet.control import lost_nodes
+from swarmlet.control.decision import short_reason
 from swarmlet.control.health import ServiceHealth, evaluate_health, total_completions
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.task_template import TaskTemplate
@@ -34,7 +35,7 @@ from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Network, Node, Service, Task, TaskState, UpdateState
 from swarmlet.model.scaling import is_asleep
-from swarmlet.model.specs import PortConfig, Resources, Role, ServiceSpec
+from swarmlet.model.specs import PortConfig, Resources, Role
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import ChangeSet, StoreView, task_batches
@@ -46,9 +47,9 @@ RowStream = Iterator[msgspec.Raw | None]
 
 
 class BoardDelta(msgspec.Struct, frozen=True):
-    """What changed, by table. ``gone`` and ``troubled`` fill up while ``rows`` are consumed.
+    """A dashboard's changed rows by table. The other fields fill up as ``rows`` are consumed.
 
-    ``troubled`` are tasks that failed, or have begun to wait for a reason.
+    ``troubled`` are tasks that failed, or have begun to wait with an error.
     """
 
     rows: dict[str, RowStream] = {}
@@ -57,7 +58,7 @@ class BoardDelta(msgspec.Struct, frozen=True):
 
 
 class BoardTables:
-    """All that one dashboard was told."""
+    """Tracks the rows that one dashboard has received, so that only changes are sent."""
 
     def __init__(self) -> None:
         self._hashes: dict[str, dict[str, int]] = {
@@ -71,7 +72,7 @@ class BoardTables:
     def apply_change(
         self, view: StoreView, change: ChangeSet, health: Mapping[str, ManagerHealth]
     ) -> BoardDelta:
-        """Take over a change. ``health`` is that of all managers: no change tells of it."""
+        """The rows to send for a change. ``health`` of all managers is not part of any change."""
         delta = BoardDelta()
         tables = {
             "nodes": _nodes(view, change, health),
@@ -86,7 +87,7 @@ class BoardTables:
     def _changed_rows(
         self, table: str, rows: Iterable[BoardRow | str | None], removed: dict[str, list[str]]
     ) -> RowStream:
-        """Compare rows with those that were sent. A bare identifier is of a deleted object."""
+        """Yield the rows that differ from those sent. A bare ID stands for a deleted object."""
         hashes = self._hashes[table]
         for row in rows:
             if isinstance(row, BoardRow):
@@ -114,7 +115,7 @@ class BoardTables:
             row = task_row(lost_nodes.displayed_task(view, task), template(task.service_id))
             if row.error:
                 self._errors[ident] = row.state
-                # Other words in the same state are no news: nodes come and go while a task waits.
+                # A new error in the same state is no event: nodes come and go while a task waits.
                 if row.state != before:
                     problem_tasks.append(task)
             yield row
@@ -142,7 +143,7 @@ def _nodes(
 
 
 def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | None]:
-    """Those that changed, and those whose tasks did: a row says how many of them run."""
+    """The rows of changed services, and of services whose tasks changed: rows count tasks."""
     dirty = change.services | {task.service_id for task in change.tasks.values()}
     for group in filter(None, map(view.volumes.get, change.volumes)):
         dirty.update(service_id for service_id, _ in group.owners)
@@ -158,7 +159,7 @@ def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | N
 
 
 def _networks(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str]:
-    """Networks that changed, or in which addresses may have been taken or given back."""
+    """The rows of networks that changed, or in which addresses may have been taken or freed."""
     if change.services or change.containers:
         dirty = {network.id for network in view.networks()}
     else:
@@ -177,7 +178,7 @@ def _networks(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str]:
 
 
 def node_row(node: Node, health: ManagerHealth | None) -> NodeRow:
-    """A node; ``health`` is that of a manager, if Raft has it."""
+    """The dashboard row of a node. ``health`` is given for a manager that is in Raft."""
     description = node.description
     resources = description.resources if description else Resources()
     return NodeRow(
@@ -201,13 +202,13 @@ def node_row(node: Node, health: ManagerHealth | None) -> NodeRow:
 def service_row(
     service: Service, health: ServiceHealth, notes: tuple[tuple[str, str], ...] = ()
 ) -> ServiceRow:
-    """A service."""
+    """The dashboard row of a service."""
     spec, before, update = service.spec, service.previous_spec, service.update_status
     counts, reason = health.counts, health.main_reason
     return ServiceRow(
         id=service.id,
         name=spec.name,
-        mode=_mode(spec),
+        mode=mode_of(service),
         wanted=total_completions(service, counts) if spec.is_job else counts.wanted,
         health=HealthSummary(
             converged=health.converged,
@@ -234,13 +235,8 @@ def service_row(
     )
 
 
-def _mode(spec: ServiceSpec) -> str:
-    kind = "global" if spec.is_global else "replicated"
-    return f"{kind}-job" if spec.is_job else kind
-
-
 def short_image(name: str) -> str:
-    """An image as people call it: without its digest."""
+    """An image's name without its digest."""
     return name.partition("@sha256:")[0]
 
 
@@ -249,13 +245,13 @@ def _short_digest(name: str) -> str:
 
 
 def _port(port: PortConfig) -> str:
-    """``*:8080->80/tcp``, and ``host`` behind it where only nodes with a task have it."""
+    """A published port as in ``*:8080->80/tcp``, followed by ``host`` in host mode."""
     text = f"*:{port.published_port or ''}->{port.target_port}/{port.protocol or 'tcp'}"
     return f"{text} host" if port.publish_mode == "host" else text
 
 
 def task_row(task: Task, template: TaskTemplate | None) -> TaskRow:
-    """A task; ``template`` is that of its service, None if that was removed."""
+    """The dashboard row of a task. ``template`` is its service's, or None if that was removed."""
     limits = task.spec.limits
     return TaskRow(
         id=task.id,
@@ -276,14 +272,14 @@ def task_row(task: Task, template: TaskTemplate | None) -> TaskRow:
 
 
 def _since(task: Task) -> Instant:
-    """When it reached its state: of the two that last, when managers heard of it."""
+    """When a task reached its state; by the managers' clock if it runs or has ended."""
     state = task.status.state
     timestamp = task.running_at if state is TaskState.RUNNING else task.ended_at
     return timestamp or task.status.at
 
 
 def network_row(network: Network, view: StoreView) -> NetworkRow:
-    """A network."""
+    """The dashboard row of a network."""
     return NetworkRow(
         id=network.id,
         name=network.spec.name,
@@ -298,7 +294,7 @@ def network_row(network: Network, view: StoreView) -> NetworkRow:
 
 # --- events -------------------------------------------------------------------------------------
 
-#: States that want somebody's attention.
+#: The states of nodes and updates that are shown as problems.
 _PROBLEM_STATES: Final = frozenset(
     {"down", "disconnected", UpdateState.PAUSED, UpdateState.ROLLBACK_STARTED}
     | {UpdateState.ROLLBACK_PAUSED}
@@ -308,9 +304,9 @@ _DONE: Final = {"create": "created", "remove": "removed"}
 
 
 def describe_event(event: ClusterEvent, view: StoreView) -> BoardEvent:
-    """What happened to a node, a service, a network, a secret or a config.
+    """A cluster event of a node, service, network, secret or config as a dashboard line.
 
-    A node that had just joined had no name yet; by now it has.
+    A node's join event has no name, so the node's current name is used.
     """
     attributes = event.attributes
     node = view.node(event.id)
@@ -324,7 +320,7 @@ def describe_event(event: ClusterEvent, view: StoreView) -> BoardEvent:
 
 
 def _changes(attributes: Mapping[str, str]) -> Iterator[str]:
-    """Those that :mod:`swarmlet.state.events` tells, each in its words."""
+    """Describe each change that an event's attributes record (:mod:`swarmlet.state.events`)."""
     if state := attributes.get("state.new"):
         yield state
     if availability := attributes.get("availability.new"):
@@ -349,20 +345,20 @@ def _image_change(old: str, new: str) -> str:
 
 
 def _updates(state: str) -> str:
-    """``update paused``, ``rollback completed``; what is under way has only begun."""
+    """An update's state as text, such as ``update started`` or ``rollback completed``."""
     if state == UpdateState.UPDATING:
         return "update started"
     return state.replace("_", " ") if state.startswith("rollback") else f"update {state}"
 
 
 def describe_task(task: Task, view: StoreView) -> BoardEvent:
-    """Why a task ended or waits, or what its health check says."""
+    """The dashboard event for a task that ended, waits, or fails its health check."""
     node = view.node(task.node_id)
     slot = task.number or (node.hostname if node else task.node_id)
     return BoardEvent(
         at=task.ended_at or (task.updated_at if task.status.failed_check else task.status.at),
         kind="task",
         name=task_label(f"{task.service_name}.{slot}", task.id),
-        text=f"{task.status.state.api_name}: {task.status.reason.removeprefix('task: ')}",
+        text=f"{task.status.state.api_name}: {short_reason(task)}",
         bad=True,
     )

@@ -1,8 +1,8 @@
 """Request bodies: JSON as Go's decoder reads it, into typed structs.
 
-Unknown fields are ignored, ``null`` means absent, field names match without regard to case (the
-exact spelling wins), and so do words of which there are a few, as in Swarm. Wrong types are refused
-with the path of the value.
+Unknown fields are ignored, and ``null`` means absent. Field names match without regard to case (the
+exact spelling wins), and so do enum values, as in Swarm. Wrong types are refused with the path of
+the value.
 """
 
 import functools
@@ -24,10 +24,10 @@ Json = Any  # what JSON decodes to, before it has a type
 #: Levels of nesting: the deepest spec has nine.
 _DEPTH: Final = 32
 
-#: A word that Swarm takes every other one for: stack files say ``mode: overlay`` of a port.
+#: The value that Swarm uses for any unknown one: stack files have ports with ``mode: overlay``.
 _FALLBACKS: Final = {"PublishMode": "ingress"}
 
-#: What every client can read: many a field has a sign in some of them.
+#: The range of integers that every client can read: many fields are signed in some of them.
 _SMALLEST: Final = -(2**63)
 _LARGEST: Final = 2**63 - 1
 
@@ -35,12 +35,12 @@ _MAX_WARNINGS: Final = 10
 
 
 def decode_body(data: bytes, kind: type[T]) -> T:
-    """Decode a body. Raises InvalidInput."""
+    """Decode a JSON request body into a struct. Raises InvalidInput."""
     return convert(parse(data), kind)
 
 
 def parse(data: bytes) -> Json:
-    """A body as it came. Raises InvalidInput."""
+    """Parse a JSON request body into plain Python values. Raises InvalidInput."""
     if not data.strip():
         raise InvalidInput("invalid JSON: got EOF while reading request body")
     try:
@@ -52,7 +52,7 @@ def parse(data: bytes) -> Json:
 
 
 def convert(raw: Json, kind: type[T]) -> T:
-    """A parsed body as a struct. Raises InvalidInput."""
+    """Convert a parsed request body into a struct. Raises InvalidInput."""
     try:
         shape = _type_of(kind)  # type: ignore[arg-type]  # mypy doubts that classes are hashable
         return msgspec.convert(_normalize(raw, shape, 0), kind)
@@ -61,7 +61,7 @@ def convert(raw: Json, kind: type[T]) -> T:
 
 
 def ignored_values(raw: Json, kind: type) -> list[str]:
-    """Warnings of the values that :func:`convert` passed over in a body that it accepted."""
+    """Warnings about the unknown fields and values that :func:`convert` ignored in a body."""
     return list(islice(_ignored_fields(raw, _type_of(kind), ""), _MAX_WARNINGS))
 
 
@@ -175,7 +175,7 @@ def _literal_values(kind: inspect.Type) -> tuple[object, ...]:
 
 
 def _normalize_literal(text: str, kind: inspect.Type) -> str:
-    """``text``, or the one of a few words that it is in other letters."""
+    """``text`` in lower case if that makes it a valid enum value; otherwise unchanged."""
     literals = _literal_values(kind)
     return text.lower() if text not in literals and text.lower() in literals else text
 
@@ -190,7 +190,7 @@ def _are_texts(values: Iterable[Json]) -> bool:
 
 
 def _text(text: str) -> str:
-    """``text``, if it can be sent on: JSON's escapes can spell halves of characters."""
+    """Return ``text`` if it is valid Unicode. JSON's escapes can spell lone surrogates."""
     try:
         text.encode()
     except UnicodeEncodeError as exc:

@@ -32,14 +32,14 @@ OBJECT_FILTERS: Final = frozenset({"id", "label", "name", "names"})
 
 _MODES: Final = frozenset({"replicated", "global", "replicated-job", "global-job"})
 
-#: Words of ``desired-state``, as the engine accepts them.
+#: The values of the ``desired-state`` filter, as the engine accepts them.
 _DESIRED: Final = {state.api_name: state for state in TaskState}
 
 
 def parse_filters(text: str, allowed: frozenset[str] | None = None) -> Filters:
     """Read ``{"name": {"a": true}}`` (Go clients) or ``{"name": ["a"]}`` (all others).
 
-    ``allowed`` None: any name will do.
+    ``allowed`` are the valid filter names; None accepts any.
     """
     if not text:
         return {}
@@ -62,7 +62,7 @@ def _values(name: str, raw_values: object) -> tuple[str, ...]:
 
 
 def _matches_prefix(criteria: Filters, key: str, *actual: str) -> bool:
-    """Whether the filter is absent, or one of its values begins one of the actual ones."""
+    """Whether the filter is absent, or one of its values is a prefix of an actual value."""
     values = criteria.get(key)
     return not values or any(a.startswith(value) for a in actual for value in values)
 
@@ -84,7 +84,7 @@ def _has_label(labels: Mapping[str, str], term: str) -> bool:
 
 
 def _enum_values(criteria: Filters, key: str, allowed: Iterable[str]) -> tuple[str, ...]:
-    """The values of a filter that knows some words only, in any case."""
+    """The lower-cased values of a filter. Raises InvalidInput for one that is not allowed."""
     values = tuple(value.lower() for value in criteria.get(key, ()) if value)
     for value in values:
         if value not in allowed:
@@ -93,7 +93,7 @@ def _enum_values(criteria: Filters, key: str, allowed: Iterable[str]) -> tuple[s
 
 
 def filter_nodes(view: StoreView, criteria: Filters) -> list[Node]:
-    """The nodes that match."""
+    """The nodes that match the filters of a list request."""
     roles = _enum_values(criteria, "role", [role.value for role in Role])
     memberships = _enum_values(criteria, "membership", ["accepted", "pending"])
     if memberships and "accepted" not in memberships:
@@ -112,13 +112,13 @@ def filter_nodes(view: StoreView, criteria: Filters) -> list[Node]:
 
 
 def mode_of(service: Service) -> str:
-    """The word for a service's mode."""
+    """A service's mode as Docker spells it, such as ``global-job``."""
     kind = "global" if service.spec.is_global else "replicated"
     return f"{kind}-job" if service.spec.is_job else kind
 
 
 def filter_services(view: StoreView, criteria: Filters) -> list[Service]:
-    """The services that match."""
+    """The services that match the filters of a list request."""
     if not criteria:  # as in most lists
         return list(view.services())
     modes = _enum_values(criteria, "mode", _MODES)
@@ -136,9 +136,9 @@ def filter_services(view: StoreView, criteria: Filters) -> list[Service]:
 
 
 def filter_tasks(view: StoreView, criteria: Filters) -> Iterator[Task | None]:
-    """The tasks that match, by identifier and in steps (see :mod:`swarmlet.api.streaming`).
+    """Yield the tasks that match the filters, sorted by ID, and None between short steps.
 
-    ``service`` and ``node`` hold identifiers here (see lookup).
+    The filters ``service`` and ``node`` must hold IDs here, not names.
     """
     desired = {_DESIRED[word] for word in _enum_values(criteria, "desired-state", _DESIRED)}
     runtimes = criteria.get("runtime", ())
@@ -163,7 +163,7 @@ def filter_tasks(view: StoreView, criteria: Filters) -> Iterator[Task | None]:
 
 
 def _candidates(view: StoreView, criteria: Filters) -> Iterable[Task]:
-    """Tasks to look at: clients ask for those of one service five times a second."""
+    """The tasks to filter, from an index if possible: clients poll a service's tasks often."""
     for name, index in (("service", view.tasks_of_service), ("node", view.tasks_on_node)):
         if criteria.get(name):
             return chain.from_iterable(map(index, set(criteria[name])))
@@ -171,7 +171,7 @@ def _candidates(view: StoreView, criteria: Filters) -> Iterable[Task]:
 
 
 def template_of(view: StoreView, service_id: str) -> TaskTemplate | None:
-    """What the tasks of a service are compared with; None if the service was removed."""
+    """The template that a service's tasks are compared with; None if the service was removed."""
     service = view.service(service_id)
     return TaskTemplate(view, service) if service else None
 
@@ -179,7 +179,7 @@ def template_of(view: StoreView, service_id: str) -> TaskTemplate | None:
 def _fits_service(
     view: StoreView, criteria: Filters, task: Task, templates: Callable[[str], TaskTemplate | None]
 ) -> bool:
-    """Filters that look at the task's service: its labels, and whether the task is current.
+    """Whether a task passes the filters on its service's labels and on being up to date.
 
     Clients wait for the tasks of a removed stack by its label.
     """
@@ -199,7 +199,7 @@ def _fits_service(
 
 
 def _last_labels(view: StoreView, task: Task) -> Mapping[str, str]:
-    """Those of its removed service; where nobody kept them, its own, which name the stack too."""
+    """The saved labels of a task's removed service, or else its own, which name the stack too."""
     saved_labels = view.removed_labels(task.service_id)
     return task.spec.container.labels if saved_labels is None else saved_labels
 
@@ -212,7 +212,7 @@ def _normalize_bool(flag: str) -> str:
 
 
 def matches_file(obj: Secret | Config, criteria: Filters) -> bool:
-    """Whether a secret or a config matches: any of what names it, and all of the labels."""
+    """Whether a secret or config matches any of the ID and name filters, and all label filters."""
     matchers = (
         ("id", obj.id.startswith),
         ("name", obj.spec.name.startswith),
@@ -225,14 +225,14 @@ def matches_file(obj: Secret | Config, criteria: Filters) -> bool:
 
 # --- events -------------------------------------------------------------------------------------
 
-#: Each is a filter too, for what is called so or begins so (moby, daemon/events/filter.go).
+#: Object types that are also filters on a name or ID prefix (moby, daemon/events/filter.go).
 _SUBJECTS: Final = (
     "config", "container", "daemon", "network", "node", "plugin", "secret", "service", "volume",
 )  # fmt: skip
 
 
 def matches_event(event: ClusterEvent, criteria: Filters) -> bool:
-    """Whether an event of the cluster matches; filters that nobody knows do not count."""
+    """Whether a cluster event matches the filters. Unknown filters are ignored."""
     exact = {"type": event.kind, "event": event.action, "scope": "swarm", "image": event.id}
     return (
         all(not criteria.get(key) or value in criteria[key] for key, value in exact.items())
@@ -264,7 +264,7 @@ def matches_network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool
 
 
 def _matches_substring(criteria: Filters, key: str, actual: str) -> bool:
-    """Whether one of the values is a part of the actual one; ``^`` and ``$`` hold it to an end.
+    """Whether a filter value is a substring of the actual value; ``^`` and ``$`` are anchors.
 
     The engine takes any regular expression; clients send names, some with these anchors.
     """
@@ -283,7 +283,7 @@ def _is_part(value: str, actual: str) -> bool:
 
 
 def parse_flag(criteria: Filters, name: str) -> bool | None:
-    """A filter that is a yes or no; None without it."""
+    """The value of a boolean filter; None if it is absent."""
     values = criteria.get(name, ())
     word = values[0].lower() if len(values) == 1 else ""
     if values and word not in _YES | _NO:

@@ -24,7 +24,7 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 def json_array(items: Iterable[Json | None]) -> Fragments:
-    """An array. None stands for a step without an item."""
+    """Encode a JSON array in fragments. An item that is None is a step without output."""
     yield b"["
     separator = b""
     for item in items:
@@ -37,7 +37,7 @@ def json_array(items: Iterable[Json | None]) -> Fragments:
 
 
 def json_object(fields: Mapping[str, Json | Fragments]) -> Fragments:
-    """An object. A value that is an iterator is a document; values are encoded in their order."""
+    """Encode a JSON object in fragments. A value that is an iterator is a nested document."""
     yield b"{"
     for number, (name, value) in enumerate(fields.items()):
         yield (b"," if number else b"") + _encode(name) + b":"
@@ -48,7 +48,7 @@ def json_object(fields: Mapping[str, Json | Fragments]) -> Fragments:
 def sort_incrementally(
     objects: Iterable[T], key: Callable[[T], Any] = attrgetter("id")
 ) -> Iterator[T | None]:
-    """Copy objects in one step and sort them in many; None stands for such a step."""
+    """Yield objects in sorted order, after yielding None for each short step of the sort."""
     unsorted, runs = list(objects), list[list[T]]()
     while unsorted:
         runs.append(sorted(unsorted[-SORT_RUN:], key=key))
@@ -58,5 +58,5 @@ def sort_incrementally(
 
 
 def join_fragments(document: Fragments) -> bytes:
-    """A whole document at once, for a caller without an event loop."""
+    """Join a JSON document's fragments at once, for a caller without an event loop."""
     return b"".join(filter(None, document))

@@ -1,4 +1,4 @@
-"""The health of a service whose manager (release 0.1) does not report it. Pure.
+"""The health of a service whose manager (version 0.1) does not report it. Pure.
 
 The command line reads that manager's objects back into the model, so that
 :mod:`swarmlet.control.health` answers for it too. Only the fields that health depends on are read.
@@ -85,7 +85,7 @@ def _node(node: Json) -> Node:
 def _task(task: Json, service: Service, version: int) -> Task:
     status, desired = task["Status"], TaskState[task["DesiredState"].upper()]
     changed_at = _instant(status["Timestamp"])
-    # The API counts the slots of a job from 0, and says that its tasks shall complete.
+    # The API counts the slots of a job from 0, and shows COMPLETE as the desired state.
     offset = 0 if service.spec.mode.replicated_job is None else 1
     return Task(
         id=task["ID"],

@@ -1,6 +1,6 @@
 """Decodes the log streams of engines, and formats their lines for clients of a service. Pure.
 
-An engine is asked for timestamps always: they tell where to go on after a connection broke.
+Timestamps are always requested from an engine: they show where to resume after a broken connection.
 See Engine API 1.47, ``ContainerAttach`` (stream format) and ``ServiceLogs``.
 """
 
@@ -17,14 +17,14 @@ from swarmlet.errors import EngineUnavailable
 _HEADER: Final = struct.Struct(">BxxxI")
 
 STDOUT: Final = 1
-#: What a client prints as an error, and ends with.
+#: The stream number of a message that a client prints as an error before it exits.
 SYSTEM_ERROR: Final = 3
 
 _FRACTION: Final = re.compile(rb"\.(\d{1,9})")
 
 
 class LogLine(NamedTuple):
-    """One line, or a piece of a long one. ``text`` begins with what the engine put before it."""
+    """A log line, or a piece of a long one. ``text`` begins with the engine's timestamp."""
 
     stream: int
     text: bytes
@@ -37,7 +37,7 @@ class MultiplexedLogDecoder:
         self._buffer = bytearray()
 
     def feed(self, data: bytes) -> list[LogLine]:
-        """Take bytes; return the lines that are complete. Raises EngineUnavailable."""
+        """Add received bytes, and return the complete lines. Raises EngineUnavailable."""
         self._buffer += data
         lines: list[LogLine] = []
         start = 0
@@ -54,7 +54,7 @@ class MultiplexedLogDecoder:
         return lines
 
     def flush(self) -> list[LogLine]:
-        """What is left at the end of the stream: half a frame is nothing."""
+        """Return no lines at the end of the stream: an incomplete frame is dropped."""
         return []
 
 
@@ -65,17 +65,17 @@ class TtyLogDecoder:
         self._lines = LineSplitter()
 
     def feed(self, data: bytes) -> list[LogLine]:
-        """Take bytes; return the lines that are complete. Raises EngineUnavailable."""
+        """Add received bytes, and return the complete lines. Raises EngineUnavailable."""
         return [LogLine(STDOUT, line + b"\n") for line in self._lines.feed(data)]
 
     def flush(self) -> list[LogLine]:
-        """What is left at the end of the stream."""
+        """Return the last line of the stream if it lacks a newline."""
         remainder = self._lines.flush()
         return [LogLine(STDOUT, remainder)] if remainder else []
 
 
 def format_details(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
-    """Names and values of a line's details, as clients read them."""
+    """Encode a log line's details as ``name=value`` items, as clients read them."""
     return [f"{quote_plus(name)}={quote_plus(value)}".encode() for name, value in pairs]
 
 
@@ -87,10 +87,10 @@ def format_line(
     timestamps: bool,
     has_details: bool = True,
 ) -> LogLine:
-    """A line as the client asked for it; ``task_details`` is whose it is (:func:`format_details`).
+    """Format a log line as the client requested, with its task's :func:`format_details`.
 
-    The engine was asked for timestamps, and for details as the client did. ``has_details``: it has
-    put them there.
+    The line starts with the engine's timestamp. With ``details`` and ``has_details``, the engine's
+    own details follow.
     """
     time, _, text = line.text.partition(b" ")
     parts = [time] if timestamps else []
@@ -101,7 +101,7 @@ def format_line(
 
 
 def frame_line(line: LogLine) -> bytes:
-    """A line in the multiplexed stream."""
+    """Encode a log line as a frame of Docker's multiplexed stream."""
     return _HEADER.pack(line.stream, len(line.text)) + line.text
 
 
@@ -111,7 +111,7 @@ def line_timestamp(line: LogLine) -> bytes:
 
 
 def to_unix_timestamp(time: bytes) -> str:
-    """A timestamp as ``since`` takes it: seconds and nanoseconds. "" for what is no timestamp."""
+    """Convert an RFC 3339 timestamp to the ``seconds.nanos`` of ``since``; "" if it is invalid."""
     match = _FRACTION.search(time)
     fraction = match[1].decode().ljust(9, "0") if match else "0" * 9
     try:

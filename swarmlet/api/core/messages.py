@@ -66,7 +66,7 @@ INVALID_ARGUMENT: Final = "rpc error: code = InvalidArgument desc = "
 
 ONLY_LABELS: Final = INVALID_ARGUMENT + "only updates to Labels are allowed"
 
-#: What is said of a word that a field does not know, by the end of the field's path.
+#: The error for an unknown enum value, by the end of the field's path.
 UNKNOWN_WORDS: Final = {
     "Config.Order": "unrecognized update order {}",
     "Config.FailureAction": "unrecognized update failure action {}",

@@ -13,14 +13,14 @@ from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
 
-#: An agent makes an overlay known to its engine as a bridge with this label.
+#: The label of the bridge network that represents an overlay network in a node's engine.
 COPY_LABEL: Final = NETWORK_LABEL
 
 _OVERLAY: Final = {"Scope": "swarm", "Driver": "overlay"}
 
 
 def network_to_json(network: Network) -> Json:
-    """A network of the cluster."""
+    """An overlay network in the Engine API's form."""
     spec = network.spec
     return {
         "Name": spec.name,
@@ -41,9 +41,9 @@ def network_to_json(network: Network) -> Json:
 
 
 def node_local_to_json(name: str) -> Json:
-    """A network of every engine as clients look it up before they name it in a service's spec.
+    """A predefined network, such as ``host``, as clients look it up for a service's spec.
 
-    No list shows it so; a real Swarm has an object of its own for it.
+    It appears in no list in this form. A real Swarm stores an object of its own for it.
     """
     return {
         "Name": name,
@@ -65,31 +65,31 @@ def node_local_to_json(name: str) -> Json:
 
 
 def is_local_overlay(shape: Json) -> bool:
-    """Whether a network of an engine stands for one of the cluster."""
+    """Whether an engine's network is the local bridge of an overlay network."""
     return bool(cluster_network_id(shape))
 
 
 def cluster_network_id(shape: Json) -> str:
-    """The identifier of the network that a copy stands for."""
+    """The ID of the overlay network that an engine's bridge represents, or ""."""
     return str((shape.get("Labels") or {}).get(COPY_LABEL, ""))
 
 
 def local_overlay_to_json(shape: Json) -> Json:
-    """A copy as the network that it stands for: all that a worker knows of it."""
+    """An engine's local bridge shown as its overlay network, which is all that a worker has."""
     labels = {k: v for k, v in (shape.get("Labels") or {}).items() if k != COPY_LABEL}
     return {**shape, "Id": cluster_network_id(shape), **_OVERLAY, "Options": {}, "Labels": labels}
 
 
 def node_endpoint_to_json(network: str) -> str:
-    """What stands for the node itself among the containers of a network."""
+    """The name of the node's own endpoint among the containers of a network."""
     return f"{network}-endpoint"
 
 
 def containers_to_json(copy: Json) -> Json:
-    """What an engine has in its copy of a network, and the node's own place in it.
+    """The ``Containers`` of an overlay network on this node, with the node's own endpoint.
 
-    From there the node balances what goes to services. Docker shows that too, while a container is
-    there: clients expect both.
+    That endpoint is the load balancer. Docker shows it too while the network has a local container,
+    and clients expect both.
     """
     if not copy["Containers"]:
         return {}
@@ -108,7 +108,7 @@ def containers_to_json(copy: Json) -> Json:
 def ipam_status_to_json(network: Network, view: StoreView, now: Instant) -> Json:
     """How many addresses of a network are in use, and how many can still be given.
 
-    A subnet's first and last address are nobody's, and count as in use.
+    A subnet's first and last address are reserved, and count as in use.
     """
     reserved = {network.gateway, *network.spec.addresses.auxiliary_addresses.values()}
     counts = {

@@ -18,7 +18,7 @@ Json = dict[str, Any]
 
 
 def task_counts_to_json(service: Service, view: StoreView) -> health.Steps[Json]:
-    """How many tasks a service has and wants (``status=true``)."""
+    """The running, desired and completed tasks of a service as JSON (``status=true``)."""
     task_counts = yield from health.count_tasks(view, service)
     return {
         "RunningTasks": task_counts.running,
@@ -34,9 +34,9 @@ def health_to_json(
     detailed: bool,
     live_notes: tuple[tuple[str, str], ...] = (),
 ) -> Fragments:
-    """Where a service stands, and why (``health=true``, which is not Docker's).
+    """The health of a service as JSON (``health=true``, an extension of Docker's API).
 
-    ``detailed`` (``health=why``) looks at all nodes for those tasks that have no place.
+    ``detailed`` (``health=why``) examines all nodes to explain the tasks that cannot be placed.
     """
     status = yield from health.evaluate_health(view, service)
     fields = {
@@ -53,7 +53,7 @@ def health_to_json(
         "ReleaseAborted": bool(service.update_status and service.update_status.aborted),
         "Since": rfc3339(status.since) if status.since else "",
         "Remarks": json_array(_remarks(service, status, view, detailed=detailed)),
-        "UnheardNodes": Counter(_host(task, view) for task in status.unheard),
+        "UnheardNodes": Counter(_host(task, view) for task in status.unreachable),
     }
     if status.failing_checks:
         fields["FailingChecks"] = json_array(_reason(c, view) for c in status.failing_checks)
@@ -72,7 +72,7 @@ def health_to_json(
 def _remarks(
     service: Service, status: health.ServiceHealth, view: StoreView, *, detailed: bool
 ) -> Iterator[Remark]:
-    """What a command warns of when its wait ends. Details have all but the tasks' as notes."""
+    """The warnings that a command prints when its wait ends. ``detailed`` has some as notes."""
     for task in status.remarks:
         yield Remark(_host(task, view), task.status.err)
     if not detailed and (warning := evidence_warning(service.update_status)):
@@ -85,7 +85,7 @@ def _remarks(
 def _reasons(
     reasons: Iterable[SlotProblem], view: StoreView, *, detailed: bool
 ) -> Iterator[SlotReport | None]:
-    """Tasks of one version lack the same, unless each is bound to its own node."""
+    """Report slot problems. Unmet requirements are computed once for each version and node."""
     shortages: dict[tuple[int, str], tuple[str, ...]] = {}
     for reason in reasons:
         key = reason.task.spec_version, reason.task.node_id

@@ -49,7 +49,7 @@ from swarmlet.state.store import StoreView
 
 Json = dict[str, Any]
 
-#: What swarmkit's Raft is set to by default; shown because clients print it.
+#: The defaults of swarmkit's Raft, which are shown because clients print them.
 _RAFT: Final = {
     "SnapshotInterval": 10_000,
     "KeepOldSnapshots": 0,
@@ -58,7 +58,7 @@ _RAFT: Final = {
     "HeartbeatTick": 1,
 }
 
-#: What Swarm shows of an update's settings though nobody gave it.
+#: The update settings that Swarm shows when a spec leaves them out.
 _UPDATE: Final = {
     "Parallelism": 0,
     "FailureAction": "pause",
@@ -68,7 +68,7 @@ _UPDATE: Final = {
 
 
 def rfc3339(instant: Instant) -> str:
-    """Go's RFC3339Nano: no trailing zeros; its zero time for 0."""
+    """Format a time like Go's RFC3339Nano: no trailing zeros, and Go's zero time for 0."""
     if not instant:
         return "0001-01-01T00:00:00Z"
     seconds, nanos = divmod(instant, SECOND)
@@ -87,7 +87,7 @@ def _spec(spec: Spec) -> Json:
 
 
 def _number(value: float) -> float:
-    """As Go writes it: 0, not 0.0."""
+    """A whole float as an int, so that it is encoded as in Go: 0, not 0.0."""
     return int(value) if value == int(value) else value
 
 
@@ -105,7 +105,7 @@ def _head(stored: StoreObject) -> Json:
 
 @functools.lru_cache(maxsize=8)  # the root and, while it is replaced, its successor
 def _tls_info(trusted: str, issuer: str) -> Json:
-    """What a node has, or shall have: by the CA that it trusts and the one that certified it."""
+    """The ``TLSInfo`` for a trusted root certificate and the certificate of the issuing CA."""
     document = {"TrustRoot": trusted} if trusted else {}
     try:
         subject, key = issuer_info(issuer)
@@ -119,9 +119,9 @@ def _tls_info(trusted: str, issuer: str) -> Json:
 
 
 def _tls_of(description: NodeDescription, cluster: Cluster) -> Json:
-    """The same of a node, by what it says of itself. A root that is gone is not shown.
+    """A node's ``TLSInfo``, from the credentials that it reports. A retired root is not shown.
 
-    One that left needs nothing; the stock client would wait for it for ever, so it has all.
+    A node that has left is shown as up to date, or Docker's client would wait for it for ever.
     """
     credentials, root, successor = description.credentials, cluster.root_ca, cluster.next_ca
     if credentials is None:
@@ -137,7 +137,7 @@ def _tls_of(description: NodeDescription, cluster: Cluster) -> Json:
 
 
 def node_to_json(node: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]) -> Json:
-    """A node."""
+    """A node in the Engine API's form."""
     status = {"State": node.status.state.value}
     status |= {"Message": node.status.message} if node.status.message else {}
     status |= {"Addr": node.status.addr} if node.status.addr else {}
@@ -179,7 +179,7 @@ def _manager_status(node: Node, health: ManagerHealth | None) -> Json:
 
 
 def service_to_json(service: Service, view: StoreView, *, with_defaults: bool = False) -> Json:
-    """A service; ``with_defaults`` fills what its spec leaves open (``insertDefaults``)."""
+    """A service in the Engine API's form. ``with_defaults`` is Docker's ``insertDefaults``."""
     document = {
         **_head(service),
         "Spec": service_spec_to_json(shown_spec(service.spec), with_defaults=with_defaults),
@@ -204,7 +204,7 @@ def _index(number: int) -> Json:
 
 
 def service_spec_to_json(spec: ServiceSpec, *, with_defaults: bool = False) -> Json:
-    """A service's spec."""
+    """A service's spec in the Engine API's form."""
     document = _spec(spec)
     template = replace(
         spec.task_template, networks=spec.effective_networks
@@ -245,7 +245,7 @@ def _task_spec(spec: TaskSpec) -> Json:
 
 
 def _add_empty_parts(template: Json) -> None:
-    """Add what the stock client always sends, so that no reader can tell who made a service."""
+    """Add the empty objects that Docker's client always sends, so that all specs look alike."""
     container, resources = template["ContainerSpec"], template.setdefault("Resources", {})
     if STACK_LABEL in container.get("Labels", ()):
         container.setdefault("Privileges", {})
@@ -256,7 +256,7 @@ def _add_empty_parts(template: Json) -> None:
 
 
 def _make_readable(container: Json) -> None:
-    """Leave out what older releases stored and typed clients refuse, with the whole list."""
+    """Drop invalid values that older versions stored: typed clients would reject the whole list."""
     dns = container.get("DNSConfig", {})
     if "Nameservers" in dns:
         dns["Nameservers"] = [server for server in dns["Nameservers"] if is_name_server(server)]
@@ -266,7 +266,7 @@ def _make_readable(container: Json) -> None:
 
 
 def _fill(document: Json, spec: ServiceSpec) -> None:
-    """Write out what the absent parts of a spec mean."""
+    """Fill in the defaults for the absent parts of a spec."""
     template = document["TaskTemplate"]
     container = template.setdefault("ContainerSpec", {})
     container["StopGracePeriod"] = defaults.stop_grace(spec.task_template.container)
@@ -297,7 +297,7 @@ def _full_update(update: UpdateConfig | None) -> Json:
 
 
 def _endpoint(service: Service, view: StoreView) -> Json:
-    """What was asked for, and what was given: published ports, and an address in each network."""
+    """A service's ``Endpoint``: the requested and the allocated ports, and its virtual IPs."""
     spec = service.spec.endpoint_spec or EndpointSpec()
     if not service.attachments and spec in {EndpointSpec(), EndpointSpec(mode="vip")}:
         return {"Spec": {}}
@@ -319,8 +319,8 @@ def _endpoint(service: Service, view: StoreView) -> Json:
 def _with_length(attachment: Attachment, view: StoreView) -> str:
     """``10.0.1.2/24``: an address with the length of its subnet.
 
-    Ended tasks outlive their network. Nobody remembers its length, and clients refuse a whole list
-    over an address without one: it is then the length that the cluster gives its networks.
+    Ended tasks outlive their network, and clients reject a whole list for one address without a
+    length. Such an address gets the cluster's default length.
     """
     network = view.network(attachment.network_id)
     if network is not None:
@@ -340,12 +340,12 @@ def _update_status(status: UpdateStatus) -> Json:
 
 
 def task_to_json(task: Task, view: StoreView) -> Json:
-    """A task."""
+    """A task in the Engine API's form."""
     return TaskSerializer(view).to_json(task)
 
 
 class TaskSerializer:
-    """Shapes the tasks of one list. The specs and networks that they share are shaped once."""
+    """Converts the tasks of one list to JSON, and caches the specs and networks that they share."""
 
     def __init__(self, view: StoreView) -> None:
         self._view = view
@@ -353,7 +353,7 @@ class TaskSerializer:
         self._networks: dict[str, Json] = {}
 
     def to_json(self, task: Task) -> Json:
-        """A task."""
+        """A task in the Engine API's form."""
         task = lost_nodes.displayed_task(self._view, task)
         resources = [_spec(resource) for resource in task.generic_resources]
         document = {
@@ -391,7 +391,7 @@ class TaskSerializer:
 def _swarm_network(network: Network) -> Json:
     """A network as tasks show it: swarmkit's object, not the Engine API's."""
     spec = network.spec
-    # Not the Engine API's words for them, and fewer.
+    # The field names differ from the Engine API's, and there are fewer.
     config = {
         "Subnet": network.subnet,
         "Range": spec.addresses.ip_range,
@@ -417,7 +417,7 @@ def _swarm_network(network: Network) -> Json:
 
 
 def ipam_config_to_json(network: Network) -> Json:
-    """The addresses of a network."""
+    """The IPAM configuration of a network: subnet, range, gateway and auxiliary addresses."""
     requested = network.spec.addresses
     return {
         "Subnet": network.subnet,
@@ -447,7 +447,7 @@ def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> Json:
 
 
 def file_to_json(obj: Secret | Config) -> Json:
-    """A secret, without its data, or a config, with it."""
+    """A secret or config in the Engine API's form. Only a config includes its data."""
     spec = _spec(obj.spec)
     if isinstance(obj, Config):
         spec["Data"] = base64.b64encode(obj.data).decode()
@@ -458,7 +458,7 @@ def file_to_json(obj: Secret | Config) -> Json:
 
 
 def event_to_json(event: ClusterEvent) -> Json:
-    """An event. Go's encoder sorts attributes, and so do we."""
+    """An event in the Engine API's form, with its attributes sorted as by Go's encoder."""
     return {
         "Type": event.kind,
         "Action": event.action,
@@ -470,7 +470,7 @@ def event_to_json(event: ClusterEvent) -> Json:
 
 
 def cluster_spec_to_json(spec: ClusterSpec) -> Json:
-    """The cluster's spec: every section is always there."""
+    """The cluster's spec in the Engine API's form, with every section present."""
     document = _spec(spec)
     return {
         "Name": spec.name or "default",
@@ -485,7 +485,7 @@ def cluster_spec_to_json(spec: ClusterSpec) -> Json:
 
 
 def raft_warnings(spec: ClusterSpec) -> list[str]:
-    """For ``/info``: the answer to an update of the cluster has no place for a warning."""
+    """Warnings for ``/info`` about Raft settings, which have no effect in swarmlet."""
     return [
         f"WARNING: the swarm's setting Raft.{name} has no effect in swarmlet"
         for name, value in cluster_spec_to_json(spec)["Raft"].items()
@@ -533,10 +533,10 @@ def swarm_info_to_json(local: LocalState, view: StoreView | None) -> Json:
 
 
 def strip_client_defaults(spec: ServiceSpec) -> ServiceSpec:
-    """A spec as it is stored: the words that clients add to every update mean what "" means.
+    """Normalize a spec for storage: drop the default values that clients add to every update.
 
-    The stock client sends back what it read, ``Isolation`` and ``Runtime`` included; stored as
-    different from their absence they would restart every task.
+    Docker's client sends back what it read, ``Isolation`` and ``Runtime`` included. Stored as a
+    change, these would restart every task.
     """
     template = spec.task_template
     container = template.container
@@ -554,7 +554,7 @@ def strip_client_defaults(spec: ServiceSpec) -> ServiceSpec:
 def keep_unchanged_parts(spec: ServiceSpec, stored: ServiceSpec) -> ServiceSpec:
     """A spec with the stored form of each part that clients see as unchanged.
 
-    They send back the empty parts that they were shown. As a change, those would run a job again.
+    Clients send back the empty parts that they were shown. As a change, those would rerun a job.
     """
     new, old = service_spec_to_json(spec), service_spec_to_json(stored)
     if new["EndpointSpec"] == old["EndpointSpec"]:

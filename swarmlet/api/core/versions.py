@@ -31,15 +31,14 @@ Json = Any
 
 # --- versions -----------------------------------------------------------------------------------
 
-#: The range of API versions that is implemented, whatever the engine speaks:
-#: clients of today refuse servers below 1.40 or 1.44, Debian's engine speaks up to 1.41. Tools that
-#: were built years ago ask in one version for ever: Traefik up to 3.5 in 1.24, which Docker 28
-#: still speaks too. The cluster's part is answered to them as in 1.41, of which they read what they
-#: know.
+#: The implemented range of API versions, whatever the engine supports. Today's clients refuse
+#: servers below 1.40 or 1.44, and Debian's engine supports up to 1.41. Old tools use a fixed
+#: version: Traefik up to 3.5 uses 1.24, which Docker 28 still accepts too. They get the cluster's
+#: objects as in 1.41, and ignore the fields that are new to them.
 OLDEST: Final[ApiVersion] = (1, 24)
 NEWEST: Final[ApiVersion] = (1, 55)
 
-#: What the API of every node speaks, whatever release of swarmlet it has.
+#: The API version that every node supports, whatever its version of swarmlet.
 OF_RELEASE: Final[ApiVersion] = (1, 47)
 
 _PREFIX: Final = re.compile(rb"/v([0-9]{1,3}\.[0-9]{1,5})(?=/)")
@@ -71,7 +70,7 @@ def check_version(requested: ApiVersion | None) -> ApiVersion:
 async def require_supported(
     engine: EngineHttpClient, client: ApiVersion, features: Iterable[versions.ApiFeature]
 ) -> None:
-    """Raise InvalidInput for what a client's version has, and the engine would ignore."""
+    """Raise InvalidInput for features of the client's version that the engine would ignore."""
     if unsupported := versions.unsupported_features(
         features, client, (await engine.versions()).newest
     ):
@@ -81,12 +80,12 @@ async def require_supported(
 # --- older clients ------------------------------------------------------------------------------
 # When a client changes a service, fields that its API version lacks keep their values.
 #
-# Clients send back what they read, but for the fields that they do not know: Debian's would take
-# ``no-new-privileges`` from a service by scaling it, or show it a whole volume in place of a part.
+# Clients send back what they read, without the fields that are new to them. By scaling a service,
+# Debian's would drop ``no-new-privileges``, or mount a whole volume instead of a subpath.
 
 _S = TypeVar("_S", bound=Spec)
 
-#: Fields of services by the version that they came with (Docker's API version history).
+#: The API version that introduced each field of a service (Docker's API version history).
 _SINCE: Final[dict[type[Spec], dict[str, ApiVersion]]] = {
     Placement: {"max_replicas": (1, 40)},
     Resources: {"pids": (1, 41)},
@@ -116,9 +115,9 @@ _fields: Final = cache(structs.fields)
 
 
 def with_newer_fields(requested: _S, stored: _S, body: Json, version: ApiVersion) -> _S:
-    """A part of a spec with what a client of that version could not say; ``body`` is what it said.
+    """A requested spec with the stored values of the fields that the client's version lacks.
 
-    A part that either side lacks is the client's to give or to take.
+    ``body`` is the raw request. A part that only one of the specs has stays as requested.
     """
     if not isinstance(body, dict) or version >= _ALL_FIELDS:
         return requested

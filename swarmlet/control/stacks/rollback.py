@@ -1,6 +1,6 @@
 """Plans the return of a stack to an earlier version: which services get which spec.
 
-The plan follows from the history and the present services, so a new leader goes on with it.
+The plan follows from the history and the current services, so a new leader can continue it.
 """
 
 import enum
@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from swarmlet.control import fallback, updater
+from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.images import check_copies
 from swarmlet.control.logins import login_for
 from swarmlet.control.platforms import check_platform
@@ -39,7 +40,7 @@ from swarmlet.state.tables import NamedTable
 
 _T = TypeVar("_T")
 
-#: A deployment that has been open for so long is in use, and no later one takes it back.
+#: A deployment that has been open this long is in use, and a later one does not roll it back.
 ESTABLISHED_AFTER: Final = 300 * SECOND
 
 
@@ -53,12 +54,12 @@ class Action(enum.StrEnum):
     KEEP = "keep"
     #: It is a job, and the earlier spec would run it again.
     SKIP_JOB = "skip-job"
-    #: The same, but it has not completed or has a schedule now: it starts no further task.
+    #: It is a job that has not completed, or has a schedule now: it starts no further task.
     STOP_JOB = "stop-job"
 
 
 class Step(NamedTuple):
-    """One service in a rollback: as it is, and the ``spec`` that it gets."""
+    """One service's part of a stack rollback: the current service, and the ``spec`` it gets."""
 
     name: str
     action: Action
@@ -97,7 +98,7 @@ def require_version(stack: str, history: Sequence[Deployment], number: int) -> N
 
 
 def version_before(history: Sequence[Deployment]) -> int:
-    """The version that undoes the newest deployment, and those that it interrupted; 0 for none."""
+    """The stack version from before the newest deployment and any it interrupted; 0 for none."""
     earlier = history[:-1]
     ended = [d.number for d in earlier if not _was_interrupted(d) and not d.needs_rollback]
     return ended[-1] if ended else earlier[0].number if earlier else 0
@@ -116,9 +117,9 @@ def plan(
 ) -> list[Step]:
     """A step for each service that the deployments after ``target`` wrote.
 
-    It passes over specs whose own update never ended: tasks of a still earlier spec serve there,
-    and must not be replaced by tasks that fail. Only a user who names the version that wrote such
-    a spec gets it; an ``automatic`` rollback never does.
+    Specs whose own update never ended are skipped: tasks of a still earlier spec serve there, and
+    must not be replaced by tasks that fail. Only a user who names the version that wrote such a
+    spec gets it; an ``automatic`` rollback never does.
     """
     changes: dict[str, list[tuple[Deployment, ServiceChange]]] = {}
     for deployment in history:
@@ -144,7 +145,7 @@ def _never_worked(deployment: Deployment, change: ServiceChange, later: ServiceC
 def _step(
     view: StoreView, stack: str, name: str, first: ServiceChange, last: ServiceChange
 ) -> Step:
-    """``first`` and ``last`` are the oldest and the newest change that are undone."""
+    """The step that undoes a service's changes, from the oldest, ``first``, to ``last``."""
     service, spec = view.service_by_name(name), decode_spec(first.before)
     if service is not None and spec is None and stack_of(service.spec) != stack:
         return Step(name, Action.KEEP, None)
@@ -176,7 +177,7 @@ def _job_step(view: StoreView, name: str, job: Service | None, spec: ServiceSpec
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
-    """Lines for :mod:`swarmlet.control.service_notes`."""
+    """The line of ``service why`` about a job that a stack rollback has stopped."""
     if service.is_stopped and not has_completed(view, service):
         yield "its stack was rolled back, so it starts no task until it is deployed or updated"
 
@@ -215,11 +216,11 @@ def _with_adjustments(
 
 
 def _with_present_files(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
-    """A secret or config that was removed and created again under its name has a new identifier."""
+    """The spec with the current IDs of secrets and configs that were recreated by name."""
 
     def present_id(table: NamedTable[Secret] | NamedTable[Config], ident: str, name: str) -> str:
-        found = table.get(ident) or table.by_name(name)
-        return found.id if found else ident
+        stored = table.get(ident) or table.by_name(name)
+        return stored.id if stored else ident
 
     container = spec.task_template.container
     secrets = tuple(
@@ -237,7 +238,7 @@ def _with_present_files(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
 def _with_present_networks(
     view: StoreView, spec: ServiceSpec, names: Mapping[str, str]
 ) -> ServiceSpec:
-    """The same for networks. One that is missing gets its name, which the refusal then shows."""
+    """The spec with the current IDs of recreated networks; a missing one gets its name instead."""
 
     def present(attachment: NetworkAttachment) -> NetworkAttachment:
         if view.network(attachment.target) or attachment.target not in names:
@@ -251,11 +252,11 @@ def _with_present_networks(
     return replace(spec, task_template=template, networks=tuple(map(present, spec.networks)))
 
 
-# --- what stands in its way ---------------------------------------------------------------------
+# --- obstacles ----------------------------------------------------------------------------------
 
 
 def obstacles(view: StoreView, stack: str, steps: Sequence[Step], now: Instant) -> Iterator[str]:
-    """Why the plan cannot be carried out as a whole."""
+    """The reasons why a rollback plan cannot be carried out as a whole."""
     changing = {s.name for s in steps if s.action in {Action.UPDATE, Action.REMOVE}}
     for step in steps:
         if step.spec is None or step.action not in {Action.UPDATE, Action.CREATE}:
@@ -291,7 +292,7 @@ def _spec_obstacles(
 
 
 def port_holders(view: StoreView, step: Step) -> set[str]:
-    """The names of the other services that have ports which this one needs."""
+    """The names of the other services that hold ports which this step's service needs."""
     ports = step.spec.ports if step.spec else ()
     holders = (view.publisher((port.protocol or "tcp", port.published_port)) for port in ports)
     return {holder.spec.name for holder in holders if holder} - {step.name}
@@ -302,7 +303,7 @@ def allocation_problem(view: StoreView, step: Step, now: Instant) -> str:
     assert step.spec is not None
     new = Service(id=step.service.id if step.service else "", spec=step.spec)
     refusal = allocator.allocation_refusal(view, new, step.service, now)
-    return refusal.message.rpartition(" desc = ")[2] if refusal else ""
+    return without_rpc_prefix(refusal.message) if refusal else ""
 
 
 # --- commands -----------------------------------------------------------------------------------
@@ -311,7 +312,7 @@ def allocation_problem(view: StoreView, step: Step, now: Instant) -> str:
 def command(
     view: StoreView, step: Step, rollback: Deployment, new_id: str, now: Instant
 ) -> AnyCommand:
-    """The write that carries out a step."""
+    """The command that carries out one step of a rollback."""
     old, spec = step.service, step.spec
     if spec is None:
         assert old is not None

@@ -1,6 +1,6 @@
 """The leader's part in deployments: it records how they end, and carries out rollbacks.
 
-So an atomic deployment is taken back, and a rollback is completed, when its client has gone.
+So an atomic deployment is rolled back, and a rollback is completed, even if its client is gone.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -25,13 +25,13 @@ from swarmlet.state.commands import (
 from swarmlet.state.deployments import SAME_DEPLOYMENT, is_removed
 from swarmlet.state.store import ChangeSet, StoreView
 
-#: Time between two looks at an open deployment.
+#: The interval at which an open deployment is checked.
 CHECK_INTERVAL: Final = SECOND // 2
-#: What runs must keep running for so long, or for a longer ``monitor`` of its update.
+#: Services must keep running this long, or for a longer ``monitor`` of their update.
 MONITOR: Final = 5 * SECOND
-#: A client that has more to write reports every 10 s. After this silence it has gone.
+#: A client that has more to write reports every 10 s. After this timeout it counts as gone.
 CLIENT_SILENCE: Final = 30 * SECOND
-#: A crash loop is a failure when nothing else has been starting for so long.
+#: A crash loop is a failure when nothing else has been starting for this long.
 CRASH_LOOP_GRACE: Final = 30 * SECOND
 
 _WRITES: Final = frozenset({Action.UPDATE, Action.CREATE, Action.STOP_JOB})
@@ -39,7 +39,7 @@ _WRITES: Final = frozenset({Action.UPDATE, Action.CREATE, Action.STOP_JOB})
 
 @dataclass
 class _Timers:
-    """What this leader has seen of an open deployment, by its own clock."""
+    """The timers of an open deployment, by this leader's clock."""
 
     id: str
     started: Instant
@@ -58,7 +58,7 @@ def begin_rollback(
     ident: str,
     author: Author,
 ) -> BeginDeployment:
-    """Open the deployment in which the leader takes these steps."""
+    """The command that opens a rollback deployment, whose steps the leader then carries out."""
     kept = {Action.UPDATE, Action.CREATE, Action.KEEP}
     deployment = Deployment(
         id=ident,
@@ -89,7 +89,7 @@ class DeploymentSupervisor:
         now: Instant,
         steady_since: Instant = ALWAYS_STEADY,
     ) -> Decision:
-        """See :mod:`swarmlet.control.decision`."""
+        """Check the open deployment of each stack, and roll back atomic ones that have failed."""
         commands: list[AnyCommand] = []
         wakeups: dict[DirtyKey, Instant] = {}
         for stack in sorted(stacks):
@@ -97,7 +97,7 @@ class DeploymentSupervisor:
             if not history or not history[-1].state.is_open:
                 self._timers.pop(stack, None)
                 if history and history[-1].needs_rollback:
-                    commands.append(self._take_back(view, stack, history))
+                    commands.append(self._begin_automatic_rollback(view, stack, history))
                 continue
             last, timers = history[-1], self._timers.get(stack)
             if timers is None or timers.id != last.id or not steady_since <= timers.started <= now:
@@ -108,7 +108,9 @@ class DeploymentSupervisor:
             wakeups[stack] = Instant(now + CHECK_INTERVAL)
         return build_decision(commands, wakeups)
 
-    def _take_back(self, view: StoreView, stack: str, history: Sequence[Deployment]) -> AnyCommand:
+    def _begin_automatic_rollback(
+        self, view: StoreView, stack: str, history: Sequence[Deployment]
+    ) -> AnyCommand:
         target = rollback.version_before(history)
         steps = rollback.plan(view, stack, history, target, automatic=True)
         return begin_rollback(
@@ -143,7 +145,7 @@ class _OpenDeployment:
         return self._roll_back()
 
     def _watch_client(self) -> list[AnyCommand]:
-        """Only an atomic one fails early: others go on without a dependency that is optional."""
+        """Fail a deployment whose client is gone, or an atomic one as soon as a service fails."""
         if self._deployment.atomic and (reason := written_failure(self._view, self._deployment)):
             return self._set(DeploymentState.FAILED, reason)
         if self._now - self._timers.written > CLIENT_SILENCE:
@@ -170,7 +172,7 @@ class _OpenDeployment:
         return self._time_out(reason) or self._set(DeploymentState.CONVERGING)
 
     def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
-        """A rollback removes newer services last: until then, newer tasks may need them."""
+        """End a running deployment. Services are removed last, since newer tasks may need them."""
         if removals := [step for step in self._steps() if step.action is Action.REMOVE]:
             return list(map(self._command, removals))
         if not is_monitored:

@@ -1,4 +1,4 @@
-"""Judges the services of a deployment: whether they run as asked, are on their way, or failed."""
+"""Decides whether the services of a deployment run as specified, are starting, or have failed."""
 
 import enum
 from typing import Final, NamedTuple
@@ -11,27 +11,27 @@ from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.state.deployments import is_same_version, stack_services
 from swarmlet.state.store import StoreView
 
-#: So many ends of the tasks of one slot are a crash loop.
+#: This many exits of one slot's tasks are a crash loop.
 CRASH_LOOP: Final = 3
 
 _RESTARTS: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.RESTARTING})
 
 
 class Standing(enum.IntEnum):
-    """Where a service stands. The service with the highest value decides for its deployment."""
+    """How far a deployed service is from running. The highest value decides for the deployment."""
 
     RUNNING = enum.auto()
     #: A step of its release runs, or waits for a promotion: that may take any time.
     IN_RELEASE = enum.auto()
     CRASH_LOOP = enum.auto()
     STARTING = enum.auto()
-    #: It does not run, and a task says why.
+    #: The service does not run, and a task reports a reason.
     HINDERED = enum.auto()
     FAILED = enum.auto()
 
 
 class Verdict(NamedTuple):
-    """Where a deployment stands, and the reason in a line that names the service."""
+    """The progress of a deployment, and the reason in a line that names the service."""
 
     standing: Standing
     reason: str = ""
@@ -82,7 +82,7 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
 
 
 def _standing(service: Service, health: ServiceHealth) -> Standing:
-    """Of a service that does not run as asked."""
+    """Classify a service that has not converged: failed, crash loop, hindered or starting."""
     if health.state is ServiceState.FAILED:
         return Standing.FAILED
     is_looping = any(r.cause in _RESTARTS and r.times >= CRASH_LOOP for r in health.reasons)

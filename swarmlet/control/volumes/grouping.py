@@ -1,4 +1,4 @@
-"""Which volumes form a group, and what the group notes of its services, tasks and nodes."""
+"""Forms volumes into groups, and keeps each group's record in step with its services and nodes."""
 
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final
@@ -19,7 +19,7 @@ from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.placement import may_run
 from swarmlet.state.store import ChangeSet, StoreView
 
-#: A schedule that counts from further in the future than this was noted by a wrong clock.
+#: A schedule that counts from further in the future than this was recorded by a wrong clock.
 _MAX_AHEAD: Final = 900 * SECOND
 
 
@@ -39,7 +39,7 @@ def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
 
 
 def needs_group(view: StoreView, name: str) -> bool:
-    """Whether a volume without a group must be looked for."""
+    """Whether a task needs a volume that has no group yet, so that the nodes must be searched."""
     tasks = volumes.tasks_of(view, name)
     return any(task.is_active and name in volumes.unlocated(view, task) for task in tasks)
 
@@ -47,27 +47,29 @@ def needs_group(view: StoreView, name: str) -> bool:
 def locate(
     view: StoreView, name: str, listings: Mapping[str, Collection[NodeVolume]]
 ) -> VolumeGroup:
-    """A new group, by the volumes of all nodes that are not down. The data in use counts first."""
-    found = {node: v for node, listed in listings.items() for v in listed if v.name == name}
+    """A new group for a volume, from all live nodes' listings. Data in use takes precedence."""
+    by_node = {node: v for node, listed in listings.items() for v in listed if v.name == name}
     tasks = [task for task in volumes.tasks_of(view, name) if view.node(task.node_id)]
-    if any(volume.storage for volume in found.values()):
+    if any(volume.storage for volume in by_node.values()):
         return VolumeGroup(names=(name,), shared=True)
     in_use = {task.node_id for task in tasks if task.is_active}
     unreachable = {task.node_id for task in tasks if task.running_at} - listings.keys()
-    holders = sorted(in_use or unreachable.union(n for n, v in found.items() if not v.is_snapshot))
+    holders = sorted(
+        in_use or unreachable.union(n for n, v in by_node.items() if not v.is_snapshot)
+    )
     if len(holders) > 1:
         return VolumeGroup(names=(name,), candidates=tuple(holders))
     return VolumeGroup(names=(name,), primary=holders[0] if holders else "", empty=not holders)
 
 
-# --- what a group notes ---------------------------------------------------------------------------
+# --- a group's record -----------------------------------------------------------------------------
 
 
 def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
     """The group with its present owners, its schedule, and the state of its tasks and primary."""
-    tasks, given = volumes.tasks_of(view, *group.names), volumes.group_labels(view, group)
+    tasks, group_labels = volumes.tasks_of(view, *group.names), volumes.group_labels(view, group)
     scheduled_at = group.scheduled_at
-    if labels.SCHEDULE.read(given) is None:
+    if labels.SCHEDULE.read(group_labels) is None:
         scheduled_at = Instant(0)
     elif not 0 < scheduled_at <= now + _MAX_AHEAD:
         scheduled_at = now
@@ -78,7 +80,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
         updated = operations.without_stale(updated, updated.primary)
     if view.format < formats.V0_3:
         return updated
-    has_copies = group.primary and (group.copies or labels.COPIES.get(given, 1) > 1)
+    has_copies = group.primary and (group.copies or labels.COPIES.get(group_labels, 1) > 1)
     is_idle = has_copies and not any(map(is_placed, tasks))
     idle_since = group.idle_since
     if settings.is_ready(view, group.primary) and idle_since < settings.drained_since(view, group):
@@ -92,12 +94,12 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
         idle_since=(idle_since or view.index) if is_idle else 0,
         lost_at=lost_at,
         lost_in_service=bool(lost_at) and in_service,
-        backups=group.backups or _backups_of_older_release(group, given),
+        backups=group.backups or _backups_of_format_6(group, group_labels),
     )
 
 
 def _with_other_data(group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
-    """Tasks may have written on other nodes while their policy was ``none``."""
+    """Make other nodes candidates for the primary if tasks wrote there under policy ``none``."""
     known = {group.primary, *(stale.node_id for stale in group.stale if stale.volumes)}
     others = {task.node_id for task in tasks if task.is_active and is_placed(task)} - known
     if not others or not group.primary or group.operation:
@@ -109,12 +111,12 @@ def _with_other_data(group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
 
 
 def _with_first_use(view: StoreView, group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
-    """A volume that no container has had does not keep later tasks on the node of the first."""
+    """Clear ``empty`` once a container has used a group; free an unused group from its node."""
     if any(task.container_id or task.running_at for task in tasks):
         return replace(group, empty=False)
     if not group.primary or any(may_run(view, task) for task in tasks):
         return group
-    if is_lost(view, group.primary):  # it may have started a task that nobody has heard of
+    if is_lost(view, group.primary):  # it may have started a task and not reported it
         group = operations.with_stale(group, StaleData(group.primary, group.names))
     return replace(group, primary="")
 
@@ -129,13 +131,13 @@ def _lost_at(view: StoreView, group: VolumeGroup, now: Instant) -> Instant:
     return Instant(node.status.since - silence)
 
 
-def _backups_of_older_release(
-    group: VolumeGroup, given: Mapping[str, str]
+def _backups_of_format_6(
+    group: VolumeGroup, group_labels: Mapping[str, str]
 ) -> tuple[BackupRecord, ...]:
-    """Format 6 names the repository of a backup only in the message of its result."""
-    repository, last = labels.REPOSITORY.get(given, ""), group.result(Kind.BACKUP)
-    said = last.message if last and not last.failures else ""
-    is_known = repository and any(f" to {repository}{end}" in said for end in (" ", ", "))
+    """The backup record of a group from format 6, which has the repository only in a message."""
+    repository, last = labels.REPOSITORY.get(group_labels, ""), group.result(Kind.BACKUP)
+    message = last.message if last and not last.failures else ""
+    is_known = repository and any(f" to {repository}{end}" in message for end in (" ", ", "))
     return (BackupRecord(repository=repository),) if is_known else ()
 
 
@@ -143,7 +145,7 @@ def _backups_of_older_release(
 
 
 def _present_tasks(view: StoreView, group: VolumeGroup) -> list[Task]:
-    """The wanted tasks, without those on lost nodes: their spec may have been rolled back."""
+    """A group's active tasks, without those on lost nodes: their spec may have been rolled back."""
     tasks = (task for task in volumes.tasks_of(view, *group.names) if task.is_active)
     return [task for task in tasks if not (task.node_id and is_lost(view, task.node_id))]
 
@@ -157,7 +159,7 @@ def neighbours(view: StoreView, group: VolumeGroup) -> Iterator[VolumeGroup]:
 
 
 def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
-    """Join a neighbour, if neither has an operation. Background work begins anew."""
+    """Merge a group with one that a task mounts beside it, if neither has an operation."""
     others = (g for g in neighbours(view, group) if not (g.requested and group.requested))
     other = next((g for g in others if g.operation is None), None)
     if other is None:
@@ -186,7 +188,7 @@ def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
 
 
 def split(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
-    """Let volumes go that are no longer mounted: a copy that lacks them is still complete."""
+    """Split off volumes that are no longer mounted, so that copies need not include them."""
     if len(group.names) == 1 or not group.owners or group.requested or group.incomplete:
         return None
     mounted = {name for task in _present_tasks(view, group) for name in task_volumes(task)}

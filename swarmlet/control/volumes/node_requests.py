@@ -1,4 +1,4 @@
-"""Which nodes are asked what in the present phase of an operation."""
+"""Builds the requests to nodes for the current phase of a volume operation."""
 
 from collections.abc import Mapping
 
@@ -20,7 +20,7 @@ from swarmlet.state.volumes import group_labels, tasks_of
 def requests(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, addrs: Mapping[str, str]
 ) -> list[tuple[str, rpc.FencedRequest]]:
-    """The nodes with their requests, to be made one after the other."""
+    """The requests for an operation's current phase, each with its node, in the order to send."""
     if op.phase is Phase.PREPARE and op.kind is Kind.FAILOVER:
         return []  # the target only pulls images
     if op.phase is Phase.INSTALL or op.kind not in {Kind.MOVE, Kind.COPY}:
@@ -47,7 +47,7 @@ def requests(
 
 
 def secret_of(view: StoreView, backup: BackupSpec) -> bytes:
-    """The password and keys of a repository; none if their secret was removed."""
+    """The password and keys of a backup repository; empty if their secret was removed."""
     stored = view.secrets.get(backup.secret_id)
     return stored.data if stored else b""
 

@@ -18,7 +18,7 @@ from swarmlet.state.lookup import node_name
 from swarmlet.state.placement import may_run
 from swarmlet.state.store import StoreView
 
-#: A service with a volume for each slot may have thousands.
+#: The limit of groups shown. A service with a volume for each slot may have thousands.
 MAX_GROUPS: Final = 10
 
 NEEDS_UPGRADE: Final = "volumes are managed only when all managers run this release of swarmlet"
@@ -31,7 +31,7 @@ _PHASES: Final = {
 }
 
 
-#: What these kinds do in place of their first phase's word.
+#: The text for the first phase of these kinds of operation, in place of the usual one.
 _PREPARATIONS: Final = {
     OperationKind.FAILOVER: "pulling images",
     OperationKind.VERIFY: "restoring the backup",
@@ -55,7 +55,7 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
 
 
 def _groups_of(view: StoreView, service: Service) -> list[VolumeGroup]:
-    """One more than are shown, if there are so many."""
+    """A service's volume groups, up to one more than are shown."""
     idents = set(view.volumes.related(service.id))
     for task in islice(view.active_tasks(service.id), MAX_GROUPS):
         idents.update(group.id for group in volumes.groups_of(view, task))
@@ -63,7 +63,7 @@ def _groups_of(view: StoreView, service: Service) -> list[VolumeGroup]:
 
 
 def service_lines(view: StoreView, service: Service) -> Iterator[str]:
-    """Where the data of a service is."""
+    """The lines of ``service why`` about a service's volumes: their nodes, copies and warnings."""
     if not service.spec.task_template.container.mounts:
         return
     yield from (warnings := list(volume_warnings(view, service.spec)))
@@ -76,7 +76,7 @@ def service_lines(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def service_risks(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
-    """The lines of a service that change with time."""
+    """Lines about the age of the copies and backups of a service's volumes."""
     for group in _groups_of(view, service)[:MAX_GROUPS] if view.volumes else ():
         yield from (f"{' + '.join(group.names)}: {line}" for line in risk_lines(view, group, now))
 
@@ -94,7 +94,7 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
         yield "has a driver or mount options, so it is not moved, copied or backed up"
     elif not (group.candidates or group.incomplete):  # these are problems
         place = f"on node {node_name(view, group.primary)}" if group.primary else "no data yet"
-        yield volumes.unavailable_reason(view, group).removeprefix(f"{group.title} ") or place
+        yield protection.unavailable_note(view, group) or place
     yield from progress(view, group)
     yield from _waiting_lines(view, group)
     yield from _copy_lines(view, group)
@@ -111,7 +111,7 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
 
 
 def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> str:
-    """How far an operation is, or what a request waits for."""
+    """A line with the phase of a volume operation, or with what a queued one waits for."""
     where = f"{op.kind}, node {node_name(view, op.target)}" if op.target else str(op.kind)
     if op in group.operations:
         preparation = _PREPARATIONS.get(op.kind) if op.phase is OperationPhase.PREPARE else None
@@ -121,7 +121,7 @@ def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> 
 
 
 def progress(view: StoreView, group: VolumeGroup) -> list[str]:
-    """What is being done with a group, what users wait for first."""
+    """Lines about a group's current operations, those that users requested first."""
     silent = {OperationKind.PROTECT, OperationKind.CLEANUP}
     shown = [op for op in group.operations if op.kind not in silent]
     if group.requested and all(op.request_id != group.requested.request_id for op in shown):

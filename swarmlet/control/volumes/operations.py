@@ -1,4 +1,4 @@
-"""The phases of an operation, and what follows from a node's answer in each.
+"""The phases of a volume operation, and how each node's reply changes the group's record.
 
 A target becomes the primary only after it has installed a complete snapshot. Until then nothing
 changes on the old primary.
@@ -27,10 +27,10 @@ from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
-#: A group remembers its latest backup in so many repositories.
+#: A group records its latest backup in this many repositories at most.
 MAX_REPOSITORIES: Final = 8
 
-#: Each try of a verification restores the whole backup. After so many, it is rarely repeated.
+#: Each try of a verification restores the whole backup. After this many, it is rarely repeated.
 VERIFY_TRIES: Final = 3
 
 
@@ -62,12 +62,12 @@ def with_operation(group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
 
 
 def without_operation(group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
-    """Give an operation up. What a user has asked for stays requested."""
+    """The group without a running operation. A user's request for it stays queued."""
     return replace(group, background=None) if op.is_background else replace(group, operation=None)
 
 
 def enter(group: VolumeGroup, operation: VolumeOperation) -> VolumeGroup:
-    """Begin a phase. What it may leave on the target is noted first, in case it never ends."""
+    """Begin a phase, and record first what it may leave on the target in case it never ends."""
     target = operation.target
     group = with_operation(group, replace(operation, attempt=0))
     if operation.phase is not Phase.INSTALL:
@@ -79,7 +79,7 @@ def enter(group: VolumeGroup, operation: VolumeOperation) -> VolumeGroup:
 
 
 def claim(view: StoreView, op: VolumeOperation, now: Instant) -> VolumeOperation:
-    """Begin a try of the present phase. No node is asked before this is committed."""
+    """Give an operation a new attempt number. No request is sent before this is committed."""
     return replace(op, attempt=view.index, data_at=op.data_at if op.snapshot else now)
 
 
@@ -89,7 +89,7 @@ def is_repeatable(op: VolumeOperation) -> bool:
 
 
 def with_stale(group: VolumeGroup, stale: StaleData) -> VolumeGroup:
-    """Note that a node needs a cleanup."""
+    """Record that a node has stale data of the group, which needs a cleanup."""
     old = next((s for s in group.stale if s.node_id == stale.node_id), None)
     if old and not stale.volumes:
         return group
@@ -99,17 +99,17 @@ def with_stale(group: VolumeGroup, stale: StaleData) -> VolumeGroup:
 
 
 def without_stale(group: VolumeGroup, node_id: str) -> VolumeGroup:
-    """Note that a node needs no cleanup."""
+    """Record that a node needs no cleanup."""
     return replace(group, stale=tuple(s for s in group.stale if s.node_id != node_id))
 
 
 def without_copy(group: VolumeGroup, node_id: str) -> VolumeGroup:
-    """Stop counting on the copy of a node."""
+    """The group without the record of a node's copy."""
     return replace(group, copies=tuple(c for c in group.copies if c.node_id != node_id))
 
 
 def without_backoff(group: VolumeGroup, kind: Kind) -> VolumeGroup:
-    """What made a kind of operation fail may be gone: try it again at once."""
+    """Reset the retry backoff of a kind of operation, because its cause may be gone."""
     results = (
         replace(r, failures=1) if r.kind is kind and r.failures else r for r in group.results
     )
@@ -119,7 +119,7 @@ def without_backoff(group: VolumeGroup, kind: Kind) -> VolumeGroup:
 def note_copy(
     view: StoreView, group: VolumeGroup, copy: VolumeCopy, *, is_there: bool, image_error: str
 ) -> ReplaceVolumeGroups | None:
-    """Record what the node of a copy has said of it and of the images, if that is news."""
+    """The command that records a lost copy, or a change of its node's image error, if any."""
     node = node_name(view, copy.node_id)
     if not is_there and copy in group.copies:
         return write(
@@ -139,7 +139,7 @@ def note_copy(
 def conclude(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> ReplaceVolumeGroups:
-    """The nodes have done what the present phase asks, or one has answered with an error."""
+    """The command that advances, completes or fails an operation after a node's reply."""
     if reply.error:
         group = replace(group, outdated=group.outdated or reply.outdated)
         tried = f"{_backup_title(op)} was restored, but " if op.phase is Phase.TRIAL else ""
@@ -171,7 +171,7 @@ def _backup_title(op: VolumeOperation) -> str:
 def _use_backup(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> ReplaceVolumeGroups:
-    """A backup is fetched. Try it or install it; the repository is free for others."""
+    """Go on to test or install a backup that has been fetched. This frees the repository."""
     fetched = replace(
         op, names=tuple(sorted(reply.names)), snapshot=op.attempt, data_at=reply.data_at
     )
@@ -179,7 +179,7 @@ def _use_backup(
         backup = replace(op.backup, backup_id=reply.record.backup_id if reply.record else "")
         return write(enter(group, replace(fetched, phase=Phase.TRIAL, backup=backup)))
     missing = set(group.names) - set(reply.names)
-    # Of volumes that were set aside together, the empty ones have left nothing.
+    # Of volumes that were set aside together, the empty ones left no data.
     is_backup = op.backup is not None and bool(op.backup.repository)
     if missing and is_backup and op.target != group.primary and not is_lost(view, group.primary):
         primary = node_name(view, group.primary)
@@ -188,7 +188,8 @@ def _use_backup(
         )
         return fail(view, group, op, reason, now)
     if op.backup and reply.record and reply.record.backup_id and not op.backup.sources:
-        # Whoever restores a backup of an earlier volume takes all of them for this group's own.
+        # Restoring a backup of an earlier volume adopts all of that volume's backups for this
+        # group.
         known = group.backup_record(op.backup.repository) or reply.record
         is_earlier = reply.data_at < known.since
         group = with_record(group, replace(known, since=Instant(0)) if is_earlier else known)
@@ -223,7 +224,7 @@ def _completed(
 
 
 def with_record(group: VolumeGroup, record: BackupRecord) -> VolumeGroup:
-    """Note the latest backup in a repository."""
+    """Record the latest backup in a repository."""
     earlier = group.backup_record(record.repository)
     records = (*(other for other in group.backups if other != earlier), record)
     return replace(group, backups=records[-MAX_REPOSITORIES:])
@@ -257,7 +258,7 @@ def _promote(
     message = _promotion_message(view, group, op, reply, now)
     kept = {Kind.BACKUP, Kind.VERIFY}
     if op.kind is Kind.MOVE and is_pending_since_failover(view, group):
-        kept.add(Kind.FAILOVER)  # it says how old the data is
+        kept.add(Kind.FAILOVER)  # its message has the age of the data
     expect = {group.id: group.version}
     if group.primary:
         moved_as = op.snapshot if op.kind is Kind.MOVE else 0
@@ -296,7 +297,7 @@ def is_vacant(group: VolumeGroup) -> bool:
 def fail(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reason: str, now: Instant
 ) -> ReplaceVolumeGroups:
-    """The present phase failed. An install stays: its snapshot may be the only data left."""
+    """Record that an operation failed. An install stays: its snapshot may be the only data left."""
     last = group.result(op.kind)
     where = "to" if op.kind in {Kind.MOVE, Kind.COPY, Kind.FAILOVER} else "on"
     node = f" {where} node {node_name(view, op.target)}" if op.target else ""

@@ -1,4 +1,4 @@
-"""What a group of volumes needs next. It has one operation at a time, and one in the background."""
+"""Plans the next operation of a volume group: one in the foreground, one in the background."""
 
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
@@ -29,37 +29,37 @@ from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, ReplaceVol
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
-#: The wait after a failure triples from the first to the second: a try may pause tasks.
+#: The backoff after a failure triples from FIRST_RETRY up to MAX_RETRY: a try may pause tasks.
 FIRST_RETRY: Final = 2 * SECOND
 MAX_RETRY: Final = 900 * SECOND
 
 #: How long a failure is shown. Its files stay as long, so that the next try can use them.
 KEEP_FAILURE: Final = 2 * MAX_RETRY
 
-#: Between two searches for a target, while no node suits.
+#: The interval between searches for a target while no node suits.
 TARGET_RECHECK: Final = 10 * SECOND
 
-#: Between two looks at a repository that another group works on.
+#: The interval between checks of a repository that another group uses.
 REPOSITORY_RECHECK: Final = SECOND
 
-#: Between two tries of an install, for which tasks wait; of a verification that keeps failing.
+#: The retry intervals of an install, for which tasks wait, and of a failing verification.
 INSTALL_RETRY: Final = 20 * SECOND
 VERIFY_RETRY: Final = 6 * 3600 * SECOND
 
 
 class PlannerInput(NamedTuple):
-    """What the leader knows beside the replicated state."""
+    """The volume planner's inputs besides the replicated state."""
 
     now: Instant
     #: For how long this leader has seen the primary lost, by a clock that does not jump.
     lost_for: int
-    #: The newest format that a node's release reads; 0 if it is not connected.
+    #: The newest format that a node's version reads; 0 if it is not connected.
     format_of: Callable[[str], int]
     new_id: Callable[[], str]
 
 
 class VolumePlan(NamedTuple):
-    """Commands to commit first; else the operations that may run, and when to look again."""
+    """Commands to commit first, or else the operations to run; and the delay to the next plan."""
 
     commands: tuple[AnyCommand, ...] = ()
     runnable: tuple[VolumeOperation, ...] = ()
@@ -67,7 +67,7 @@ class VolumePlan(NamedTuple):
 
 
 def stop_tasks(view: StoreView, tasks: list[Task], new_id: Callable[[], str]) -> list[AnyCommand]:
-    """Replace tasks in their own slots: the name of a volume may hold the slot's number."""
+    """Stop tasks and replace them in the same slots: a volume's name may hold the slot's number."""
     stopped = {task.id for task in tasks}
     commands = list(change_commands([shut_down(task.id) for task in tasks if task.is_active]))
     for key in sorted({task.slot_key for task in tasks if task.job_iteration is None}):
@@ -80,17 +80,17 @@ def stop_tasks(view: StoreView, tasks: list[Task], new_id: Callable[[], str]) ->
     return commands
 
 
-def plan(view: StoreView, group: VolumeGroup, given: PlannerInput) -> VolumePlan:
-    """Decide the next step of a group."""
-    return _Planner(view, group, given).plan()
+def plan(view: StoreView, group: VolumeGroup, inputs: PlannerInput) -> VolumePlan:
+    """Decide the next step of a volume group."""
+    return _Planner(view, group, inputs).plan()
 
 
 class _Planner:
-    def __init__(self, view: StoreView, group: VolumeGroup, given: PlannerInput) -> None:
+    def __init__(self, view: StoreView, group: VolumeGroup, inputs: PlannerInput) -> None:
         self._view = view
         self._group = group
-        self._given = given
-        self._now = given.now
+        self._inputs = inputs
+        self._now = inputs.now
         self._labels = volumes.group_labels(view, group)
         self._tasks = volumes.tasks_of(view, *group.names)
         self._wanted_copies = labels.COPIES.get(self._labels, 1) - 1
@@ -111,7 +111,7 @@ class _Planner:
         return VolumePlan(commands, runnable, min(self._delays, default=None))
 
     def _has_passed(self, since: int, period: int) -> bool:
-        """A start in the future counts as passed: the clock has jumped back."""
+        """Whether a period is over; also if it starts in the future, after a clock jump."""
         if since - SECOND <= self._now < since + period:
             self._delays.append(since + period - self._now)
             return False
@@ -130,16 +130,16 @@ class _Planner:
         return is_ready(self._view, self._group.primary) and not self._group.incomplete
 
     def _has_stamps(self, node_id: str) -> bool:
-        """Whether the managers and a node know stamps and background operations."""
-        return min(self._view.format, self._given.format_of(node_id)) >= formats.V0_3
+        """Whether the managers and a node support stamps and background operations."""
+        return min(self._view.format, self._inputs.format_of(node_id)) >= formats.V0_3
 
     def _is_in_use(self, node_id: str) -> bool:
         return any(is_placed(task) and task.node_id == node_id for task in self._tasks)
 
     def _awaits_start(self) -> bool:
-        """A task that starts may have no volume yet, and a pause would use up its start period.
+        """Whether operations wait for a starting task, which may have no volume yet.
 
-        Copies that have missed a round wait no longer.
+        A pause would also use up the task's start period. Overdue copies wait no longer.
         """
         is_starting = any(
             task.desired is TaskState.RUNNING
@@ -160,10 +160,10 @@ class _Planner:
 
     def _regroup(self) -> ReplaceVolumeGroups | None:
         view, group = self._view, self._group
-        return grouping.split(view, group) or grouping.merge(view, group) or self._forget()
+        return grouping.split(view, group) or grouping.merge(view, group) or self._prune()
 
     def _is_old_failure(self, result: OperationResult) -> bool:
-        """A failure that is still tried again is younger. A bad backup stays bad."""
+        """Whether a failure is old enough to drop. That of a verification usually stays."""
         is_lasting = result.kind is Kind.VERIFY and (
             bool(labels.VERIFY.read(self._labels)) or self._group.backed_up_at <= result.at
         )
@@ -171,8 +171,8 @@ class _Planner:
             bool(result.failures) and not is_lasting and self._has_passed(result.at, KEEP_FAILURE)
         )
 
-    def _forget(self) -> ReplaceVolumeGroups | None:
-        """Drop what is not needed: a group without data, removed nodes, old failures, copies."""
+    def _prune(self) -> ReplaceVolumeGroups | None:
+        """Delete a group without data, or its removed nodes, old failures and surplus copies."""
         view, group = self._view, self._group
         is_wanted = group.primary or group.owners or group.requested or self._tasks
         if not is_wanted and all(self._has_passed(r.at, MAX_RETRY) for r in group.results):
@@ -183,9 +183,9 @@ class _Planner:
             stale=tuple(stale for stale in group.stale if view.node(stale.node_id)),
             results=tuple(r for r in group.results if not self._is_old_failure(r)),
         )
-        if (asked := group.requested) and (
-            (asked.target and view.node(asked.target) is None)
-            or (asked.kind is Kind.MOVE and asked.target == group.primary)
+        if (requested := group.requested) and (
+            (requested.target and view.node(requested.target) is None)
+            or (requested.kind is Kind.MOVE and requested.target == group.primary)
         ):
             kept = replace(kept, requested=None)
         holders = {copy.node_id for copy in kept.copies}
@@ -199,7 +199,7 @@ class _Planner:
         group, op = self._group, self._group.operation
         # A task on a lost primary goes on if its node is back before the install ends.
         stops_all = op and op.blocks_tasks and not is_lost(self._view, group.primary)
-        doomed = [
+        to_stop = [
             task
             for task in self._tasks
             if group.primary
@@ -208,11 +208,11 @@ class _Planner:
             and (stops_all or task.node_id != group.primary)
         ]
         if op and op.phase is Phase.INSTALL and op.kind is not Kind.MOVE:
-            doomed += self._given_up_tasks()
-        return stop_tasks(self._view, doomed, self._given.new_id)
+            to_stop += self._given_up_tasks()
+        return stop_tasks(self._view, to_stop, self._inputs.new_id)
 
     def _given_up_tasks(self) -> Iterator[Task]:
-        """Failed tasks that their restart policy does not replace. Other data is worth a try."""
+        """Failed tasks that their restart policy does not replace, to retry on the new data."""
         for key in {task.slot_key for task in self._tasks}:
             service, attempts = self._view.service(key[0]), self._view.tasks_in_slot(key)
             last = restart.newest_attempt(attempts)
@@ -259,16 +259,16 @@ class _Planner:
         return not gives_way and (bool(op.attempt) or not self._awaits_start())
 
     def _holds_up_user(self, op: VolumeOperation) -> bool:
-        """Whether a user's request waits for background work. It may come at any time."""
-        asked = self._group.requested
-        if asked is not None and asked.kind is not Kind.MOVE:
+        """Whether background work blocks a user's request, for this group or its repository."""
+        requested = self._group.requested
+        if requested is not None and requested.kind is not Kind.MOVE:
             return True
         if not op.repository:
             return False
         self._delays.append(REPOSITORY_RECHECK)
-        return self._is_asked_for(op.repository)
+        return self._has_queued_request(op.repository)
 
-    def _is_asked_for(self, repository: str) -> bool:
+    def _has_queued_request(self, repository: str) -> bool:
         """Whether a user's request for a repository has yet to begin."""
         return any(
             user.requested
@@ -278,7 +278,7 @@ class _Planner:
         )
 
     def _interrupt_install(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
-        """An install is given up only for other data, or when its node was removed."""
+        """Fail an install whose node is down. Cancel it only for other data or a removed node."""
         view, group = self._view, self._group
         if is_lost(view, op.target) and not op.failed:
             return operations.fail(view, group, op, "the node is down", self._now)
@@ -316,19 +316,19 @@ class _Planner:
         return op.kind in {Kind.BACKUP, Kind.RESTORE} and self._has_stamps(op.target)
 
     def _must_queue(self, op: VolumeOperation) -> bool:
-        """Whether another group has the repository. What users ask for goes first."""
+        """Whether an operation must wait for its repository. Users' requests go first."""
         is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY} and not op.request_id
         place = labels.REPOSITORY.get(self._labels, "") if is_scheduled else ""
         key = repository_key(place) if place else op.repository
         users = volumes.related_groups(self._view, key) if key else []
         is_taken = any(other.repository == key for user in users for other in user.operations)
-        if is_taken or (is_scheduled and key and self._is_asked_for(key)):
+        if is_taken or (is_scheduled and key and self._has_queued_request(key)):
             self._delays.append(REPOSITORY_RECHECK)
             return True
         return False
 
     def _with_settings(self, op: VolumeOperation) -> VolumeOperation:
-        """Complete a backup or a verification. Raises SwarmletError if it cannot work."""
+        """Fill in the spec and target of a backup or verification. Raises SwarmletError."""
         view, group = self._view, self._group
         if op.kind is Kind.BACKUP and op.backup is None:
             return replace(op, backup=settings.backup_spec(view, group, {}))
@@ -356,10 +356,10 @@ class _Planner:
         return VolumeOperation(kind=kind, target=target, names=self._group.names)
 
     def _candidates(self) -> Iterator[VolumeOperation | None]:
-        """What is due, the most urgent first."""
+        """The operations that are due, the most urgent first; None for each kind that is not."""
         view, group = self._view, self._group
         if any(other.operation for other in grouping.neighbours(view, group)):
-            return  # that one merges both when its operation ends
+            return  # the neighbour merges both groups when its operation ends
         yield self._requested()
         is_restoring = group.background is not None and group.background.kind is Kind.RESTORE
         if not is_restoring:
@@ -411,7 +411,7 @@ class _Planner:
             for copy in group.copies
             if self._is_usable(copy) and not protection.needs_decision(view, group, copy, self._now)
         ]
-        if not usable or not self._has_passed(self._now - self._given.lost_for, after):
+        if not usable or not self._has_passed(self._now - self._inputs.lost_for, after):
             return None
         last = group.result(Kind.FAILOVER)
         failing = last.target if last and last.failures else ""
@@ -424,7 +424,7 @@ class _Planner:
         return operations.failover_to(copy, phase)
 
     def _useful_copies(self, copies: list[VolumeCopy]) -> Iterator[VolumeCopy]:
-        """A failover costs the latest writes, so it waits until the tasks may start after it."""
+        """The copies on which tasks could start. A failover loses writes, so it waits for one."""
         view, group = self._view, self._group
         if settings.can_start_on(view, group, copies[0].node_id) or self._to_best_node(Kind.MOVE):
             yield copies[0]
@@ -433,7 +433,7 @@ class _Planner:
 
     def _to_best_node(self, kind: Kind) -> VolumeOperation | None:
         target = settings.choose_target(
-            self._view, self._group, kind, lambda node: self._given.format_of(node) > formats.FIRST
+            self._view, self._group, kind, lambda node: self._inputs.format_of(node) > formats.FIRST
         )
         if not target:
             self._delays.append(TARGET_RECHECK)
@@ -457,11 +457,11 @@ class _Planner:
         group = self._group
         if group.protected:
             # The node may have rejected a task because the volume is gone.
-            is_doubted = group.outdated or any(
+            may_be_gone = group.outdated or any(
                 task.status.state is TaskState.REJECTED and task.version > group.stamp
                 for task in self._tasks
             )
-            is_due = (is_doubted or not group.stamp) and self._has_stamps(group.primary)
+            is_due = (may_be_gone or not group.stamp) and self._has_stamps(group.primary)
         else:
             is_due = any(task.running_at for task in self._tasks)
         if not is_due or not self._may_retry(Kind.PROTECT):
@@ -504,7 +504,7 @@ class _Planner:
             return None
         last = group.result(Kind.VERIFY)
         if last and last.failures:
-            # What a user has found with a command of their own, no other check can disprove.
+            # A failure that a user's own command found cannot be disproved by another check.
             is_due = group.backed_up_at > last.at or (
                 not last.request_id
                 and (

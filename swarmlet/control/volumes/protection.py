@@ -1,4 +1,4 @@
-"""Which writes of a group are at risk, and what keeps it from being protected."""
+"""Which writes to a volume group are at risk, and what keeps it from being protected."""
 
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
@@ -20,12 +20,12 @@ from swarmlet.state.store import StoreView
 #: A scheduled backup is overdue after this time, or when the next one is due too.
 BACKUP_GRACE: Final = 3600 * SECOND
 
-#: Groups that one message names.
+#: The limit of groups that one message names.
 _MAX_NAMED: Final = 5
 
 
 class Problem(NamedTuple):
-    """What is wrong, and the way out if it needs a person."""
+    """A problem with a volume group, and advice if a user must act."""
 
     message: str
     advice: str = ""
@@ -51,7 +51,7 @@ def lacking_time(group: VolumeGroup, copy: VolumeCopy, now: Instant) -> int:
 
 
 def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant) -> str:
-    """Why only a person may let a copy take over; "" if the cluster may."""
+    """Why a failover to a copy needs a user's decision; "" if it may be automatic."""
     if missing := set(group.names) - set(copy.names):
         return f"it lacks volume {min(missing)}"
     if has_all_writes(group, copy):
@@ -76,7 +76,7 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
 
 
 def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
-    """The command that makes the data of a node the primary."""
+    """The command line with which a user makes a node's data the primary."""
     node = node_name(view, node_id)
     command = f"swarmlet volume move {group.id} {node} --from {node}"
     stored = view.node(node_id)
@@ -86,7 +86,7 @@ def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
 
 
 def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
-    """How to get good data, when that of the primary is lost or bad."""
+    """Advice on how to recover when the primary's data is lost or bad."""
     copies = [*complete_copies(group), *group.copies]
     if copy := next((copy for copy in copies if is_ready(view, copy.node_id)), None):
         command = takeover_command(view, group, copy.node_id)
@@ -102,7 +102,7 @@ def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
 
 
 def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
-    """The ages of the newest copy, backup and verified backup."""
+    """A line with the ages of a group's newest copy, backup and verification."""
     newest = next(iter(complete_copies(group)), None)
     if newest is None:
         copy = "no copy"
@@ -120,27 +120,27 @@ def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
 
 
 def all_problems(view: StoreView, group: VolumeGroup, now: Instant) -> list[Problem]:
-    """All that keeps a group from being protected as its settings ask."""
+    """All problems that keep a group from being protected as its settings ask."""
     return [*problems(view, group), *overdue(view, group, now)]
 
 
 def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
-    """The problems that time alone does not bring about."""
-    given = volumes.group_labels(view, group)
+    """A group's problems that follow from the state, without those of overdue copies or backups."""
+    group_labels = volumes.group_labels(view, group)
     if group.shared:
-        if labels.COPIES.get(given, 1) > 1 or labels.REPOSITORY.name in given:
+        if labels.COPIES.get(group_labels, 1) > 1 or labels.REPOSITORY.name in group_labels:
             yield Problem(
                 "its settings ask for copies or backups, which such a volume does not get",
                 "use the tools of its storage",
             )
         return
     if group.candidates or group.incomplete:
-        yield Problem(volumes.unavailable_reason(view, group).removeprefix(f"{group.title} "))
+        yield Problem(unavailable_note(view, group))
     if not group.primary or group.empty:
         return
     yield from _primary_problems(view, group)
-    yield from _copy_problems(view, group, labels.COPIES.get(given, 1) - 1)
-    if missing := missing_secret(view, given):
+    yield from _copy_problems(view, group, labels.COPIES.get(group_labels, 1) - 1)
+    if missing := missing_secret(view, group_labels):
         yield Problem(missing)
     for result in group.results:
         if result.failures and (result.kind is not Kind.FAILOVER or is_lost(view, group.primary)):
@@ -157,9 +157,14 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     yield from map(Problem, sorted({t.status.err for t in running if t.is_active and t.status.err}))
 
 
-def missing_secret(view: StoreView, given: Mapping[str, str]) -> str:
-    """What to say if labels name a secret for backups that does not exist; else ""."""
-    secret = labels.SECRET.get(given, "")
+def unavailable_note(view: StoreView, group: VolumeGroup) -> str:
+    """Why no task can start on a group, for a line that names the group already."""
+    return volumes.unavailable_reason(view, group).removeprefix(f"{group.title} ")
+
+
+def missing_secret(view: StoreView, group_labels: Mapping[str, str]) -> str:
+    """A warning if the labels name a backup secret that does not exist; else ""."""
+    secret = labels.SECRET.get(group_labels, "")
     if secret and not (view.secrets.by_name(secret) or view.secrets.get(secret)):
         return f"backups fail until the secret that {labels.SECRET.name} names is created"
     return ""
@@ -178,9 +183,9 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     elif view.format < formats.V0_3 or (
         group.protected and not group.stamp and not group.operation
     ):
-        who = "a manager" if view.format < formats.V0_3 else f"node {node}"
+        subject = "a manager" if view.format < formats.V0_3 else f"node {node}"
         yield Problem(
-            f"{who} runs an older release, which takes any volume of this name for the data",
+            f"{subject} runs an older release, which takes any volume of this name for the data",
             "upgrade swarmlet there",
         )
 
@@ -228,23 +233,23 @@ def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> str:
 
 def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Problem]:
     """Copies and backups that are too old, even if nothing has failed."""
-    given = volumes.group_labels(view, group)
+    group_labels = volumes.group_labels(view, group)
     if group.shared or group.empty or not group.primary or group.lost_at:
         return
-    for copy in complete_copies(group) if labels.COPIES.get(given, 1) > 1 else ():
+    for copy in complete_copies(group) if labels.COPIES.get(group_labels, 1) > 1 else ():
         if reason := needs_decision(view, group, copy, now):
             yield _cannot_take_over(view, copy, reason)
-    if (schedule := labels.SCHEDULE.read(given)) and group.scheduled_at:
+    if (schedule := labels.SCHEDULE.read(group_labels)) and group.scheduled_at:
         due = schedule.next_after(group.scheduled_at)
         if due < now and min(schedule.next_after(due), due + BACKUP_GRACE) < now:
             yield Problem(f"the backup that was due at {schedule.format_time(due)} is not done")
 
 
-# --- nodes that go --------------------------------------------------------------------------------
+# --- departing nodes ------------------------------------------------------------------------------
 
 
 def awaits_last_copy(view: StoreView, group: VolumeGroup) -> bool:
-    """Whether a drained node has writes that its copies are to get before it is switched off."""
+    """Whether a group on a drained node needs a last copy before the node is switched off."""
     drained_since = settings.drained_since(view, group)
     return (
         drained_since > 0
@@ -259,7 +264,7 @@ def awaits_last_copy(view: StoreView, group: VolumeGroup) -> bool:
 
 
 def last_copy_failure(view: StoreView, group: VolumeGroup) -> str:
-    """Why it is no use to wait for that copy; "" if it is, or if none is awaited."""
+    """Why a drained node's last copy cannot be made; "" if it can, or if none is needed."""
     last = group.result(Kind.COPY)
     if not awaits_last_copy(view, group):
         return ""
@@ -278,7 +283,7 @@ def last_copy_failure(view: StoreView, group: VolumeGroup) -> str:
 
 
 def losses(view: StoreView, node_id: str) -> Iterator[tuple[VolumeGroup, str]]:
-    """The data that would be gone from the cluster with a node."""
+    """The groups that would lose data if a node left the cluster, each with a message."""
     node = node_name(view, node_id)
     for group in volumes.related_groups(view, node_id):
         others = [c for c in complete_copies(group) if c.node_id != node_id]
@@ -300,19 +305,19 @@ def losses(view: StoreView, node_id: str) -> Iterator[tuple[VolumeGroup, str]]:
 
 
 def require_dispensable(view: StoreView, node_id: str) -> None:
-    """Refuse to let a node go that has data which no other has. Raises FailedPrecondition."""
-    found = list(losses(view, node_id))
-    if not found:
+    """Refuse to remove a node that has the only copy of some data. Raises FailedPrecondition."""
+    lost = list(losses(view, node_id))
+    if not lost:
         return
-    group, node = found[0][0], node_name(view, node_id)
+    group, node = lost[0][0], node_name(view, node_id)
     if is_lost(view, group.primary):
-        way = f"start that node again, or {recovery_advice(view, group)}"
+        remedy = f"start that node again, or {recovery_advice(view, group)}"
     elif labels.COPIES.get(volumes.group_labels(view, group), 1) > 1:
-        way = f"to make a last copy, run swarmlet node drain --wait {node} on a manager"
+        remedy = f"to make a last copy, run swarmlet node drain --wait {node} on a manager"
     else:
-        way = f"to take the data along, run swarmlet volume move {group.id} NODE on a manager"
-    more = f", and {len(found) - _MAX_NAMED} more" if len(found) > _MAX_NAMED else ""
+        remedy = f"to take the data along, run swarmlet volume move {group.id} NODE on a manager"
+    more = f", and {len(lost) - _MAX_NAMED} more" if len(lost) > _MAX_NAMED else ""
     raise FailedPrecondition(
-        "; ".join(text for _, text in found[:_MAX_NAMED]) + more,
-        advice=f"{way}; --force goes on without that data, which stays on the machine's disk",
+        "; ".join(text for _, text in lost[:_MAX_NAMED]) + more,
+        advice=f"{remedy}; --force goes on without that data, which stays on the machine's disk",
     )

@@ -1,4 +1,4 @@
-"""Which services use a group of volumes, what they ask for, and which nodes suit them."""
+"""Which services use a group of volumes, their settings, and which nodes suit them."""
 
 from collections.abc import Callable, Mapping
 from itertools import islice
@@ -20,7 +20,7 @@ from swarmlet.state.lookup import find_secret
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels, tasks_of
 
-#: So many nodes are tried for a copy that the tasks could start from at once.
+#: This many nodes are tried in search of one where the tasks could start from a copy at once.
 _COPY_TRIALS: Final = 16
 
 
@@ -30,7 +30,7 @@ def is_lost(view: StoreView, node_id: str) -> bool:
 
 
 def is_ready(view: StoreView, node_id: str) -> bool:
-    """Whether a node answers, whatever its availability."""
+    """Whether a node's state is READY, whatever its availability."""
     node = view.node(node_id)
     return node is not None and node.status.state is NodeState.READY
 
@@ -41,14 +41,14 @@ def is_placed(task: Task) -> bool:
 
 
 def drained_since(view: StoreView, group: VolumeGroup) -> int:
-    """The index at which a person last changed the primary, if it is drained; else 0."""
+    """The log index of a user's last edit of a group's primary node if it is drained; else 0."""
     node = view.node(group.primary)
     is_drained = node is not None and node.spec.availability is Availability.DRAIN
     return max(view.last_edit_index(group.primary), 1) if is_drained else 0
 
 
 def current_owners(view: StoreView, group: VolumeGroup) -> tuple[tuple[str, int], ...]:
-    """What :attr:`VolumeGroup.owners` should be. A service without tasks stays an owner."""
+    """The services, each with a slot, that manage a group. A service without tasks stays one."""
     slots = [*group.owners, *((t.service_id, t.number) for t in tasks_of(view, *group.names))]
     owners: dict[str, int] = {}
     for service_id, number in slots:
@@ -91,16 +91,16 @@ def is_usable(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
 def has_room(view: StoreView, group: VolumeGroup, node: Node) -> bool:
     """Whether the reservations of a group's tasks fit on a node, also when they wake."""
     moving = [t for t in tasks_of(view, *group.names) if t.is_active and t.node_id != node.id]
-    asked = [
+    reserved = [
         *{task.slot_key: task.spec.reservations for task in moving}.values(),
         *(s.spec.task_template.reservations for s in services_of(view, group) if is_asleep(s.spec)),
     ]
-    cpus, memory = sum(r.nano_cpus for r in asked), sum(r.memory_bytes for r in asked)
+    cpus, memory = sum(r.nano_cpus for r in reserved), sum(r.memory_bytes for r in reserved)
     return load_of(view, node).has_capacity(Resources(nano_cpus=cpus, memory_bytes=memory))
 
 
 def colocation_needs(view: StoreView, group: VolumeGroup) -> list[TaskRequirements]:
-    """What the services of a group ask of the other tasks on a node."""
+    """The host ports, replica limits and affinities that a group's services need on a node."""
     policies = PolicyIndex()
     policies.update(view, (service.id for service in view.services()), cluster=False)
     specs = {service.id: service.spec for service in services_of(view, group)}
@@ -128,7 +128,7 @@ def colocation_needs(view: StoreView, group: VolumeGroup) -> list[TaskRequiremen
 
 
 def colocation_conflict(view: StoreView, needs: list[TaskRequirements], node: Node) -> str:
-    """The scheduler's reason to keep such tasks from those on a node; "" if it has none."""
+    """The scheduler's error if these requirements conflict with a node's tasks; otherwise ""."""
     load = load_of(view, node)
     for need in needs:
         if (reason := need.failed_colocation_filter(load)) is not None:
@@ -137,7 +137,7 @@ def colocation_conflict(view: StoreView, needs: list[TaskRequirements], node: No
 
 
 def can_start_on(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
-    """Whether the tasks of a group fit beside those of a node."""
+    """Whether the tasks of a group fit on a node, beside the node's own tasks."""
     node = view.node(node_id)
     return (
         node is not None
@@ -147,7 +147,7 @@ def can_start_on(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
 
 
 def has_partners(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
-    """Whether a node runs all services that those of a group have an affinity with."""
+    """Whether a node runs all services that a group's services have an affinity with."""
     present = {task.service_id for task in view.tasks_on_node(node_id) if task.is_active}
     return all(present.issuperset(n.affinities.required) for n in colocation_needs(view, group))
 
@@ -200,7 +200,7 @@ def choose_target(
 
 
 def verifying_service(view: StoreView, group: VolumeGroup) -> Service | None:
-    """The service that is started on a backup: one that asks for it, or else any of the group."""
+    """The service to start on a backup to verify it, preferably one with verify labels."""
     asking = {labels.VERIFY.name, labels.VERIFY_COMMAND.name, labels.REPOSITORY.name}
     services = services_of(view, group)
     return max(services, key=lambda s: len(asking & s.spec.labels.keys()), default=None)
@@ -209,9 +209,9 @@ def verifying_service(view: StoreView, group: VolumeGroup) -> Service | None:
 def choose_verifier(
     view: StoreView, group: VolumeGroup, service: Service, is_capable: Callable[[str], bool]
 ) -> str:
-    """A node with room for one more task of a service; "" if there is none.
+    """The node on which to verify a backup: one with room for the service's task, or "".
 
-    Production's own node comes last. After a failure, the next one gets its turn.
+    The primary comes last. After a failure, the next node is tried.
     """
     spec, holders = service.stable.spec.task_template, {copy.node_id for copy in group.copies}
     nodes = [
@@ -230,7 +230,7 @@ def choose_verifier(
 
 
 def verify_spec(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> BackupSpec:
-    """What verifies a backup: its service, and that one's command. Raises InvalidInput."""
+    """The backup spec with the service and command that verify it. Raises InvalidInput."""
     service = verifying_service(view, group)
     if service is None:
         raise InvalidInput(
@@ -242,7 +242,7 @@ def verify_spec(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> Back
 
 
 def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str]) -> BackupSpec:
-    """A backup by the owners' labels, and by ``overrides``. Raises InvalidInput or NotFound."""
+    """The backup spec from the owners' labels and ``overrides``. Raises InvalidInput, NotFound."""
     settings = {**group_labels(view, group), **overrides}
     repository, secret = labels.REPOSITORY.get(settings, ""), labels.SECRET.get(settings, "")
     if not repository:

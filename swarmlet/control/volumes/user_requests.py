@@ -1,4 +1,4 @@
-"""Checks what users ask of a group of volumes, and records it for the planner."""
+"""Validates users' requests for a group of volumes, and records them for the planner."""
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
@@ -29,7 +29,7 @@ from swarmlet.state.volumes import tasks_of, unavailable_reason
 
 
 def move(view: StoreView, group: VolumeGroup, target: Node, request_id: str) -> VolumeGroup:
-    """Ask for a move. Raises FailedPrecondition."""
+    """Record a request to move a group to a node. Raises FailedPrecondition."""
     _require_idle(group, replaces=Kind.MOVE)
     if target.id == group.primary:
         return replace(group, requested=None)
@@ -53,9 +53,9 @@ def move(view: StoreView, group: VolumeGroup, target: Node, request_id: str) -> 
 
 
 class DataChoice(NamedTuple):
-    """The node whose data shall count, with the volumes that it lists.
+    """The node whose data a user chose as a group's primary, and the volumes that it lists.
 
-    ``force``: although tasks run on other data, or newer copies would be replaced.
+    ``force``: proceed even if tasks run on other data, or newer copies would be replaced.
     """
 
     node_id: str
@@ -66,7 +66,7 @@ class DataChoice(NamedTuple):
 def move_from(
     view: StoreView, group: VolumeGroup, target: Node, choice: DataChoice, request_id: str
 ) -> VolumeGroup:
-    """Take the data of a node, and move it to the target. Raises FailedPrecondition."""
+    """Make a node's data the primary, and move it to the target. Raises FailedPrecondition."""
     _require_idle(group, replaces=Kind.MOVE)
     source = choice.node_id
     if source == group.primary:
@@ -89,7 +89,7 @@ def move_from(
 
 
 def _as_new_data(view: StoreView, group: VolumeGroup) -> VolumeGroup:
-    """Other data counts from now on: it is stamped and copied at once."""
+    """Reset a group's record for newly chosen data, so that it is stamped and copied at once."""
     group = operations.without_backoff(group, Kind.BACKUP)
     return replace(
         group,
@@ -107,7 +107,7 @@ def _as_new_data(view: StoreView, group: VolumeGroup) -> VolumeGroup:
 
 
 def _accept_primary(view: StoreView, group: VolumeGroup, choice: DataChoice) -> VolumeGroup:
-    """Let the primary's volumes count, if they are not the ones that the cluster has stamped."""
+    """Accept the primary's volumes as the group's data, even if their stamp is outdated."""
     own = [v for v in choice.listed if v.name in group.names and not v.is_snapshot]
     if missing := set(group.names).difference(volume.name for volume in own):
         raise FailedPrecondition(
@@ -137,13 +137,13 @@ def _copy_on(group: VolumeGroup, choice: DataChoice) -> VolumeCopy | None:
     if _has_own_volumes(group, choice) and not is_stale:  # else they may be half installed
         return None
     own = [volume for volume in choice.listed if volume.name in group.names]
-    found = [
+    matches = [
         VolumeCopy(choice.node_id, group.names, number, completed_at)
         for volume in own
         for number, completed_at in volume.snapshots.items()
         if sum(number in other.snapshots for other in own) == len(group.names)
     ]
-    return max(found, key=lambda copy: copy.snapshot, default=None)
+    return max(matches, key=lambda copy: copy.snapshot, default=None)
 
 
 def _require_no_newer_data(view: StoreView, group: VolumeGroup, choice: DataChoice) -> None:
@@ -171,7 +171,7 @@ def _fail_over(
 def back_up(
     view: StoreView, group: VolumeGroup, backup: BackupSpec, request_id: str
 ) -> VolumeGroup:
-    """Ask for a backup. Raises FailedPrecondition."""
+    """Record a request to back up a group. Raises FailedPrecondition."""
     _require_idle(group)
     _require_data(view, group)
     op = VolumeOperation(kind=Kind.BACKUP, target=group.primary, names=group.names, backup=backup)
@@ -179,14 +179,14 @@ def back_up(
 
 
 def verify(group: VolumeGroup, backup: BackupSpec, node_id: str, request_id: str) -> VolumeGroup:
-    """Ask for a backup to be verified, on any node if none is named. Raises FailedPrecondition."""
+    """Record a request to verify a backup, on a node or on any. Raises FailedPrecondition."""
     _require_idle(group)
     op = VolumeOperation(kind=Kind.VERIFY, target=node_id, names=group.names, backup=backup)
     return replace(group, requested=replace(op, request_id=request_id))
 
 
 def restorable_with(view: StoreView, saved: Iterable[str]) -> list[str]:
-    """Of the volumes in a backup, those that come back with any other: no data would give way."""
+    """The volumes of a backup that can be restored along with another without replacing data."""
     return [
         name
         for name in sorted(saved)
@@ -198,32 +198,36 @@ def restorable_with(view: StoreView, saved: Iterable[str]) -> list[str]:
 def sources_for(
     group: VolumeGroup, name: str, source: str, listed: Mapping[str, NodeVolume]
 ) -> dict[str, str]:
-    """Which volumes of one node replace which of a group, if ``source`` replaces ``name``.
+    """Map each volume of a group to its replacement on a node, if ``source`` replaces ``name``.
 
-    Those come along that were set aside or restored together with it. Raises InvalidInput.
+    Volumes that were set aside or restored with ``source`` are included. Raises InvalidInput.
     """
-    marks = listed[source].labels
-    origin = marks.get(ASIDE_LABEL) or (source != name and marks.get(RESTORED_LABEL)) or source
+    source_labels = listed[source].labels
+    origin = (
+        source_labels.get(ASIDE_LABEL)
+        or (source != name and source_labels.get(RESTORED_LABEL))
+        or source
+    )
     if origin in group.names and origin != name:
         raise InvalidInput(
             f"volume {source} has the data of {origin}",
             advice=f"swarmlet volume restore {origin} --from {source}" if origin != source else "",
         )
     companions: dict[str, str] = {}
-    if origin == name and (ASIDE_LABEL in marks or source == name):
+    if origin == name and (ASIDE_LABEL in source_labels or source == name):
         companions = {other: other + source.removeprefix(name) for other in group.names}
     elif origin == name:
-        ident = marks.get(RESTORE_ID_LABEL)
+        ident = source_labels.get(RESTORE_ID_LABEL)
         together = (v for v in listed.values() if ident and v.labels.get(RESTORE_ID_LABEL) == ident)
         companions = {volume.labels.get(RESTORED_LABEL, ""): volume.name for volume in together}
-    found = {
+    matches = {
         own: other for own, other in companions.items() if own in group.names and other in listed
     }
-    return found | {name: source}
+    return matches | {name: source}
 
 
 def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
-    """Ask for a restore; without a target, on the primary. Raises FailedPrecondition."""
+    """Record a request to restore a group, by default on its primary. Raises FailedPrecondition."""
     _require_idle(group, replaces=Kind.MOVE)
     if any(map(view.node, group.candidates)):
         raise FailedPrecondition(unavailable_reason(view, group))
@@ -239,7 +243,7 @@ def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeG
 
 
 def _require_stoppable(view: StoreView, names: set[str], node: Node) -> None:
-    """A restore stops only the tasks that follow the volumes. It would wait for others forever."""
+    """Refuse a restore if a task that it would not stop has one of the volumes mounted."""
     following = {task.id for task in tasks_of(view, *names)}
     for task in view.tasks_on_node(node.id):
         mounted = names.intersection(mount.source for mount in task.spec.container.mounts)
@@ -294,7 +298,7 @@ def require_unused(view: StoreView, name: str, *, force: bool) -> None:
 
 
 def require_unrelated(view: StoreView, name: str, node_id: str) -> None:
-    """Refuse to remove from one node what the cluster counts on. Raises FailedPrecondition."""
+    """Refuse to remove a node's volume that the cluster still uses. Raises FailedPrecondition."""
     group = view.volumes.get(name)
     if group and group.id in view.volumes.related(node_id):
         raise FailedPrecondition(
@@ -315,7 +319,7 @@ def require_secret_unneeded(view: StoreView, secret: Secret) -> None:
 
 
 def forget(view: StoreView, name: str, new_id: Callable[[], str]) -> list[AnyCommand]:
-    """A volume was removed: the next task that mounts it begins with an empty one."""
+    """The commands that reset a removed volume, so that its next task starts with an empty one."""
     group = view.volumes.get(name)
     if group is None:
         return []

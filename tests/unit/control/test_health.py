@@ -154,7 +154,7 @@ def test_a_task_on_a_node_that_is_down_counts_nowhere_but_is_told_of(world):
     world.run()
     found = judged(world)
     assert (found.state, found.counts) == (ServiceState.RUNNING, TaskCounts(2, 2))
-    assert [task.node_id for task in found.unheard] == ["n1"]
+    assert [task.node_id for task in found.unreachable] == ["n1"]
 
 
 def test_what_a_running_task_says_of_its_node_is_a_remark(world):
