@@ -1,6 +1,6 @@
 """The dashboard on a terminal: its input, its drawing, and the commands that it runs.
 
-Everything that happens is a message; :func:`swarmlet.tui.core.update.update` says what it means.
+Every event is a message, which :func:`swarmlet.tui.core.update.update` applies to the state.
 """
 
 import datetime as dt
@@ -30,6 +30,7 @@ from swarmlet.client.api import Client, DaemonAddress, TlsAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.model.board import Board
 from swarmlet.runtime.plain_text import one_line
+from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.tui import feed
 from swarmlet.tui.core.cluster import ClusterModel, apply_board
 from swarmlet.tui.core.keys import InputDecoder, MouseEvent
@@ -63,19 +64,18 @@ from swarmlet.tui.feed import BoardSubscription
 from swarmlet.tui.terminal import ScreenRenderer, Terminal
 from swarmlet.tui.theme import Theme
 
-# --- commands -----------------------------------------------------------------------------------
-# Command lines of swarmlet that the dashboard runs, and what becomes of their output.
+# The swarmlet commands that the dashboard runs, and their captured output.
 
 
 class CommandResult(NamedTuple):
-    """What a command printed; or, if it failed, why."""
+    """The output of a command, or its error message if it failed."""
 
     text: str
     ok: bool = True
 
 
 class _CapturingApp(App):
-    """Keeps what commands print. They do as on a pipe: no colours, no questions."""
+    """Captures the output of commands, which behave as on a pipe: no colours, no prompts."""
 
     def __init__(self, path: DaemonAddress) -> None:
         super().__init__(path)
@@ -92,7 +92,7 @@ class _CapturingApp(App):
         self.output.append(b"".join(lines).decode(errors="replace"))
 
     def note(self, text: str) -> None:
-        """Progress is seen on the screen."""
+        """Discard progress messages; the dashboard itself shows the progress."""
 
     def warn(self, text: str) -> None:
         self.output.append(f"warning: {text}")
@@ -103,17 +103,17 @@ class _CapturingApp(App):
 
 
 def run_command(path: DaemonAddress, command: Sequence[str]) -> CommandResult:
-    """Run a command in this thread."""
-    listener = _CapturingApp(path)
+    """Run a swarmlet command in this thread, and capture its output."""
+    app = _CapturingApp(path)
     try:
-        cli.main(list(command), prog_name="swarmlet", standalone_mode=False, obj=listener)
+        cli.main(list(command), prog_name="swarmlet", standalone_mode=False, obj=app)
     except SwarmletError as error:
         return _error_output(error)
     except click.ClickException as error:
         return _error_output(from_click(error))
     except Exception as error:  # noqa: BLE001 - a defect of one command must not end the dashboard
         return CommandResult(f"swarmlet itself failed: {type(error).__name__}: {error}", ok=False)
-    return CommandResult("\n".join(listener.output))
+    return CommandResult("\n".join(app.output))
 
 
 def _error_output(error: SwarmletError) -> CommandResult:
@@ -123,7 +123,7 @@ def _error_output(error: SwarmletError) -> CommandResult:
 
 
 def command_argv(path: DaemonAddress, command: Sequence[str]) -> list[str]:
-    """The same as a process of its own, for what needs the terminal."""
+    """The argv that runs a swarmlet command as its own process, so it can use the terminal."""
     host_args = ["-H", contexts.format_host(path)]
     certs = ["--certs", str(path.certs)] if isinstance(path, TlsAddress) else []
     return [sys.executable, "-m", "swarmlet", *host_args, *certs, *command]
@@ -131,41 +131,41 @@ def command_argv(path: DaemonAddress, command: Sequence[str]) -> list[str]:
 
 # --- app ----------------------------------------------------------------------------------------
 
-#: Messages that may wait: whoever sends more waits too.
-WAITING: Final = 64
-#: Seconds after which Esc is a key and not the beginning of one: slow lines split them.
-ESCAPE: Final = 0.05
-#: Cells of a snapshot that is no terminal's.
-PIPE: Final = 140
+#: The size of the message queue; senders block when it is full.
+MAX_QUEUED: Final = 64
+#: Seconds after which a lone Esc is a key, not the start of a sequence split by a slow link.
+ESCAPE_TIMEOUT: Final = 0.05
+#: The width of a snapshot that is not printed to a terminal.
+PIPE_WIDTH: Final = 140
 _EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT)
 _SIGNALS: Final = (*_EXIT_SIGNALS, signal.SIGWINCH, signal.SIGTSTP, signal.SIGCONT)
-_UNNAMED: Final = re.compile(r"[^\w.-]+")
+_UNSAFE_IN_NAME: Final = re.compile(r"[^\w.-]+")
 
 
 def initial_state(board: Board, view: str, *, readonly: bool) -> DashboardState:
-    """The state that the dashboard begins with."""
+    """The dashboard's state at its start, built from the first board."""
     zone = dt.datetime.now().astimezone().tzinfo or dt.UTC
     return init(apply_board(ClusterModel(zone=zone), board), view, readonly=readonly)
 
 
 def snapshot(state: DashboardState, theme: Theme, width: int | None) -> str:
-    """All that a view shows now, as text."""
-    return to_text(render.render_full_page(state, width or PIPE), theme).rstrip()
+    """Render all rows of the current view as plain text."""
+    return to_text(render.render_full_page(state, width or PIPE_WIDTH), theme).rstrip()
 
 
 def run_dashboard(
-    addresses: Sequence[DaemonAddress], first: DashboardState, theme: Theme, refresh: float
+    addresses: Sequence[DaemonAddress], initial: DashboardState, theme: Theme, refresh: float
 ) -> None:
     """Show the dashboard on this terminal until the user leaves it."""
     terminal = Terminal(sys.stdin.fileno(), sys.stdout.fileno())
-    # A window that is closed is noticed by reading, too. If that comes first, trio hands the signal
-    # on when all is over, and it would kill us.
+    # A closed window also shows as EOF on input. If that comes first, trio re-raises the SIGHUP at
+    # the end, which would kill this process.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    trio.run(Dashboard(addresses, terminal, theme, first, refresh).run)
+    trio.run(Dashboard(addresses, terminal, theme, initial, refresh).run)
 
 
 class Dashboard:
-    """One run. ``refresh`` is how many seconds news may wait to be drawn; keys never do."""
+    """The dashboard's event loop. Updates wait up to ``refresh`` seconds; keys draw at once."""
 
     _nursery: trio.Nursery
 
@@ -174,29 +174,31 @@ class Dashboard:
         addresses: Sequence[DaemonAddress],
         terminal: Terminal,
         theme: Theme,
-        first: DashboardState,
+        initial: DashboardState,
         refresh: float,
     ) -> None:
-        self._state = first
+        self._state = initial
         self._terminal = terminal
-        self._painter = ScreenRenderer(theme)
+        self._renderer = ScreenRenderer(theme)
         self._refresh = refresh
-        self._send, self._receive = trio.open_memory_channel[DashboardMessage | MouseEvent](WAITING)
-        self._feed = BoardSubscription(addresses, self._send)
+        self._send, self._receive = trio.open_memory_channel[DashboardMessage | MouseEvent](
+            MAX_QUEUED
+        )
+        self._subscription = BoardSubscription(addresses, self._send)
         self._screen = render.Screen([])
-        self._stale = trio.Event()
+        self._stale = Wakeup()
         self._log = trio.CancelScope()
         self._keyboard = trio.CancelScope()
         self._suspended = False
 
     async def run(self) -> None:
-        """Show the state and all that come of it, until the user leaves."""
+        """Run the dashboard until the user quits, then restore the terminal."""
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                await nursery.start(self._signals)  # from here on nothing ends us without clean-up
+                await nursery.start(self._signals)  # from here on, no signal skips the clean-up
                 self._terminal.enter()
-                for task in (self._feed.run, self._keys, self._ticks, self._repaint_loop):
+                for task in (self._subscription.run, self._keys, self._ticks, self._repaint_loop):
                     nursery.start_soon(task)
                 await self._messages()
         finally:
@@ -204,7 +206,7 @@ class Dashboard:
 
     async def _messages(self) -> None:
         now = trio.current_time()
-        self._state = replace(self._state, heard=now, clock=now)  # the first board is fresh
+        self._state = replace(self._state, received_at=now, clock=now)  # the first board is fresh
         self._dispatch(Resized(*self._terminal.size))
         self._paint()
         async for message in self._receive:
@@ -220,7 +222,7 @@ class Dashboard:
                 self._stale.set()
 
     def _handle(self, message: DashboardMessage | MouseEvent) -> bool:
-        """Have a message, and all that it causes, happen; returns whether the user waits for it."""
+        """Apply a message and its effects. Returns whether the screen must be redrawn at once."""
         if isinstance(message, MouseEvent):
             for translated in render.hit_test(self._screen, message):
                 self._dispatch(translated)
@@ -233,24 +235,23 @@ class Dashboard:
         for effect in effects:
             self._perform(effect)
 
-    # -- what is drawn -----------------------------------------------------------------------------
+    # -- drawing -----------------------------------------------------------------------------------
 
     def _paint(self) -> None:
-        """Draw, unless the terminal takes nothing: then later."""
+        """Draw the screen, unless the terminal is suspended or not writable."""
         if self._suspended or not select.select((), (self._terminal.target,), (), 0)[1]:
             return
         self._screen = render.render_screen(self._state)
         self._dispatch(Rendered(self._screen.windows))
-        self._terminal.write(self._painter.render(self._screen.lines).encode())
+        self._terminal.write(self._renderer.render(self._screen.lines).encode())
 
     async def _repaint_loop(self) -> None:
         while True:
-            await self._stale.wait()
-            self._stale = trio.Event()
+            await self._stale.take()
             self._paint()
             await trio.sleep(self._refresh)
 
-    # -- what comes in -----------------------------------------------------------------------------
+    # -- input -------------------------------------------------------------------------------------
 
     async def _keys(self) -> None:
         decoder = InputDecoder()
@@ -258,7 +259,7 @@ class Dashboard:
         with trio.CancelScope() as self._keyboard:
             while True:
                 with trio.move_on_after(
-                    ESCAPE if decoder.waiting else float("inf")
+                    ESCAPE_TIMEOUT if decoder.waiting else float("inf")
                 ) as timeout_scope:
                     await trio.lowlevel.wait_readable(source)
                 if timeout_scope.cancelled_caught:
@@ -292,26 +293,26 @@ class Dashboard:
                 elif number == signal.SIGCONT:
                     self._resume()
                 else:
-                    self._painter.invalidate()
+                    self._renderer.invalidate()
                     await self._send.send(Resized(*self._terminal.size))
 
     def _resume(self) -> None:
-        """Take the terminal again: others had it."""
+        """Re-enter full-screen mode and redraw, after another program had the terminal."""
         self._terminal.enter()
-        self._painter.invalidate()
+        self._renderer.invalidate()
         self._dispatch(Resized(*self._terminal.size))
         self._paint()
 
-    # -- what is done ------------------------------------------------------------------------------
+    # -- effects -----------------------------------------------------------------------------------
 
     def _perform(self, effect: Effect) -> None:
         match effect:
             case Quit():
                 self._nursery.cancel_scope.cancel()
             case Reconnect():
-                self._feed.retry()
+                self._subscription.retry()
             case Redraw():
-                self._painter.invalidate()
+                self._renderer.invalidate()
             case SaveFile():
                 self._dispatch(self._save(effect))
             case StopLog():
@@ -338,7 +339,7 @@ class Dashboard:
 
         with cancel_scope:
             name_of = name if effect.kind == "service" else lambda *_: ""
-            await feed.follow_log(Client(self._feed.address), effect, name_of, self._send)
+            await feed.follow_log(Client(self._subscription.address), effect, name_of, self._send)
 
     async def _show_output(self, effect: CaptureCommand) -> None:
         output = await self._run_command(effect.command)
@@ -349,27 +350,27 @@ class Dashboard:
         for command in effect.commands:
             output = await self._run_command(command)
             words = output.text.split()
-            if output.ok and len(words) < 2:  # some print the name alone: what was done to it?
+            if output.ok and len(words) < 2:  # some print only a name, so show the command
                 words = ["done:", *command]
             await self._send.send(ActionFinished(" ".join(words), output.ok))
 
     async def _run_command(self, command: Sequence[str]) -> CommandResult:
-        call = partial(run_command, self._feed.address, command)
+        call = partial(run_command, self._subscription.address, command)
         return await trio.to_thread.run_sync(call, abandon_on_cancel=True)
 
     async def _run_in_terminal(self, effect: RunInTerminal) -> None:
-        """Give the terminal away, as a shell does, until the command has ended."""
-        if self._suspended:  # one has it already: a key was pressed twice
+        """Hand the terminal to a command, as a shell does, until the command has ended."""
+        if self._suspended:  # a key was pressed twice
             return
         self._suspended = True
         self._keyboard.cancel()
         self._terminal.leave()
         self._terminal.write(f"$ swarmlet {one_line(shlex.join(effect.command))}\n".encode())
         try:
-            done = await trio.run_process(
-                command_argv(self._feed.address, effect.command), stdin=None, check=False
+            process = await trio.run_process(
+                command_argv(self._subscription.address, effect.command), stdin=None, check=False
             )
-            if effect.pause or done.returncode:
+            if effect.pause or process.returncode:
                 self._terminal.write(b"\n[Enter] back to the dashboard ")
                 await trio.lowlevel.wait_readable(self._terminal.source)
                 self._terminal.read()
@@ -379,11 +380,11 @@ class Dashboard:
         self._resume()
 
     def _save(self, effect: SaveFile) -> ActionFinished:
-        """Save in the working directory, over nothing that is there."""
+        """Save text or a screenshot in the working directory, without overwriting a file."""
         now = dt.datetime.now().astimezone().strftime("%H%M%S")
-        stem = f"swarmlet-{_UNNAMED.sub('-', effect.name)}-{now}"
+        stem = f"swarmlet-{_UNSAFE_IN_NAME.sub('-', effect.name)}-{now}"
         path = Path(f"{stem}.{'txt' if effect.text else 'svg'}")
-        text = effect.text or to_svg(self._screen.lines, self._painter.theme, title="swarmlet top")
+        text = effect.text or to_svg(self._screen.lines, self._renderer.theme, title="swarmlet top")
         try:
             with path.open("x", encoding="utf-8") as file:
                 file.write(text)
@@ -397,13 +398,13 @@ class Dashboard:
 
 
 def to_text(lines: Sequence[Line], theme: Theme) -> str:
-    """Lines without styles."""
+    """Render screen lines as plain text, without styles."""
     rows = ("".join(part for part, _ in theme.printable_spans(line)).rstrip() for line in lines)
     return "".join(f"{row}\n" for row in rows)
 
 
 def to_svg(lines: Sequence[Line], theme: Theme, *, title: str) -> str:
-    """A picture of the lines."""
+    """Render screen lines as an SVG image."""
     width = max(sum(len(part) for part, _ in theme.printable_spans(line)) for line in lines)
     console = Console(
         record=True, width=width, file=io.StringIO(), force_terminal=True, color_system="standard",

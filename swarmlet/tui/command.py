@@ -10,8 +10,8 @@ from swarmlet.cli.errors import BadValue
 #: The views, and their order on the screen.
 VIEWS = ("overview", "nodes", "services", "tasks", "stacks", "networks", "events", "raft")
 
-#: Seconds between two frames: more of them nobody sees.
-LEAST = 0.05
+#: The shortest time between frames, in seconds; a higher rate is not visible.
+MIN_REFRESH = 0.05
 
 
 @click.command(
@@ -33,18 +33,20 @@ LEAST = 0.05
 @pass_app
 def top(app: App, view: str, refresh: float, *, readonly: bool, once: bool, plain: bool) -> None:
     """Show the live dashboard of the cluster."""
-    if refresh < LEAST:
-        raise BadValue(f"--refresh: {refresh:g} is too small", advice=f"use {LEAST:g} or more")
+    if refresh < MIN_REFRESH:
+        raise BadValue(
+            f"--refresh: {refresh:g} is too small", advice=f"use {MIN_REFRESH:g} or more"
+        )
     from swarmlet.tui import app as dashboard
     from swarmlet.tui.feed import fetch_board
     from swarmlet.tui.theme import Theme
 
     unicode = not plain and sys.stdout.encoding.lower().startswith("utf")
     theme = Theme(colours=app.uses_color(), ascii=not unicode)
-    board = fetch_board(app.client)  # what is wrong from the beginning is told as by any command
+    board = fetch_board(app.client)  # a failure at the start is reported as by any command
     state = dashboard.initial_state(board, view, readonly=readonly)
     if once or not (app.is_terminal() and sys.stdin.isatty()):
         app.out(dashboard.snapshot(state, theme, app.width()))
     else:
-        addresses = tuple(dict.fromkeys((app.path, *app.addresses)))  # who answered comes first
+        addresses = tuple(dict.fromkeys((app.path, *app.addresses)))  # the one that answered first
         dashboard.run_dashboard(addresses, state, theme, refresh)

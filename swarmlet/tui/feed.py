@@ -29,19 +29,19 @@ from swarmlet.tui.core.state import (
 # --- board --------------------------------------------------------------------------------------
 
 BOARD_PATH: Final = "/swarmlet/board"
-#: Seconds without a line after which another manager is asked. One comes every two.
-SILENCE: Final = 8.0
-#: Seconds until the next try; the last number goes for all further ones.
+#: Seconds without an update after which another manager is tried. Updates come every two.
+READ_TIMEOUT: Final = 8.0
+#: Seconds before each retry; the last value repeats.
 PAUSES: Final = (0.5, 1.0, 2.0, 3.0, 5.0)
 
 _decode: Final = msgspec.json.Decoder(Board).decode
 
-#: Is told the socket of an answer.
+#: Is called with the socket of a response, so that another thread can shut it down.
 SocketCallback = Callable[[socket.socket], object]
 
 
 class BadBoardStream(Unavailable):
-    """What the daemon says of the cluster has another form."""
+    """The daemon's board stream cannot be decoded, probably because of another version."""
 
     code = "board-unreadable"
 
@@ -52,11 +52,11 @@ class BadBoardStream(Unavailable):
         )
 
 
-def decode_boards(pieces: Iterable[bytes]) -> Iterator[Board]:
-    """The lines of a board as they come in pieces. Raises BadBoardStream."""
+def decode_boards(chunks: Iterable[bytes]) -> Iterator[Board]:
+    """Decode the board stream's updates from chunks of bytes. Raises BadBoardStream."""
     rest = b""
-    for piece in pieces:
-        *complete, rest = (rest + piece).split(b"\n")
+    for chunk in chunks:
+        *complete, rest = (rest + chunk).split(b"\n")
         try:
             yield from map(_decode, filter(None, complete))
         except msgspec.MsgspecError as exc:
@@ -64,7 +64,7 @@ def decode_boards(pieces: Iterable[bytes]) -> Iterator[Board]:
 
 
 def fetch_board(client: Client) -> Board:
-    """The board as it is now. Raises SwarmletError."""
+    """Fetch the current state of the cluster as one full board. Raises SwarmletError."""
     first_line = next(decode_boards(client.stream(BOARD_PATH)), None)
     if first_line is None:
         raise DaemonUnreachable(client.path, "it closed the connection without an answer")
@@ -72,19 +72,19 @@ def fetch_board(client: Client) -> Board:
 
 
 def fallback_addresses(daemon: DaemonAddress, addresses: Iterable[str]) -> list[DaemonAddress]:
-    """Where the board can be had too. A socket is this machine's only."""
+    """The API addresses of the other managers; none if the daemon is at a unix socket."""
     if not isinstance(daemon, TlsAddress):
         return []
     return [daemon._replace(host=address) for address in addresses if address != daemon.host]
 
 
 async def consume_stream(
-    pieces: Callable[[SocketCallback], Iterator[bytes]], use: Callable[[Iterator[bytes]], None]
+    chunks: Callable[[SocketCallback], Iterator[bytes]], use: Callable[[Iterator[bytes]], None]
 ) -> None:
-    """Have a thread use an answer until it ends. It is hung up when this is cancelled."""
+    """Consume a streamed response in a thread. Cancelling shuts its socket down."""
     sockets: list[socket.socket] = []
     try:
-        await trio.to_thread.run_sync(lambda: use(pieces(sockets.append)), abandon_on_cancel=True)
+        await trio.to_thread.run_sync(lambda: use(chunks(sockets.append)), abandon_on_cancel=True)
     finally:
         for sock in sockets:
             with suppress(OSError):  # it ended by itself
@@ -92,7 +92,7 @@ async def consume_stream(
 
 
 class BoardSubscription:
-    """Follows the board of a manager that was named, or of another one when that is silent."""
+    """Streams the board from a manager, and switches to another if that one fails."""
 
     def __init__(
         self, addresses: Sequence[DaemonAddress], send: trio.abc.SendChannel[DashboardMessage]
@@ -106,11 +106,11 @@ class BoardSubscription:
         self._pause = trio.CancelScope()
 
     def retry(self) -> None:
-        """Wait no longer."""
+        """End the current pause, and reconnect at once."""
         self._pause.cancel()
 
     async def run(self) -> None:
-        """Follow for ever."""
+        """Stream the board until cancelled, reconnecting after each failure."""
         failures = 0
         while True:
             reason, received = await self._follow()
@@ -124,11 +124,11 @@ class BoardSubscription:
             self.address = candidates[failures % len(candidates)]
 
     async def _follow(self) -> tuple[str, bool]:
-        """Follow one manager; returns why that ended, and whether it said anything."""
-        client, before = Client(self.address, timeout=SILENCE), self._lines_received
-        reason = f"{self.address} has not answered for {SILENCE:g} s"
+        """Stream from one manager. Returns why that ended, and whether any update arrived."""
+        client, before = Client(self.address, timeout=READ_TIMEOUT), self._lines_received
+        reason = f"{self.address} has not answered for {READ_TIMEOUT:g} s"
         try:
-            with trio.move_on_after(SILENCE) as self._timeout_scope:
+            with trio.move_on_after(READ_TIMEOUT) as self._timeout_scope:
                 await consume_stream(
                     lambda on_open: client.stream(BOARD_PATH, on_open=on_open), self._forward_lines
                 )
@@ -137,15 +137,15 @@ class BoardSubscription:
             reason = rewrite_docker_message(error.message)
         return reason, self._lines_received > before
 
-    def _forward_lines(self, pieces: Iterator[bytes]) -> None:
-        """In the thread: hand on lines. There is no next one before the last one was taken."""
-        for board in decode_boards(pieces):
+    def _forward_lines(self, chunks: Iterator[bytes]) -> None:
+        """In the reader thread: deliver each update, and block until it is queued."""
+        for board in decode_boards(chunks):
             trio.from_thread.run(self._deliver, board)
 
     async def _deliver(self, board: Board) -> None:
         now = trio.current_time()
         self._lines_received += 1
-        self._timeout_scope.deadline = now + SILENCE
+        self._timeout_scope.deadline = now + READ_TIMEOUT
         for node in board.rows.nodes:
             self._addresses.pop(node.id, None)
             if node.manager and node.addr:
@@ -156,21 +156,21 @@ class BoardSubscription:
 # --- logs ---------------------------------------------------------------------------------------
 # Logs of services and tasks, for the dashboard.
 
-#: Lines of each task with which a log begins.
+#: Earlier lines of each task that a log begins with.
 LOG_TAIL: Final = 200
 _STDERR: Final = 2
 
-#: The name of a task, by its identifier and that of its node.
+#: Returns a task's name, given its ID and its node's ID.
 TaskNamer = Callable[[str, str], str]
 
 
 async def follow_log(
     client: Client, effect: FollowLog, name: TaskNamer, send: trio.abc.SendChannel[DashboardMessage]
 ) -> None:
-    """Hand on a log until it ends, and say why it did."""
+    """Send the lines of a service's or task's log to the dashboard, then why it ended."""
 
-    def use(source: log_lines.LogSource, pieces: Iterator[bytes]) -> None:
-        for lines in log_lines.read_log_lines(source, pieces):
+    def use(source: log_lines.LogSource, chunks: Iterator[bytes]) -> None:
+        for lines in log_lines.read_log_lines(source, chunks):
             batch = LinesReceived(effect.number, tuple(_pager_line(line, name) for line in lines))
             trio.from_thread.run(send.send, batch)
 
@@ -194,7 +194,7 @@ def _open(
 
 
 def _source(client: Client, effect: FollowLog) -> log_lines.LogSource:
-    """Where the log is, and whether its containers have terminals."""
+    """Fetch the API path of a log, and whether its containers have terminals."""
     details = client.get(f"/{effect.kind}s/{quote_segment(effect.id)}")
     return (
         log_lines.service_log_source(details)

@@ -1,6 +1,6 @@
 """Puts the terminal into raw mode on the alternate screen, and always restores it.
 
-What is drawn goes out as the lines that changed (:class:`ScreenRenderer`).
+Only the lines that changed are written (:class:`ScreenRenderer`).
 """
 
 import os
@@ -13,10 +13,10 @@ from typing import Any, Final
 from swarmlet.tui.core.text import Line
 from swarmlet.tui.theme import Theme
 
-#: Other screen, no cursor, no wrapping, marked pastes, clicks and the wheel; and the way back.
+#: Alternate screen, no cursor, no wrapping, bracketed paste, mouse reports; and their reset.
 _ENTER: Final = b"\x1b[?1049h\x1b[?25l\x1b[?7l\x1b[?2004h\x1b[?1000h\x1b[?1006h\x1b[2J"
 _LEAVE: Final = b"\x1b[?1006l\x1b[?1000l\x1b[?2004l\x1b[?7h\x1b[0m\x1b[?25h\x1b[?1049l"
-#: Terminals that know these show a frame at once; the others ignore them.
+#: Synchronised output: terminals that support it show a frame at once, others ignore it.
 _BEGIN: Final = "\x1b[?2026h"
 _END: Final = "\x1b[?2026l"
 
@@ -28,7 +28,7 @@ _CHARACTERS: Final = 6
 
 
 class Terminal:
-    """The terminal of two files: to be entered and left as often as one likes."""
+    """A terminal on an input and an output descriptor, with a switchable full-screen mode."""
 
     def __init__(self, source: int, target: int) -> None:
         self.source = source
@@ -37,12 +37,12 @@ class Terminal:
 
     @property
     def size(self) -> tuple[int, int]:
-        """Columns and lines."""
+        """The terminal's numbers of columns and lines."""
         dimensions = os.get_terminal_size(self.target)
         return dimensions.columns or 80, dimensions.lines or 24
 
     def enter(self) -> None:
-        """Take it. Each key comes at once, also ^Z and ^S; ^C still is a signal."""
+        """Enter full-screen mode with unbuffered keys, including ^Z and ^S. ^C stays a signal."""
         if self._saved_modes is None:
             self._saved_modes = termios.tcgetattr(self.source)
         tty.setcbreak(self.source, termios.TCSADRAIN)
@@ -55,7 +55,7 @@ class Terminal:
         self.write(_ENTER)
 
     def leave(self) -> None:
-        """Give it back as it was; what was typed and not read is forgotten."""
+        """Restore the terminal's modes and screen, and discard unread input."""
         if self._saved_modes is not None:
             self.write(_LEAVE)
             with suppress(termios.error):  # it is gone
@@ -63,32 +63,32 @@ class Terminal:
             self._saved_modes = None
 
     def read(self) -> bytes:
-        """What was typed; b"" when the terminal is gone."""
+        """Read the available input; b"" when the terminal is gone."""
         try:
             return os.read(self.source, CHUNK)
         except OSError:
             return b""
 
     def write(self, data: bytes) -> None:
-        """Write all of it. Of a terminal that is gone, the reader hears."""
+        """Write all of ``data``. Errors are ignored, since :meth:`read` detects a hang-up."""
         with suppress(OSError):
             while data:
                 data = data[os.write(self.target, data) :]
 
 
 class ScreenRenderer:
-    """Remembers what is on the screen, and says what has to be written to change it."""
+    """Compares each frame with the previous one, and renders only the lines that changed."""
 
     def __init__(self, theme: Theme) -> None:
         self.theme = theme
         self._lines: list[Line] = []
 
     def invalidate(self) -> None:
-        """Something else wrote on the screen, or it has another size."""
+        """Make the next frame a full redraw, after a resize or another program's output."""
         self._lines = []
 
     def render(self, lines: Sequence[Line]) -> str:
-        """What turns the last frame into this one; "" if it is the same."""
+        """The escape sequences that turn the last frame into this one; "" if they are equal."""
         fresh = len(lines) != len(self._lines)
         changed = [
             f"\x1b[{number};1H{self.theme.encode(line)}"

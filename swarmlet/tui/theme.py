@@ -1,7 +1,7 @@
-"""From names of styles to what a terminal shows: colours, or none; Unicode, or ASCII.
+"""Maps style names to terminal output, with or without colours, in Unicode or ASCII.
 
-Sixteen colours only, so that the user's own palette wins. Without colours weight and inversion say
-the most important; every state has a word or a mark beside.
+Only the sixteen standard colours are used, so that the user's palette applies. Without colours,
+bold and reverse mark what matters most; every state also has a word or a symbol.
 """
 
 from collections.abc import Iterable
@@ -45,7 +45,7 @@ PLAIN: Final = {
     **dict.fromkeys(("tab", "cursor", "caret"), "reverse"),
 }
 
-#: What stands for each character that is drawn where there is ASCII only.
+#: The ASCII replacement for each drawing character.
 _ASCII: Final = {
     **dict(zip(LEVELS, " ._-=+*%#", strict=True)),
     **dict(zip("─━│╭╮╰╯└", "-=|++++`", strict=True)),
@@ -60,18 +60,18 @@ class Theme(NamedTuple):
     ascii: bool = False
 
     def style(self, name: str) -> Style:
-        """The rich style of a name: for pictures, and as the source of everything else."""
+        """The rich style for a style name, used for SVG and for escape sequences."""
         return Style.parse((COLOURS if self.colours else PLAIN)[name])
 
     def encode(self, line: Line) -> str:
-        """A line as a terminal takes it."""
+        """Encode a line as text with the escape sequences of its styles."""
         return "".join(
             f"{code}{text}\x1b[0m" if (code := _code(self, style)) else text
             for text, style in self.printable_spans(line)
         )
 
     def printable_spans(self, line: Line) -> Iterable[tuple[str, str]]:
-        """The spans of a line in the characters that the terminal has, and without controls."""
+        """A line's spans without control characters, and in ASCII if the theme requires it."""
         spans = ((one_line(text), style) for text, style in line)
         return ((to_ascii(text), style) for text, style in spans) if self.ascii else spans
 
@@ -83,7 +83,7 @@ def _code(theme: Theme, name: str) -> str:
 
 
 def to_ascii(text: str) -> str:
-    """A text in as many cells, of ASCII only."""
+    """Replace a text's non-ASCII characters, keeping its width in cells."""
     if text.isascii():
         return text
     return "".join(c if c.isascii() else _ASCII.get(c, "?" * display_width(c)) for c in text)

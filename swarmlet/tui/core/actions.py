@@ -1,6 +1,6 @@
 """Actions on rows: their confirmation dialogs, and the command lines that carry them out. Pure.
 
-The commands are those that a user would type: the dialog shows them, so that one can learn them.
+The commands are those that a user would type, and the dialog shows them so that users learn them.
 """
 
 from collections import Counter
@@ -18,11 +18,11 @@ SelectedRows = Sequence[Any]
 
 
 class RowAction(NamedTuple):
-    """Something to do to rows of one kind.
+    """An action on dashboard rows of one kind, such as scaling services.
 
-    ``command`` is swarmlet's for one row and the text that was typed; ``describe`` what it means;
-    ``refuse`` why it cannot be done to a row. With ``prompt`` a text is asked for, which
-    ``default`` begins; with ``confirm_by_name`` the name must be typed, since there is no way back.
+    ``command`` builds the command line from a row and the typed text. ``describe`` lists the
+    consequences, and ``refuse`` returns why a row does not allow the action. ``prompt`` asks for a
+    value, prefilled by ``default``. ``confirm_by_name`` protects actions that cannot be undone.
     """
 
     verb: str
@@ -35,12 +35,12 @@ class RowAction(NamedTuple):
 
 
 def row_name(row: BoardRow) -> str:
-    """What people call a row."""
+    """The display name of a row, or its ID if it has none."""
     return str(getattr(row, "name", row.id))
 
 
 def build_dialog(action: str, cluster: ClusterModel, rows: Sequence[BoardRow]) -> Dialog | str:
-    """The dialog for an action, or why it cannot be done."""
+    """The confirmation dialog for an action on rows, or a message if it is not allowed."""
     definition = ACTIONS[action]
     for row in rows:
         if reason := definition.refuse(cluster, row):
@@ -50,12 +50,15 @@ def build_dialog(action: str, cluster: ClusterModel, rows: Sequence[BoardRow]) -
         texts = {definition.default(row) for row in rows}
         field = TextInput(texts.pop() if len(texts) == 1 else "")
     return Dialog(
-        action=action, rows=tuple(rows), told=tuple(definition.describe(cluster, rows)), field=field
+        action=action,
+        rows=tuple(rows),
+        consequences=tuple(definition.describe(cluster, rows)),
+        field=field,
     )
 
 
 def dialog_title(dialog: Dialog) -> str:
-    """``Drain wrk-2``."""
+    """The title of a confirmation dialog, such as ``Drain wrk-2``."""
     verb = ACTIONS[dialog.action].verb
     if len(dialog.rows) == 1:
         return f"{verb} {row_name(dialog.rows[0])}"
@@ -63,20 +66,20 @@ def dialog_title(dialog: Dialog) -> str:
 
 
 def confirmation_text(dialog: Dialog) -> str:
-    """What must be typed before it is done; "" for nothing in particular."""
+    """The text that the user must type to confirm an action; "" if none is needed."""
     if not ACTIONS[dialog.action].confirm_by_name:
         return ""
     return row_name(dialog.rows[0]) if len(dialog.rows) == 1 else "all"
 
 
 def action_commands(dialog: Dialog) -> tuple[tuple[str, ...], ...]:
-    """The command lines that do it."""
+    """The command lines that carry out a dialog's action, one for each row."""
     definition, text = ACTIONS[dialog.action], dialog.field.text.strip() if dialog.field else ""
     return tuple(definition.command(row, text) for row in dialog.rows)
 
 
 def input_error(dialog: Dialog) -> str:
-    """Why what was typed will not do; "" if it does."""
+    """Why the text in a dialog's input field is invalid; "" if it is valid."""
     text = dialog.field.text.strip() if dialog.field else ""
     if ACTIONS[dialog.action].prompt and not text:
         return "type a value first"
@@ -86,7 +89,7 @@ def input_error(dialog: Dialog) -> str:
     return f"type {expected} to confirm" if text != expected and expected else ""
 
 
-# -- what it means ---------------------------------------------------------------------------------
+# -- consequences ----------------------------------------------------------------------------------
 
 
 def _replicas(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
@@ -111,7 +114,7 @@ def _rollback_effect(row: ServiceRow) -> list[str]:
             f"  from {image_version(row.image, row.digest)}",
             f"  to   {image_version(row.before, row.before_digest)}",
         ]
-    # Without digests nobody knows whether the name meant the same image then.
+    # Without digests, the name may have meant another image then.
     image = "the same image" if row.digest else "an image named"
     return [f"{row.name} returns to its earlier settings, with {image} {row.image}"]
 
@@ -189,7 +192,7 @@ def _takes_tasks(node: NodeRow) -> bool:
 
 
 def _quorum(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
-    """How many managers may fail before and after."""
+    """Describe how a promotion or demotion changes the number of managers that may fail."""
     current = sum(node.manager for node in cluster.nodes.values())
     after = current + sum(-1 if row.manager else 1 for row in rows)
     manager_count = amounts.format_count(current, "manager")
@@ -223,7 +226,7 @@ ACTIONS: Final = {
         lambda row, text: ("service", "scale", "--detach", f"{row.name}={text}"),
         _replicas,
         refuse=_scale_refusal,
-        prompt="replicas",  # nothing is given: 2 and a typed 9 were 29
+        prompt="replicas",  # no default: a typed 9 would turn 2 into 29
     ),
     "image": RowAction(
         "Update",

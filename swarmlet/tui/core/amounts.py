@@ -1,4 +1,4 @@
-"""Amounts and lengths of time in a few cells. Pure."""
+"""Formats sizes, percentages and durations for narrow table cells. Pure."""
 
 from typing import Final
 
@@ -24,12 +24,12 @@ def format_bytes(count: float) -> str:
 
 
 def format_cpu(nano_cpus: int) -> str:
-    """CPUs in percent of one, as ``docker stats`` has it: ``122 %``."""
+    """Format CPU usage in percent of one core, like ``docker stats``: ``122 %``."""
     return f"{nano_cpus / 1e7:.0f} %"
 
 
 def format_percent(part: float, total: float) -> str:
-    """``43 %``; "" of nothing."""
+    """Format a share as ``43 %``; "" if the total is 0."""
     return f"{100 * part / total:.0f} %" if total else ""
 
 
@@ -48,10 +48,10 @@ def format_duration(nanos: int) -> str:
 
 
 def format_age(since: Instant, now: Instant) -> str:
-    """How long ago something was; "" when it never was."""
+    """Format the time since an instant; "" if the instant is unset."""
     return format_duration(now - since) if since else ""
 
 
 def format_count(number: int, noun: str) -> str:
-    """``1 task``, ``2 tasks``, ``5 000 tasks``."""
+    """Format a count with its noun: ``1 task``, ``2 tasks``, ``5 000 tasks``."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}".replace(",", " ")

@@ -1,4 +1,4 @@
-"""What the dashboard knows of the cluster: the sum of all lines of the board."""
+"""The dashboard's model of the cluster, built up from the updates of the board stream."""
 
 import datetime as dt
 from collections import Counter, defaultdict
@@ -32,18 +32,18 @@ from swarmlet.runtime.clock import SECOND, Instant
 
 #: States in which a task will never run again.
 ENDED: Final = frozenset(state.name.lower() for state in TaskState if state.ended)
-#: Those of them that say that somebody wanted it so.
+#: The ended states of a task that was stopped on purpose.
 STOPPED: Final = frozenset({"shutdown", "remove", "orphaned"})
-#: Those that nobody wanted.
+#: The ended states of a task that failed.
 BROKEN: Final = frozenset({"failed", "rejected"})
 
 
 class TaskSummary(msgspec.Struct, frozen=True, kw_only=True):
     """The tasks of a service, by slot or node, the newest of each first.
 
-    ``live`` are those that matter now: what has not ended, and what ended without a successor.
-    ``states`` counts these by state. ``legacy_health`` is shown only if the manager sends no health
-    of the service (release 0.1).
+    ``live`` are the tasks that have not ended, or that ended without a successor. ``states`` counts
+    them by state. ``legacy_health`` is shown only if the manager sends no health of the service
+    (version 0.1).
     """
 
     tasks: tuple[TaskRow, ...] = ()
@@ -53,7 +53,7 @@ class TaskSummary(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def summarize_tasks(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> TaskSummary:
-    """The standing of one service from all its tasks; ``nodes`` are the names of nodes."""
+    """Sort and summarise the tasks of one service; ``nodes`` maps node IDs to names."""
 
     def slot_key(task: TaskRow) -> tuple[int, str]:
         return task.slot, "" if task.slot else nodes.get(task.node, task.node)
@@ -89,7 +89,7 @@ def _is_stopped(task: TaskRow) -> bool:
 
 
 def _slot_error(slot: list[TaskRow]) -> str:
-    """Why a slot does not run: what its newest task says, or what the one before it died of."""
+    """Why a slot has no running task: the error of its newest task, or of an earlier one."""
     newest = slot[0]
     if newest.state in ("running", "complete") or _is_stopped(newest):
         return ""
@@ -97,7 +97,7 @@ def _slot_error(slot: list[TaskRow]) -> str:
 
 
 def first_error(tasks: Iterable[TaskRow]) -> str:
-    """What the first of some tasks died of that did not end as it should; "" if all did."""
+    """The error of the first failed or rejected task; "" if there is none."""
     return next((task.error or task.state for task in tasks if task.state in BROKEN), "")
 
 
@@ -105,18 +105,18 @@ def first_error(tasks: Iterable[TaskRow]) -> str:
 
 R = TypeVar("R", bound=BoardRow)
 
-#: A cell of a chart is what was used most in so long: peaks can be seen, however short.
+#: A chart cell shows the peak of this period, so that short peaks stay visible.
 PERIOD: Final = 10 * SECOND
 #: Periods that are kept: ten minutes.
 PERIODS: Final = 60
-#: Events that are kept: what one scrolls back to.
+#: The number of events that are kept for scrolling back.
 EVENTS: Final = 1000
 
 NOTHING: Final = ResourceUsage()
 
 
 class UsagePeriod(msgspec.Struct, frozen=True):
-    """The most that was used in a stretch of time; ``total`` by all nodes together."""
+    """The peak usage in one period of a chart; ``total`` is that of all nodes together."""
 
     number: int
     total: ResourceUsage
@@ -125,22 +125,22 @@ class UsagePeriod(msgspec.Struct, frozen=True):
 
 
 class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
-    """A cluster at a time. Tables are by identifier, ``standings`` by that of the service.
+    """The cluster as the dashboard shows it. Tables are by ID, ``summaries`` by service ID.
 
-    ``zone`` is where the user is.
+    ``stale_reason`` is set without a quorum or on a lagging manager. ``zone`` is the local one.
     """
 
     at: Instant = Instant(0)
     name: str = ""
-    doubt: str = ""
+    stale_reason: str = ""
     raft: RaftStatus = RaftStatus(leader="", term=0, commit=0)
     nodes: Mapping[str, NodeRow] = {}
     services: Mapping[str, ServiceRow] = {}
     tasks: Mapping[str, TaskRow] = {}
     networks: Mapping[str, NetworkRow] = {}
-    standings: Mapping[str, TaskSummary] = {}
-    #: Tasks that have not ended, by node.
-    crews: Mapping[str, int] = {}
+    summaries: Mapping[str, TaskSummary] = {}
+    #: The number of tasks that have not ended, by node.
+    task_counts: Mapping[str, int] = {}
     sample: UsageSample = UsageSample(at=Instant(0))
     periods: tuple[UsagePeriod, ...] = ()
     events: tuple[BoardEvent, ...] = ()
@@ -148,12 +148,12 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def used(self) -> ResourceUsage:
-        """What all nodes use now."""
+        """The current resource usage of all nodes together."""
         return reduce(add, self.sample.nodes.values(), NOTHING)
 
 
 def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
-    """The cluster after one more line."""
+    """Apply one update of the board stream to the cluster model."""
     old = ClusterModel(zone=before.zone) if board.whole else before
     nodes = _merge_rows(old.nodes, board.rows.nodes, board.gone.nodes)
     tasks = _merge_rows(old.tasks, board.rows.tasks, board.gone.tasks)
@@ -161,7 +161,7 @@ def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
         old,
         at=board.at,
         name=board.cluster or old.name,
-        doubt=board.doubt,
+        stale_reason=board.doubt,
         raft=board.raft or old.raft,
         nodes=nodes,
         services=_merge_rows(old.services, board.rows.services, board.gone.services),
@@ -179,15 +179,15 @@ def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
     }
     return replace(
         after,
-        standings={**old.standings, **_evaluate_services(tasks, touched, nodes)},
-        crews=Counter(task.node for task in tasks.values() if task.state not in ENDED),
+        summaries={**old.summaries, **_evaluate_services(tasks, touched, nodes)},
+        task_counts=Counter(task.node for task in tasks.values() if task.state not in ENDED),
     )
 
 
 def _merge_rows(
     before: Mapping[str, R], rows: Sequence[R], removed: Sequence[str]
 ) -> Mapping[str, R]:
-    """A table with what changed; the same one if nothing did."""
+    """A table with rows added, replaced and removed; the same object if nothing changed."""
     if not rows and not removed:
         return before
     after = {**before, **{row.id: row for row in rows}}
@@ -199,7 +199,7 @@ def _merge_rows(
 def _evaluate_services(
     tasks: Mapping[str, TaskRow], services: Collection[str], nodes: Mapping[str, NodeRow]
 ) -> dict[str, TaskSummary]:
-    """The standings of those services of which a task changed."""
+    """The task summaries of the given services."""
     by_service: dict[str, list[TaskRow]] = defaultdict(list)
     for task in tasks.values():
         if task.service in services:
@@ -209,7 +209,7 @@ def _evaluate_services(
 
 
 def _add_sample(periods: tuple[UsagePeriod, ...], sample: UsageSample) -> tuple[UsagePeriod, ...]:
-    """Periods with one more sample: in the last one, or in one of its own."""
+    """Merge a usage sample into the last period, or begin a new period with it."""
     number = sample.at // PERIOD
     total = reduce(add, sample.nodes.values(), NOTHING)
     if not periods or periods[-1].number < number:
@@ -240,7 +240,7 @@ def trend(
 ) -> list[float]:
     """The peak of a value in each cell of ``periods_per_cell`` periods, the newest last.
 
-    A cell keeps its periods until it is the first and leaves: charts move, they do not flicker.
+    A period always stays in the same cell, so charts scroll and do not flicker.
     """
     values = [0.0] * cells
     if not cluster.periods:

@@ -1,7 +1,7 @@
-"""What keys and the command line do with rows: open, read and change them; and completion.
+"""The dashboard's actions on rows, and its command line with completion.
 
-First come views (``nodes``), then objects (``node wrk-1``), then acts (``drain wrk-1``); everything
-else is a command of swarmlet itself, which gets the terminal while it runs.
+Typed text is matched against views (``nodes``), objects (``node wrk-1``), then actions (``drain
+wrk-1``). Anything else runs as a swarmlet command, which gets the terminal.
 """
 
 import shlex
@@ -31,7 +31,7 @@ from swarmlet.tui.core.table import ListScope
 
 # --- command line -------------------------------------------------------------------------------
 
-#: Objects by the word for one of them, and their table.
+#: The table for each singular noun.
 NOUNS: Final = {
     "service": "services",
     "node": "nodes",
@@ -39,8 +39,8 @@ NOUNS: Final = {
     "stack": "stacks",
     "network": "networks",
 }
-#: Acts by the word that one types, with the table of what they are done to.
-ACTS: Final = {
+#: For each typed word: its action, and the table that it applies to.
+ACTION_WORDS: Final = {
     "logs": ("logs", "services"),
     "scale": ("scale", "services"),
     "image": ("image", "services"),
@@ -58,7 +58,7 @@ _READS: Final = frozenset({"logs", "why", "history"})
 
 
 def run_typed_command(state: DashboardState, text: str) -> UpdateResult:
-    """Do what was typed."""
+    """Run the text that was typed on the dashboard's command line."""
     try:
         words = shlex.split(text)
     except ValueError as exc:
@@ -77,13 +77,13 @@ def _execute(state: DashboardState, words: list[str]) -> UpdateResult:
             after, effects = navigation.switch_view(state, NOUNS[noun])
             final, more_effects = dispatch_action(after, "open", NOUNS[noun], (row,))
             return final, effects + more_effects
-        case [word, name] if word in ACTS and (word in _READS or not state.readonly):
+        case [word, name] if word in ACTION_WORDS and (word in _READS or not state.readonly):
             return _run_action(state, word, name)
     return _external_command(state, words)
 
 
 def _run_action(state: DashboardState, word: str, name: str) -> UpdateResult:
-    verb, table = ACTS[word]
+    verb, table = ACTION_WORDS[word]
     row = find_row(state, table, name)
     if row is None:
         return navigation.with_notice(state, f"there is no {table[:-1]} {name}", "bad"), ()
@@ -100,16 +100,18 @@ def _external_command(state: DashboardState, words: list[str]) -> UpdateResult:
 
 
 def completion_candidates(state: DashboardState, text: str) -> list[str]:
-    """What the last word that is being typed may become."""
+    """The possible completions of the last word on the command line."""
     *before, prefix = text.split(" ")
     return sorted({word for word in _next(state, before) if word.startswith(prefix)})
 
 
 def _next(state: DashboardState, before: list[str]) -> Iterable[str]:
-    """Words that may follow others."""
+    """The words that may follow ``before`` on the command line."""
     if not before:
-        return [*VIEWS.values(), *NOUNS, *ACTS, "quit"]
-    table = NOUNS.get(before[0]) or (ACTS[before[0]][1] if before[0] in ACTS else "")
+        return [*VIEWS.values(), *NOUNS, *ACTION_WORDS, "quit"]
+    table = NOUNS.get(before[0]) or (
+        ACTION_WORDS[before[0]][1] if before[0] in ACTION_WORDS else ""
+    )
     if len(before) == 1:
         entry = ROOT.get(before[0])
         verbs = entry.verbs if isinstance(entry, GroupEntry) and not state.readonly else ()
@@ -118,7 +120,7 @@ def _next(state: DashboardState, before: list[str]) -> Iterable[str]:
 
 
 def complete(state: DashboardState, text: str) -> str:
-    """The text with its last word gone on with, as far as there is no choice."""
+    """Complete the last word on the command line as far as it is unambiguous."""
     matches = completion_candidates(state, text)
     if not matches:
         return text
@@ -129,7 +131,7 @@ def complete(state: DashboardState, text: str) -> str:
 
 # --- actions on rows ----------------------------------------------------------------------------
 
-#: What is read of a row, by table and act: commands of swarmlet that print it.
+#: The swarmlet commands whose output the pager shows, by table and action.
 _PAGER_COMMANDS: Final = {
     ("services", "why"): ("service", "why"),
     ("tasks", "why"): ("task", "why"),
@@ -146,16 +148,16 @@ _PAGER_COMMANDS: Final = {
 def dispatch_action(
     state: DashboardState, verb: str, table: str, rows: Sequence[Any]
 ) -> UpdateResult:
-    """Do something to rows of a table, as its key or command would."""
+    """Run an action on rows of a table, as its key or typed command does."""
     if not rows:
         return navigation.with_notice(state, "no row is selected", "warn"), ()
     if table == "events":
         return _event(state, rows[0])
     first = rows[0]
     if verb == "logs" or (verb == "open" and table == "tasks"):
-        page = navigation.log_page(table, first, state.displayed_cluster, state.readers + 1)
+        page = navigation.log_page(table, first, state.displayed_cluster, state.pager_count + 1)
         kind, ident, _ = page.scope
-        return _open_pager(state, page, FollowLog(state.readers + 1, kind, ident))
+        return _open_pager(state, page, FollowLog(state.pager_count + 1, kind, ident))
     if verb == "open":
         return navigation.push_page(state, navigation.object_page(table, first))
     if (table, verb) in _PAGER_COMMANDS:
@@ -169,7 +171,7 @@ def dispatch_action(
 
 
 def _event(state: DashboardState, row: EventRow) -> UpdateResult:
-    """Open what an event is about."""
+    """Open the page of the object that an event is about."""
     table = f"{row.event.kind}s"
     target = (
         find_row(state, table, row.event.name)
@@ -186,20 +188,20 @@ def _event(state: DashboardState, row: EventRow) -> UpdateResult:
 def show_command_output(
     state: DashboardState, command: tuple[str, ...], title: str
 ) -> UpdateResult:
-    """Read what a command prints."""
-    reader = Pager(number=state.readers + 1)
-    page = Page(name=command[1], title=title, reader=reader)
-    return _open_pager(state, page, CaptureCommand(reader.number, command))
+    """Open a pager with the output of a swarmlet command."""
+    pager = Pager(number=state.pager_count + 1)
+    page = Page(name=command[1], title=title, pager=pager)
+    return _open_pager(state, page, CaptureCommand(pager.number, command))
 
 
 def _open_pager(
     state: DashboardState, page: Page, effect: FollowLog | CaptureCommand
 ) -> UpdateResult:
-    return navigation.push_page(replace(state, readers=effect.number), page, effect)
+    return navigation.push_page(replace(state, pager_count=effect.number), page, effect)
 
 
 def _change(state: DashboardState, verb: str, table: str, rows: Sequence[BoardRow]) -> UpdateResult:
-    """What needs managers that answer, and is asked about before."""
+    """Open a shell, or the confirmation dialog of a change. Refused while offline."""
     if state.is_offline:
         return navigation.with_notice(
             state, "actions are disabled until the managers answer again", "warn"
@@ -225,7 +227,7 @@ def rows_by_name(state: DashboardState, table: str) -> dict[str, BoardRow]:
 
 
 def find_row(state: DashboardState, table: str, name: str) -> BoardRow | None:
-    """The row that has a name or identifier, or is the only one whose name begins so."""
+    """The row with this name or ID, or the only row whose name has this prefix."""
     by_name = rows_by_name(state, table)
     if name in by_name:
         return by_name[name]

@@ -1,7 +1,7 @@
-"""Filters as they are typed: words that must all fit. Pure.
+"""The dashboard's filters: all words of a typed query must match. Pure.
 
-``web`` is found anywhere in a row, ``!web`` must not be, ``~web|api`` is a pattern (a regular
-expression), and ``state=pending`` looks into one column, or one label.
+``web`` must occur somewhere in a row, ``!web`` must not, ``~web|api`` is a regular expression, and
+``state=pending`` tests one column or one label.
 """
 
 import re
@@ -12,12 +12,12 @@ from swarmlet.model.board import BoardRow
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.table import ColumnSpec, TableSpec
 
-#: Whether a text fits.
+#: Whether a text matches.
 TextPredicate = Callable[[str], bool]
 
 
 def row_filter(table: TableSpec, cluster: ClusterModel, query: str) -> Callable[[BoardRow], bool]:
-    """Whether a row fits all words of a filter."""
+    """Compile a filter query into a predicate on a table's rows."""
     tests: list[TextPredicate] = []
     fields: list[Callable[[BoardRow], bool]] = []
     titles = {column.title.lower(): column for column in table.columns}
@@ -50,7 +50,7 @@ def _matches_label(table: TableSpec, key: str, value: str, row: BoardRow) -> boo
 
 
 def text_filter(query: str) -> TextPredicate:
-    """Whether a line of text fits all words of a filter."""
+    """Compile a filter query into a predicate on lines of text."""
     tests = [_test(word) for word in query.split()]
 
     def fits(line: str) -> bool:
@@ -61,7 +61,7 @@ def text_filter(query: str) -> TextPredicate:
 
 
 def _test(word: str) -> TextPredicate:
-    """A word as a test of text in lower case."""
+    """Compile one word of a filter into a predicate on lower-case text."""
     if word.startswith("!") and len(word) > 1:
         unwanted = _test(word[1:])
         return lambda line: not unwanted(line)

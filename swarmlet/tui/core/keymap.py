@@ -1,18 +1,18 @@
-"""The table of keys: what each does, where, and in which words. Help and docs are made from it."""
+"""The dashboard's key bindings. The help page and the docs are generated from them."""
 
 from typing import Final, NamedTuple
 
 from swarmlet.tui.core.state import VIEWS
 
-#: Places by what can be under the cursor there; ``text`` is where one reads.
+#: The contexts of bindings, named after the list with the cursor. The pager's is ``text``.
 LISTS: Final = ("services", "nodes", "tasks", "stacks", "networks", "events", "members")
 OBJECTS: Final = ("services", "nodes", "tasks", "stacks", "networks")
 
 
 class KeyBinding(NamedTuple):
-    """What a key does. ``hint`` is the word in the last line, "" for what is only in the help.
+    """A key binding of the dashboard. ``hint`` is its word in the footer, "" if only in help.
 
-    ``where``: the lists in which it works, () for everywhere. ``changes``: not with ``--readonly``.
+    ``where``: the lists in which it works, () for all. ``changes``: disabled by ``--readonly``.
     """
 
     action: str
@@ -101,13 +101,13 @@ KEYS: Final = (
 
 
 def format_keys(bind: KeyBinding) -> str:
-    """The keys of an act; a long row of them by its ends."""
+    """Format a binding's keys for the help; three or more become ``first to last``."""
     keys = bind.keys
     return " ".join(keys) if len(keys) < 3 else f"{keys[0]} to {keys[-1]}"
 
 
 def bindings_for(context: str, *, readonly: bool) -> list[KeyBinding]:
-    """What keys do in a list (``text`` where one reads), the special ones first."""
+    """The key bindings that apply in a list, or in the pager (``text``), specific ones first."""
     return [
         bind
         for bind in KEYS
@@ -116,7 +116,7 @@ def bindings_for(context: str, *, readonly: bool) -> list[KeyBinding]:
 
 
 def find_binding(key: str, context: str, *, readonly: bool) -> KeyBinding | None:
-    """What a key does there."""
+    """The binding of a key in a list or in the pager, or None."""
     return next(
         (bind for bind in bindings_for(context, readonly=readonly) if key in bind.keys), None
     )

@@ -1,6 +1,6 @@
-"""From the bytes of a terminal to keys, pastes and clicks: sans-IO, in pieces of any size.
+"""Decodes a terminal's input into keys, pastes and clicks, from chunks of any size. Pure.
 
-The sequences are those of xterm, which all terminals of today speak, and of Linux's console.
+The sequences are those of xterm, which all current terminals use, and of Linux's console.
 """
 
 import re
@@ -24,7 +24,7 @@ InputEvent = KeyPressed | MouseEvent | Pasted
 ESC: Final = 0x1B
 _PASTE: Final = b"\x1b[200~"
 _PASTED: Final = b"\x1b[201~"
-#: Characters of a paste that are taken: it goes into one line.
+#: Characters of a paste that are kept; it goes into a one-line field.
 PASTE_LIMIT: Final = 4096
 
 #: A whole control sequence, and the beginning of one.
@@ -46,12 +46,12 @@ _CONTROLS: Final = {0x00: "ctrl-space", 0x08: "backspace", 0x09: "tab", 0x0A: "e
                     0x0D: "enter", 0x20: "space", 0x7F: "backspace"}  # fmt: skip
 #: Modifiers by their bit.
 _MODIFIERS: Final = ((4, "ctrl-"), (2, "alt-"), (1, "shift-"))
-#: Buttons of a mouse; others, and letting go of one, mean nothing here.
+#: Mouse buttons by code. Other buttons, and releases, are ignored.
 _BUTTONS: Final = {0: "left", 64: "up", 65: "down"}
 
 
 class InputDecoder:
-    """Takes what was read, returns what was done. What is incomplete waits for the rest."""
+    """Decodes terminal input into events, and buffers incomplete sequences."""
 
     def __init__(self) -> None:
         self._buffer = b""
@@ -59,11 +59,11 @@ class InputDecoder:
 
     @property
     def waiting(self) -> bool:
-        """Whether something has begun that may be a key by itself: Esc, or a broken sequence."""
+        """Whether the buffer holds an incomplete sequence, which may be a lone Esc key."""
         return bool(self._buffer) and not self._in_paste
 
     def feed(self, data: bytes) -> list[InputEvent]:
-        """Take bytes; return what is complete."""
+        """Add input bytes, and return the events that are complete."""
         self._buffer += data
         events: list[InputEvent] = []
         while self._buffer:
@@ -76,14 +76,14 @@ class InputDecoder:
         return events
 
     def flush(self) -> list[InputEvent]:
-        """Nothing more has come for a while: what has begun was all."""
+        """After a timeout, emit a lone Esc as a key, and drop any other incomplete sequence."""
         if not self.waiting:
             return []
         pending, self._buffer = self._buffer, b""
         return [KeyPressed("esc")] if pending == b"\x1b" else []
 
     def _next(self) -> tuple[InputEvent | None, int]:
-        """The next event, and the bytes that it took: 0 if some are missing."""
+        """Decode the next event, and count its bytes; the count is 0 if it is incomplete."""
         buffer = self._buffer
         if buffer[0] != ESC:
             return self._character()
@@ -124,7 +124,7 @@ class InputDecoder:
 
 
 def _decode_sequence(match: re.Match[bytes]) -> InputEvent | None:
-    """What a control sequence says; None if it is not for us."""
+    """The key or mouse event of a control sequence; None for an unknown one."""
     console, private, numbers, final, single = (part.decode() for part in match.groups(b""))
     if console:
         return KeyPressed(f"f{ord(console) - ord('A') + 1}")

@@ -9,14 +9,14 @@ from swarmlet.runtime.plain_text import one_line
 
 
 class TextInput(msgspec.Struct, frozen=True):
-    """Text, before and after the place where one types."""
+    """The content of a one-line input field, split at the cursor."""
 
     before: str = ""
     after: str = ""
 
     @property
     def text(self) -> str:
-        """All of it."""
+        """The whole text of the field."""
         return self.before + self.after
 
 
@@ -25,7 +25,7 @@ def _delete_word(before: str) -> str:
     return stripped[: stripped.rfind(" ") + 1]
 
 
-#: What keys do to a line, as in shells: to what is before and after the place.
+#: Editing keys, as in shells. Each maps the text before and after the cursor to the new pair.
 _KEYS: Final[dict[str, Callable[[str, str], tuple[str, str]]]] = {
     "left": lambda b, a: (b[:-1], b[-1:] + a),
     "right": lambda b, a: (b + a[:1], a[1:]),
@@ -43,12 +43,12 @@ _KEYS: Final[dict[str, Callable[[str, str], tuple[str, str]]]] = {
 
 
 def insert_text(field: TextInput, text: str) -> TextInput:
-    """Text typed or pasted."""
+    """Insert typed or pasted text at the cursor of an input field."""
     return TextInput(field.before + one_line(text), field.after)
 
 
 def handle_edit_key(field: TextInput, key: str) -> TextInput | None:
-    """The field after a key; None for one that is not for it."""
+    """The input field after a key press; None if the key does not edit text."""
     if key in _KEYS:
         return TextInput(*_KEYS[key](field.before, field.after))
     return insert_text(field, key) if len(key) == 1 else None

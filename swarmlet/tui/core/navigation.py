@@ -1,4 +1,4 @@
-"""The pages of the dashboard, and the steps from one to another."""
+"""The pages of the dashboard, and the navigation between them."""
 
 from typing import Any, Final
 
@@ -24,49 +24,49 @@ from swarmlet.tui.core.table import ListScope
 
 # --- navigation ---------------------------------------------------------------------------------
 
-#: The state after a step, and what is to be done.
+#: The new state, and the effects to perform.
 UpdateResult = tuple[DashboardState, tuple[Effect, ...]]
 
-#: Seconds for which a line for the user stays.
+#: Seconds for which a notice is shown.
 NOTICE: Final = 8.0
 
 
 def key_context(state: DashboardState) -> str:
-    """What keys are about: the list with the cursor, or ``text``."""
+    """The context for key bindings: the name of the focused list, or ``text`` in the pager."""
     page = state.page
-    return "text" if page.reader else page.panes[page.focus].table
+    return "text" if page.pager else page.panes[page.focus].table
 
 
 def focused_pane(state: DashboardState) -> Pane | None:
-    """The list with the cursor."""
+    """The pane that has the cursor; None on a page without lists."""
     page = state.page
     return page.panes[page.focus] if page.panes else None
 
 
 def with_page(state: DashboardState, page: Page) -> DashboardState:
-    """The same with another page on top."""
+    """The dashboard's state with its current page replaced."""
     return replace(state, pages=(*state.pages[:-1], page))
 
 
 def with_pane(state: DashboardState, changed: Pane) -> DashboardState:
-    """The same with another list under the cursor."""
+    """The dashboard's state with its focused pane replaced."""
     page = state.page
     panes = (*page.panes[: page.focus], changed, *page.panes[page.focus + 1 :])
     return with_page(state, replace(page, panes=panes))
 
 
 def refresh_state(state: DashboardState) -> DashboardState:
-    """The same with the rows of now in all lists that are shown."""
+    """Recompute the rows of all lists on the current page."""
     return with_page(state, refresh_page(state.page, state.displayed_cluster))
 
 
 def push_page(state: DashboardState, page: Page, *effects: Effect) -> UpdateResult:
-    """One page further in."""
+    """Open a page on top of the current one."""
     return refresh_state(replace(state, pages=(*state.pages, page))), effects
 
 
 def switch_view(state: DashboardState, name: str) -> UpdateResult:
-    """Another view, as it was left."""
+    """Switch to a view, restoring its cursor and filter; the current view is reset instead."""
     root = state.pages[0] if state.pages else None
     saved_pages = {**state.left, root.name: root} if root else state.left
     page = (
@@ -78,31 +78,30 @@ def switch_view(state: DashboardState, name: str) -> UpdateResult:
 
 
 def pop_page(state: DashboardState) -> UpdateResult:
-    """One page back."""
+    """Go back to the previous page, if there is one."""
     if len(state.pages) < 2:
         return state, ()
     return refresh_state(replace(state, pages=state.pages[:-1])), _close_effects(state.page)
 
 
 def _close_effects(*closed: Page) -> tuple[Effect, ...]:
-    """What is to be done when pages go: a log that nobody sees is not read on."""
+    """The effects of closing pages: stop following a log that is no longer shown."""
     return (StopLog(),) if any(page.name == "log" for page in closed) else ()
 
 
 def with_notice(state: DashboardState, text: str, style: str = "") -> DashboardState:
-    """The same with a line for the user."""
+    """The dashboard's state with a temporary notice in the footer."""
     return replace(state, notice=Notice(text, style, state.clock + NOTICE))
 
 
-# --- pages --------------------------------------------------------------------------------------
-# Pages: the views, and what opens when one enters a row.
+# The pages of the views, and those that open from a row.
 
 #: The lists of each view.
 _LISTS: Final = {
     "overview": ("services", "nodes", "events"),
     "raft": ("members",),
 }
-#: What one object of a list is called, and the list that its page has.
+#: For each table: the noun for one of its rows, and the list on that row's page.
 INSIDE: Final = {
     "services": ("service", "tasks"),
     "nodes": ("node", "tasks"),
@@ -113,16 +112,16 @@ INSIDE: Final = {
 
 
 def view_page(view_name: str) -> Page:
-    """A view as one sees it first. The overview has what is in trouble on top."""
+    """The initial page of a view. The overview sorts services with problems to the top."""
     panes = tuple(Pane(table=table) for table in _LISTS.get(view_name, (view_name,)))
     if view_name == "overview":
         first = panes[0]
-        panes = (replace(first, look=first.look._replace(sort="STATE")), *panes[1:])
+        panes = (replace(first, viewport=first.viewport._replace(sort="STATE")), *panes[1:])
     return Page(name=view_name, panes=panes)
 
 
 def object_page(table: str, row: BoardRow) -> Page:
-    """The page of an object."""
+    """The detail page of a service, node, stack or network."""
     kind, inner = INSIDE[table]
     scope = ListScope(kind, row.id)
     return Page(
@@ -131,26 +130,26 @@ def object_page(table: str, row: BoardRow) -> Page:
 
 
 def log_page(table: str, row: Any, cluster: ClusterModel, number: int) -> Page:  # noqa: ANN401 - two kinds
-    """The page of a service's log, or of a task."""
+    """The page that shows the log of a service or a task."""
     kind = table.removesuffix("s")
     title = tasks.unique_name(cluster, row) if table == "tasks" else row.name
-    reader = Pager(number=number, top=-1)
-    return Page(name="log", scope=ListScope(kind, row.id), title=title, reader=reader)
+    pager = Pager(number=number, top=-1)
+    return Page(name="log", scope=ListScope(kind, row.id), title=title, pager=pager)
 
 
 def help_page(context: str, *, readonly: bool) -> Page:
-    """What keys do: those of a place, and those that work everywhere."""
+    """The help page: the keys of the current context, then the global keys."""
     binds = keymap.bindings_for(context, readonly=readonly)
     page_keys = [PagerLine(bind.help, keymap.format_keys(bind)) for bind in binds if bind.where]
     global_keys = [
         PagerLine(bind.help, keymap.format_keys(bind)) for bind in binds if not bind.where
     ]
     lines = (*page_keys, PagerLine(""), *global_keys)
-    sources = tuple(dict.fromkeys(line.who for line in lines))
-    reader = Pager(lines=lines, speakers=sources, ended="esc: back")
-    return Page(name="keys", title=f"keys for {context}", reader=reader)
+    sources = tuple(dict.fromkeys(line.source for line in lines))
+    pager = Pager(lines=lines, sources=sources, ended="esc: back")
+    return Page(name="keys", title=f"keys for {context}", pager=pager)
 
 
 def refresh_page(page: Page, cluster: ClusterModel) -> Page:
-    """A page whose lists have the rows of now."""
+    """Recompute the rows of a page's lists from the cluster."""
     return replace(page, panes=tuple(refresh_pane(pane, cluster) for pane in page.panes))

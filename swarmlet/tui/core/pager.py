@@ -1,4 +1,4 @@
-"""The pager for logs and answers: scrolling, filtering, and drawing."""
+"""The pager for logs and command output: scrolling, filtering, and drawing."""
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
@@ -14,15 +14,15 @@ from swarmlet.tui.core.text import Line, Span, display_width, fit_text, keep_end
 
 # --- scrolling ----------------------------------------------------------------------------------
 
-#: Lines of a log that are kept: what one scrolls back to.
+#: Lines of a log that are kept for scrolling back.
 KEPT: Final = 10_000
-#: Cells by which long lines are moved aside.
+#: Columns of one step of horizontal scrolling.
 SCROLL_COLUMNS: Final = 20
 
 
-def append_lines(reader: Pager, batch: LinesReceived) -> Pager:
-    """A reader with what came, in the order of time. A paused view stays where it is."""
-    lines, top = list(reader.lines), reader.top
+def append_lines(pager: Pager, batch: LinesReceived) -> Pager:
+    """Add lines to a pager, ordered by time. A paused pager stays on its line."""
+    lines, top = list(pager.lines), pager.top
     for line in batch.lines:
         # The logs of several tasks arrive side by side.
         position = bisect_right(lines, _time_of(line), key=_time_of)
@@ -30,27 +30,27 @@ def append_lines(reader: Pager, batch: LinesReceived) -> Pager:
         top += position <= top < len(lines) - 1
     lost = max(0, len(lines) - KEPT)
     top = top if top < 0 else max(0, top - lost)
-    sources = tuple(dict.fromkeys([*reader.speakers, *(line.who for line in batch.lines)]))
-    end_message = batch.ended or reader.ended
-    return replace(reader, lines=tuple(lines[lost:]), top=top, ended=end_message, speakers=sources)
+    sources = tuple(dict.fromkeys([*pager.sources, *(line.source for line in batch.lines)]))
+    end_message = batch.ended or pager.ended
+    return replace(pager, lines=tuple(lines[lost:]), top=top, ended=end_message, sources=sources)
 
 
 def _time_of(line: PagerLine) -> str:
-    """Lines without a time stay at the end, in the order in which they came."""
+    """The sort key of a log line. Lines without a time go last, in order of arrival."""
     return line.time or "~"
 
 
-def visible_lines(reader: Pager) -> Sequence[PagerLine]:
-    """The lines that fit the filter."""
-    if not reader.sought:
-        return reader.lines
-    fits = filters.text_filter(reader.sought)
-    return [line for line in reader.lines if fits(f"{line.who} {line.text}")]
+def visible_lines(pager: Pager) -> Sequence[PagerLine]:
+    """The lines of a pager that match its filter."""
+    if not pager.query:
+        return pager.lines
+    fits = filters.text_filter(pager.query)
+    return [line for line in pager.lines if fits(f"{line.source} {line.text}")]
 
 
-def scroll(reader: Pager, key: str) -> Pager:
-    """A reader after a key that moves it."""
-    first, count, page = reader.first, len(visible_lines(reader)), max(1, reader.height - 1)
+def scroll(pager: Pager, key: str) -> Pager:
+    """Scroll a pager by a key. At the end it follows new lines again."""
+    first, count, page = pager.first, len(visible_lines(pager)), max(1, pager.height - 1)
     targets = {
         "up": first - 1,
         "down": first + 1,
@@ -60,81 +60,80 @@ def scroll(reader: Pager, key: str) -> Pager:
         "last": count,
     }
     top = max(0, targets[key])
-    return replace(reader, top=-1 if top + reader.height >= count else top)
+    return replace(pager, top=-1 if top + pager.height >= count else top)
 
 
-def scroll_sideways(reader: Pager, key: str) -> Pager:
-    """A reader that shows what is further right, or left."""
+def scroll_sideways(pager: Pager, key: str) -> Pager:
+    """Scroll a pager horizontally by the key ``left`` or ``right``."""
     step = SCROLL_COLUMNS if key == "right" else -SCROLL_COLUMNS
-    return replace(reader, left=max(0, reader.left + step))
+    return replace(pager, left=max(0, pager.left + step))
 
 
-def export_text(reader: Pager) -> str:
-    """What a file with this text has."""
-    return "".join(f"{' '.join(filter(None, _parts(line)))}\n" for line in visible_lines(reader))
+def export_text(pager: Pager) -> str:
+    """The pager's filtered lines as plain text, for saving to a file."""
+    return "".join(f"{' '.join(filter(None, _parts(line)))}\n" for line in visible_lines(pager))
 
 
 def _parts(line: PagerLine) -> Iterator[str]:
     yield line.time
-    yield f"{line.who} |" if line.who else ""
+    yield f"{line.source} |" if line.source else ""
     yield line.text
 
 
-# --- drawing ------------------------------------------------------------------------------------
-# Text as it is read: whose line it is in that one's colour, long lines cut or wrapped.
+# Each line is prefixed with its source in that source's colour; long lines are cut or wrapped.
 
-#: Styles of speakers, in the order in which they begin to speak.
+#: The styles of sources, assigned in order of first appearance.
 SOURCE_STYLES: Final = ("voice1", "voice2", "voice3", "voice4", "voice5", "voice6")
-#: Cells that a speaker's name takes at most.
-NAME: Final = 28
+#: The greatest width of a source's name.
+SOURCE_WIDTH: Final = 28
 
 
 class RenderedText(NamedTuple):
-    """Lines on the screen, and the first and the number of those of the text that are in them."""
+    """A pager's screen lines, with the index of the first text line shown and their number."""
 
     lines: list[Line]
     first: int
     number: int
 
 
-def draw_text(reader: Pager, width: int, height: int) -> RenderedText:
-    """As much of a text as fits: from its ``top`` on, or its end."""
-    visible = visible_lines(reader)
+def draw_text(pager: Pager, width: int, height: int) -> RenderedText:
+    """Draw the part of a pager's text that fits: from ``top`` on, or its end if following."""
+    visible = visible_lines(pager)
     styles = {
-        source: SOURCE_STYLES[n % len(SOURCE_STYLES)] for n, source in enumerate(reader.speakers)
+        source: SOURCE_STYLES[n % len(SOURCE_STYLES)] for n, source in enumerate(pager.sources)
     }
-    names = min(NAME, max(map(display_width, reader.speakers), default=0))
+    names = min(SOURCE_WIDTH, max(map(display_width, pager.sources), default=0))
     drawn: list[Line] = []
-    if reader.top >= 0:
+    if pager.top >= 0:
         count = 0
-        for line in visible[reader.top : reader.top + height]:
-            drawn += _lines(reader, line, styles[line.who], (names, width))
+        for line in visible[pager.top : pager.top + height]:
+            drawn += _lines(pager, line, styles[line.source], (names, width))
             count += 1
             if len(drawn) >= height:
                 break
-        return RenderedText(drawn[:height], min(reader.top, len(visible)), count)
+        return RenderedText(drawn[:height], min(pager.top, len(visible)), count)
     first = len(visible)
     while first > 0 and len(drawn) < height:
         first -= 1
         line = visible[first]
-        drawn[:0] = _lines(reader, line, styles[line.who], (names, width))
+        drawn[:0] = _lines(pager, line, styles[line.source], (names, width))
     return RenderedText(drawn[-height:], first, len(visible) - first)
 
 
 def _lines(
-    reader: Pager, line: PagerLine, source_style: str, widths: tuple[int, int]
+    pager: Pager, line: PagerLine, source_style: str, widths: tuple[int, int]
 ) -> Iterator[Line]:
-    """A line in one line, or wrapped in several."""
+    """Draw one line of a pager, as several screen lines if wrapping is on."""
     names, width = widths
     head = [Span(" ")]
-    if reader.times and line.time:
+    if pager.times and line.time:
         head.append(Span(f"{line.time[11:23]} ", "dim"))
     if names:
-        head.append(Span(f"{fit_text(keep_end(line.who, names), names)} │ ", source_style))
+        head.append(Span(f"{fit_text(keep_end(line.source, names), names)} │ ", source_style))
     text_width = max(8, width - sum(display_width(span.text) for span in head) - 1)
     text, style = one_line(line.text), "warn" if line.err else ""
-    if not reader.wrap:
-        yield (*head, Span(text[reader.left :], style))
+    if not pager.wrap:
+        yield (*head, Span(text[pager.left :], style))
         return
     for piece in chop_cells(text, text_width) or [""]:
         yield (*head, Span(piece, style))

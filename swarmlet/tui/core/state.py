@@ -9,7 +9,7 @@ from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.line_editor import TextInput
 from swarmlet.tui.core.table import ListScope, Viewport
 
-#: Views by the key that leads to them.
+#: The views, by the key that opens them.
 VIEWS: Final = {
     "1": "overview",
     "2": "nodes",
@@ -23,79 +23,79 @@ VIEWS: Final = {
 
 
 class Pane(msgspec.Struct, frozen=True, kw_only=True):
-    """A list on a page: whose rows, how it is looked at, and what came out of it.
+    """A list on a dashboard page: its table, scope, filters and viewport, and the resulting rows.
 
-    ``wants`` are the widths of its columns' texts, ``height`` how many rows were shown last.
+    ``widths`` are those of its columns' texts, ``height`` is the number of rows last drawn.
     """
 
     table: str
     scope: ListScope = ListScope()
-    sought: str = ""
-    troubled: bool = False
-    look: Viewport = Viewport(cursor=0)
+    query: str = ""
+    only_problems: bool = False
+    viewport: Viewport = Viewport(cursor=0)
     rows: tuple[BoardRow, ...] = ()
-    wants: tuple[int, ...] = ()
+    widths: tuple[int, ...] = ()
     height: int = 1
 
     @property
     def row(self) -> BoardRow | None:
         """The row under the cursor."""
-        return self.rows[self.look.cursor] if self.rows else None
+        return self.rows[self.viewport.cursor] if self.rows else None
 
 
 class PagerLine(msgspec.Struct, frozen=True):
-    """A line to be read. ``who`` says it, if that is more than one."""
+    """A line in the pager. ``source`` names its task in a log of several tasks."""
 
     text: str
-    who: str = ""
+    source: str = ""
     time: str = ""
     err: bool = False
 
 
 class Pager(msgspec.Struct, frozen=True, kw_only=True):
-    """Text on a page. ``number`` tells a log from the one that was read before it.
+    """The state of a log or text on a page. ``number`` identifies the stream of its lines.
 
-    ``top`` is the first line to show, -1 for the end, whatever comes; ``first`` and ``height`` are
-    what was shown last. ``speakers`` are in the order in which they began to speak.
+    ``top`` is the first line to show, or -1 to follow the end; ``first`` and ``height`` describe
+    the last drawing. ``sources`` are in order of first appearance.
     """
 
     number: int = 0
     lines: tuple[PagerLine, ...] = ()
-    speakers: tuple[str, ...] = ()
-    sought: str = ""
+    sources: tuple[str, ...] = ()
+    query: str = ""
     top: int = 0
     left: int = 0
     first: int = 0
     height: int = 1
     times: bool = False
     wrap: bool = False
-    #: Why nothing more comes; "" while something may.
+    #: Why the stream ended; "" while it is open.
     ended: str = ""
 
 
 class Page(msgspec.Struct, frozen=True, kw_only=True):
-    """A view, or what one opened in it: ``scope`` is what it is about."""
+    """A page of the dashboard: a view, or the details or log of the object in ``scope``."""
 
     name: str
     scope: ListScope = ListScope()
     title: str = ""
     panes: tuple[Pane, ...] = ()
     focus: int = 0
-    reader: Pager | None = None
+    pager: Pager | None = None
 
 
 class Dialog(msgspec.Struct, frozen=True, kw_only=True):
-    """A question before something is done: ``action`` to ``rows`` (:mod:`.actions`)."""
+    """A dialog that confirms ``action`` on ``rows`` (:mod:`.actions`)."""
 
     action: str
     rows: tuple[BoardRow, ...]
-    told: tuple[str, ...]
+    consequences: tuple[str, ...]
     field: TextInput | None = None
-    wrong: str = ""
+    error: str = ""
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """A line for the user, until a time (of the state's clock)."""
+    """A temporary message in the footer, shown until the state's clock reaches ``until``."""
 
     text: str
     style: str
@@ -103,40 +103,40 @@ class Notice(msgspec.Struct, frozen=True):
 
 
 class Disconnected(msgspec.Struct, frozen=True):
-    """There is no connection; ``again`` is when the next one is tried."""
+    """The message that the connection to the daemon is lost, with the time of the next retry."""
 
     why: str
-    again: float
+    retry_at: float
 
 
 class DashboardState(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything. ``clock`` counts seconds, ``heard`` is when the last line of the board came.
+    """The whole state of the dashboard. ``clock`` and ``received_at`` are monotonic seconds.
 
-    The last of ``pages`` is shown, the others are the way back; ``left`` are views as they were
-    left, by name. ``frozen`` is the cluster that is shown while the screen stands still.
+    The last of ``pages`` is shown, and Esc returns to the others. ``left`` saves the other views by
+    name. ``frozen`` is the cluster that is shown while the screen is frozen.
     """
 
     size: tuple[int, int] = (80, 24)
     clock: float = 0.0
-    heard: float = 0.0
+    received_at: float = 0.0
     lost: Disconnected | None = None
     cluster: ClusterModel = ClusterModel()
     frozen: ClusterModel | None = None
     pages: tuple[Page, ...] = ()
     left: dict[str, Page] = {}
-    #: What is typed at the bottom: ``/`` a filter, ``:`` a command.
+    #: The open prompt in the footer: ``/`` for a filter, ``:`` for a command.
     prompt: str = ""
     field: TextInput = TextInput()
     dialog: Dialog | None = None
     notice: Notice | None = None
-    #: The panel about a lost quorum was seen and hidden.
+    #: The user has dismissed the banner about a lost quorum.
     hidden: bool = False
     readonly: bool = False
-    readers: int = 0
+    pager_count: int = 0
 
     @property
     def page(self) -> Page:
-        """What is shown."""
+        """The page that is shown."""
         return self.pages[-1]
 
     @property
@@ -146,21 +146,21 @@ class DashboardState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_offline(self) -> bool:
-        """Whether nothing can be changed now, and what is shown may be old."""
-        return bool(self.lost or self.cluster.doubt)
+        """Whether the connection or the quorum is lost, so that actions are disabled."""
+        return bool(self.lost or self.cluster.stale_reason)
 
 
-# -- what happens ----------------------------------------------------------------------------------
+# -- messages --------------------------------------------------------------------------------------
 
 
 class KeyPressed(msgspec.Struct, frozen=True):
-    """A key by name: ``a``, ``A``, ``space``, ``up``, ``ctrl-s``, ``f1``."""
+    """The message for a key press, by name: ``a``, ``A``, ``space``, ``up``, ``ctrl-s``."""
 
     name: str
 
 
 class Pasted(msgspec.Struct, frozen=True):
-    """Text from the clipboard."""
+    """The message for text that was pasted into the terminal."""
 
     text: str
 
@@ -173,40 +173,40 @@ class RowClicked(msgspec.Struct, frozen=True):
 
 
 class Resized(msgspec.Struct, frozen=True):
-    """The terminal has so many columns and lines."""
+    """The message that the terminal has a new size, in columns and lines."""
 
     width: int
     height: int
 
 
 class Ticked(msgspec.Struct, frozen=True):
-    """A second is over."""
+    """The message that advances the dashboard's clock, once a second."""
 
     clock: float
 
 
 class BoardReceived(msgspec.Struct, frozen=True):
-    """A line of the board."""
+    """The message for an update of the cluster from the board stream."""
 
     board: Board
     clock: float
 
 
 class Rendered(msgspec.Struct, frozen=True):
-    """What was drawn: the first row and the number of rows of each pane, or of the text."""
+    """The message after drawing: the first visible row and row count of each pane or pager."""
 
     windows: tuple[tuple[int, int], ...]
 
 
 class ActionFinished(msgspec.Struct, frozen=True):
-    """An action is over."""
+    """The message with the outcome of an action, for the footer."""
 
     text: str
     ok: bool
 
 
 class LinesReceived(msgspec.Struct, frozen=True):
-    """More lines for the reader of that number; ``ended`` if they are the last."""
+    """The message with more lines for the pager of this ``number``; ``ended`` after the last."""
 
     number: int
     lines: tuple[PagerLine, ...]
@@ -228,7 +228,7 @@ DashboardMessage = (
 
 
 class ClickTarget(NamedTuple):
-    """Cells of a line on the screen, and what a click on them means."""
+    """A clickable range of cells on one screen line, and the message that a click sends."""
 
     y: int
     left: int
@@ -236,31 +236,31 @@ class ClickTarget(NamedTuple):
     message: DashboardMessage
 
 
-# -- what is asked for -----------------------------------------------------------------------------
+# -- effects ---------------------------------------------------------------------------------------
 
 
 class RunCommands(msgspec.Struct, frozen=True):
-    """Run command lines of swarmlet, one after the other, and say what came of it."""
+    """The effect that runs swarmlet commands in turn, and reports each outcome."""
 
     commands: tuple[tuple[str, ...], ...]
 
 
 class RunInTerminal(msgspec.Struct, frozen=True):
-    """Give the terminal to a command line of swarmlet. ``pause``: let its output be read."""
+    """The effect that hands the terminal to a swarmlet command. ``pause``: wait for Enter."""
 
     command: tuple[str, ...]
     pause: bool = True
 
 
 class CaptureCommand(msgspec.Struct, frozen=True):
-    """Read what a command line of swarmlet prints."""
+    """The effect that runs a swarmlet command, and sends its output to a pager."""
 
     number: int
     command: tuple[str, ...]
 
 
 class FollowLog(msgspec.Struct, frozen=True):
-    """Read the log of a service or a task."""
+    """The effect that streams the log of a service or a task to a pager."""
 
     number: int
     kind: str
@@ -268,26 +268,26 @@ class FollowLog(msgspec.Struct, frozen=True):
 
 
 class StopLog(msgspec.Struct, frozen=True):
-    """Read no log any more."""
+    """The effect that stops streaming the current log."""
 
 
 class SaveFile(msgspec.Struct, frozen=True):
-    """Save text in a file, or if there is none, a picture of the screen."""
+    """The effect that saves ``text`` to a file, or a screenshot if it is empty."""
 
     name: str
     text: str = ""
 
 
 class Redraw(msgspec.Struct, frozen=True):
-    """Draw everything anew: something else wrote on the screen."""
+    """The effect that redraws the whole screen, after another program wrote on it."""
 
 
 class Reconnect(msgspec.Struct, frozen=True):
-    """Try now to connect."""
+    """The effect that retries the connection to the daemon at once."""
 
 
 class Quit(msgspec.Struct, frozen=True):
-    """Leave."""
+    """The effect that ends the dashboard."""
 
 
 Effect = (

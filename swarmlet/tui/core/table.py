@@ -21,9 +21,9 @@ from swarmlet.tui.core.text import (
 
 
 class ListScope(NamedTuple):
-    """What a list is about: all of the cluster, or what belongs to one object of a kind.
+    """The scope of a dashboard list: the whole cluster, or the object with this kind and ID.
 
-    ``past``: also what is no more.
+    ``past``: include ended tasks.
     """
 
     kind: str = ""
@@ -32,10 +32,10 @@ class ListScope(NamedTuple):
 
 
 class ColumnSpec(NamedTuple):
-    """A column. It has ``min_width`` cells at least and up to ``max_width`` if its texts need them.
+    """A table column, from ``min_width`` up to ``max_width`` cells wide if its texts need that.
 
-    When the room is short those with the highest ``rank`` are left out first. ``key`` is what rows
-    are ordered by, if that is not the text; ``high_first``: the most interesting are the highest.
+    On a narrow screen, columns with the highest ``rank`` are dropped first. ``key`` is the sort
+    key, by default the text. ``high_first``: sort in descending order by default.
     """
 
     title: str
@@ -44,9 +44,9 @@ class ColumnSpec(NamedTuple):
     max_width: int = 0
     rank: int = 0
     right: bool = False
-    #: Of a text that is too long the end is shown: of an image its tag.
+    #: Truncate at the beginning instead of the end, to keep an image's tag.
     end: bool = False
-    #: Only when wide columns were asked for.
+    #: Shown only in wide mode.
     wide: bool = False
     key: Callable[[ClusterModel, Any], Any] | None = None
     high_first: bool = False
@@ -62,22 +62,22 @@ def numeric_column(
     min_width: int = 5,
     rank: int = 0,
 ) -> ColumnSpec:
-    """A column of numbers, of which high ones matter most."""
+    """A right-aligned column of numbers that sorts in descending order by default."""
     return ColumnSpec(title, cell, min_width, rank=rank, right=True, key=key, high_first=True)
 
 
 class TableSpec(NamedTuple):
-    """A kind of list."""
+    """The definition of a dashboard table: its columns, rows, filter text and severities."""
 
     name: str
     columns: tuple[ColumnSpec, ...]
     #: Rows in their natural order.
     rows: Callable[[ClusterModel, ListScope], Sequence[Any]]
-    #: What a filter searches in.
+    #: The text of a row that filters search.
     words: Callable[[ClusterModel, Any], str]
-    #: ``bad`` or ``warn`` if a row needs somebody, else "".
+    #: ``bad`` or ``warn`` if a row needs attention, else "".
     severity: Callable[[ClusterModel, Any], str]
-    #: What is said below a row; of a stream, the last column where it is cut under the cursor.
+    #: The note below a row. In a stream, it repeats a truncated last column under the cursor.
     note: Callable[[ClusterModel, Any], str] = lambda *_: ""
     labels: Callable[[Any], dict[str, str]] = lambda _: {}
     #: New rows come first, and a cursor on the first row stays there.
@@ -86,7 +86,7 @@ class TableSpec(NamedTuple):
 
 
 class Viewport(NamedTuple):
-    """How a table is looked at: where the cursor is (-1: nowhere), and what is the first row."""
+    """The view settings of a table: cursor (-1 for none), first row, marks and sort order."""
 
     cursor: int = -1
     top: int = 0
@@ -96,15 +96,14 @@ class Viewport(NamedTuple):
     wide: bool = False
 
 
-# --- drawing ------------------------------------------------------------------------------------
-# Tables on a screen: which columns fit, and what of thousands of rows is drawn.
+# Chooses the columns that fit, and draws only the visible rows.
 
 #: Cells between columns, and before the first one: the cursor, a mark or a warning, a blank.
 GAP: Final = 2
 MARGIN: Final = 3
-#: Lines that are said at most below the row under the cursor; below others it is one.
-SAID: Final = 4
-#: Rows of which the widths of columns are taken, evenly spread: thousands would cost too much.
+#: Lines of the note below the row under the cursor; other rows get one line.
+MAX_NOTE_LINES: Final = 4
+#: The size of the evenly spread sample of rows that determines the column widths.
 MEASURED: Final = 200
 
 #: Columns that are shown, with their widths.
@@ -112,7 +111,7 @@ ColumnLayout = Sequence[tuple[ColumnSpec, int]]
 
 
 class RenderedTable(NamedTuple):
-    """Lines of a table, the first row in them, and for each line the position of its row."""
+    """A drawn table: its lines, the index of its first visible row, and each line's row index."""
 
     lines: list[Line]
     top: int
@@ -120,7 +119,7 @@ class RenderedTable(NamedTuple):
 
 
 class TableContent(NamedTuple):
-    """What is to be drawn, in lines of so many cells."""
+    """The input for drawing a table: its definition, rows, viewport and width."""
 
     table: TableSpec
     cluster: ClusterModel
@@ -134,7 +133,7 @@ class TableContent(NamedTuple):
 def content_widths(
     table: TableSpec, cluster: ClusterModel, rows: Sequence[BoardRow]
 ) -> tuple[int, ...]:
-    """How wide the texts of each column are."""
+    """The width of each column's longest text, in a sample of the rows."""
     sample = rows[:: len(rows) // MEASURED + 1]
     return tuple(
         max((display_width(column.cell(cluster, row).text) for row in sample), default=0)
@@ -162,22 +161,24 @@ def layout_columns(
     return [(column, widths[column.title]) for column, _ in visible]
 
 
-def draw_table(sheet: TableContent, preferred: Sequence[int], height: int) -> RenderedTable:
-    """A table in at most so many lines: titles, and the rows around the cursor."""
-    table, viewport, width = sheet.table, sheet.viewport, sheet.width
+def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> RenderedTable:
+    """Draw a table's titles and the rows around its cursor, in at most ``height`` lines."""
+    table, viewport, width = content.table, content.viewport, content.width
     columns = layout_columns(table, preferred, width, wide=viewport.wide)
     head = fit_line(tuple(_titles(columns, viewport)), width)
-    if not sheet.rows:
+    if not content.rows:
         return RenderedTable(
             [head, fit_line((Span(" " * MARGIN + table.empty, "dim"),), width)], 0, []
         )
-    sheet = sheet._replace(last_width=columns[-1][1])
-    top = _top(sheet, height - 1)
+    content = content._replace(last_width=columns[-1][1])
+    top = _top(content, height - 1)
     lines, numbers = [head], []
-    for number in range(top, len(sheet.rows)):
+    for number in range(top, len(content.rows)):
         if len(lines) >= height:
             break
-        row_lines = [_row(sheet, columns, number), *_notes(sheet, number)][: height - len(lines)]
+        row_lines = [_row(content, columns, number), *_notes(content, number)][
+            : height - len(lines)
+        ]
         lines += row_lines
         numbers += [number] * len(row_lines)
     return RenderedTable(lines, top, numbers)
@@ -191,38 +192,38 @@ def _titles(columns: ColumnLayout, viewport: Viewport) -> Iterator[Span]:
         yield Span(" " * GAP + text, "sorted" if mark else "head")
 
 
-def _top(sheet: TableContent, height: int) -> int:
-    """The first row that is shown: that of last time, unless the cursor would be out of sight."""
-    viewport, count = sheet.viewport, len(sheet.rows)
+def _top(content: TableContent, height: int) -> int:
+    """The first row to show: the previous one, adjusted to keep the cursor visible."""
+    viewport, count = content.viewport, len(content.rows)
 
-    def tall(first: int, end: int) -> int:
-        return sum(1 + len(_notes(sheet, number)) for number in range(first, end))
+    def line_count(first: int, end: int) -> int:
+        return sum(1 + len(_notes(content, number)) for number in range(first, end))
 
     top = min(viewport.top, count - 1)
     if viewport.cursor >= 0:
         top = min(max(top, viewport.cursor - height + 1), viewport.cursor)
-        while top < viewport.cursor and tall(top, viewport.cursor + 1) > height:
+        while top < viewport.cursor and line_count(top, viewport.cursor + 1) > height:
             top += 1
     # No blank lines below the last row while there are rows above the first.
-    while top > 0 and count - top < height and tall(top - 1, count) <= height:
+    while top > 0 and count - top < height and line_count(top - 1, count) <= height:
         top -= 1
     return top
 
 
-def _row(sheet: TableContent, columns: ColumnLayout, number: int) -> Line:
-    """A row. The one under the cursor has one colour, so that it can be read on every theme."""
-    row, selected = sheet.rows[number], number == sheet.viewport.cursor
-    level = sheet.table.severity(sheet.cluster, row)
+def _row(content: TableContent, columns: ColumnLayout, number: int) -> Line:
+    """Draw one row. The row under the cursor has one colour, to be readable in every theme."""
+    row, selected = content.rows[number], number == content.viewport.cursor
+    level = content.table.severity(content.cluster, row)
     mark = (
         Span("●", "accent")
-        if row.id in sheet.viewport.marks
+        if row.id in content.viewport.marks
         else Span("!" if level else " ", level)
     )
     spans = [Span("▸" if selected else " "), mark, Span(" ")]
     for column, width in columns:
-        text, style = column.cell(sheet.cluster, row)
+        text, style = column.cell(content.cluster, row)
         spans += [Span(_cell(text, width, column), style), Span(" " * GAP)]
-    line = fit_line(spans[:-1], sheet.width)
+    line = fit_line(spans[:-1], content.width)
     return (Span("".join(span.text for span in line), "cursor"),) if selected else line
 
 
@@ -230,18 +231,20 @@ def _cell(text: str, width: int, column: ColumnSpec) -> str:
     return fit_text(keep_end(text, width) if column.end else text, width, right=column.right)
 
 
-def _notes(sheet: TableContent, number: int) -> list[Line]:
-    """What is said below a row: one line, or under the cursor all of it."""
-    row, selected = sheet.rows[number], number == sheet.viewport.cursor
-    note = one_line(sheet.table.note(sheet.cluster, row))
-    is_redundant = sheet.table.stream and (not selected or display_width(note) <= sheet.last_width)
+def _notes(content: TableContent, number: int) -> list[Line]:
+    """Draw the note below a row: one line, or several for the row under the cursor."""
+    row, selected = content.rows[number], number == content.viewport.cursor
+    note = one_line(content.table.note(content.cluster, row))
+    is_redundant = content.table.stream and (
+        not selected or display_width(note) <= content.last_width
+    )
     if not note or is_redundant:
         return []
-    style = sheet.table.severity(sheet.cluster, row) or "dim"
-    text_width = max(1, sheet.width - MARGIN - 2)
-    texts = wrap(note, text_width)[:SAID] if selected else [truncate(note, text_width)]
-    branches = ["└", *" " * (SAID - 1)]
+    style = content.table.severity(content.cluster, row) or "dim"
+    text_width = max(1, content.width - MARGIN - 2)
+    texts = wrap(note, text_width)[:MAX_NOTE_LINES] if selected else [truncate(note, text_width)]
+    branches = ["└", *" " * (MAX_NOTE_LINES - 1)]
     return [
-        fit_line((Span(f"{' ' * MARGIN}{branch} {text}", style),), sheet.width)
+        fit_line((Span(f"{' ' * MARGIN}{branch} {text}", style),), content.width)
         for branch, text in zip(branches, texts, strict=False)
     ]

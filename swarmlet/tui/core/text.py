@@ -1,6 +1,6 @@
-"""Pieces of a screen: text with the name of its style, cut and filled to widths in cells. Pure.
+"""Styled text for the screen, truncated and padded to widths in terminal cells. Pure.
 
-Text from the cluster is data: it never steers the terminal, whatever it contains.
+Control characters in text from the cluster never reach the terminal.
 """
 
 from collections.abc import Iterable, Sequence
@@ -10,13 +10,13 @@ from rich.cells import cell_len, set_cell_size
 
 from swarmlet.runtime.plain_text import one_line
 
-#: Eighths of a cell, from the bottom; the first is for "nothing at all".
+#: Bars in eighths of a cell's height; the first is for zero.
 LEVELS: Final = " ▁▂▃▄▅▆▇█"
 CUT: Final = "…"
 
 
 class Span(NamedTuple):
-    """Text in one style: words of :mod:`swarmlet.tui.theme`, such as ``good`` or ``bad bold``."""
+    """A piece of text with the name of its style in :mod:`swarmlet.tui.theme`, such as ``good``."""
 
     text: str
     style: str = ""
@@ -28,12 +28,12 @@ EMPTY: Final[Line] = ()
 
 
 def display_width(text: str) -> int:
-    """Cells that a text takes."""
+    """The width of a text in terminal cells."""
     return len(text) if text.isascii() else cell_len(text)
 
 
 def truncate(text: str, width: int) -> str:
-    """As much of a text as fits, with a mark where it was cut."""
+    """Truncate a text to ``width`` cells, with an ellipsis at the end."""
     text = one_line(text)
     if display_width(text) <= width:
         return text
@@ -41,7 +41,7 @@ def truncate(text: str, width: int) -> str:
 
 
 def keep_end(text: str, width: int) -> str:
-    """As much of the end of a text as fits, with a mark where it was cut."""
+    """Truncate a text to its last ``width`` cells, with an ellipsis at the beginning."""
     text = one_line(text)
     if display_width(text) <= width:
         return text
@@ -51,19 +51,19 @@ def keep_end(text: str, width: int) -> str:
 
 
 def fit_text(text: str, width: int, *, right: bool = False) -> str:
-    """A text in exactly so many cells."""
+    """Truncate or pad a text to exactly ``width`` cells."""
     text = truncate(text, width)
     gap = " " * (width - display_width(text))
     return gap + text if right else text + gap
 
 
 def line_width(line: Iterable[Span]) -> int:
-    """Cells that a line takes."""
+    """The width of a line of spans in terminal cells."""
     return sum(display_width(span.text) for span in line)
 
 
 def fit_line(line: Sequence[Span], width: int, *, style: str = "") -> Line:
-    """A line in exactly so many cells: the end is cut off, or filled."""
+    """Truncate or pad a line of spans to exactly ``width`` cells."""
     used_width = line_width(line)
     if used_width <= width:
         return (
@@ -81,7 +81,7 @@ def fit_line(line: Sequence[Span], width: int, *, style: str = "") -> Line:
 
 
 def justify(left: Sequence[Span], right: Sequence[Span], width: int) -> Line:
-    """Two ends of a line. The left one is cut when both do not fit."""
+    """A line with a left-aligned and a right-aligned part. The left one is truncated first."""
     rest = width - line_width(right)
     if rest <= 0:
         return fit_line(right, width)
@@ -89,7 +89,7 @@ def justify(left: Sequence[Span], right: Sequence[Span], width: int) -> Line:
 
 
 def join_columns(blocks: Sequence[tuple[Sequence[Line], int]], gap: int = 2) -> list[Line]:
-    """Blocks of lines next to each other, each in its width."""
+    """Place blocks of lines side by side, each at its given width."""
     height = max((len(lines) for lines, _ in blocks), default=0)
     result: list[Line] = []
     for number in range(height):
@@ -103,7 +103,7 @@ def join_columns(blocks: Sequence[tuple[Sequence[Line], int]], gap: int = 2) -> 
 
 
 def rule(title: str, note: str, width: int, *, style: str = "title") -> Line:
-    """The head of a section: its title, a line, and what is to be said of all of it."""
+    """A section heading: the title, a horizontal rule, and a note at the right."""
     left = (Span(f" {one_line(title)} ", style),)
     right = (Span(f" {one_line(note)} ", "dim"), Span("─", "line")) if note else ()
     rest = width - line_width(left) - line_width(right)
@@ -113,7 +113,7 @@ def rule(title: str, note: str, width: int, *, style: str = "title") -> Line:
 
 
 def boxed(title: str, lines: Sequence[Line], width: int, *, style: str = "title") -> list[Line]:
-    """Lines in a frame that is ``width`` cells wide."""
+    """Draw lines inside a titled box that is ``width`` cells wide."""
     inner = width - 4
     head = truncate(title, inner - 2)
     side = Span("│", "line")
@@ -124,7 +124,7 @@ def boxed(title: str, lines: Sequence[Line], width: int, *, style: str = "title"
 
 
 def overlay(screen: Sequence[Line], lines: Sequence[Line], top: int, left: int) -> list[Line]:
-    """A screen with a block of lines on it. What is under it keeps what shows of it."""
+    """Draw a block of lines over a screen, at a row and a column."""
     result = list(screen)
     for number, line in enumerate(lines, top):
         if 0 <= number < len(result):
@@ -139,7 +139,7 @@ def overlay(screen: Sequence[Line], lines: Sequence[Line], top: int, left: int) 
 
 
 def _part(line: Line, start: int, end: int) -> Line:
-    """The cells of a line from one on up to another. Half a wide character is a blank."""
+    """Slice a line by cell positions. Half of a wide character becomes a blank."""
     spans: list[Span] = []
     column = 0
     for text, style in line:
@@ -162,7 +162,7 @@ def _cells(text: str, start: int, end: int) -> str:
 
 
 def sparkline(values: Sequence[float], top: float) -> str:
-    """One cell a value, as high as it is against ``top``. Anything above nothing can be seen."""
+    """A sparkline with one cell per value, scaled to ``top``. Any positive value is visible."""
     if top <= 0:
         return LEVELS[0] * len(values)
     steps = len(LEVELS) - 1
@@ -173,7 +173,7 @@ def sparkline(values: Sequence[float], top: float) -> str:
 
 
 def chart(values: Sequence[float], top: float, height: int) -> list[str]:
-    """The same, several cells high; the highest line first."""
+    """The lines of a bar chart with one column per value, scaled to ``top``; top line first."""
     steps = len(LEVELS) - 1
     eighths = [
         min(steps * height, max(1, round(steps * height * value / top))) if value > 0 < top else 0

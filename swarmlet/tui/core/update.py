@@ -1,14 +1,15 @@
-"""What the dashboard does when something happens: (state, message) to (state, effects)."""
+"""The dashboard's update function: from a state and a message to a new state and effects."""
 
 from collections.abc import Callable
 from typing import Final, assert_never
 
 from msgspec.structs import replace
 
-from swarmlet.tui.core import actions, commands, keymap, line_editor, lists, navigation, pager
+from swarmlet.tui.core import actions, commands, keymap, line_editor, lists, navigation
 from swarmlet.tui.core.cluster import ClusterModel, apply_board
 from swarmlet.tui.core.line_editor import TextInput
 from swarmlet.tui.core.navigation import UpdateResult
+from swarmlet.tui.core.pager import append_lines, export_text, scroll, scroll_sideways
 from swarmlet.tui.core.state import (
     VIEWS,
     ActionFinished,
@@ -38,7 +39,7 @@ _MOVES: Final = frozenset({"up", "down", "pgup", "pgdn", "first", "last"})
 
 
 def init(cluster: ClusterModel, view: str, *, readonly: bool) -> DashboardState:
-    """The state that the dashboard begins with."""
+    """The dashboard's initial state, showing one view of a cluster."""
     page = navigation.view_page(view)
     return navigation.refresh_state(
         DashboardState(cluster=cluster, pages=(page,), readonly=readonly)
@@ -46,7 +47,7 @@ def init(cluster: ClusterModel, view: str, *, readonly: bool) -> DashboardState:
 
 
 def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:  # noqa: C901, PLR0911 - a case for each
-    """The state after a message, and what is to be done."""
+    """Apply a message to the dashboard's state; returns the new state and the effects."""
     match message:
         case KeyPressed(name=name):
             return _on_key(state, name)
@@ -68,39 +69,41 @@ def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:  #
         case ActionFinished(text=text, ok=ok):
             return navigation.with_notice(state, text, "good" if ok else "bad"), ()
         case LinesReceived():
-            return _read(state, message), ()
+            return _on_lines(state, message), ()
     assert_never(message)
 
 
 def _on_board(state: DashboardState, message: BoardReceived) -> DashboardState:
     cluster = apply_board(state.cluster, message.board)
-    after = replace(state, cluster=cluster, heard=message.clock, clock=message.clock, lost=None)
-    if not cluster.doubt:
+    after = replace(
+        state, cluster=cluster, received_at=message.clock, clock=message.clock, lost=None
+    )
+    if not cluster.stale_reason:
         after = replace(after, hidden=False)
     return after if state.frozen else navigation.refresh_state(after)
 
 
 def _on_drawn(state: DashboardState, message: Rendered) -> DashboardState:
-    """Remember what could be seen: one moves from there."""
+    """Store which rows were visible, as the starting point for scrolling."""
     page = state.page
     if not message.windows:  # the terminal is too small for any
         return state
-    if page.reader:
+    if page.pager:
         first, height = message.windows[0]
-        reader = replace(page.reader, first=first, height=height)
-        return navigation.with_page(state, replace(page, reader=reader))
+        pager = replace(page.pager, first=first, height=height)
+        return navigation.with_page(state, replace(page, pager=pager))
     panes = tuple(
-        replace(pane, look=pane.look._replace(top=top), height=height)
+        replace(pane, viewport=pane.viewport._replace(top=top), height=height)
         for pane, (top, height) in zip(page.panes, message.windows, strict=True)
     )
     return navigation.with_page(state, replace(page, panes=panes))
 
 
-def _read(state: DashboardState, message: LinesReceived) -> DashboardState:
-    """More text, for a page that may be below others."""
+def _on_lines(state: DashboardState, message: LinesReceived) -> DashboardState:
+    """Append lines to their pager, even if its page is not on top."""
     updated_pages = tuple(
-        replace(page, reader=pager.append_lines(page.reader, message))
-        if page.reader and page.reader.number == message.number
+        replace(page, pager=append_lines(page.pager, message))
+        if page.pager and page.pager.number == message.number
         else page
         for page in state.pages
     )
@@ -110,18 +113,18 @@ def _read(state: DashboardState, message: LinesReceived) -> DashboardState:
 def _on_paste(state: DashboardState, text: str) -> DashboardState:
     if state.dialog and state.dialog.field:
         field = line_editor.insert_text(state.dialog.field, text)
-        return replace(state, dialog=replace(state.dialog, field=field, wrong=""))
+        return replace(state, dialog=replace(state.dialog, field=field, error=""))
     return with_field(state, line_editor.insert_text(state.field, text)) if state.prompt else state
 
 
 def _on_click(state: DashboardState, message: RowClicked) -> UpdateResult:
-    """A click chooses a row, a click on the chosen one opens it."""
+    """Select the clicked row, or open it if it was already selected."""
     if state.dialog or state.prompt:
         return state, ()
     is_focused = message.pane == state.page.focus
     focused = navigation.with_page(state, replace(state.page, focus=message.pane))
     pane = focused.page.panes[message.pane]
-    if is_focused and pane.look.cursor == message.row:
+    if is_focused and pane.viewport.cursor == message.row:
         return _on_key(focused, "enter")
     return navigation.with_pane(focused, lists.move_cursor_to(pane, message.row)), ()
 
@@ -139,15 +142,15 @@ def _on_key(state: DashboardState, key: str) -> UpdateResult:
 
 
 def _run_binding(state: DashboardState, key: str) -> UpdateResult:
-    """What a key does on a page, by the table of keys."""
+    """Run the action that a key is bound to on the current page."""
     context = navigation.key_context(state)
     bind = keymap.find_binding(key, context, readonly=state.readonly)
     if bind is None:
         return state, ()
-    if bind.action in _ACTS:
-        return _ACTS[bind.action](state, key)
-    if state.page.reader:
-        return _reader(state, bind.action), ()
+    if bind.action in _GLOBAL_ACTIONS:
+        return _GLOBAL_ACTIONS[bind.action](state, key)
+    if state.page.pager:
+        return _on_pager_key(state, bind.action), ()
     pane = state.page.panes[state.page.focus]
     if bind.action in _MOVES:
         return navigation.with_pane(state, lists.move_cursor(pane, bind.action)), ()
@@ -158,32 +161,32 @@ def _run_binding(state: DashboardState, key: str) -> UpdateResult:
     return commands.dispatch_action(state, bind.action, pane.table, lists.selected_rows(pane))
 
 
-def _reader(state: DashboardState, action: str) -> DashboardState:
-    """Keys where one reads."""
-    reader = state.page.reader
-    if reader is None:
+def _on_pager_key(state: DashboardState, action: str) -> DashboardState:
+    """Apply a key's action to the pager of the current page."""
+    pager = state.page.pager
+    if pager is None:
         return state
     if action in _MOVES:
-        reader = pager.scroll(reader, action)
+        pager = scroll(pager, action)
     elif action in ("left", "right"):
-        reader = pager.scroll_sideways(reader, action)
+        pager = scroll_sideways(pager, action)
     elif action == "follow":
-        reader = replace(reader, top=reader.first if reader.top < 0 else -1)
+        pager = replace(pager, top=pager.first if pager.top < 0 else -1)
     elif action == "times":
-        reader = replace(reader, times=not reader.times)
+        pager = replace(pager, times=not pager.times)
     elif action == "wrap":
-        reader = replace(reader, wrap=not reader.wrap, left=0)
-    return navigation.with_page(state, replace(state.page, reader=reader))
+        pager = replace(pager, wrap=not pager.wrap, left=0)
+    return navigation.with_page(state, replace(state.page, pager=pager))
 
 
 def _on_escape(state: DashboardState, _: str) -> UpdateResult:
-    """Esc takes away what was added last: a filter, a panel, marks, a page."""
-    if state.cluster.doubt and not state.hidden:
+    """Handle Esc: hide the quorum banner, else clear marks, else the filter, else go back."""
+    if state.cluster.stale_reason and not state.hidden:
         return replace(state, hidden=True), ()
     pane = navigation.focused_pane(state)
-    if pane and pane.look.marks:
+    if pane and pane.viewport.marks:
         return navigation.with_pane(
-            state, replace(pane, look=pane.look._replace(marks=frozenset()))
+            state, replace(pane, viewport=pane.viewport._replace(marks=frozenset()))
         ), ()
     if current_filter(state):
         return with_filter(state, ""), ()
@@ -212,10 +215,10 @@ def _help(state: DashboardState, _: str) -> UpdateResult:
 def _save(state: DashboardState, _: str) -> UpdateResult:
     page = state.page
     name = "-".join(filter(None, (page.name, page.title)))
-    return state, (SaveFile(name, pager.export_text(page.reader) if page.reader else ""),)
+    return state, (SaveFile(name, export_text(page.pager) if page.pager else ""),)
 
 
-_ACTS: Final[dict[str, Callable[[DashboardState, str], UpdateResult]]] = {
+_GLOBAL_ACTIONS: Final[dict[str, Callable[[DashboardState, str], UpdateResult]]] = {
     "view": lambda state, key: navigation.switch_view(state, VIEWS[key]),
     "leave": _on_escape,
     "pane": _next_pane,
@@ -232,41 +235,42 @@ _ACTS: Final[dict[str, Callable[[DashboardState, str], UpdateResult]]] = {
 _PANE_ACTIONS: Final[dict[str, Callable[[Pane], Pane]]] = {
     "mark": lists.toggle_mark,
     "sort": lists.cycle_sort,
-    "reverse": lambda p: replace(p, look=p.look._replace(backwards=not p.look.backwards)),
-    "wide": lambda p: replace(p, look=p.look._replace(wide=not p.look.wide)),
-    "troubled": lambda p: replace(p, troubled=not p.troubled),
+    "reverse": lambda p: replace(
+        p, viewport=p.viewport._replace(backwards=not p.viewport.backwards)
+    ),
+    "wide": lambda p: replace(p, viewport=p.viewport._replace(wide=not p.viewport.wide)),
+    "troubled": lambda p: replace(p, only_problems=not p.only_problems),
     "past": lambda p: replace(p, scope=p.scope._replace(past=not p.scope.past)),
 }
 
 
-# --- prompts ------------------------------------------------------------------------------------
-# Keys while something is typed: a filter, a command, or the answer to a question.
+# Keys while the user types a filter, a command, or a value in a dialog.
 
 
 def current_filter(state: DashboardState) -> str:
-    """The filter of what is looked at."""
-    reader, pane = state.page.reader, navigation.focused_pane(state)
-    return reader.sought if reader else pane.sought if pane else ""
+    """The filter query of the pager or the focused list."""
+    pager, pane = state.page.pager, navigation.focused_pane(state)
+    return pager.query if pager else pane.query if pane else ""
 
 
 def with_filter(state: DashboardState, text: str) -> DashboardState:
-    """The same with another filter."""
-    reader, pane = state.page.reader, navigation.focused_pane(state)
-    if reader:
-        return navigation.with_page(state, replace(state.page, reader=replace(reader, sought=text)))
-    if pane and pane.sought != text:
-        return navigation.refresh_state(navigation.with_pane(state, replace(pane, sought=text)))
+    """The state with a new filter query for the pager or the focused list."""
+    pager, pane = state.page.pager, navigation.focused_pane(state)
+    if pager:
+        return navigation.with_page(state, replace(state.page, pager=replace(pager, query=text)))
+    if pane and pane.query != text:
+        return navigation.refresh_state(navigation.with_pane(state, replace(pane, query=text)))
     return state
 
 
 def open_prompt(state: DashboardState, prompt: str) -> DashboardState:
-    """Begin to type."""
+    """Open the footer's prompt for a filter (``/``) or a command (``:``)."""
     field = TextInput(current_filter(state)) if prompt == "/" else TextInput()
     return replace(state, prompt=prompt, field=field, notice=None)
 
 
 def handle_prompt_key(state: DashboardState, key: str) -> UpdateResult:
-    """A key while a filter or a command is typed. A filter works while one types it."""
+    """Handle a key in the filter or command prompt. A filter applies while it is typed."""
     closed = replace(state, prompt="", field=TextInput())
     if key == "esc" or (key == "backspace" and not state.field.text):
         return (with_filter(closed, "") if state.prompt == "/" else closed), ()
@@ -283,7 +287,7 @@ def handle_prompt_key(state: DashboardState, key: str) -> UpdateResult:
 
 
 def with_field(state: DashboardState, field: TextInput | None) -> DashboardState:
-    """The same with another text at the bottom."""
+    """The state with a new text in the footer's prompt; unchanged for None."""
     if field is None:
         return state
     after = replace(state, field=field)
@@ -291,24 +295,24 @@ def with_field(state: DashboardState, field: TextInput | None) -> DashboardState
 
 
 def handle_dialog_key(state: DashboardState, dialog: Dialog, key: str) -> UpdateResult:
-    """A key while a question is open."""
+    """Handle a key while a confirmation dialog is open."""
     if key == "esc":
         return navigation.with_notice(replace(state, dialog=None), "nothing was changed"), ()
     if key == "enter":
         if error := actions.input_error(dialog):
-            return replace(state, dialog=replace(dialog, wrong=error)), ()
+            return replace(state, dialog=replace(dialog, error=error)), ()
         return _submit(state, dialog)
     field = line_editor.handle_edit_key(dialog.field, key) if dialog.field else None
     if field is None:
         return state, ()
-    return replace(state, dialog=replace(dialog, field=field, wrong="")), ()
+    return replace(state, dialog=replace(dialog, field=field, error="")), ()
 
 
 def _submit(state: DashboardState, dialog: Dialog) -> UpdateResult:
     unmarked = state
     if pane := navigation.focused_pane(state):
-        viewport = pane.look._replace(marks=frozenset())
-        unmarked = navigation.with_pane(state, replace(pane, look=viewport))
+        viewport = pane.viewport._replace(marks=frozenset())
+        unmarked = navigation.with_pane(state, replace(pane, viewport=viewport))
     after = navigation.with_notice(
         replace(unmarked, dialog=None), f"{actions.dialog_title(dialog)} …", "busy"
     )

@@ -1,4 +1,4 @@
-"""A daemon that tells of a shop, and goes on when it is told to."""
+"""A fake daemon that streams the board of a sample shop cluster."""
 
 import threading
 from collections.abc import Iterator
@@ -13,38 +13,38 @@ from tests.fakes.api_server import FakeApi, Pieces, serve
 
 
 class Daemon(FakeApi):
-    """An API with a board. Whoever reads it gets all that was said, and what will be."""
+    """A fake API with a board stream. Each reader gets all earlier and all later updates."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._said = [boards.shop()]
-        self._over = False
-        self._news = threading.Condition()
+        self._boards = [boards.shop()]
+        self._ended = False
+        self._changed = threading.Condition()
         self.on("GET /swarmlet/board", lambda _: Pieces(self.lines()))
 
-    def say(self, board: Board) -> None:
-        with self._news:
-            self._said.append(board)
-            self._news.notify_all()
+    def publish(self, board: Board) -> None:
+        with self._changed:
+            self._boards.append(board)
+            self._changed.notify_all()
 
     def end(self) -> None:
-        """End all answers."""
-        with self._news:
-            self._over = True
-            self._news.notify_all()
+        """End all board streams."""
+        with self._changed:
+            self._ended = True
+            self._changed.notify_all()
 
     def lines(self) -> Iterator[bytes]:
-        """All of one answer."""
-        for told in count():
-            if (board := self._after(told)) is None:
+        """Yield the lines of one board stream."""
+        for index in count():
+            if (board := self._after(index)) is None:
                 return
             yield msgspec.json.encode(board) + b"\n"
 
-    def _after(self, told: int) -> Board | None:
-        """The next line for who has heard so many; None at the end."""
-        with self._news:
-            self._news.wait_for(lambda: self._over or len(self._said) > told)
-            return None if self._over else self._said[told]
+    def _after(self, index: int) -> Board | None:
+        """Wait for the update with this index; None once the streams have ended."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._ended or len(self._boards) > index)
+            return None if self._ended else self._boards[index]
 
 
 @pytest.fixture

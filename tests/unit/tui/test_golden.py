@@ -1,4 +1,4 @@
-"""Whole screens, as they are seen. ``UPDATE_GOLDEN=1`` rewrites them; look at the difference."""
+"""Whole screens against golden files. ``UPDATE_GOLDEN=1`` rewrites them; review the diff."""
 
 import os
 from pathlib import Path
@@ -16,8 +16,8 @@ from tests.unit.tui.user import User
 ROOT = Path(__file__).parents[3]
 SCREENS = ROOT / "tests" / "golden" / "dashboard"
 
-#: What is pressed to get there.
-WAYS = {
+#: The keys that lead to each screen.
+KEYS_BY_SCREEN = {
     "overview": (),
     "nodes": ("2",),
     "services": ("3",),
@@ -37,64 +37,62 @@ WAYS = {
 }
 
 
-def _as_ever(name: str, seen: str) -> None:
+def _assert_golden(name: str, actual: str) -> None:
     path = SCREENS / f"{name}.txt"
     if os.environ.get("UPDATE_GOLDEN"):
-        path.write_text(seen)
-    assert seen == path.read_text()
+        path.write_text(actual)
+    assert actual == path.read_text()
 
 
 @pytest.mark.parametrize("size", [(120, 40), (80, 24)], ids=lambda size: f"{size[0]}x{size[1]}")
-@pytest.mark.parametrize(("name", "keys"), WAYS.items(), ids=WAYS)
-def test_the_screen_looks_so(name, keys, size):
+@pytest.mark.parametrize(("name", "keys"), KEYS_BY_SCREEN.items(), ids=KEYS_BY_SCREEN)
+def test_each_screen_matches_its_golden_file(name, keys, size):
     user = User(boards.shop(), size=size)
     user.press(*keys)
-    _as_ever(f"{name}-{size[0]}x{size[1]}", f"{user.text}\n")
+    _assert_golden(f"{name}-{size[0]}x{size[1]}", f"{user.text}\n")
 
 
-def test_a_lost_quorum_looks_so():
-    """The last known state goes on below, and says that it is that."""
+def test_the_screen_without_a_quorum_matches_its_golden_file():
+    """The last known state stays visible below the banner, marked as old."""
     user = User(boards.shop(), size=(80, 24))
-    user.hears(boards.without_quorum(boards.shop()))
-    _as_ever("no-quorum-80x24", f"{user.text}\n")
+    user.receive_board(boards.without_quorum(boards.shop()))
+    _assert_golden("no-quorum-80x24", f"{user.text}\n")
 
 
-def test_a_lost_connection_looks_so():
+def test_the_screen_without_a_connection_matches_its_golden_file():
     user = User(boards.shop(), size=(80, 24))
-    user.happens(
-        Disconnected("cannot reach the swarmlet daemon on /run/swarmlet/swarmlet.sock", 20.0)
-    )
-    user.happens(Ticked(17.0))
-    _as_ever("no-connection-80x24", f"{user.text}\n")
+    user.send(Disconnected("cannot reach the swarmlet daemon on /run/swarmlet/swarmlet.sock", 20.0))
+    user.send(Ticked(17.0))
+    _assert_golden("no-connection-80x24", f"{user.text}\n")
 
 
-def test_ascii_says_the_same_in_as_many_cells():
+def test_the_ascii_screen_matches_its_golden_file():
     user = User(boards.shop())
-    said = app.to_text(user.screen.lines, Theme(ascii=True))
-    assert said.isascii()
-    _as_ever("overview-ascii-120x40", said)
+    text = app.to_text(user.screen.lines, Theme(ascii=True))
+    assert text.isascii()
+    _assert_golden("overview-ascii-120x40", text)
 
 
-def test_the_picture_in_the_readme_is_of_this_dashboard():
+def test_the_screenshot_in_the_readme_is_up_to_date():
     """``docs/top.svg`` is made here."""
     user = User(boards.shop(), size=(120, 36))
-    seen = app.to_svg(user.screen.lines, Theme(), title="swarmlet top")
+    actual = app.to_svg(user.screen.lines, Theme(), title="swarmlet top")
     path = ROOT / "docs" / "top.svg"
     if os.environ.get("UPDATE_GOLDEN"):
-        path.write_text(seen)
-    assert seen == path.read_text()
-    assert len(seen) < 60_000
+        path.write_text(actual)
+    assert actual == path.read_text()
+    assert len(actual) < 60_000
 
 
-def test_a_newer_line_changes_only_what_it_tells():
+def test_an_incremental_board_with_the_same_rows_leaves_the_screen_unchanged():
     board = boards.shop()
     user = User(board)
     before = user.lines
-    user.hears(replace(board, whole=False, samples=(), events=()))
+    user.receive_board(replace(board, whole=False, samples=(), events=()))
     assert user.lines == before
 
 
-def test_the_table_of_keys_in_the_docs_is_that_of_the_program():
+def test_the_table_of_keys_in_the_docs_matches_the_keymap():
     path = ROOT / "docs" / "dashboard.md"
     before, _, rest = path.read_text().partition("| key |")
     _, _, after = rest.partition("\n\n")

@@ -1,4 +1,4 @@
-"""The program itself on a real terminal (pty), read as a person reads it."""
+"""The dashboard as a process on a real terminal (pty)."""
 
 import os
 import re
@@ -25,15 +25,15 @@ def dashboard(socket: Path, *args: str, size: tuple[int, int] = (120, 40)) -> It
         yield user
 
 
-def _is_given_back(user: Seat) -> None:
-    """The terminal is as it was: its modes, its screen, its cursor, its mouse."""
+def _assert_restored(user: Seat) -> None:
+    """Assert that the terminal's modes, screen, cursor and mouse reporting are restored."""
     assert termios.tcgetattr(user.near) == user.modes
     for mode in (b"1049", b"25", b"7", b"2004", b"1000", b"1006"):
         on, off = user.received.rfind(b"\x1b[?%sh" % mode), user.received.rfind(b"\x1b[?%sl" % mode)
         assert (on > off) == (mode in (b"25", b"7")), mode
 
 
-def test_every_view_a_new_size_and_the_end(socket, daemon):
+def test_the_dashboard_shows_every_view_follows_a_resize_and_quits(socket, daemon):
     with dashboard(socket) as user:
         for key, word in zip(
             "234567812",
@@ -44,19 +44,19 @@ def test_every_view_a_new_size_and_the_end(socket, daemon):
             user.sees(word)
         user.resize(80, 24)
         user.sees("3 Serv ")
-        daemon.say(boards.without_quorum(boards.shop()))
+        daemon.publish(boards.without_quorum(boards.shop()))
         user.sees("NO QUORUM")
         user.press("\x1b")
         user.until(lambda text: "force-new-cluster" not in text)
         user.press("q")
         assert user.end() == 0
-        _is_given_back(user)
+        _assert_restored(user)
 
 
-def test_the_age_of_the_first_board_is_counted_from_its_reading(socket, daemon):
-    """The second answer may take long, over ssh say."""
-    asked = count()
-    daemon.on("GET /swarmlet/board", lambda _: Pieces(islice(daemon.lines(), next(asked), None)))
+def test_the_age_of_the_first_board_counts_from_when_it_was_read(socket, daemon):
+    """The second response may take long, for example over ssh."""
+    requests = count()
+    daemon.on("GET /swarmlet/board", lambda _: Pieces(islice(daemon.lines(), next(requests), None)))
     with dashboard(socket) as user:
         age = re.search(r"(\d+) s old", user.sees("s old"))
         assert age
@@ -65,7 +65,7 @@ def test_the_age_of_the_first_board_is_counted_from_its_reading(socket, daemon):
 
 def test_another_manager_of_the_context_takes_over(tmp_path):
     first, second = Daemon(), Daemon()
-    second.say(boards.without_quorum(boards.shop()))
+    second.publish(boards.without_quorum(boards.shop()))
     sockets = [tmp_path / name for name in ("first.sock", "second.sock")]
     hosts = [f"unix://{socket}" for socket in sockets]
     ContextStore(tmp_path / "swarmlet").create("prod", hosts, "", {})
@@ -81,45 +81,45 @@ def test_another_manager_of_the_context_takes_over(tmp_path):
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_signal_ends_it_and_gives_the_terminal_back(socket, daemon, number):
+def test_a_signal_ends_the_dashboard_and_restores_the_terminal(socket, daemon, number):
     with dashboard(socket) as user:
         user.process.send_signal(number)
         assert user.end() == 0
-        _is_given_back(user)
+        _assert_restored(user)
 
 
-def test_it_ends_when_the_window_is_closed(socket, daemon):
-    """Without a defect being reported, though nothing can be written any more."""
+def test_the_dashboard_exits_cleanly_when_its_window_is_closed(socket, daemon):
+    """It reports no error, although it can no longer write to the terminal."""
     with dashboard(socket) as user:
         user.hang_up()
         assert user.process.wait(timeout=60) == 0
 
 
-def test_it_can_be_stopped_and_goes_on(socket, daemon):
+def test_the_dashboard_can_be_suspended_and_resumed(socket, daemon):
     with dashboard(socket) as user:
         user.process.send_signal(signal.SIGTSTP)
         os.waitpid(user.process.pid, os.WUNTRACED)
         while user.look(0.1):
             pass
-        _is_given_back(user)
+        _assert_restored(user)
         user.screen.reset()
         user.process.send_signal(signal.SIGCONT)
         user.sees("prod-eu", "quit")
 
 
-def test_it_waits_for_a_daemon_that_went_away(socket):
-    api, next_one = Daemon(), Daemon()
+def test_the_dashboard_reconnects_to_a_restarted_daemon(socket):
+    api, next_api = Daemon(), Daemon()
     with serve(api, socket), dashboard(socket) as user:
         socket.unlink()
         api.end()
         user.sees("NO CONNECTION", "cannot reach the swarmlet daemon", "shop_api")
-        with serve(next_one, socket):
+        with serve(next_api, socket):
             user.press("r")
             user.until(lambda text: "NO CONNECTION" not in text)
-            next_one.end()
+            next_api.end()
 
 
-def test_an_action_is_done_and_its_answer_shown(socket, daemon):
+def test_a_dashboard_action_calls_the_api_and_shows_the_result(socket, daemon):
     node = swarm.node("wrk-1")
     daemon.on("GET /nodes/wrk-1", node)
     daemon.on(f"POST /nodes/{node['ID']}/update", None)
@@ -145,7 +145,7 @@ def test_a_command_gets_the_terminal_and_gives_it_back(socket, daemon):
         assert user.end() == 0
 
 
-def test_on_a_pipe_there_is_one_snapshot(socket, daemon):
+def test_top_once_prints_one_plain_snapshot(socket, daemon):
     with seat("-H", f"unix://{socket}", "top", "--once", "--view", "nodes") as user:
         assert user.end() == 0
         assert "wrk-4" in user.text

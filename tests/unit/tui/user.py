@@ -1,4 +1,4 @@
-"""Somebody before the dashboard, without a terminal: presses keys, reads the screen."""
+"""Drives the dashboard without a terminal: presses keys, and reads the screen."""
 
 from typing import Final
 
@@ -24,7 +24,7 @@ NAMED: Final = frozenset(
 
 
 class User:
-    """Each step shows what the last one led to, as the program does."""
+    """A simulated user of the dashboard. The screen is rendered after each message."""
 
     def __init__(
         self,
@@ -37,22 +37,22 @@ class User:
         self.state = update.init(apply_board(ClusterModel(), board), view, readonly=readonly)
         self.effects: list[Effect] = []
         self.screen = Screen([])
-        self.happens(Resized(*size))
+        self.send(Resized(*size))
 
-    def happens(self, *messages: DashboardMessage) -> None:
+    def send(self, *messages: DashboardMessage) -> None:
         for message in messages:
             self.state, effects = update.update(self.state, message)
             self.effects += effects
             self.screen = render.render_screen(self.state)
             self.state, _ = update.update(self.state, Rendered(self.screen.windows))
 
-    def hears(self, board: Board, clock: float = 0.0) -> None:
-        self.happens(BoardReceived(board, clock))
+    def receive_board(self, board: Board, clock: float = 0.0) -> None:
+        self.send(BoardReceived(board, clock))
 
     def press(self, *keys: str) -> None:
         for key in keys:
             letters = ("space" if letter == " " else letter for letter in key)
-            self.happens(*map(KeyPressed, [key] if key in NAMED else letters))
+            self.send(*map(KeyPressed, [key] if key in NAMED else letters))
 
     @property
     def lines(self) -> list[str]:
@@ -64,10 +64,10 @@ class User:
         return "\n".join(self.lines)
 
     def line(self, word: str) -> str:
-        """The first line with a word in it."""
+        """The first screen line that contains ``word``."""
         return next(line for line in self.lines if word in line)
 
     @property
-    def chosen(self) -> str:
-        """What is under the cursor."""
+    def selected(self) -> str:
+        """The name in the row under the cursor."""
         return self.line("▸").removeprefix("▸").lstrip("!● ").split()[0]

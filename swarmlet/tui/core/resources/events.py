@@ -1,4 +1,4 @@
-"""What is shown of events, the newest first. Pure."""
+"""The dashboard's table of events, newest first. Pure."""
 
 import datetime as dt
 from collections.abc import Sequence
@@ -12,18 +12,18 @@ from swarmlet.tui.core.text import Span
 
 
 class EventRow(BoardRow, frozen=True):
-    """An event with a name of its own."""
+    """An event as a table row, with an ID derived from its time and text."""
 
     event: BoardEvent
 
 
 def format_time(instant: Instant, zone: dt.tzinfo) -> str:
-    """A time of the day, where the user is."""
+    """Format an instant as HH:MM:SS in a time zone."""
     return dt.datetime.fromtimestamp(instant // 1_000_000_000, zone).strftime("%H:%M:%S")
 
 
 def event_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[EventRow]:
-    """All that are remembered."""
+    """The rows of all stored events, newest first."""
     del scope
     events = cluster.events
     return [

@@ -1,4 +1,4 @@
-"""What is shown of the managers as members of the consensus. Pure."""
+"""The dashboard's table of managers as Raft members. Pure."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -8,19 +8,19 @@ from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
 from swarmlet.tui.core.text import Span
 
-#: Entries that a follower may be behind the leader while all is well: what is on its way.
+#: Log entries by which a healthy follower may lag, because they are in flight.
 MAX_HEALTHY_LAG: Final = 100
 
 
 def raft_role(_: ClusterModel, row: NodeRow) -> Span:
-    """What it does among them."""
+    """The cell for a manager's Raft role: leader, follower or not answering."""
     if not row.reachable:
         return Span("not answering", "bad")
     return Span("leader", "accent") if row.leader else Span("follower", "good")
 
 
 def raft_lag(cluster: ClusterModel, row: NodeRow) -> int:
-    """Entries that it does not have yet; -1 when only the leader knows."""
+    """The log entries that a manager lacks; -1 if unknown, as only the leader tracks this."""
     matched = cluster.raft.matched.get(row.id)
     return -1 if matched is None else max(0, cluster.raft.commit - matched)
 
@@ -39,7 +39,7 @@ def _level(cluster: ClusterModel, row: NodeRow) -> str:
 
 
 def manager_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:
-    """Managers by name."""
+    """The rows of all managers, sorted by name."""
     del scope
     return sorted((n for n in cluster.nodes.values() if n.manager), key=lambda row: row.name)
 

@@ -1,4 +1,4 @@
-"""What is shown of networks. Pure."""
+"""The dashboard's table of networks. Pure."""
 
 from collections.abc import Sequence
 from ipaddress import ip_network
@@ -10,12 +10,12 @@ from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
 from swarmlet.tui.core.text import Span
 
-#: Share of taken addresses above which somebody should think of another subnet.
+#: The share of used addresses above which a network gets a warning.
 FULL: Final = 0.9
 
 
 def subnet_capacity(row: NetworkRow) -> int:
-    """Addresses of its subnet; 0 where that is not known."""
+    """The number of addresses in a network's subnet; 0 if it has no valid subnet."""
     try:
         return ip_network(row.subnet, strict=False).num_addresses
     except ValueError:
@@ -23,12 +23,12 @@ def subnet_capacity(row: NetworkRow) -> int:
 
 
 def network_severity(_: ClusterModel, row: NetworkRow) -> str:
-    """``warn`` when hardly an address is left."""
+    """``warn`` for a network that has almost no free addresses, else ""."""
     return "warn" if row.taken > FULL * subnet_capacity(row) > 0 else ""
 
 
 def network_flags(_: ClusterModel, row: NetworkRow) -> Span:
-    """What is special about it."""
+    """The cell that lists a network's flags: ingress, internal, attachable, encrypted."""
     names = ("ingress", "internal", "attachable", "encrypted")
     return Span(", ".join(name for name in names if getattr(row, name)), "dim")
 
@@ -38,7 +38,7 @@ def _services(cluster: ClusterModel, row: NetworkRow) -> int:
 
 
 def network_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NetworkRow]:
-    """Networks by name."""
+    """The rows of all networks, sorted by name."""
     del scope
     return sorted(cluster.networks.values(), key=lambda row: row.name)
 

@@ -1,4 +1,4 @@
-"""What is shown of nodes. Pure."""
+"""The dashboard's table of nodes. Pure."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -17,28 +17,28 @@ FULL: Final = 0.9
 
 
 def node_state(cluster: ClusterModel, row: NodeRow) -> Span:
-    """Whether it works, and whether it takes tasks."""
+    """The cell for a node's state and availability: ready, down, draining, paused, etc."""
     if row.state != "ready":
         return Span(row.state, "bad" if row.state == "down" else "warn")
     if row.availability == "drain":
-        return Span("draining" if cluster.crews.get(row.id) else "drained", "warn")
+        return Span("draining" if cluster.task_counts.get(row.id) else "drained", "warn")
     return Span("paused", "warn") if row.availability == "pause" else Span("ready", "good")
 
 
 def node_role(_: ClusterModel, row: NodeRow) -> Span:
-    """Worker or manager; a star for the leader."""
+    """The cell for a node's role: worker or manager, with a star for the leader."""
     if row.manager and not row.reachable:
         return Span("manager, silent", "bad")
     return Span(f"{row.role}{' ★' if row.leader else ''}", "accent" if row.leader else "")
 
 
 def node_usage(cluster: ClusterModel, row: NodeRow) -> ResourceUsage:
-    """What the whole machine uses now."""
+    """The current resource usage of a node's whole machine."""
     return cluster.sample.nodes.get(row.id, NOTHING)
 
 
 def load_cell(part: float, total: float) -> Span:
-    """A share, in the colour of how much that is."""
+    """A cell with a percentage of load, coloured by how high it is."""
     if not total or not part:
         return Span("–", "dim")
     ratio = part / total
@@ -54,7 +54,7 @@ def _trend(cluster: ClusterModel, row: NodeRow) -> Span:
 
 
 def node_severity(_: ClusterModel, row: NodeRow) -> str:
-    """``bad`` for a machine that is gone, ``warn`` for one that may be."""
+    """``bad`` for a down node or unreachable manager, ``warn`` for a node that is not ready."""
     if row.state == "down" or (row.manager and not row.reachable):
         return "bad"
     return "warn" if row.state != "ready" else ""
@@ -65,13 +65,13 @@ def _status_note(_: ClusterModel, row: NodeRow) -> str:
 
 
 def node_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[NodeRow]:
-    """Managers first, each by name."""
+    """The rows of all nodes: managers first, then sorted by name."""
     del scope
     return sorted(cluster.nodes.values(), key=lambda row: (not row.manager, row.name))
 
 
 def format_labels(row: NodeRow) -> str:
-    """``disk=ssd zone=a``."""
+    """Format a node's labels, such as ``disk=ssd zone=a``."""
     return " ".join(f"{key}={value}" for key, value in sorted(row.labels.items()))
 
 
@@ -83,8 +83,8 @@ TABLE: Final[TableSpec] = TableSpec(
         ColumnSpec("STATE", node_state, 8, 12, 1),
         numeric_column(
             "TASKS",
-            lambda c, r: Span(str(c.crews.get(r.id, 0))),
-            lambda c, r: c.crews.get(r.id, 0),
+            lambda c, r: Span(str(c.task_counts.get(r.id, 0))),
+            lambda c, r: c.task_counts.get(r.id, 0),
             rank=2,
         ),
         numeric_column(

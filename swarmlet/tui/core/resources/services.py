@@ -1,4 +1,4 @@
-"""What is shown of services. Pure."""
+"""The dashboard's table of services. Pure."""
 
 import re
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from swarmlet.tui.core.cluster import NOTHING, ClusterModel, TaskSummary, trend
 from swarmlet.tui.core.table import ColumnSpec, ListScope, TableSpec, numeric_column
 from swarmlet.tui.core.text import Span, sparkline
 
-#: States of an update in which it goes on, and in which it waits for somebody.
+#: The states of an update that is in progress, and of one that is paused.
 UPDATING: Final = frozenset({"updating", "rollback_started"})
 HALTED: Final = frozenset({"paused", "rollback_paused"})
 BAR: Final = 8
@@ -24,33 +24,33 @@ _NONE: Final = TaskSummary()
 
 
 def task_summary(cluster: ClusterModel, row: ServiceRow) -> TaskSummary:
-    """How its tasks are doing."""
-    return cluster.standings.get(row.id, _NONE)
+    """The summary of a service's tasks; empty if it has none."""
+    return cluster.summaries.get(row.id, _NONE)
 
 
 def is_job(row: ServiceRow) -> bool:
-    """Whether its tasks shall complete, not run."""
+    """Whether a service is a job, whose tasks run to completion."""
     return row.mode.endswith("-job")
 
 
 def service_health(cluster: ClusterModel, row: ServiceRow) -> HealthSummary:
-    """What the manager says of it."""
+    """A service's health from the manager, or derived from its tasks for version 0.1."""
     return row.health or task_summary(cluster, row).legacy_health
 
 
 def ready_count(cluster: ClusterModel, row: ServiceRow) -> int:
-    """How many of the wanted tasks run or, of a job, have completed."""
+    """The number of a service's running tasks or, for a job, its completed tasks."""
     summary = service_health(cluster, row)
     return summary.completed if is_job(row) else summary.running
 
 
 def is_converged(cluster: ClusterModel, row: ServiceRow) -> bool:
-    """Whether it runs as asked. A manager of release 0.1 does not say, so its tasks are counted."""
+    """Whether a service has converged. For a manager of version 0.1, its tasks are counted."""
     return row.health.converged if row.health else ready_count(cluster, row) >= row.wanted
 
 
 def service_severity(cluster: ClusterModel, row: ServiceRow) -> str:
-    """``bad`` when something failed, ``warn`` when something waits, "" when all is on its way."""
+    """``bad`` for a failing service, ``warn`` for a blocked one, else ""."""
     summary = service_health(cluster, row)
     if row.update in HALTED:
         return "bad"
@@ -62,14 +62,14 @@ def service_severity(cluster: ClusterModel, row: ServiceRow) -> str:
 
 
 def format_replicas(cluster: ClusterModel, row: ServiceRow) -> Span:
-    """``7/8``."""
+    """The cell for a service's ready and desired replicas, such as ``7/8``."""
     is_complete = is_converged(cluster, row)
     style = service_severity(cluster, row) or ("good" if is_complete else "busy")
     return Span(f"{ready_count(cluster, row)}/{row.wanted}", style)
 
 
 def service_state(cluster: ClusterModel, row: ServiceRow) -> Span:
-    """What goes on with it; "" when nothing does."""
+    """The cell for a service's update progress or problem; empty if it simply runs."""
     summary = service_health(cluster, row)
     if row.update in UPDATING:
         share = min(1.0, summary.updated / max(1, row.wanted))
@@ -94,13 +94,13 @@ def service_state(cluster: ClusterModel, row: ServiceRow) -> Span:
     )
 
 
-def _pending_summary(cluster: ClusterModel, health: TaskSummary) -> Span:
-    """What the tasks do that do not run yet, and since when."""
-    states = ("pending", *(task.state for task in health.live if task.state != "running"))
-    word = next((word for word in states if health.states.get(word)), "")
+def _pending_summary(cluster: ClusterModel, summary: TaskSummary) -> Span:
+    """The cell for the state and waiting time of a service's tasks that do not run yet."""
+    states = ("pending", *(task.state for task in summary.live if task.state != "running"))
+    word = next((word for word in states if summary.states.get(word)), "")
     if not word:
         return Span("waiting", "busy")
-    since = min(task.since for task in health.live if task.state == word)
+    since = min(task.since for task in summary.live if task.state == word)
     age = amounts.format_age(since, cluster.at)
     return Span(f"{word} {age}", "warn" if word == "pending" else "busy")
 
@@ -122,7 +122,7 @@ def _image(_: ClusterModel, row: ServiceRow) -> Span:
 
 
 def service_usage(cluster: ClusterModel, row: ServiceRow) -> ResourceUsage:
-    """What its tasks use now."""
+    """The current resource usage of all tasks of a service."""
     return cluster.sample.services.get(row.id, NOTHING)
 
 
@@ -137,13 +137,13 @@ def _memory(cluster: ClusterModel, row: ServiceRow) -> Span:
 
 
 def _trend(cluster: ClusterModel, row: ServiceRow) -> Span:
-    """Its CPU in the last five minutes, against its own peak."""
+    """A sparkline of a service's CPU usage in the last five minutes, scaled to its peak."""
     values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, _PERIODS_PER_CELL)
     return Span(sparkline(values, max(values)), "busy")
 
 
 def format_ports(row: ServiceRow) -> str:
-    """Where it is reached, as short as can be: ``80 8443→443 53/udp``."""
+    """Format a service's published ports compactly: ``80 8443→443 53/udp``."""
     return " ".join(_PORT.sub(_port, port) for port in row.ports)
 
 
@@ -154,7 +154,7 @@ def _port(match: re.Match[str]) -> str:
 
 
 def service_note(cluster: ClusterModel, row: ServiceRow) -> str:
-    """Why it does not run as asked."""
+    """The reason why a service does not run as specified; "" if it has no problem."""
     if not service_severity(cluster, row):
         return ""
     reason = service_health(cluster, row).reason
@@ -162,13 +162,13 @@ def service_note(cluster: ClusterModel, row: ServiceRow) -> str:
 
 
 def _urgency(cluster: ClusterModel, row: ServiceRow) -> int:
-    """The higher, the more somebody should look."""
+    """The sort key of a service's state: higher for services that need attention."""
     ranks = {"bad": 3, "warn": 2}
     return ranks.get(service_severity(cluster, row), int(bool(service_state(cluster, row).text)))
 
 
 def service_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[ServiceRow]:
-    """Services by name: all, or those of a stack or in a network."""
+    """The rows of all services, or those of a stack or network, sorted by name."""
     service_rows = list(cluster.services.values())
     if scope.kind == "stack":
         service_rows = [row for row in service_rows if row.stack == scope.id]

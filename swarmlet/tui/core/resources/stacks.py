@@ -1,4 +1,4 @@
-"""What is shown of stacks: a stack is the services that carry its name. Pure."""
+"""The dashboard's table of stacks, built by grouping services by their stack. Pure."""
 
 from collections.abc import Sequence
 from itertools import groupby
@@ -15,14 +15,14 @@ from swarmlet.tui.core.text import Span
 
 
 class StackRow(BoardRow, frozen=True):
-    """A stack, of which ``id`` is the name."""
+    """A stack with its services as a table row; ``id`` is the stack's name."""
 
     services: tuple[ServiceRow, ...]
     created: Instant
 
 
 def stack_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[StackRow]:
-    """Stacks by name."""
+    """The rows of all stacks, sorted by name."""
     del scope
     stacked = sorted((s for s in cluster.services.values() if s.stack), key=attrgetter("stack"))
     stacks = []
@@ -35,7 +35,7 @@ def stack_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[StackRow]:
 
 
 def stack_severity(cluster: ClusterModel, row: StackRow) -> str:
-    """That of the service that is worst off."""
+    """The worst severity among a stack's services."""
     levels = {services.service_severity(cluster, service) for service in row.services}
     return "bad" if "bad" in levels else "warn" if "warn" in levels else ""
 

@@ -1,4 +1,4 @@
-"""What is shown of tasks. Pure."""
+"""The dashboard's table of tasks. Pure."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -28,18 +28,18 @@ def task_style(task: TaskRow) -> str:
 
 
 def task_name(cluster: ClusterModel, task: TaskRow) -> str:
-    """``web.3``; of a global service ``agent.wrk-1``."""
+    """A task's display name: ``web.3``, or ``agent.wrk-1`` for a global service."""
     service = cluster.services.get(task.service)
     return f"{service.name if service else task.service}.{task.slot or task_node(cluster, task)}"
 
 
 def unique_name(cluster: ClusterModel, task: TaskRow) -> str:
-    """Its name with the beginning of its identifier."""
+    """A task's display name with the prefix of its ID."""
     return task_label(task_name(cluster, task), task.id)
 
 
 def _image(cluster: ClusterModel, task: TaskRow) -> Span:
-    """With its digest, if its service has had another image of that name."""
+    """The cell for a task's image, with its digest if the name alone is ambiguous."""
     service = cluster.services.get(task.service)
     versions = (
         [(service.image, service.digest), (service.before, service.before_digest)]
@@ -52,19 +52,19 @@ def _image(cluster: ClusterModel, task: TaskRow) -> Span:
 
 
 def task_node(cluster: ClusterModel, task: TaskRow) -> str:
-    """The name of its node; "" while it has none."""
+    """The name of a task's node; "" while it has none."""
     row = cluster.nodes.get(task.node)
     return row.name if row else task.node
 
 
 def task_state(_: ClusterModel, task: TaskRow) -> Span:
-    """Its state; one that runs and is to end is stopping."""
+    """The cell for a task's state; ``stopping`` if it should end but has not yet."""
     stopping = task.state not in ENDED and task.desired in ("shutdown", "remove")
     return Span("stopping" if stopping else task.state, task_style(task))
 
 
 def task_usage(cluster: ClusterModel, task: TaskRow) -> ResourceUsage:
-    """What it uses now."""
+    """The current resource usage of a task."""
     return cluster.sample.tasks.get(task.id, NOTHING)
 
 
@@ -85,29 +85,29 @@ def _memory(cluster: ClusterModel, task: TaskRow) -> Span:
 
 
 def task_error(cluster: ClusterModel, task: TaskRow) -> str:
-    """Why it is not running; of one that takes another's place, what that one died of."""
+    """A task's error or, while it is starting, the error of its slot's previous task."""
     if task.error or task.state in ("running", "complete") or task.state in ENDED:
         return task.error
-    service_tasks = cluster.standings.get(task.service, TaskSummary()).tasks
+    service_tasks = cluster.summaries.get(task.service, TaskSummary()).tasks
     message = first_error(
-        t for t in service_tasks if _place(t) == _place(task) and t.created < task.created
+        t for t in service_tasks if _slot_key(t) == _slot_key(task) and t.created < task.created
     )
     return f"previous task: {message}" if message else ""
 
 
-def _place(task: TaskRow) -> tuple[int, str]:
+def _slot_key(task: TaskRow) -> tuple[int, str]:
     return task.slot, "" if task.slot else task.node
 
 
 def task_severity(_: ClusterModel, task: TaskRow) -> str:
-    """``bad`` for what failed, ``warn`` for what cannot start or fails its health check."""
+    """``bad`` for a failed task, ``warn`` if it cannot start or fails its health check."""
     if task.state in BROKEN:
         return "bad"
     return "warn" if task.error and task.state not in ENDED else ""
 
 
 def task_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[TaskRow]:
-    """Tasks by service and slot: all, or those of a service, of a stack, or on a node."""
+    """The rows of all tasks, or those of a service or node, sorted by service and slot."""
     return tuple(_rows(cluster, scope))
 
 
@@ -115,8 +115,8 @@ def _rows(cluster: ClusterModel, scope: ListScope) -> Iterator[TaskRow]:
     for service in sorted(cluster.services.values(), key=lambda row: row.name):
         if scope.kind == "service" and service.id != scope.id:
             continue
-        health = cluster.standings.get(service.id, TaskSummary())
-        service_tasks = health.tasks if scope.past else health.live
+        summary = cluster.summaries.get(service.id, TaskSummary())
+        service_tasks = summary.tasks if scope.past else summary.live
         yield from (
             service_tasks
             if scope.kind != "node"

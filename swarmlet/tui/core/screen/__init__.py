@@ -1,1 +1,1 @@
-"""From a state to the lines of a screen."""
+"""Renders the dashboard's state into the lines of a screen."""

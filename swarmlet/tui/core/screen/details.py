@@ -42,7 +42,7 @@ _REASON_LINES: Final = 3
 
 
 def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Line]:
-    """What is known of an object, and beside it what it uses."""
+    """The details of a service, node, task or network, with usage charts for the first two."""
     kind, ident, _ = scope
     half = (width - 2) // 2
     notes: list[Detail] = []
@@ -77,7 +77,7 @@ def _format_facts(facts: Sequence[Detail], width: int) -> list[Line]:
 
 
 def value_of(value: Span) -> Line:
-    """A fact's text, which may come from anywhere."""
+    """A detail's value as a line, with control characters removed."""
     return (Span(one_line(value.text), value.style),)
 
 
@@ -88,7 +88,7 @@ def _wrapped(key: str, value: Span, width: int) -> Iterator[Detail]:
 
 
 def _service_reasons(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterator[Detail]:
-    """What needs the whole width: why it does not run as asked, and what its update says."""
+    """The full-width details of a service: its problem, and the message of its update."""
     reason = services.service_note(cluster, row)
     yield from _wrapped("why", Span(reason, services.service_severity(cluster, row)), width)
     if row.message != reason:
@@ -155,25 +155,24 @@ def _task_facts(cluster: ClusterModel, task: TaskRow, width: int) -> Iterator[De
     yield "image", Span(image_version(task.image, task.digest))
 
 
-# --- charts -------------------------------------------------------------------------------------
-# Charts: what the cluster, a node or a service uses, and how all tasks are.
+# Charts of the usage of the cluster, a node or a service, and the bar of task states.
 
-#: States of tasks in the order of the strip: style, glyph, word, and the states it stands for.
+#: The segments of the task bar: style, glyph, word, and the task states that each counts.
 _STRIP: Final = (
     ("good", "■", "running", ("running",)),
     ("busy", "▣", "starting", ("assigned", "accepted", "preparing", "ready", "starting")),
     ("warn", "□", "pending", ("new", "allocated", "pending")),
     ("bad", "×", "failed", ("failed", "rejected")),
 )
-#: Shares from which on a limit is near, and reached.
+#: Shares of a limit above which usage is shown as high, and as critical.
 BUSY: Final = 0.75
 FULL: Final = 0.9
-#: Cells of an object's charts at most: what is remembered.
+#: The greatest width of an object's charts: one cell for each stored period.
 LONGEST: Final = 60
 
 
 class Gauge(NamedTuple):
-    """Something that is used: how much, in words and in few, and the most there can be (or 0)."""
+    """A resource in the cluster's charts: its long and short label, and its limit (or 0)."""
 
     title: str
     value: Callable[[ResourceUsage], float]
@@ -194,7 +193,7 @@ def _flow(count: float) -> str:
     return f"{format_bytes(count)}/s"
 
 
-def _meters(cluster: ClusterModel) -> tuple[Gauge, ...]:
+def _gauges(cluster: ClusterModel) -> tuple[Gauge, ...]:
     usage, nodes = cluster.used, cluster.nodes.values()
     cpus, memory = sum(n.nano_cpus for n in nodes), sum(n.memory for n in nodes)
     busy, full = format_percent(usage.cpu, cpus), format_percent(usage.memory, memory)
@@ -209,47 +208,47 @@ def _meters(cluster: ClusterModel) -> tuple[Gauge, ...]:
 
 
 def cluster_charts(cluster: ClusterModel, width: int, height: int) -> list[Line]:
-    """What all nodes use, next to each other: a title and ``height`` lines each."""
+    """Side-by-side charts of the cluster's usage, each with a title and ``height`` lines."""
     chart_width = (width - 6) // 4
     blocks = [
         (
             [
-                rule(meter.title, meter.label, chart_width),
-                *_area(cluster, meter, chart_width, height),
+                rule(gauge.title, gauge.label, chart_width),
+                *_area(cluster, gauge, chart_width, height),
             ],
             chart_width,
         )
-        for meter in _meters(cluster)
+        for gauge in _gauges(cluster)
     ]
     return join_columns(blocks)
 
 
-def _area(cluster: ClusterModel, meter: Gauge, width: int, height: int) -> list[Line]:
-    values = _values(cluster, meter, width - 1)
-    fraction = values[-1] / meter.limit if meter.limit else 0
+def _area(cluster: ClusterModel, gauge: Gauge, width: int, height: int) -> list[Line]:
+    values = _values(cluster, gauge, width - 1)
+    fraction = values[-1] / gauge.limit if gauge.limit else 0
     style = "bad" if fraction > FULL else "warn" if fraction > BUSY else "busy"
-    rows = chart(values, meter.limit or max(values), height)
+    rows = chart(values, gauge.limit or max(values), height)
     return [(Span(f" {row}", style),) for row in rows]
 
 
-def _values(cluster: ClusterModel, meter: Gauge, cells: int) -> list[float]:
-    return trend(cluster, lambda period: meter.value(period.total), cells)
+def _values(cluster: ClusterModel, gauge: Gauge, cells: int) -> list[float]:
+    return trend(cluster, lambda period: gauge.value(period.total), cells)
 
 
 def cluster_line(cluster: ClusterModel, width: int) -> Line:
-    """The same in one line."""
+    """The cluster's usage as sparklines in one line, for small screens."""
     chart_width = width // 4
     line: list[Span] = []
-    for meter in _meters(cluster):
-        cells = max(0, chart_width - len(meter.title) - len(meter.short) - 4)
-        values = _values(cluster, meter, cells)
-        bars = sparkline(values, meter.limit or max(values, default=0))
-        spans = (Span(f" {meter.title} ", "title"), Span(bars, "busy"), Span(f" {meter.short}"))
+    for gauge in _gauges(cluster):
+        cells = max(0, chart_width - len(gauge.title) - len(gauge.short) - 4)
+        values = _values(cluster, gauge, cells)
+        bars = sparkline(values, gauge.limit or max(values, default=0))
+        spans = (Span(f" {gauge.title} ", "title"), Span(bars, "busy"), Span(f" {gauge.short}"))
         line += fit_line(spans, chart_width)
     return tuple(line)
 
 
-#: What an object uses, a line each: title, part of its usage, and how that is written.
+#: The lines of an object's usage: title, field of its usage, and formatter.
 _PARTS: Final[tuple[tuple[str, Callable[[ResourceUsage], int], Callable[[int], str]], ...]] = (
     ("CPU", attrgetter("cpu"), format_cpu),
     ("memory", attrgetter("memory"), format_bytes),
@@ -267,7 +266,7 @@ def usage_lines(
     width: int,
     limits: ResourceUsage = NOTHING,
 ) -> list[Line]:
-    """What one object uses, and has used in the last minutes."""
+    """Sparklines of one object's recent usage, with its current and peak values."""
     cells = max(1, min(LONGEST, width - 30))
     lines = []
     for title, part, formatter in _PARTS:
@@ -293,10 +292,10 @@ def _part(
 
 
 def task_state_bar(cluster: ClusterModel, width: int) -> Line:
-    """All tasks in one line, by state; of each state there is at least one cell."""
+    """A one-line bar of all tasks by state; each state that occurs gets at least one cell."""
     states: Counter[str] = Counter()
-    for health in cluster.standings.values():
-        states.update(health.states)
+    for summary in cluster.summaries.values():
+        states.update(summary.states)
     counts = [
         (style, glyph, word, sum(states[state] for state in field))
         for style, glyph, word, field in _STRIP

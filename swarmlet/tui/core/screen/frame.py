@@ -1,4 +1,4 @@
-"""What surrounds and covers a page: the cluster's state, the path, the keys, and questions."""
+"""The frame around a page: header, tabs, footer, outage banner and dialogs."""
 
 import shlex
 from collections.abc import Iterator, Sequence
@@ -24,18 +24,18 @@ from swarmlet.tui.core.text import (
 
 # --- frame --------------------------------------------------------------------------------------
 
-#: Seconds without a line after which what is shown is called old; they come every two.
+#: Seconds without an update after which the data is marked as old. Updates come every two.
 STALE: Final = 5.0
 
-#: Names of views where the room is short.
+#: Names of views on a narrow screen.
 _SHORT_TITLES: Final = {"overview": "over", "services": "serv", "networks": "net", "events": "ev"}
 
-#: Hints at the end of the last line, which are there however short it is: help and quit.
+#: Hints at the end of the footer that are never left out: help and quit.
 _FIXED_HINTS: Final = 2
 
 
 def header(state: DashboardState) -> Line:
-    """How the cluster is, and how fresh what one sees."""
+    """The header line: the cluster's name and health, and the age of the data."""
     width = state.size[0]
     right = (*freshness(state), Span(" "))
     left = [Span(" swarmlet ", "tab"), Span(f" {one_line(state.displayed_cluster.name)} ", "bold")]
@@ -47,7 +47,7 @@ def header(state: DashboardState) -> Line:
 
 
 def _facts(cluster: ClusterModel) -> Iterator[Span]:
-    """The most important first."""
+    """The header's facts about leader, managers and nodes, the most important first."""
     managers = [node for node in cluster.nodes.values() if node.manager]
     reachable = sum(node.reachable for node in managers)
     leader = cluster.nodes.get(cluster.raft.leader)
@@ -64,16 +64,16 @@ def _facts(cluster: ClusterModel) -> Iterator[Span]:
 
 
 def freshness(state: DashboardState) -> tuple[Span, ...]:
-    """Whether what one sees is true now, and if not, of when it is."""
+    """The header's indicator of whether the data is live, old, frozen or disconnected."""
     time_text = events.format_time(state.displayed_cluster.at, state.displayed_cluster.zone)
-    silence = state.clock - state.heard
+    silence = state.clock - state.received_at
     if state.lost:
-        remaining = max(0, round(state.lost.again - state.clock))
+        remaining = max(0, round(state.lost.retry_at - state.clock))
         when = f"next try in {remaining} s" if remaining else "trying"
         return (Span(f"✗ NO CONNECTION, {when}", "bad"), Span(f"  as of {time_text}", "warn"))
     if state.frozen:
         return (Span(f"‖ frozen at {time_text}", "warn"),)
-    if state.cluster.doubt:
+    if state.cluster.stale_reason:
         return (Span("◐ NO QUORUM", "bad"), Span(f"  as of {time_text}", "warn"))
     if silence > STALE:
         return (Span(f"◐ {silence:.0f} s old", "warn"),)
@@ -81,7 +81,7 @@ def freshness(state: DashboardState) -> tuple[Span, ...]:
 
 
 def tabs(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
-    """The views, or the way back from a page inside one; and where one can click."""
+    """The line of view tabs, or the breadcrumbs of a nested page, with its click targets."""
     width, root = state.size[0], state.pages[0]
     if len(state.pages) > 1:
         names = [root.name.capitalize(), *(page.title for page in state.pages[1:])]
@@ -93,19 +93,19 @@ def tabs(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
             ClickTarget(0, 0, line_width(crumbs[:1]), KeyPressed("esc"))
         ]
     spans: list[Span] = []
-    hotspots = []
+    targets = []
     is_narrow = width < 100
     for key, name in VIEWS.items():
         word = _SHORT_TITLES.get(name, name) if is_narrow else name
         text = f" {key} {word.capitalize()} "
         start = line_width(spans)
-        hotspots.append(ClickTarget(0, start, start + len(text), KeyPressed(key)))
+        targets.append(ClickTarget(0, start, start + len(text), KeyPressed(key)))
         spans.append(Span(text, "tab" if name == root.name else "dim"))
-    return fit_line(spans, width), hotspots
+    return fit_line(spans, width), targets
 
 
 def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
-    """What is typed, what is to be said, or what keys do here; and where one can click."""
+    """The footer line (a prompt, a notice or key hints), with its click targets."""
     width = state.size[0]
     if state.prompt:
         return _prompt(state), []
@@ -122,12 +122,12 @@ def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
     while sum(map(_hint_length, page_binds)) > available:
         page_binds.pop()
     spans: list[Span] = []
-    hotspots = []
+    targets = []
     for bind in (*page_binds, *global_binds):
         start = line_width(spans)
         spans += [Span(f" {bind.keys[0]}", "key"), Span(f" {bind.hint} ", "dim")]
-        hotspots.append(ClickTarget(0, start, line_width(spans), KeyPressed(bind.keys[0])))
-    return fit_line(spans, width), hotspots
+        targets.append(ClickTarget(0, start, line_width(spans), KeyPressed(bind.keys[0])))
+    return fit_line(spans, width), targets
 
 
 def _hint_length(bind: keymap.KeyBinding) -> int:
@@ -135,7 +135,7 @@ def _hint_length(bind: keymap.KeyBinding) -> int:
 
 
 def input_line(field: TextInput) -> Sequence[Span]:
-    """Text that is being typed, with the place where one types."""
+    """The spans of an input field, with its cursor highlighted."""
     return Span(field.before), Span(field.after[:1] or " ", "caret"), Span(field.after[1:])
 
 
@@ -152,8 +152,8 @@ def _prompt(state: DashboardState) -> Line:
 
 
 def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
-    """What is to be said, and done, when nothing can be changed: a title and lines."""
-    as_of = amounts.format_duration(int((state.clock - state.heard) * 1e9))
+    """The title and lines of the banner for a lost connection or quorum; None without one."""
+    as_of = amounts.format_duration(int((state.clock - state.received_at) * 1e9))
     if state.lost:
         lines = [
             (Span(one_line(state.lost.why)),),
@@ -165,9 +165,9 @@ def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
             (Span("r", "key"), Span(" try now   "), Span("q", "key"), Span(" quit")),
         ]
         return "No connection", lines
-    if not state.cluster.doubt or state.hidden:
+    if not state.cluster.stale_reason or state.hidden:
         return None
-    lines = [(Span(one_line(state.cluster.doubt)),), ()]
+    lines = [(Span(one_line(state.cluster.stale_reason)),), ()]
     lines += [
         _member(state.cluster, node.id) for node in state.cluster.nodes.values() if node.manager
     ]
@@ -191,30 +191,29 @@ def _member(cluster: ClusterModel, ident: str) -> Line:
     return (Span(f"{one_line(node.name):<16} {node.addr:<22} ", ""), word)
 
 
-# --- confirmation -------------------------------------------------------------------------------
-# The panel over a page: a question before something is done.
+# The dialog over a page that confirms an action.
 
-#: Cells that a question takes at most.
+#: The greatest width of a dialog.
 MAX_PANEL_WIDTH: Final = 100
 #: Command lines that are shown; the others look the same.
 MAX_COMMANDS_SHOWN: Final = 3
 
 
 def overlay_dialog(state: DashboardState, screen: Sequence[Line]) -> list[Line]:
-    """A screen with the panel that is open, if there is one."""
+    """Draw the open dialog, if there is one, over the centre of a screen."""
     if state.dialog is None:
         return list(screen)
     width, height = state.size
-    panel = _question(state.dialog, min(MAX_PANEL_WIDTH, width - 4))
+    panel = _dialog_panel(state.dialog, min(MAX_PANEL_WIDTH, width - 4))
     left, top = (width - line_width(panel[0])) // 2, max(0, (height - len(panel)) // 2)
     return overlay(screen, panel[:height], top, max(0, left))
 
 
-def _question(dialog: Dialog, width: int) -> list[Line]:
+def _dialog_panel(dialog: Dialog, width: int) -> list[Line]:
     definition = actions.ACTIONS[dialog.action]
     lines: list[Line] = [
         (Span(piece, "warn" if text[:1] == "!" else ""),)
-        for text in dialog.told
+        for text in dialog.consequences
         for piece in wrap(one_line(text), width - 4, break_on_hyphens=False)
     ]
     lines.append(())
@@ -223,7 +222,7 @@ def _question(dialog: Dialog, width: int) -> list[Line]:
             definition.prompt or f"Type {one_line(actions.confirmation_text(dialog))} to confirm"
         )
         lines.append((Span(f"{label}: "), *input_line(dialog.field)))
-        lines.append((Span(dialog.wrong, "bad"),))
+        lines.append((Span(dialog.error, "bad"),))
     commands = actions.action_commands(dialog)
     lines += [
         (Span(f"$ swarmlet {one_line(shlex.join(command))}", "dim"),)

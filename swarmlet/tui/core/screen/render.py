@@ -1,4 +1,4 @@
-"""The screen of a state: how the parts of a page share it, and what clicks mean."""
+"""Renders the dashboard's state into a screen, and maps mouse clicks to messages."""
 
 from itertools import islice
 from typing import Final, NamedTuple
@@ -6,11 +6,12 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.runtime.plain_text import one_line
-from swarmlet.tui.core import amounts, pager
+from swarmlet.tui.core import amounts
 from swarmlet.tui.core.cluster import ClusterModel
 from swarmlet.tui.core.keys import MouseEvent
 from swarmlet.tui.core.lists import TABLES
 from swarmlet.tui.core.navigation import with_page
+from swarmlet.tui.core.pager import draw_text
 from swarmlet.tui.core.resources import events, services
 from swarmlet.tui.core.resources.nodes import node_severity, node_state
 from swarmlet.tui.core.screen import details, frame
@@ -29,40 +30,40 @@ from swarmlet.tui.core.text import EMPTY, Line, Span, boxed, fit_line, join_colu
 # --- layouts ------------------------------------------------------------------------------------
 # How the parts of a page share its room.
 
-#: From so many cells and lines on the overview has nodes and events below its services.
+#: From this width and height on, the overview has nodes and events below its services.
 WIDE: Final = 100
 TALL: Final = 28
 #: Lines that a list has at least, whatever is above it.
 MIN_LIST_LINES: Final = 8
 #: Lines of the overview's charts, and events that it shows, if there is room.
-HIGHEST: Final = 6
+CHART_HEIGHT: Final = 6
 EVENTS: Final = 8
-#: Rows that are judged for a list's title. Of thousands, the strip of tasks tells more.
+#: Rows that are checked for the count of problems in a list's title; thousands would be slow.
 COUNTED: Final = 500
 #: Events in the last lines where there is no room for a list of them.
 TICKER: Final = 3
-#: The places of two lists on the overview, and the lines above the first row of a list.
+#: The indexes of two lists on the overview, and the lines above the first row of a list.
 _SERVICES: Final = 0
 _NODES: Final = 1
 _LIST_HEAD: Final = 2
 
-#: First row and number of rows of a list that can be seen.
+#: The first visible row of a list, and the number of visible rows.
 Window = tuple[int, int]
 
 
 class Block(NamedTuple):
-    """A part of a screen. Lines and spots count from its own corner."""
+    """A rendered part of a screen. Its click targets are relative to its own top left corner."""
 
     lines: list[Line]
     windows: tuple[Window, ...]
-    spots: tuple[ClickTarget, ...] = ()
+    targets: tuple[ClickTarget, ...] = ()
 
 
 def layout_page(state: DashboardState, width: int, height: int) -> Block:
-    """What is between the head and the last line."""
+    """Render the current page, which lies between the header and the footer."""
     current = state.page
-    if current.reader:
-        return _text(state, current.reader, width, height)
+    if current.pager:
+        return _text(state, current.pager, width, height)
     if current.name == "overview":
         is_large = width >= WIDE and height >= TALL
         return (
@@ -83,41 +84,41 @@ def layout_page(state: DashboardState, width: int, height: int) -> Block:
 
 
 def _with_header(head: list[Line], block: Block) -> Block:
-    hotspots = tuple(hotspot._replace(y=hotspot.y + len(head)) for hotspot in block.spots)
-    return Block([*head, *block.lines], block.windows, hotspots)
+    targets = tuple(target._replace(y=target.y + len(head)) for target in block.targets)
+    return Block([*head, *block.lines], block.windows, targets)
 
 
 # -- lists -----------------------------------------------------------------------------------------
 
 
 def _list(state: DashboardState, number: int, width: int, height: int) -> Block:
-    """A list with its title."""
+    """Render one list of the current page, with its title line."""
     current = state.page
     pane, focused = current.panes[number], number == current.focus
-    viewport = pane.look if focused else pane.look._replace(cursor=-1)
-    sheet = TableContent(TABLES[pane.table], state.displayed_cluster, pane.rows, viewport, width)
-    drawn = draw_table(sheet, pane.wants, max(2, height - 1))
+    viewport = pane.viewport if focused else pane.viewport._replace(cursor=-1)
+    content = TableContent(TABLES[pane.table], state.displayed_cluster, pane.rows, viewport, width)
+    drawn = draw_table(content, pane.widths, max(2, height - 1))
     style = "title" if focused or len(current.panes) == 1 else "quiet"
     head = rule(
         pane.table.capitalize(), _summary(pane, state.displayed_cluster), width, style=style
     )
-    hotspots = (
+    targets = (
         ClickTarget(y, 0, width, RowClicked(number, row)) for y, row in enumerate(drawn.rows, 2)
     )
-    return Block([head, *drawn.lines], ((drawn.top, len(set(drawn.rows))),), tuple(hotspots))
+    return Block([head, *drawn.lines], ((drawn.top, len(set(drawn.rows))),), tuple(targets))
 
 
 def _summary(pane: Pane, cluster: ClusterModel) -> str:
-    """How many there are, how they are, and why not all are shown."""
-    viewport = pane.look
+    """The note in a list's title: the numbers of rows, problems and marks, and any filters."""
+    viewport = pane.viewport
     parts = [f"{len(pane.rows):,}".replace(",", " ")]
     table = TABLES[pane.table]
     problem_count = sum(bool(table.severity(cluster, row)) for row in pane.rows[:COUNTED])
     if problem_count and not table.stream:
         parts.append(f"{problem_count} with problems")
-    if pane.sought:
-        parts.append(f"filter {one_line(pane.sought)}")
-    if pane.troubled:
+    if pane.query:
+        parts.append(f"filter {one_line(pane.query)}")
+    if pane.only_problems:
         parts.append("only with problems")
     if pane.scope.past:
         parts.append("with ended tasks")
@@ -130,14 +131,14 @@ def _summary(pane: Pane, cluster: ClusterModel) -> str:
 
 
 def _overview(state: DashboardState, width: int, height: int) -> Block:
-    """Charts, services, nodes beside events, and all tasks in one line."""
+    """Render the large overview: charts, services, nodes beside events, and the task bar."""
     cluster = state.displayed_cluster
     services_need = 3 + sum(
         2 if services.service_note(cluster, row) else 1 for row in cluster.services.values()
     )
     lower_need = max(len(cluster.nodes), EVENTS) + 3
     spare = height - 4 - services_need - lower_need
-    head = [*details.cluster_charts(cluster, width, max(2, min(HIGHEST, spare))), EMPTY]
+    head = [*details.cluster_charts(cluster, width, max(2, min(CHART_HEIGHT, spare))), EMPTY]
     available = height - len(head) - 1
     lower = max(min(lower_need, available // 2), available - services_need)
     top = _list(state, 0, width, available - lower)
@@ -148,19 +149,19 @@ def _overview(state: DashboardState, width: int, height: int) -> Block:
     bottom += [EMPTY] * (lower - len(bottom))
     lines = [*head, *upper, *bottom, details.task_state_bar(cluster, width)]
     start = len(head) + len(upper)
-    hotspots = [hotspot._replace(y=hotspot.y + len(head)) for hotspot in top.spots]
-    hotspots += [hotspot._replace(y=hotspot.y + start) for hotspot in nodes.spots]
-    hotspots += [
-        hotspot._replace(y=hotspot.y + start, left=half + 2, right=width)
-        for hotspot in event_block.spots
+    targets = [target._replace(y=target.y + len(head)) for target in top.targets]
+    targets += [target._replace(y=target.y + start) for target in nodes.targets]
+    targets += [
+        target._replace(y=target.y + start, left=half + 2, right=width)
+        for target in event_block.targets
     ]
-    return Block(lines, (*top.windows, *nodes.windows, *event_block.windows), tuple(hotspots))
+    return Block(lines, (*top.windows, *nodes.windows, *event_block.windows), tuple(targets))
 
 
 def _small_overview(state: DashboardState, width: int, height: int) -> Block:
-    """Between a line of charts and the last events: the services, and the nodes if there is room.
+    """Render the small overview: sparklines, services, nodes if there is room, and events.
 
-    Another list that has the focus and finds no room below the services takes their place.
+    A focused list that does not fit below the services replaces them.
     """
     cluster, focus = state.displayed_cluster, state.page.focus
     block = Block([details.cluster_line(cluster, width)], ())
@@ -173,28 +174,28 @@ def _small_overview(state: DashboardState, width: int, height: int) -> Block:
     elif focus != _SERVICES:
         focused = _list(state, focus, width, room)
         lists = (lists if len(focused.lines) <= rest else {}) | {focus: focused}
-    windows = [(pane.look.top, pane.height) for pane in state.page.panes]
+    windows = [(pane.viewport.top, pane.height) for pane in state.page.panes]
     for number, part in lists.items():
         windows[number] = part.windows[0]
         below = _with_header(block.lines, part)
-        block = Block(below.lines, (), block.spots + below.spots)
+        block = Block(below.lines, (), block.targets + below.targets)
     rest = height - len(block.lines) - len(foot)
     filler = [_node_line(cluster, width)] if rest and lists.keys() == {_SERVICES} else []
     filler += [EMPTY] * (rest - len(filler))
-    return Block([*block.lines, *filler, *foot], tuple(windows), block.spots)
+    return Block([*block.lines, *filler, *foot], tuple(windows), block.targets)
 
 
 def _scrolled_to_trouble(state: DashboardState) -> DashboardState:
-    """The overview with its list of nodes at the first one that has a problem."""
+    """The state with the overview's node list scrolled to the first node with a problem."""
     panes, cluster = list(state.page.panes), state.displayed_cluster
     pane = panes[_NODES]
     top = next((n for n, row in enumerate(pane.rows) if TABLES["nodes"].severity(cluster, row)), 0)
-    panes[_NODES] = replace(pane, look=pane.look._replace(top=top))
+    panes[_NODES] = replace(pane, viewport=pane.viewport._replace(top=top))
     return with_page(state, replace(state.page, panes=tuple(panes)))
 
 
 def _node_line(cluster: ClusterModel, width: int) -> Line:
-    """The nodes where there is no room for a list; those with problems first."""
+    """All nodes in one line, those with problems first, for when a list does not fit."""
     rows = sorted(cluster.nodes.values(), key=lambda n: (not node_severity(cluster, n), n.name))
     spans = [Span(" Nodes", "quiet")]
     for row in rows[:width]:
@@ -229,51 +230,51 @@ def _raft(cluster: ClusterModel) -> list[Line]:
     return [(Span(f" {key:<9}", "dim"), Span(value)) for key, value in facts]
 
 
-def _text(state: DashboardState, reader: Pager, width: int, height: int) -> Block:
-    """A log, or what a command said."""
+def _text(state: DashboardState, pager: Pager, width: int, height: int) -> Block:
+    """Render a pager page with a log or a command's output."""
     current = state.page
     head = (
         details.detail_lines(current.scope, state.displayed_cluster, width)
         if current.scope.kind == "task"
         else []
     )
-    drawn = pager.draw_text(reader, width, height - len(head) - 1)
-    parts = [amounts.format_count(len(reader.lines), "line")]
-    if reader.sought:
-        parts.append(f"filter {one_line(reader.sought)}")
-    parts.append(reader.ended or ("following" if reader.top < 0 else "paused: f to follow"))
+    drawn = draw_text(pager, width, height - len(head) - 1)
+    parts = [amounts.format_count(len(pager.lines), "line")]
+    if pager.query:
+        parts.append(f"filter {one_line(pager.query)}")
+    parts.append(pager.ended or ("following" if pager.top < 0 else "paused: f to follow"))
     title = "Log" if current.name == "log" else current.name.capitalize()
     lines = [*head, rule(title, " · ".join(filter(None, parts)), width), *drawn.lines]
-    if not reader.lines and not reader.ended:
+    if not pager.lines and not pager.ended:
         lines.append((Span("   nothing yet", "dim"),))
     return Block(lines, ((drawn.first, drawn.number),))
 
 
 # --- screen -------------------------------------------------------------------------------------
 
-#: Below this nothing can be shown that helps anybody.
+#: The smallest usable screen, in columns and lines.
 MIN_SCREEN_SIZE: Final = (40, 8)
 #: Rows that a turn of the wheel moves by.
 WHEEL: Final = 3
 
 
 class Screen(NamedTuple):
-    """What is shown, what of each list that is, and where one can click."""
+    """A rendered screen: its lines, the visible rows of each list, and its click targets."""
 
     lines: list[Line]
     windows: tuple[Window, ...] = ()
-    spots: tuple[ClickTarget, ...] = ()
+    targets: tuple[ClickTarget, ...] = ()
 
 
 def render_screen(state: DashboardState) -> Screen:
-    """The whole screen: exactly as many lines and cells as there are."""
+    """Render the whole screen, with exactly the terminal's width and height."""
     width, height = state.size
     if width < MIN_SCREEN_SIZE[0] or height < MIN_SCREEN_SIZE[1]:
         message = f"too small: {MIN_SCREEN_SIZE[0]}x{MIN_SCREEN_SIZE[1]} is needed"
         lines = [(Span(message),), *[EMPTY] * (height - 1)]
         return Screen([fit_line(line, width) for line in lines])
-    tabs, tab_spots = frame.tabs(state)
-    foot, foot_spots = frame.footer(state)
+    tabs, tab_targets = frame.tabs(state)
+    foot, foot_targets = frame.footer(state)
     top: list[Line] = [frame.header(state), tabs]
     if problem := frame.outage_banner(state):
         top += boxed(*problem, width, style="bad")[: height - MIN_SCREEN_SIZE[1]]
@@ -283,16 +284,20 @@ def render_screen(state: DashboardState) -> Screen:
     lines += [fit_line(EMPTY, width)] * (body_height - len(lines))
     if state.is_offline:
         lines = [tuple(Span(span.text, "dim") for span in line) for line in lines]
-    hotspots = [
-        hotspot._replace(y=hotspot.y + offset)
-        for offset, group in ((1, tab_spots), (height - 1, foot_spots), (len(top), body.spots))
-        for hotspot in group
+    targets = [
+        target._replace(y=target.y + offset)
+        for offset, group in (
+            (1, tab_targets),
+            (height - 1, foot_targets),
+            (len(top), body.targets),
+        )
+        for target in group
     ]
-    return Screen(frame.overlay_dialog(state, [*top, *lines, foot]), body.windows, tuple(hotspots))
+    return Screen(frame.overlay_dialog(state, [*top, *lines, foot]), body.windows, tuple(targets))
 
 
 def render_full_page(state: DashboardState, width: int) -> list[Line]:
-    """All rows of a page, for reading them elsewhere: no keys, no cursor, no empty lines twice."""
+    """Render all rows of a page for printing, without key hints, cursor or repeated blanks."""
     page = state.page
     rows = sum(
         len(pane.rows) for pane in page.panes if pane.table != "events" or len(page.panes) == 1
@@ -311,8 +316,8 @@ def _without_cursor(line: Line) -> Line:
 
 
 def hit_test(drawn: Screen, mouse: MouseEvent) -> tuple[DashboardMessage, ...]:
-    """What a click or the wheel means."""
+    """Translate a mouse click or a turn of the wheel into dashboard messages."""
     if mouse.button in ("up", "down"):
         return (KeyPressed(mouse.button),) * WHEEL
-    hotspots = (s for s in drawn.spots if s.y == mouse.y and s.left <= mouse.x < s.right)
-    return tuple(hotspot.message for hotspot in hotspots)[:1]
+    targets = (s for s in drawn.targets if s.y == mouse.y and s.left <= mouse.x < s.right)
+    return tuple(target.message for target in targets)[:1]

@@ -1,4 +1,4 @@
-"""What terminals send, in pieces of any size."""
+"""Decoding terminal input that arrives in chunks of any size."""
 
 from functools import reduce
 from operator import add
@@ -43,10 +43,10 @@ SENT = {
 }
 
 
-@pytest.mark.parametrize(("sent", "meant"), SENT.items(), ids=repr)
-def test_what_a_terminal_sends_is_understood(sent, meant):
+@pytest.mark.parametrize(("sent", "event"), SENT.items(), ids=repr)
+def test_terminal_sequences_are_decoded_to_keys_clicks_and_pastes(sent, event):
     decoder = InputDecoder()
-    assert decoder.feed(sent) == [meant]
+    assert decoder.feed(sent) == [event]
     assert not decoder.waiting
 
 
@@ -54,14 +54,14 @@ def test_what_a_terminal_sends_is_understood(sent, meant):
     st.lists(st.sampled_from(sorted(SENT)), max_size=12),
     st.lists(st.integers(min_value=1, max_value=7)),
 )
-def test_pieces_of_any_size_mean_the_same(sent, sizes):
+def test_input_decodes_the_same_in_chunks_of_any_size(sent, sizes):
     data, decoder = b"".join(sent), InputDecoder()
     events: list[InputEvent] = []
     for size in sizes:
         events += decoder.feed(data[:size])
         data = data[size:]
     events += reduce(add, (decoder.feed(data[i : i + 1]) for i in range(len(data))), [])
-    assert events == [SENT[one] for one in sent]
+    assert events == [SENT[sequence] for sequence in sent]
 
 
 def test_an_escape_by_itself_is_a_key_when_nothing_follows():
@@ -77,14 +77,16 @@ def test_two_escapes_are_two_keys():
     assert [*decoder.feed(b"\x1b\x1b"), *decoder.flush()] == [KeyPressed("esc"), KeyPressed("esc")]
 
 
-@pytest.mark.parametrize("strange", [b"\x1b[?1;2c", b"\x1b[<35;1;1M", b"\x1b[<0;1;1m", b"\x1b[99~"])
-def test_what_is_not_for_us_is_no_key(strange):
-    assert InputDecoder().feed(strange + b"q") == [KeyPressed("q")]
+@pytest.mark.parametrize(
+    "sequence", [b"\x1b[?1;2c", b"\x1b[<35;1;1M", b"\x1b[<0;1;1m", b"\x1b[99~"]
+)
+def test_unknown_control_sequences_are_ignored(sequence):
+    assert InputDecoder().feed(sequence + b"q") == [KeyPressed("q")]
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_do_no_harm(data):
-    """Whatever comes, the next keys are understood (a paste has to end, though)."""
+def test_the_input_decoder_recovers_after_arbitrary_bytes(data):
+    """A paste that has begun must be ended first."""
     decoder = InputDecoder()
     decoder.feed(data)
     decoder.feed(b"\x1b[201~")
@@ -94,7 +96,7 @@ def test_any_bytes_do_no_harm(data):
     assert decoder.feed(b"q") == [KeyPressed("q")]
 
 
-def test_a_broken_sequence_is_forgotten():
+def test_an_incomplete_sequence_is_dropped_at_a_flush():
     decoder = InputDecoder()
     assert decoder.feed(b"\x1b[12") == []
     assert decoder.flush() == []

@@ -1,4 +1,4 @@
-"""What happens when keys are pressed, and when the cluster changes."""
+"""How the dashboard reacts to keys, and to changes of the cluster."""
 
 import pytest
 from msgspec.structs import replace
@@ -35,30 +35,30 @@ def user():
 
 def test_the_cursor_stays_on_its_row_when_others_come_and_go(user):
     user.press("down", "down", "down")
-    assert user.chosen == "shop_api"
+    assert user.selected == "shop_api"
     new = boards.service("aaa", 1, "new:1")
     old = f"svc-{'mon_agent'}"
-    user.hears(
+    user.receive_board(
         Board(at=boards.NOW, rows=BoardRows(services=(new,)), gone=RemovedRows(services=(old,)))
     )
-    assert user.chosen == "shop_api"
+    assert user.selected == "shop_api"
     assert "mon_agent" not in user.text
 
 
-def test_when_its_row_goes_the_cursor_is_on_the_next(user):
+def test_the_cursor_moves_to_the_next_row_when_its_row_is_removed(user):
     user.press("down")
-    assert user.chosen == "mon_agent"
-    user.hears(Board(at=boards.NOW, gone=RemovedRows(services=("svc-mon_agent",))))
-    assert user.chosen == "mon_graf"
+    assert user.selected == "mon_agent"
+    user.receive_board(Board(at=boards.NOW, gone=RemovedRows(services=("svc-mon_agent",))))
+    assert user.selected == "mon_graf"
 
 
-def test_a_view_is_found_again_as_it_was_left(user):
+def test_a_view_keeps_its_filter_and_cursor_while_another_is_shown(user):
     user.press("/shop", "enter", "down", "4", "3")
-    assert user.chosen == "shop_db"
+    assert user.selected == "shop_db"
     assert "filter shop" in user.text
 
 
-def test_the_way_in_and_back(user):
+def test_enter_opens_nested_pages_and_esc_returns_through_them(user):
     """Stack, service, task, log; and Esc all the way back."""
     user.press("5", "/shop", "enter", "enter", "/web", "enter", "enter", "enter")
     assert "Stacks › shop › shop_web › shop_web.1" in user.text
@@ -68,7 +68,7 @@ def test_the_way_in_and_back(user):
     assert user.lines[1].startswith(" 1 Overview")
 
 
-def test_esc_takes_away_one_thing_at_a_time(user):
+def test_esc_clears_marks_then_the_filter_then_goes_back(user):
     user.press("enter", "/wrk", "enter", "space")
     assert "1 marked" in user.text
     user.press("esc")
@@ -81,7 +81,7 @@ def test_esc_takes_away_one_thing_at_a_time(user):
 
 
 @pytest.mark.parametrize(
-    ("sought", "found"),
+    ("query", "expected"),
     [
         ("shop", {"shop_api", "shop_db", "shop_web", "shop_worker"}),
         ("SHOP !w", {"shop_api", "shop_db"}),
@@ -103,23 +103,23 @@ def test_esc_takes_away_one_thing_at_a_time(user):
         ("mode=global", {"mon_agent"}),
     ],
 )
-def test_filters(user, sought, found):
-    user.press(f"/{sought}")
-    assert {getattr(row, "name", "") for row in user.state.page.panes[0].rows} == found
+def test_a_filter_query_selects_the_matching_services(user, query, expected):
+    user.press(f"/{query}")
+    assert {getattr(row, "name", "") for row in user.state.page.panes[0].rows} == expected
 
 
-def test_labels_of_nodes_are_found(user):
+def test_nodes_can_be_filtered_by_label(user):
     user.press("2", "/zone=a", "enter")
     assert [getattr(row, "name", "") for row in user.state.page.panes[0].rows] == ["wrk-1", "wrk-3"]
 
 
-def test_only_what_is_in_trouble(user):
+def test_ctrl_z_shows_only_services_with_problems(user):
     user.press("ctrl-z")
     names = [getattr(row, "name", "") for row in user.state.page.panes[0].rows]
     assert names == ["mon_graf", "shop_api"]
 
 
-def test_sorting_by_cpu_has_the_hungriest_first(user):
+def test_sorting_by_cpu_puts_the_highest_usage_first(user):
     while "CPU▾" not in user.text:
         user.press("o")
     first = user.state.page.panes[0].rows[0]
@@ -129,36 +129,36 @@ def test_sorting_by_cpu_has_the_hungriest_first(user):
     assert user.state.page.panes[0].rows[-1] == first
 
 
-def test_an_action_is_asked_about_and_is_a_command_line(user):
+def test_an_action_shows_its_command_and_runs_it_after_confirmation(user):
     user.press("/api", "enter", "s", "12")
     assert "$ swarmlet service scale --detach shop_api=12" in user.text
     assert not user.effects
     user.press("enter")
     assert user.effects == [RunCommands((("service", "scale", "--detach", "shop_api=12"),))]
-    user.happens(ActionFinished("shop_api scaled to 12", ok=True))
+    user.send(ActionFinished("shop_api scaled to 12", ok=True))
     assert user.lines[-1] == " shop_api scaled to 12"
 
 
-def test_esc_changes_nothing(user):
+def test_esc_cancels_a_dialog_without_running_anything(user):
     user.press("s", "esc")
     assert user.lines[-1] == " nothing was changed"
     assert not user.effects
 
 
-def test_a_number_that_is_none_is_not_sent(user):
+def test_scaling_refuses_a_replica_count_that_is_not_a_number(user):
     user.press("/api", "enter", "s", "x", "enter")
     assert "type a number" in user.text
     assert not user.effects
 
 
-def test_what_cannot_be_undone_wants_the_name(user):
+def test_removing_a_service_requires_typing_its_name(user):
     user.press("/web", "enter", "ctrl-d", "enter")
     assert "type shop_web to confirm" in user.text
     user.press("shop_web", "enter")
     assert user.effects == [RunCommands((("service", "rm", "shop_web"),))]
 
 
-def test_marks_are_acted_on_together(user):
+def test_an_action_applies_to_all_marked_rows(user):
     user.press("/shop", "enter", "space", "space", "f")
     assert "Restart 2 marked" in user.text
     user.press("enter")
@@ -168,13 +168,13 @@ def test_marks_are_acted_on_together(user):
     assert "marked" not in user.line(" Services ─")
 
 
-def test_what_makes_no_sense_is_refused_at_once(user):
+def test_scaling_a_global_service_is_refused_without_a_dialog(user):
     user.press("/agent", "enter", "s")
     assert "a global service has one task on each node" in user.lines[-1]
     assert user.state.dialog is None
 
 
-def test_readonly_offers_and_does_nothing():
+def test_a_readonly_dashboard_neither_offers_nor_runs_actions():
     user = User(boards.shop(), "services", readonly=True)
     assert "scale" not in user.lines[-1]
     user.press("s", "ctrl-d", "f", ":scale shop_api", "enter", ":service rm shop_api", "enter")
@@ -182,48 +182,48 @@ def test_readonly_offers_and_does_nothing():
     assert not user.effects
 
 
-def test_without_a_quorum_nothing_is_changed(user):
-    user.hears(boards.without_quorum(boards.shop()))
+def test_actions_are_disabled_without_a_quorum(user):
+    user.receive_board(boards.without_quorum(boards.shop()))
     user.press("esc", "s")
     assert "actions are disabled until the managers answer again" in user.lines[-1]
-    user.hears(Board(at=boards.NOW))
+    user.receive_board(Board(at=boards.NOW))
     user.press("s")
     assert user.state.dialog is not None
 
 
-def test_a_lost_connection_shows_what_was_and_when_it_is_tried_again(user):
-    user.happens(Ticked(100.0), Disconnected("gone", 103.0))
+def test_a_lost_connection_keeps_the_last_data_and_shows_the_next_retry(user):
+    user.send(Ticked(100.0), Disconnected("gone", 103.0))
     assert "NO CONNECTION, next try in 3 s" in user.lines[0]
     assert "shop_api" in user.text
-    user.hears(boards.shop(), 104.0)
+    user.receive_board(boards.shop(), 104.0)
     assert "●" in user.lines[0]
 
 
-def test_silence_is_told(user):
-    user.hears(boards.shop(), 100.0)
-    user.happens(Ticked(104.0))
+def test_the_header_shows_the_age_of_stale_data(user):
+    user.receive_board(boards.shop(), 100.0)
+    user.send(Ticked(104.0))
     assert "old" not in user.lines[0]
-    user.happens(Ticked(107.0))
+    user.send(Ticked(107.0))
     assert "7 s old" in user.lines[0]
 
 
-def test_a_frozen_screen_goes_on_from_now(user):
+def test_a_frozen_screen_ignores_updates_and_catches_up_when_unfrozen(user):
     user.press("z")
     before = user.lines
     for tick in range(1, 4):
-        user.hears(boards.later(boards.shop(), tick))
+        user.receive_board(boards.later(boards.shop(), tick))
     assert user.lines == before
     user.press("z")
     assert user.lines != before
 
 
-def test_the_command_line_leads_to_objects_and_is_completed(user):
+def test_the_command_line_completes_a_name_and_opens_its_object(user):
     user.press(":node wr", "tab", "2", "enter")
     assert "Nodes › wrk-2" in user.text
 
 
 @pytest.mark.parametrize(
-    ("typed", "done"),
+    ("typed", "effect"),
     [
         ("q", Quit()),
         ("service ls", RunInTerminal(("service", "ls"))),
@@ -236,39 +236,39 @@ def test_the_command_line_leads_to_objects_and_is_completed(user):
         ("history shop_db", CaptureCommand(1, ("service", "history", "svc-shop_db"))),
     ],
 )
-def test_commands(user, typed, done):
+def test_typed_commands_cause_their_effects(user, typed, effect):
     user.press(f":{typed}", "enter")
-    assert user.effects == [done]
+    assert user.effects == [effect]
 
 
 @pytest.mark.parametrize(
-    ("typed", "said"),
+    ("typed", "message"),
     [
         ("frobnicate", "frobnicate: no such view or command"),
         ("scale nothing", "there is no service nothing"),
         ("service 'x", "no closing quotation"),
     ],
 )
-def test_commands_that_are_none(user, typed, said):
+def test_invalid_typed_commands_show_an_error(user, typed, message):
     user.press(f":{typed}", "enter")
-    assert said in user.lines[-1]
+    assert message in user.lines[-1]
 
 
-def test_a_paste_is_text_where_one_types_and_nothing_elsewhere(user):
-    user.happens(Pasted("q"))
+def test_a_paste_goes_into_an_open_prompt_and_is_otherwise_ignored(user):
+    user.send(Pasted("q"))
     assert not user.effects
     user.press("/")
-    user.happens(Pasted("shop_db"))
-    assert user.chosen == "shop_db"
+    user.send(Pasted("shop_db"))
+    assert user.selected == "shop_db"
 
 
-def test_a_log_follows_until_one_scrolls_back(user):
+def test_a_log_follows_new_lines_until_the_user_scrolls_back(user):
     user.press("l")
-    user.happens(LinesReceived(1, tuple(PagerLine(f"line {n}", "web.1") for n in range(100))))
+    user.send(LinesReceived(1, tuple(PagerLine(f"line {n}", "web.1") for n in range(100))))
     assert "line 99" in user.text
     user.press("pgup")
     assert "line 99" not in user.text
-    user.happens(LinesReceived(1, (PagerLine("line 100", "web.1"),)))
+    user.send(LinesReceived(1, (PagerLine("line 100", "web.1"),)))
     assert "line 100" not in user.text
     user.press("f")
     assert "line 100" in user.text
@@ -282,30 +282,30 @@ def test_a_log_follows_until_one_scrolls_back(user):
 
 def test_lines_of_a_log_that_was_left_are_not_mixed_into_the_next(user):
     user.press("l", "esc", "l")
-    user.happens(LinesReceived(1, (PagerLine("of the first"),)))
+    user.send(LinesReceived(1, (PagerLine("of the first"),)))
     assert "of the first" not in user.text
 
 
-def test_a_click_chooses_and_a_click_on_the_chosen_opens(user):
+def test_a_click_selects_a_row_and_a_second_click_opens_it(user):
     line = next(n for n, text in enumerate(user.lines) if "shop_db" in text)
-    user.happens(*render.hit_test(user.screen, MouseEvent("left", 10, line)))
-    assert user.chosen == "shop_db"
-    user.happens(*render.hit_test(user.screen, MouseEvent("left", 10, line)))
+    user.send(*render.hit_test(user.screen, MouseEvent("left", 10, line)))
+    assert user.selected == "shop_db"
+    user.send(*render.hit_test(user.screen, MouseEvent("left", 10, line)))
     assert "Services › shop_db" in user.text
 
 
-def test_the_lead_is_given_to_another_manager_only(user):
+def test_leadership_can_be_transferred_only_to_another_manager(user):
     user.press("8", "/mgr-2", "enter", "T", "enter")
     assert user.effects == [RunCommands((("node", "lead", "mgr-2"),))]
     user.press("esc", "/mgr-1", "enter", "T")
     assert "it is already the leader" in user.text
 
 
-def test_one_task_is_started_anew(user):
+def test_the_restart_key_on_a_task_runs_task_restart(user):
     user.press("4", "/shop_web.1", "enter", "f", "enter")
-    [done] = user.effects
-    assert isinstance(done, RunCommands)
-    assert done.commands[0][:2] == ("task", "restart")
+    [effect] = user.effects
+    assert isinstance(effect, RunCommands)
+    assert effect.commands[0][:2] == ("task", "restart")
 
 
 def test_views_and_hints_can_be_clicked_on(user):
@@ -317,19 +317,19 @@ def test_views_and_hints_can_be_clicked_on(user):
     assert render.hit_test(user.screen, MouseEvent("down", 0, 0)) == (KeyPressed("down"),) * 3
 
 
-def test_names_never_steer_the_terminal():
-    """Whatever text the cluster has: no control characters, and no line longer than the screen."""
+def test_control_characters_in_cluster_data_never_reach_the_screen():
+    """No line gets wider than the screen either."""
     evil = "\x1b[2J\r\n[red]世界\u202egnp\x07" * 4
     board = boards.shop()
     services = tuple(
-        replace(one, name=evil, image=evil, message=evil) for one in board.rows.services
+        replace(row, name=evil, image=evil, message=evil) for row in board.rows.services
     )
-    tasks = tuple(replace(one, error=evil) for one in board.rows.tasks)
+    tasks = tuple(replace(row, error=evil) for row in board.rows.tasks)
     nodes = tuple(
-        replace(one, name=evil, message=evil, labels={evil: evil}) for one in board.rows.nodes
+        replace(row, name=evil, message=evil, labels={evil: evil}) for row in board.rows.nodes
     )
     rows = replace(board.rows, services=services, tasks=tasks, nodes=nodes)
-    events = tuple(replace(one, name=evil, text=evil) for one in board.events)
+    events = tuple(replace(row, name=evil, text=evil) for row in board.events)
     user = User(replace(board, rows=rows, cluster=evil, events=events))
     for view in "12345678":
         user.press(view, "enter")
@@ -342,12 +342,12 @@ def test_names_never_steer_the_terminal():
 @pytest.mark.parametrize(
     "size", [(1, 1), (40, 8), (41, 9), (60, 12), (79, 23), (99, 27), (300, 100)]
 )
-def test_any_size_will_do(size):
+def test_every_view_renders_at_any_terminal_size(size):
     user = User(boards.shop())
     for view in ("1", "2", "3", "4", "5", "6", "7", "8", "?"):
-        user.happens(Resized(120, 40))
+        user.send(Resized(120, 40))
         user.press(view)
-        user.happens(Resized(*size))
+        user.send(Resized(*size))
         _is_proper(user)
         user.press("enter", "end", "s")
         _is_proper(user)
@@ -355,7 +355,7 @@ def test_any_size_will_do(size):
 
 
 def _is_proper(user: User) -> None:
-    """The screen has exactly its cells, and text only."""
+    """Assert that the screen has exactly the terminal's size, and only printable text."""
     width, height = user.state.size
     assert len(user.screen.lines) == height
     for line in user.screen.lines:
@@ -364,25 +364,25 @@ def _is_proper(user: User) -> None:
         assert cell_len(text) == width, text
 
 
-def test_what_was_said_makes_way_for_the_keys_but_for_failures(user):
+def test_a_key_press_dismisses_a_notice_unless_it_is_a_failure(user):
     user.press("s", "esc")
     assert user.lines[-1] == " nothing was changed"
     user.press("down")
     assert "scale" in user.lines[-1]
-    user.happens(ActionFinished("it did not work", ok=False))
+    user.send(ActionFinished("it did not work", ok=False))
     user.press("down")
     assert user.lines[-1] == " it did not work"
 
 
-def test_a_window_that_is_too_small_says_so_and_may_grow_again(user):
-    user.happens(Resized(30, 5))
+def test_a_too_small_window_shows_a_message_and_recovers_when_enlarged(user):
+    user.send(Resized(30, 5))
     assert user.lines[0] == "too small: 40x8 is needed"
     user.press("down")
-    user.happens(Resized(80, 24))
+    user.send(Resized(80, 24))
     assert "shop_api" in user.text
 
 
-def test_the_only_manager_stays_one():
+def test_the_only_manager_cannot_be_demoted():
     board = boards.shop()
     nodes = tuple(replace(n, manager=n.leader) for n in board.rows.nodes)
     user = User(replace(board, rows=replace(board.rows, nodes=nodes)), "nodes")
@@ -390,6 +390,6 @@ def test_the_only_manager_stays_one():
     assert "it is the only manager" in user.lines[-1]
 
 
-def test_what_is_read_of_a_task_has_its_name(user):
+def test_the_why_page_of_a_task_is_titled_with_its_name(user):
     user.press("4", "/shop_web.1", "enter", "W")
     assert user.lines[1] == " Tasks › shop_web.1"

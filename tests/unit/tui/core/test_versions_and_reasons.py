@@ -1,9 +1,9 @@
-"""The dashboard tells versions and tasks apart, and has room for reasons and nodes."""
+"""The dashboard distinguishes image versions and tasks, and has room for reasons and nodes."""
 
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.board import Board, BoardEvent, BoardRows, HealthSummary
-from swarmlet.tui.core import pager
+from swarmlet.tui.core.pager import append_lines, draw_text
 from swarmlet.tui.core.state import LinesReceived, Pager, PagerLine
 from swarmlet.tui.core.text import Span
 from swarmlet.tui.theme import Theme
@@ -50,7 +50,7 @@ def test_tasks_of_two_images_with_one_name_show_their_digests():
     assert "app:latest@2222222 ← 1111111" in user.text
 
 
-def test_the_check_of_a_service_that_still_runs_is_shown_whole():
+def test_the_failing_check_of_a_running_service_is_shown_in_full():
     health = HealthSummary(converged=True, running=1, cause="check-fails", reason=CHECK)
     user = User(board(web(health=health)), "services", SMALL)
     assert "check fails" in user.line(" web ")
@@ -59,7 +59,7 @@ def test_the_check_of_a_service_that_still_runs_is_shown_whole():
     assert "port 8000" in user.text
 
 
-def test_one_long_event_does_not_cut_the_names_of_all():
+def test_a_long_event_text_does_not_truncate_the_name_column():
     events = (
         BoardEvent(at=boards.NOW, kind="service", name="mon_prometheus_server", text="created"),
         BoardEvent(at=boards.NOW, kind="task", name="web.1", text="failed " * 40),
@@ -73,26 +73,28 @@ def test_the_event_under_the_cursor_is_shown_whole():
     assert User(board(events=events), "events", (200, 24)).text.count("8000") == 1
 
 
-def lines(who, *seconds):
-    return LinesReceived(0, tuple(PagerLine(f"{who}{s}", who, f"00:00:0{s}") for s in seconds))
+def lines(source, *seconds):
+    return LinesReceived(
+        0, tuple(PagerLine(f"{source}{s}", source, f"00:00:0{s}") for s in seconds)
+    )
 
 
 def test_the_lines_of_several_tasks_are_in_the_order_of_time():
-    reader = pager.append_lines(Pager(top=-1), lines("new", 5, 6))
-    reader = pager.append_lines(reader, lines("old", 1, 2, 5))
-    assert [line.text for line in reader.lines] == ["old1", "old2", "new5", "old5", "new6"]
-    assert reader.top == -1
+    pager = append_lines(Pager(top=-1), lines("new", 5, 6))
+    pager = append_lines(pager, lines("old", 1, 2, 5))
+    assert [line.text for line in pager.lines] == ["old1", "old2", "new5", "old5", "new6"]
+    assert pager.top == -1
 
 
 def test_a_paused_log_stays_on_its_line_when_earlier_ones_come():
-    reader = replace(pager.append_lines(Pager(), lines("new", 5, 6, 7)), top=1)
-    reader = pager.append_lines(reader, lines("old", 1, 2, 8))
-    assert reader.lines[reader.top].text == "new6"
+    pager = replace(append_lines(Pager(), lines("new", 5, 6, 7)), top=1)
+    pager = append_lines(pager, lines("old", 1, 2, 8))
+    assert pager.lines[pager.top].text == "new6"
 
 
-def test_long_names_of_tasks_keep_the_end_that_tells_them_apart():
-    reader = pager.append_lines(Pager(), lines(f"{'long_' * 8}web.1.q3x0f8c", 1))
-    assert "web.1.q3x0f8c │" in pager.draw_text(reader, 80, 5).lines[0][1].text
+def test_long_task_names_in_a_log_are_truncated_at_the_beginning():
+    pager = append_lines(Pager(), lines(f"{'long_' * 8}web.1.q3x0f8c", 1))
+    assert "web.1.q3x0f8c │" in draw_text(pager, 80, 5).lines[0][1].text
 
 
 @pytest.mark.parametrize("services", [1, 12, 16, 17])
@@ -105,5 +107,5 @@ def test_the_small_overview_shows_a_node_that_is_down_in_whatever_room_is_left(s
     assert f"s{services - 1} " in user.text
 
 
-def test_no_span_steers_the_terminal_whoever_made_it():
+def test_the_theme_removes_control_characters_from_every_span():
     assert Theme(colours=False).encode((Span("a\x1b[2J\x9b\u202eb"),)) == "a [2J  b"
