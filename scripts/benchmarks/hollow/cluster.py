@@ -172,9 +172,9 @@ class HollowCluster:
         """End hollow nodes; their tasks no longer count as running."""
         self._nodes.call("kill", count)
 
-    def collect_garbage(self) -> None:
-        """Have the leader collect its old garbage now."""
-        self._managers[self.leader].call("collect_garbage")
+    def collect_garbage(self) -> float:
+        """Run a full garbage collection on the leader; returns its processor seconds."""
+        return float(self._managers[self.leader].call("collect_garbage"))
 
     def counters(self) -> Counter[str]:
         """What the nodes have counted."""

@@ -73,9 +73,11 @@ class LoopMonitor(trio.abc.Instrument):
         if profile:
             signal.setitimer(signal.ITIMER_PROF, SAMPLE_INTERVAL, SAMPLE_INTERVAL)
 
-    def collect_garbage(self) -> None:
-        """Do what the daemon does when its heap has grown."""
-        trio.from_thread.run_sync(gc.collect, trio_token=self._token)
+    def collect_garbage(self) -> float:
+        """Run a full garbage collection, which stops all threads; returns its processor seconds."""
+        started = time.thread_time()
+        gc.collect()
+        return time.thread_time() - started
 
     def stop(self) -> dict[str, Any]:
         """End it: the longest stall in seconds, its stacks, and all stacks."""

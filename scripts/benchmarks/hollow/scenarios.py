@@ -214,11 +214,12 @@ def backup(cluster: HollowCluster, _size: ClusterSize) -> Iterator[Figure]:
 
 
 def garbage(cluster: HollowCluster, _size: ClusterSize) -> Iterator[Figure]:
-    """The leader collects the garbage of all generations."""
-    with cluster.measure("garbage") as usage:
-        cluster.collect_garbage()
-    yield _figure("leader's processor", usage.cpu, "s")
-    yield _figure("pause", 1000 * usage.stall, "ms", at_most(500))  # longer may start an election
+    """The leader runs five full garbage collections, half a second apart."""
+    pauses = []
+    for _ in range(5):
+        time.sleep(0.5)
+        pauses.append(1000 * cluster.collect_garbage())
+    yield Figure("pause", "ms", tuple(pauses), at_most(500))  # a longer one may start an election
 
 
 def node_loss(cluster: HollowCluster, size: ClusterSize) -> Iterator[Figure]:
