@@ -144,7 +144,7 @@ class Rig:
         return await eventually(reached, what=f"{task.name} {state.name}")
 
     def container_id(self, task: Assignment) -> str:
-        container = self.worker._handles.get(task.task_id).known.container
+        container = self.worker._handles.get(task.task_id).observed.container
         assert container is not None
         return container.id
 

@@ -144,16 +144,3 @@ def _tree(folder: Path) -> Iterator[Path]:
     """Yield a folder and those below it, parents first."""
     for path, _, _ in os.walk(folder):
         yield Path(path)
-
-
-__all__ = [
-    "GONE_WITHIN",
-    "create",
-    "hierarchies",
-    "kill",
-    "list_pids",
-    "process_hierarchy",
-    "remove",
-    "thaw",
-]
-__all__ += ["freeze", "remove_if_empty"]

@@ -108,6 +108,3 @@ def daemon_command(program: Sequence[str], paths: HostLayout, address: str | Non
         "--log-format=console",
         f"--config={paths.data_dir}/swarmletd.toml",
     ]
-
-
-__all__ = ["daemon_command", "engine_command", "nsenter_command"]

@@ -105,6 +105,3 @@ def _architecture() -> str:
 
     machine = platform.machine()
     return {"x86_64": "amd64", "aarch64": "arm64"}.get(machine, machine)
-
-
-__all__ = ["BUSYBOX", "TAGS", "build_archive", "build_busybox"]

@@ -51,6 +51,3 @@ class ConsoleStepReporter:
 def pluralize(number: int, noun: str) -> str:
     """Format a count with its noun: ``1 host``, ``2 hosts``."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
-
-
-__all__ = ["ConsoleStepReporter", "NullStepReporter", "StepReporter", "pluralize"]

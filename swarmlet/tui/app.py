@@ -132,7 +132,7 @@ def command_argv(path: DaemonAddress, command: Sequence[str]) -> list[str]:
 # --- app ----------------------------------------------------------------------------------------
 
 #: The size of the message queue; senders block when it is full.
-MAX_QUEUED: Final = 64
+BACKLOG: Final = 64
 #: Seconds after which a lone Esc is a key, not the start of a sequence split by a slow link.
 ESCAPE_TIMEOUT: Final = 0.05
 #: The width of a snapshot that is not printed to a terminal.
@@ -181,9 +181,7 @@ class Dashboard:
         self._terminal = terminal
         self._renderer = ScreenRenderer(theme)
         self._refresh = refresh
-        self._send, self._receive = trio.open_memory_channel[DashboardMessage | MouseEvent](
-            MAX_QUEUED
-        )
+        self._send, self._receive = trio.open_memory_channel[DashboardMessage | MouseEvent](BACKLOG)
         self._subscription = BoardSubscription(addresses, self._send)
         self._screen = render.Screen([])
         self._stale = Wakeup()

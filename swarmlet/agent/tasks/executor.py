@@ -280,7 +280,7 @@ class TaskExecutor:
 def _needs_draining(handle: TaskHandle) -> bool:
     """Whether to drain a task's connections: a manager stops it, and it has not failed."""
     stop_requested = handle.task.desired > TaskState.RUNNING and not handle.gone
-    return stop_requested and not handle.known.state(handle.task).ended
+    return stop_requested and not handle.observed.state(handle.task).ended
 
 
 # --- template context ---------------------------------------------------------------------------

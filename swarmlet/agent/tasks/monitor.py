@@ -188,7 +188,10 @@ class EngineWatcher:
         """Mark a task as halted when its process exits. Only the engine reports the cause."""
         if await wait_process_exit(container.pid, container.id):
             handle.ended_pid = container.pid
-            if handle.known.container is not None and handle.known.container.pid == container.pid:
+            if (
+                handle.observed.container is not None
+                and handle.observed.container.pid == container.pid
+            ):
                 self._set_halted(handle, halted=True)
 
     async def _check_when_due(self, handle: TaskHandle, container: Container) -> None:
@@ -199,8 +202,8 @@ class EngineWatcher:
 
     async def _follow_checks(self, handle: TaskHandle, container: Container) -> None:
         """Inspect a container after each of its health checks until its process ends."""
-        while handle.known.container is not None and _has_same_process(handle, container):
-            wait = check_report.seconds_to_next_result(handle.known.container, self._clock())
+        while handle.observed.container is not None and _has_same_process(handle, container):
+            wait = check_report.seconds_to_next_result(handle.observed.container, self._clock())
             await trio.sleep(wait)
             self._health_changed(container)
             await trio.sleep(INSPECT_TIME)
@@ -254,7 +257,7 @@ class EngineWatcher:
         handle = self._handles.get(event.attributes.get(convert.TASK_LABEL, ""))
         if handle is None:
             return  # not an assigned task
-        container = handle.known.container
+        container = handle.observed.container
         if container is not None and container.id != event.container_id:
             return
         runs = container is not None and container.running
@@ -338,7 +341,7 @@ class EngineWatcher:
             for task_id, container in containers.items()
             if not (container.running or container.created)
             and (handle := self._handles.get(task_id)) is not None
-            and not handle.known.state(handle.task).ended
+            and not handle.observed.state(handle.task).ended
         ]
         for task_id in ended_by_host(exits, self._incarnation):
             log.warning("task-ended-by-host", task=task_id)
@@ -348,7 +351,7 @@ class EngineWatcher:
 
 def _has_same_process(handle: TaskHandle, container: Container) -> bool:
     """Whether a task's container still runs the same process as in ``container``."""
-    current = handle.known.container
+    current = handle.observed.container
     return current is not None and current.running and current.pid == container.pid
 
 

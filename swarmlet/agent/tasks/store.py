@@ -97,7 +97,7 @@ class TaskHandle:
 
     def __init__(self, task: Assignment, observed: ObservedTask, *, seen_in: str = "") -> None:
         self.task = task
-        self.known = observed
+        self.observed = observed
         self.seen_in = seen_in  # the engine's incarnation under which its container last ran
         self.gone = False
         self.stale = False  # the container may have changed: inspect it
@@ -119,7 +119,7 @@ class TaskHandle:
 
     def observe(self, **changes: object) -> None:
         """Update fields of the task's observed state."""
-        self.known = msgspec.structs.replace(self.known, **changes)
+        self.observed = msgspec.structs.replace(self.observed, **changes)
 
     @property
     def slot(self) -> tuple[str, int]:
@@ -129,20 +129,20 @@ class TaskHandle:
     @property
     def is_stopping(self) -> bool:
         """Whether the task must stop and its container still runs."""
-        container = self.known.container
+        container = self.observed.container
         return self.task.desired > TaskState.RUNNING and container is not None and container.running
 
     @property
     def is_leaving_volumes(self) -> bool:
         """Whether the task must stop but may still use its volumes: it runs or is starting."""
-        container = self.known.container
-        is_unwanted = self.task.desired > TaskState.RUNNING or self.known.state(self.task).ended
+        container = self.observed.container
+        is_unwanted = self.task.desired > TaskState.RUNNING or self.observed.state(self.task).ended
         return is_unwanted and container is not None and (container.running or self.acting)
 
     @property
     def container_ref(self) -> str:
         """The container's ID, or its name while the ID is unknown."""
-        container = self.known.container
+        container = self.observed.container
         return container.id if container else self.task.name
 
 
@@ -224,10 +224,10 @@ class TaskHandles:
                 other.wake()
 
     def _sharing_volumes(self, handle: TaskHandle) -> Iterator[TaskHandle]:
-        own = handle.known.container
+        own = handle.observed.container
         managed = own.volumes.intersection(handle.task.volumes) if own and not own.running else ()
         for other in self if managed else ():
-            container = other.known.container
+            container = other.observed.container
             if other is not handle and container and not container.volumes.isdisjoint(managed):
                 yield other
 
@@ -248,7 +248,7 @@ class TaskHandles:
     def to_stored(self) -> list[StoredTask]:
         """The records to save for all tasks."""
         return [
-            StoredTask(task=handle.task, status=handle.known.status, seen_in=handle.seen_in)
+            StoredTask(task=handle.task, status=handle.observed.status, seen_in=handle.seen_in)
             for handle in self._by_id.values()
         ]
 

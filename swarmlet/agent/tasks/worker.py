@@ -169,9 +169,9 @@ class Worker:
     def statuses(self) -> dict[str, TaskStatus]:
         """The last status of each assigned task, to report again on a new session."""
         return {
-            handle.task.task_id: handle.known.status
+            handle.task.task_id: handle.observed.status
             for handle in self._handles
-            if handle.known.status is not None and not handle.gone
+            if handle.observed.status is not None and not handle.gone
         }
 
     def tasks(self) -> dict[str, Assignment]:
@@ -186,7 +186,7 @@ class Worker:
 
     def running(self) -> list[tuple[Assignment, Container]]:
         """The tasks that have a process, with their containers."""
-        pairs = ((handle.task, handle.known.container) for handle in self._handles)
+        pairs = ((handle.task, handle.observed.container) for handle in self._handles)
         return [
             (task, container)
             for task, container in pairs
@@ -304,7 +304,7 @@ class Worker:
     def _on_halted(self, handle: TaskHandle) -> None:
         """Update forwarding when a task loses or regains its process, and report a loss."""
         self._networks.set_halted(self._handles.halted())
-        status = handle.known.status
+        status = handle.observed.status
         if status is None or status.state is not TaskState.RUNNING or status.halted:
             return
         if handle.halted and handle.task.desired <= TaskState.RUNNING:
@@ -322,7 +322,7 @@ class Worker:
 
 def _may_start(handle: TaskHandle) -> bool:
     """Whether a task's container may still be started or restarted."""
-    return handle.task.desired <= TaskState.RUNNING and not handle.known.state(handle.task).ended
+    return handle.task.desired <= TaskState.RUNNING and not handle.observed.state(handle.task).ended
 
 
 # --- supervisor ---------------------------------------------------------------------------------
@@ -364,7 +364,7 @@ class TaskSupervisor:
         Returns when the task is unassigned and its container is removed.
         """
         retry, last_error = Backoff(rng=self._rng), ""
-        while not (handle.gone and lifecycle.is_cleaned_up(handle.task, handle.known)):
+        while not (handle.gone and lifecycle.is_cleaned_up(handle.task, handle.observed)):
             handle.wakeup.clear()
             try:
                 await self._watcher.wait_ready()
@@ -401,13 +401,16 @@ class TaskSupervisor:
             return True
         on_hold = not self._released or self._executor.awaits_payloads(handle)
         handle.observe(hold=on_hold, slot_busy=self._handles.slot_busy(handle))
-        step = lifecycle.next_step(handle.task, handle.known, self._clock())
+        step = lifecycle.next_step(handle.task, handle.observed, self._clock())
         if step.status is not None:
             self._publish(handle, step.status)
         if step.action is not TaskAction.WAIT:
             try:
                 await self._executor.execute(handle, step.action)
             finally:
-                if handle.task.desired > TaskState.RUNNING or handle.known.state(handle.task).ended:
+                if (
+                    handle.task.desired > TaskState.RUNNING
+                    or handle.observed.state(handle.task).ended
+                ):
                     self._handles.wake_slot(handle)
         return step.status is not None or step.action is not TaskAction.WAIT

@@ -35,7 +35,7 @@ _PLAIN_VALUE: Final = re.compile(rb"[!-~]+(?: [!-~]+)*")
 _BODILESS: Final = frozenset({204, 304})
 
 #: Reason phrases are optional, but scripts search for "200 OK".
-_REASON_PHRASES: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
+_REASONS: Final = {status.value: status.phrase.encode() for status in HTTPStatus}
 
 
 class ClientGone(Exception):
@@ -159,9 +159,7 @@ class HttpRequest:
 
 def response_head(status: int, headers: RawHeaders) -> h11.Response:
     """Build the h11 event for a response's status line and headers."""
-    return h11.Response(
-        status_code=status, headers=headers, reason=_REASON_PHRASES.get(status, b"")
-    )
+    return h11.Response(status_code=status, headers=headers, reason=_REASONS.get(status, b""))
 
 
 def final_response_head(status: int, headers: RawHeaders, length: int) -> bytes:
@@ -171,12 +169,7 @@ def final_response_head(status: int, headers: RawHeaders, length: int) -> bytes:
         return b""
     lines = b"".join([b"%s: %s\r\n" % header for header in headers])
     last_headers = b"content-length: %d\r\nConnection: close\r\n\r\n" % length
-    return b"HTTP/1.1 %d %s\r\n%s%s" % (
-        status,
-        _REASON_PHRASES.get(status, b""),
-        lines,
-        last_headers,
-    )
+    return b"HTTP/1.1 %d %s\r\n%s%s" % (status, _REASONS.get(status, b""), lines, last_headers)
 
 
 class Exchange:
@@ -288,8 +281,7 @@ class Exchange:
     async def hijack(self, status: int, headers: RawHeaders) -> PushbackStream:
         """Send a response head, then hand over the raw connection, as for attach and exec.
 
-        Status 101 requires that the client asked for an upgrade. The request's body must have been
-        read. The returned stream begins at the client's next byte.
+        Use 101 only if the client asked to upgrade. The request's body must have been read.
         """
         self.started = True
         self._connection.hijacked = True

@@ -325,12 +325,9 @@ class HttpServer:
 
     async def _skip_rest(self, connection: HttpConnection) -> None:
         """Read and discard the rest of a request's body, up to a limit."""
-        skipped = 0
+        skipped, limit = 0, self._limits.leftover_bytes
         with trio.move_on_after(self._limits.linger_seconds):
-            while (
-                connection.http.their_state is h11.SEND_BODY
-                and skipped < self._limits.leftover_bytes
-            ):
+            while connection.http.their_state is h11.SEND_BODY and skipped < limit:
                 event = await self._body_event(connection)
                 skipped += len(event.data) if isinstance(event, h11.Data) else 0
 

@@ -267,8 +267,7 @@ def create_body(
 def before_1_44(body: Mapping[str, Json]) -> tuple[Json, dict[str, Json]]:
     """Split a create body for an engine before API 1.44, like :func:`create_body` does.
 
-    This is for containers in local networks only. The MAC address moves from the first network to
-    the container, where such an engine expects it.
+    This is for local networks only. The first network's MAC address moves to the container.
     """
     configs = dict(_endpoints(body))
     if not configs:

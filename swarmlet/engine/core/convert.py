@@ -434,8 +434,7 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def status(self) -> ContainerStatus:
         """The container's status as it is reported to managers."""
-        # A container that failed to start stays "created", with the exit code that a shell would
-        # give.
+        # A container that failed to start stays "created", with a shell's exit code.
         open_end = self.running or (self.created and not self.exit_code)
         return ContainerStatus(
             container_id=self.id,

@@ -64,8 +64,7 @@ FEW_FILES: Final = 1000
 #: The daemon and the engine take about 80 MiB each, and tasks need memory too.
 LOW_MEMORY: Final = 256 * _MIB
 
-#: Certificates are renewed when a third of their life is left. At this fraction, renewal has
-#: failed.
+#: Certificates are renewed when a third of their life is left. Below this, renewal has failed.
 OVERDUE: Final = 1 / 4
 
 _DAY: Final = 86_400 * SECOND
@@ -415,10 +414,8 @@ def _firewall(context: CheckContext) -> CheckOutcome:
 
 
 def _tasks_refused(facts: HostFacts) -> CheckOutcome:
-    """Check for firewall rules that refuse the packets or DNS queries of tasks.
-
-    Probes end at the host, so only the rules show this. A node opens iptables itself.
-    """
+    """Check for firewall rules that refuse tasks' packets or DNS queries, which probes miss."""
+    # A node opens iptables itself.
     kinds = {TrafficKind.TASKS, TrafficKind.NAMES}
     closed = {r.chain for r in facts.refusals if r.traffic in kinds and _IPTABLES not in r.chain}
     if not closed:
@@ -538,8 +535,7 @@ def _membership(context: CheckContext) -> CheckOutcome:
         return None
     if member.error:
         return PROBLEM, member.error, _log(context)
-    # For a manager, the quorum check reports this.
-    if member.seeks_leader_at and not member.managers:
+    if member.seeks_leader_at and not member.managers:  # managers have the quorum check
         detail = f"this worker reaches no leader; it tries {', '.join(member.seeks_leader_at)}"
         return PROBLEM, detail, _NO_LEADER.format(_log(context))
     detail = "a manager" if member.managers else "a worker"
@@ -689,11 +685,8 @@ def _certificate(context: CheckContext) -> CheckOutcome:
         else f"{remaining // (3600 * SECOND)} hours"
     )
     if remaining < (member.expires - member.issued) * OVERDUE:
-        return (
-            WARNING,
-            f"this node's certificate expires in {days} and was not renewed",
-            _log(context),
-        )
+        detail = f"this node's certificate expires in {days} and was not renewed"
+        return WARNING, detail, _log(context)
     return OK, f"it is valid for another {days} and is renewed automatically", ""
 
 

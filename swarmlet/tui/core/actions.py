@@ -49,12 +49,8 @@ def build_dialog(action: str, cluster: ClusterModel, rows: Sequence[BoardRow]) -
     if definition.prompt:
         texts = {definition.default(row) for row in rows}
         field = TextInput(texts.pop() if len(texts) == 1 else "")
-    return Dialog(
-        action=action,
-        rows=tuple(rows),
-        consequences=tuple(definition.describe(cluster, rows)),
-        field=field,
-    )
+    consequences = tuple(definition.describe(cluster, rows))
+    return Dialog(action=action, rows=tuple(rows), consequences=consequences, field=field)
 
 
 def dialog_title(dialog: Dialog) -> str:

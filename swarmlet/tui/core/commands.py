@@ -40,7 +40,7 @@ NOUNS: Final = {
     "network": "networks",
 }
 #: For each typed word: its action, and the table that it applies to.
-ACTION_WORDS: Final = {
+VERBS: Final = {
     "logs": ("logs", "services"),
     "scale": ("scale", "services"),
     "image": ("image", "services"),
@@ -77,13 +77,13 @@ def _execute(state: DashboardState, words: list[str]) -> UpdateResult:
             after, effects = navigation.switch_view(state, NOUNS[noun])
             final, more_effects = dispatch_action(after, "open", NOUNS[noun], (row,))
             return final, effects + more_effects
-        case [word, name] if word in ACTION_WORDS and (word in _READS or not state.readonly):
+        case [word, name] if word in VERBS and (word in _READS or not state.readonly):
             return _run_action(state, word, name)
     return _external_command(state, words)
 
 
 def _run_action(state: DashboardState, word: str, name: str) -> UpdateResult:
-    verb, table = ACTION_WORDS[word]
+    verb, table = VERBS[word]
     row = find_row(state, table, name)
     if row is None:
         return navigation.with_notice(state, f"there is no {table[:-1]} {name}", "bad"), ()
@@ -108,10 +108,8 @@ def completion_candidates(state: DashboardState, text: str) -> list[str]:
 def _next(state: DashboardState, before: list[str]) -> Iterable[str]:
     """The words that may follow ``before`` on the command line."""
     if not before:
-        return [*VIEWS.values(), *NOUNS, *ACTION_WORDS, "quit"]
-    table = NOUNS.get(before[0]) or (
-        ACTION_WORDS[before[0]][1] if before[0] in ACTION_WORDS else ""
-    )
+        return [*VIEWS.values(), *NOUNS, *VERBS, "quit"]
+    table = NOUNS.get(before[0]) or (VERBS[before[0]][1] if before[0] in VERBS else "")
     if len(before) == 1:
         entry = ROOT.get(before[0])
         verbs = entry.verbs if isinstance(entry, GroupEntry) and not state.readonly else ()

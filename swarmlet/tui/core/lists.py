@@ -69,9 +69,8 @@ def _cursor(table: TableSpec, pane: Pane, rows: Sequence[BoardRow]) -> int:
 
 def move_cursor_to(pane: Pane, index: int) -> Pane:
     """Move a pane's cursor to a row, clamped to the existing rows."""
-    return replace(
-        pane, viewport=pane.viewport._replace(cursor=max(0, min(index, len(pane.rows) - 1)))
-    )
+    cursor = max(0, min(index, len(pane.rows) - 1))
+    return replace(pane, viewport=pane.viewport._replace(cursor=cursor))
 
 
 def move_cursor(pane: Pane, key: str) -> Pane:

@@ -176,9 +176,8 @@ def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> 
     for number in range(top, len(content.rows)):
         if len(lines) >= height:
             break
-        row_lines = [_row(content, columns, number), *_notes(content, number)][
-            : height - len(lines)
-        ]
+        row_lines = [_row(content, columns, number), *_notes(content, number)]
+        del row_lines[height - len(lines) :]
         lines += row_lines
         numbers += [number] * len(row_lines)
     return RenderedTable(lines, top, numbers)

@@ -284,15 +284,8 @@ def render_screen(state: DashboardState) -> Screen:
     lines += [fit_line(EMPTY, width)] * (body_height - len(lines))
     if state.is_offline:
         lines = [tuple(Span(span.text, "dim") for span in line) for line in lines]
-    targets = [
-        target._replace(y=target.y + offset)
-        for offset, group in (
-            (1, tab_targets),
-            (height - 1, foot_targets),
-            (len(top), body.targets),
-        )
-        for target in group
-    ]
+    groups = ((1, tab_targets), (height - 1, foot_targets), (len(top), body.targets))
+    targets = [t._replace(y=t.y + offset) for offset, group in groups for t in group]
     return Screen(frame.overlay_dialog(state, [*top, *lines, foot]), body.windows, tuple(targets))
 
 
