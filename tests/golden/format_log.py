@@ -1,6 +1,6 @@
-"""Write down what the present format means: ``python -m tests.golden.format_log``, at a release.
+"""Records logs of the current format. Run ``python -m tests.golden.format_log`` at a release.
 
-The logs are random ones, and one of a cluster whose published services need many addresses.
+It records random logs, and one of a cluster whose published services need many addresses.
 """
 
 import gzip
@@ -31,16 +31,16 @@ from swarmlet.state.store import Store
 from tests.fakes.world import World, a_network, a_node, a_service
 from tests.property.commands import commands, instants, resolved
 
-#: Entries, each with a digest of what there was after it.
+#: Log entries, each with the digest of the state after it.
 Log = list[tuple[bytes, bytes]]
 
 entries = st.tuples(instants, st.lists(commands, min_size=1, max_size=6).map(tuple))
 
 
 def digest(store: Store, outcomes: list[Outcome]) -> bytes:
-    """Of the state, and of what a proposer was told."""
-    held = snapshot.snapshot_store(store)() + encode_outcomes(outcomes)
-    return hashlib.sha256(held).digest()[:8]
+    """A short digest of the state and of an entry's outcomes."""
+    data = snapshot.snapshot_store(store)() + encode_outcomes(outcomes)
+    return hashlib.sha256(data).digest()[:8]
 
 
 def random_logs() -> list[Log]:
@@ -51,10 +51,10 @@ def random_logs() -> list[Log]:
         max_examples=40, database=None, deadline=None, suppress_health_check=list(HealthCheck)
     )
     @given(st.lists(entries, min_size=20, max_size=24))
-    def run(wishes: list[tuple[Instant, tuple[AnyCommand, ...]]]) -> None:
+    def run(batches: list[tuple[Instant, tuple[AnyCommand, ...]]]) -> None:
         store, log = Store(), Log()
-        for at, wish in wishes:
-            data = encode(tuple(resolved(store, command) for command in wish), at)
+        for at, batch in batches:
+            data = encode(tuple(resolved(store, command) for command in batch), at)
             log.append((data, digest(store, fsm.apply(store, decode(data), store.index + 1))))
         logs.append(log)
 
@@ -63,7 +63,7 @@ def random_logs() -> list[Log]:
 
 
 class Recording(World):
-    """A world that keeps its log."""
+    """A world that records its log entries."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -85,8 +85,8 @@ def publishing() -> Log:
 
     def publish(first: int, last: int) -> None:
         ports = (PortConfig(target_port=80),)
-        made = (a_service(f"s{i}", replicas=1, ports=ports) for i in range(first, last))
-        world.do(*(PutService(service=service, expect=0) for service in made))
+        services = (a_service(f"s{i}", replicas=1, ports=ports) for i in range(first, last))
+        world.do(*(PutService(service=service, expect=0) for service in services))
         world.settle()
 
     for start in range(0, 130, 10):
@@ -105,26 +105,26 @@ def publishing() -> Log:
     return world.log
 
 
-def _add_structs(info: inspect.Type, found: dict[str, type[msgspec.Struct]]) -> None:
-    """All structs that a type can hold."""
+def _add_structs(info: inspect.Type, structs: dict[str, type[msgspec.Struct]]) -> None:
+    """Add all struct types that a type can contain to ``structs``."""
     if isinstance(info, inspect.StructType):
-        if info.cls.__name__ in found:
+        if info.cls.__name__ in structs:
             return
-        found[info.cls.__name__] = info.cls
+        structs[info.cls.__name__] = info.cls
         for field in info.fields:
-            _add_structs(field.type, found)
+            _add_structs(field.type, structs)
     several = (*getattr(info, "types", ()), *getattr(info, "item_types", ()))
     single = (getattr(info, name, None) for name in ("item_type", "key_type", "value_type"))
     for inner in (*several, *filter(None, single)):
-        _add_structs(inner, found)
+        _add_structs(inner, structs)
 
 
 def replicated_structs() -> dict[str, type[msgspec.Struct]]:
     """All structs that commands and snapshots can hold, by name."""
-    found: dict[str, type[msgspec.Struct]] = {}
+    structs: dict[str, type[msgspec.Struct]] = {}
     for root in (Batch, snapshot.Snapshot, Task):
-        _add_structs(inspect.type_info(root), found)
-    return found
+        _add_structs(inspect.type_info(root), structs)
+    return structs
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""List what a version of swarmlet offers to programs: ``python -P interface.py PAGES``.
+"""Lists the public interface of a swarmlet version: ``python -P interface.py PAGES``.
 
 It describes the package on PYTHONPATH, so it must run with the code of every release. ``PAGES`` is
 the folder of the release whose README.md and docs/ decide which Python names count.
@@ -31,7 +31,7 @@ LABEL = re.compile(r"(swarmlet|swarm\.cronjob|com\.docker)(\.[a-z][a-z0-9_-]*)+"
 VARIABLE = re.compile(r"SWARMLET_[A-Z_]+")
 PYTHON_BLOCK = re.compile(r"^```python\n(.*?)^```", re.DOTALL | re.MULTILINE)
 
-#: Separates a command or a function from something that its callers cannot leave out.
+#: Separates a command or a function from one of its required parameters.
 REQUIRES = " requires "
 
 
@@ -42,7 +42,7 @@ def modules() -> dict[str, ModuleType]:
 
 
 def commands(command: click.Command, path: str) -> Iterator[str]:
-    """The command, those below it, and their options and arguments."""
+    """List a command and its subcommands, with their options and arguments."""
     yield path
     arguments = [param for param in command.params if isinstance(param, click.Argument)]
     for param in command.params:
@@ -105,7 +105,7 @@ def texts() -> set[str]:
 
 
 def labels(loaded: dict[str, ModuleType], literals: set[str]) -> Iterator[str]:
-    """Those that the source names, and those that the table of features declares."""
+    """The label names in string literals of the source, and the declared service labels."""
     yield from (text for text in literals if LABEL.fullmatch(text) and text not in loaded)
     declared = getattr(loaded.get("swarmlet.model.service_labels"), "LABELS", ())
     yield from (f"{name} of a service" for name in declared)
@@ -119,7 +119,7 @@ def metric_names() -> Iterator[str]:
 
 
 def python_names(pages: Path, loaded: dict[str, ModuleType]) -> Iterator[str]:
-    """What the examples of the pages import, and the methods that they call, with parameters."""
+    """The names that the docs' Python examples import or call, with their parameters."""
     for page in (pages / "README.md", *(pages / "docs").rglob("*.md")):
         nodes = list(ast.walk(ast.parse("\n".join(PYTHON_BLOCK.findall(page.read_text())))))
         attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
@@ -132,7 +132,7 @@ def python_names(pages: Path, loaded: dict[str, ModuleType]) -> Iterator[str]:
 
 
 def _callables(value: Any, path: str, attributes: set[str]) -> Iterator[str]:
-    """A class or a function, and those of the attributes that it or its result has."""
+    """List a class or function with its parameters, and those ``attributes`` that it offers."""
     yield path
     if not callable(value):
         return

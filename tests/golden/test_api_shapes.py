@@ -68,13 +68,13 @@ def recorded(kind: str) -> Iterator[Json]:
                 yield from answer if isinstance(answer, list) else [answer]
 
 
-def one(kind: str, *keys: str) -> Json:
-    """A recorded object that has these keys."""
+def recorded_with(kind: str, *keys: str) -> Json:
+    """The first recorded object of a kind that has all these keys."""
     return next(o for o in recorded(kind) if all(k in o for k in keys))
 
 
 def wire(value: Json) -> Json:
-    """A value as a client reads it."""
+    """A value after a round trip through JSON, as a client reads it."""
     return msgspec.json.decode(msgspec.json.encode(value))
 
 
@@ -92,7 +92,7 @@ def distinct(objects: Iterator[Json]) -> list[Json]:
     return [msgspec.json.decode(o) for o in sorted({msgspec.json.encode(o) for o in objects})]
 
 
-def test_every_recorded_service_spec_goes_out_as_it_came_in():
+def test_every_recorded_service_spec_survives_a_round_trip_unchanged():
     specs = [s[key] for s in recorded("services") for key in ("Spec", "PreviousSpec") if key in s]
     checked = 0
     for spec in distinct(iter(specs)):
@@ -104,7 +104,7 @@ def test_every_recorded_service_spec_goes_out_as_it_came_in():
     assert checked > 10
 
 
-def test_every_recorded_task_spec_goes_out_as_it_came_in():
+def test_every_recorded_task_spec_survives_a_round_trip_unchanged():
     for spec in distinct(task["Spec"] for task in recorded("tasks")):
         decoded = bodies.decode_body(msgspec.json.encode(spec), TaskSpec)
         task = shapes.task_to_json(a_task(spec=decoded), Store())
@@ -130,7 +130,7 @@ def a_task(*, spec: TaskSpec, **fields: Json) -> Task:
     )
 
 
-def test_every_recorded_secret_and_config_goes_out_as_it_came_in():
+def test_every_recorded_secret_and_config_survives_a_round_trip_unchanged():
     checked = 0
     for body in distinct(recorded("secrets")):
         spec = bodies.decode_body(msgspec.json.encode(body["Spec"]), SecretSpec)
@@ -146,13 +146,13 @@ def test_every_recorded_secret_and_config_goes_out_as_it_came_in():
     assert checked > 2
 
 
-#: The kernel's number of a network; ours are not a user's business.
+#: Docker's option with a network's VXLAN ID, which swarmlet does not show.
 VXLAN = "com.docker.network.driver.overlay.vxlanid_list"
 
 
 def a_network() -> Network:
-    """The one that was recorded."""
-    body = one("networks", "IPAM")
+    """The network ``ov`` of the recordings, as swarmlet stores it."""
+    body = recorded_with("networks", "IPAM")
     assert body["Name"] == "ov"
     spec = NetworkSpec(
         name="ov",
@@ -200,7 +200,7 @@ def test_a_task_has_the_recorded_form():
 
 
 def test_a_service_under_update_has_the_recorded_form():
-    real = one("services", "UpdateStatus", "PreviousSpec")
+    real = recorded_with("services", "UpdateStatus", "PreviousSpec")
     spec, previous = (
         bodies.decode_body(msgspec.json.encode(real[key]), ServiceSpec)
         for key in ("Spec", "PreviousSpec")
@@ -222,8 +222,11 @@ def test_a_service_under_update_has_the_recorded_form():
 
 
 def test_a_job_and_its_tasks_have_the_recorded_form():
-    """The first task of each has slot 0, which is not written."""
-    service, task = one("services", "JobStatus"), one("tasks", "JobIteration", "Slot", "NodeID")
+    """In the API a job's first task has slot 0, which the JSON omits."""
+    service, task = (
+        recorded_with("services", "JobStatus"),
+        recorded_with("tasks", "JobIteration", "Slot", "NodeID"),
+    )
     job = Service(
         id="j",
         spec=shapes.strip_client_defaults(
@@ -250,7 +253,7 @@ def test_a_job_and_its_tasks_have_the_recorded_form():
     assert "Slot" not in first
 
 
-def test_every_recorded_state_of_an_update_has_its_form_and_words():
+def test_update_status_has_the_recorded_form_and_message_in_every_state():
     seen = set()
     for real in (s["UpdateStatus"] for s in recorded("services") if "UpdateStatus" in s):
         ended = Instant(2 if "CompletedAt" in real else 0)
@@ -260,8 +263,8 @@ def test_every_recorded_state_of_an_update_has_its_form_and_words():
             completed_at=ended,
             message=real["Message"],
         )
-        one = Service(id="s", spec=ServiceSpec(), update_status=status)
-        shown = shapes.service_to_json(one, Store())
+        service = Service(id="s", spec=ServiceSpec(), update_status=status)
+        shown = shapes.service_to_json(service, Store())
         assert form(shown["UpdateStatus"]) == form(real)
         assert bool(ended) == (not status.state.in_progress)
         seen.add((real["State"], real["Message"]))
@@ -297,7 +300,7 @@ def a_cluster(real: Json) -> Cluster:
 
 
 def test_the_swarm_has_the_recorded_form_and_settings():
-    real = one("swarm", "JoinTokens")
+    real = recorded_with("swarm", "JoinTokens")
     shown = shapes.swarm_to_json(a_cluster(real))
     assert form(shown) == form(real)
     assert shown["Spec"] == real["Spec"]
@@ -305,7 +308,7 @@ def test_the_swarm_has_the_recorded_form_and_settings():
 
 
 def test_a_manager_has_the_recorded_form():
-    real = one("nodes", "ManagerStatus")
+    real = recorded_with("nodes", "ManagerStatus")
     about = real["Description"]
     node = Node(
         id="n",
@@ -323,7 +326,7 @@ def test_a_manager_has_the_recorded_form():
         status=NodeStatus(state=NodeState.READY, addr="10.66.0.2"),
         manager_addr="10.66.0.2:2377",
     )
-    cluster = a_cluster(one("swarm", "JoinTokens"))
+    cluster = a_cluster(recorded_with("swarm", "JoinTokens"))
     health = {"n": ManagerHealth(leader=True, reachable=True)}
     assert form(shapes.node_to_json(node, cluster, health)) == form(real)
     follower = shapes.node_to_json(
@@ -337,7 +340,7 @@ def test_a_manager_has_the_recorded_form():
 
 def test_the_swarm_section_of_info_has_the_recorded_form():
     real = next(i["Swarm"] for i in recorded("info") if i["Swarm"]["ControlAvailable"])
-    cluster = a_cluster(one("swarm", "JoinTokens"))
+    cluster = a_cluster(recorded_with("swarm", "JoinTokens"))
     store = Store()
     store.put_cluster(cluster)
     local = LocalState(

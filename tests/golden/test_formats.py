@@ -1,8 +1,8 @@
-"""What logs of a release mean to this version: the same, to the byte.
+"""This version applies the logs of each release with the same result, to the byte.
 
-Managers of both apply them side by side. ``format-N.msgpack.gz`` was written by the last release
-of format N (:mod:`.format_log`): ``logs`` are batches, each with a digest of what its state machine
-made of it. ``fields`` are those of all that it replicates.
+Managers of both apply them side by side. ``format-N.msgpack.gz`` was written by the last release of
+format N (:mod:`.format_log`). Its ``logs`` are batches, each with the digest of the resulting
+state; its ``fields`` are the field names of all replicated structs.
 """
 
 import gzip
@@ -29,7 +29,7 @@ def recorded(level: int) -> Json:
     return msgspec.msgpack.decode(gzip.decompress(path.read_bytes()))
 
 
-def test_the_log_of_a_release_makes_the_same_bytes(level):
+def test_log_of_a_release_produces_the_same_state_bytes(level):
     for number, log in enumerate(recorded(level)["logs"]):
         store = Store()
         for index, (data, known) in enumerate(log, start=1):
@@ -37,8 +37,8 @@ def test_the_log_of_a_release_makes_the_same_bytes(level):
             assert digest(store, outcomes) == known, (number, index, decode(data))
 
 
-def test_each_new_field_says_with_which_format_it_came(level):
-    """Without that, old managers would skip what new ones store: see formats.SINCE."""
+def test_each_new_field_declares_the_format_that_added_it(level):
+    """Otherwise new managers would store a field that old ones skip: see formats.SINCE."""
     known = replicated_structs()
     known["Rested"] = known["PoolSnapshot"]  # its name in format 5
     tables = {table.name: table.since for table in Store().tables}

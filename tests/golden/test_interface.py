@@ -1,4 +1,4 @@
-"""What a release offers to programs is still offered. Both lists are made from the code itself."""
+"""The public interface of each release still exists. Both sides are listed from their code."""
 
 import json
 import os
@@ -39,7 +39,7 @@ def interface_of(code: Path, pages: Path) -> Interface:
 
 @pytest.fixture(scope="module", params=RELEASES, ids=lambda commit: commit[:7])
 def interfaces(request, tmp_path_factory) -> tuple[Interface, Interface]:
-    """That of a release, and today's."""
+    """The interface of a release, and the current one."""
     released = unpacked(request.param, tmp_path_factory.mktemp("release"))
     return interface_of(released, released), interface_of(TODAY, released)
 
@@ -52,7 +52,7 @@ def test_nothing_that_a_release_offers_is_gone(interfaces, part):
 
 
 @pytest.mark.parametrize("part", ["commands", "Python names"])
-def test_no_command_or_function_of_a_release_requires_more(interfaces, part):
+def test_no_released_command_or_function_has_a_new_required_parameter(interfaces, part):
     released, today = (parts[part] for parts in interfaces)
     required = (name for name in today - released if REQUIRES in name)
     assert sorted(name for name in required if name.partition(REQUIRES)[0] in released) == []

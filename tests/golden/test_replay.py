@@ -1,8 +1,7 @@
-"""The recorded conversations of the stock client with a real Swarm, held again with our API.
+"""Replays recorded requests of the Docker CLI to a real Swarm against swarmlet's API.
 
-What the client said is said again, with identifiers and versions as our answers gave them. Each
-answer must be equal in shape: status, keys, types, and the texts of errors. Where one is not, it is
-listed here with the reason.
+Identifiers and versions are replaced with those from swarmlet's responses. Each response must have
+the recorded status, keys, types and error texts. ``DEVIATIONS`` lists the exceptions with reasons.
 """
 
 import re
@@ -30,7 +29,7 @@ pytestmark = pytest.mark.skipif(not TRACES.is_dir(), reason="needs recordings in
 
 #: Paths that are not compared, and why.
 ELSEWHERE: Final = {
-    "/events": "so is this stream",
+    "/events": "a stream, with tests of its own",
     "/logs": "streams have tests of their own (test_logs, tests/e2e)",
     "/distribution/": "the engine's, passed on",
     "/_ping": "headers, not a body (test_system_routes)",
@@ -57,14 +56,14 @@ DEVIATIONS: Final = {
     ),
 }
 
-#: Services that were made between recordings: the conversation that shows them first.
+#: For a recording, the path of a service that was created before it began.
 MADE_BEFORE: Final = {"25b-service-logs": "/services/lg"}
 
 _ID: Final = re.compile(r"\b[0-9a-z]{25}\b")
 
 
 class Replay:
-    """A client that says what the recorded one said, and compares the answers."""
+    """A client that sends the recorded requests, and compares the responses."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
@@ -75,14 +74,14 @@ class Replay:
         return _ID.sub(lambda match: self._ids.get(match[0], match[0]), text)
 
     async def prepare(self, name: str) -> None:
-        """Make what a conversation takes for granted."""
+        """Create the service that a recording expects to exist."""
         if name in MADE_BEFORE:
             path = "/v1.41" + MADE_BEFORE[name]
             shown = next(c["resp"] for c in conversation(name) if c["p"].partition("?")[0] == path)
             assert (await ask(self._api, "POST", "/services/create", shown["Spec"])).status == 201
 
-    async def say(self, call: Json) -> list[str]:
-        """Make one call; returns how its answer differs."""
+    async def send(self, call: Json) -> list[str]:
+        """Send one recorded request, and return how the response differs from the recorded one."""
         path, _, query = call["p"].partition("?")
         target = self._ours(path)
         pairs = {key: self._ours(value) for key, value in parse_qsl(query)}
@@ -119,28 +118,28 @@ class Replay:
         if len(theirs) != len(ours):
             yield f"{where}: {len(ours)} not {len(theirs)}"
         named = self._named(ours)
-        for name, one in self._named(theirs).items():
+        for name, item in self._named(theirs).items():
             if name in named:
-                yield from self._differences(f"{where}[]", one, named[name])
+                yield from self._differences(f"{where}[]", item, named[name])
 
     def _named(self, items: list[Json]) -> dict[str, Json]:
-        """Items by what tells them from the others, whoever made them; no tasks of the past."""
+        """Items by a key that is the same in both clusters, without tasks that were shut down."""
         return {
-            self._name(one): one
-            for one in reversed(items)
-            if not isinstance(one, dict) or one.get("DesiredState") != "shutdown"
+            self._name(item): item
+            for item in reversed(items)
+            if not isinstance(item, dict) or item.get("DesiredState") != "shutdown"
         }
 
-    def _name(self, one: Json) -> str:
-        if not isinstance(one, dict):
-            return str(type(one))
-        of = one.get("Network", one)
+    def _name(self, item: Json) -> str:
+        if not isinstance(item, dict):
+            return str(type(item))
+        of = item.get("Network", item)
         name = of.get("Name") or (of.get("Spec") or {}).get("Name")
-        return self._ours(str((name, one.get("ServiceID"), one.get("Slot"))))
+        return self._ours(str((name, item.get("ServiceID"), item.get("Slot"))))
 
 
 def without_polls(calls: list[Json]) -> list[Json]:
-    """What is asked again and again, until something else is said, only the first and last time."""
+    """Reduce repeated GET requests between two writes to their first and last occurrence."""
     kept: list[Json] = []
     polls: dict[str, Json] = {}
     for call in calls:
@@ -166,8 +165,8 @@ def conversation(name: str) -> list[Json]:
     ]
 
 
-def passes_on(engine: FakeEngine) -> None:
-    """Have the engine answer for itself as the recorded one did."""
+def script_engine(engine: FakeEngine) -> None:
+    """Script the fake engine with the recorded responses that the API passes through."""
 
     async def answer(body: Json, visit: Visit) -> None:
         nothing = isinstance(body, list) and "filters=" in visit.target
@@ -184,10 +183,10 @@ def passes_on(engine: FakeEngine) -> None:
 
 
 async def replay(folder: Path) -> dict[str, list[str]]:
-    """All conversations in their order: how the answers of each differ."""
-    found: dict[str, list[str]] = {}
+    """Replay all recordings in order, and return the differences of each."""
+    differences_by_name: dict[str, list[str]] = {}
     async with fake_engine(folder / "engine.sock") as engine:
-        passes_on(engine)
+        script_engine(engine)
         client = Replay(
             Api(
                 FakeBackend(active=False, works=True), EngineHttpClient(unix_connector(engine.path))
@@ -195,17 +194,17 @@ async def replay(folder: Path) -> dict[str, list[str]]:
         )
         for name in sorted(path.stem for path in TRACES.glob("*.jsonl")):
             await client.prepare(name)
-            found[name] = [
-                d for call in without_polls(conversation(name)) for d in await client.say(call)
+            differences_by_name[name] = [
+                d for call in without_polls(conversation(name)) for d in await client.send(call)
             ]
-    return found
+    return differences_by_name
 
 
 def test_answers_have_the_shape_of_a_real_swarms(tmp_path):
-    found = trio.run(replay, tmp_path)
+    differences_by_name = trio.run(replay, tmp_path)
     unexplained = {
         f"{name}: {difference}"
-        for name, differences in found.items()
+        for name, differences in differences_by_name.items()
         for difference in differences
         if not any(re.search(known, difference) for known in DEVIATIONS)
     }

@@ -1,4 +1,7 @@
-"""Write down what nodes say to each other: ``python -m tests.golden.words``, at a release."""
+"""Lists the tags, fields and values of all messages between nodes.
+
+Run ``python -m tests.golden.words`` at a release to record them in words.txt.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +15,7 @@ from swarmlet.state.commands import AnyCommand
 
 FILE = Path(__file__).with_name("words.txt")
 
-SAID = (
+MESSAGE_TYPES = (
     messages.AgentMessage,
     messages.ManagerMessage,
     calls.RpcRequest,
@@ -21,33 +24,33 @@ SAID = (
 )
 
 
-def spoken() -> dict[str, bool]:
-    """Each word by its place, such as ``Hello.description.hostname``, and whether it must be said.
+def protocol_words() -> dict[str, bool]:
+    """The path of each word, such as ``Hello.description.hostname``, and whether it is required.
 
-    Of replicated commands only their names: the logs of releases have the rest.
+    Of replicated commands only the names are listed: the recorded logs cover their fields.
     """
-    found = {info.tag: True for info in inspect.type_info(AnyCommand).types}
-    for said in SAID:
-        found |= dict(_words(inspect.type_info(said), "", needed=True))
-    return found
+    words = {info.tag: True for info in inspect.type_info(AnyCommand).types}
+    for message_type in MESSAGE_TYPES:
+        words |= dict(_words(inspect.type_info(message_type), "", required=True))
+    return words
 
 
-def _words(info: Any, at: str, *, needed: bool) -> Iterator[tuple[str, bool]]:
+def _words(info: Any, at: str, *, required: bool) -> Iterator[tuple[str, bool]]:
     if isinstance(info, inspect.StructType):
         at = f"{at}{info.tag or ''}"
-        yield at, needed
+        yield at, required
         for number, field in enumerate(info.fields):
             name = f"{number}:{field.encode_name}" if info.array_like else field.encode_name
-            yield from _words(field.type, f"{at}.{name}", needed=field.required)
+            yield from _words(field.type, f"{at}.{name}", required=field.required)
         return
-    yield at, needed
+    yield at, required
     if isinstance(info, inspect.EnumType):
         yield from ((f"{at}={member.value}", False) for member in info.cls)
     several = (*getattr(info, "types", ()), *getattr(info, "item_types", ()))
     single = (getattr(info, name, None) for name in ("item_type", "key_type", "value_type"))
     for inner in (*several, *filter(None, single)):
-        yield from _words(inner, at, needed=needed)
+        yield from _words(inner, at, required=required)
 
 
 if __name__ == "__main__":
-    FILE.write_text("\n".join(sorted(filter(None, spoken()))) + "\n")
+    FILE.write_text("\n".join(sorted(filter(None, protocol_words()))) + "\n")

@@ -20,12 +20,12 @@ T = TypeVar("T")
 
 
 class Journal:
-    """A state machine that keeps what it was told."""
+    """A state machine that records the commands that it applies."""
 
     def __init__(self) -> None:
         self.items: list[bytes] = []
         self.reads_newer = False
-        #: What a poisonous command raises here.
+        #: The exception that the command ``poison`` raises.
         self.raises: Exception | None = None
 
     def apply(self, index: int, command: bytes) -> bytes:
@@ -51,18 +51,18 @@ async def inline(call: Callable[[], T], /) -> T:
 
 
 class Cluster:
-    """Members by name, and which pairs of them are cut."""
+    """Raft members by name, with faults that isolate them or close their ports."""
 
     def __init__(self, directory: Path, nursery: trio.Nursery, settings: RaftSettings) -> None:
         self.directory, self.nursery, self.settings = directory, nursery, settings
         self.members: dict[str, SyncObjConsensus] = {}
         self.journals: dict[str, Journal] = {}
-        #: Whether members talk TLS on real sockets.
+        #: Whether members use TLS on real sockets.
         self.tls = False
         self.cut: set[str] = set()
         #: Members that nobody can dial.
         self.closed: set[str] = set()
-        #: What the files of members are sealed with that do not have the usual key.
+        #: The encryption keys of members that do not use the default key.
         self.keys: dict[str, bytes] = {}
         self._scopes: dict[str, trio.CancelScope] = {}
         self._streams: list[tuple[str, str, trio.abc.Stream]] = []

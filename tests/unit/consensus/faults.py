@@ -1,4 +1,4 @@
-"""Disks for tests: one in memory, one that fails when told to."""
+"""Disks for tests: one in memory, and one that runs out of space."""
 
 import errno
 from collections.abc import Iterable, Mapping
@@ -9,7 +9,7 @@ KEY = bytes(range(32))
 
 
 class MemoryDisk:
-    """Files that are durable at once."""
+    """A disk in memory, whose writes are durable at once."""
 
     def __init__(self, files: Mapping[str, bytes] | None = None) -> None:
         self.files: dict[str, bytes] = dict(files or {})
@@ -21,7 +21,7 @@ class MemoryDisk:
         return self.files[name]
 
     def sync(self, names: Iterable[str]) -> None:
-        """Nobody copies files here."""
+        """Do nothing: all files are durable already."""
 
     def append(self, name: str, data: bytes) -> None:
         self.files[name] += data
@@ -34,7 +34,7 @@ class MemoryDisk:
 
 
 class FullDisk(MemoryDisk):
-    """Out of space after ``room`` bytes."""
+    """A disk in memory that is full after ``room`` bytes have been written."""
 
     def __init__(self, room: int) -> None:
         super().__init__()

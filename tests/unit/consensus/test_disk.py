@@ -1,4 +1,4 @@
-"""The disk edge: durable, atomic, and finished after the first failure."""
+"""FileDisk: writes are durable and atomic, and stop for good after the first failure."""
 
 import errno
 import os
@@ -21,14 +21,13 @@ def test_appended_data_is_followed_by_zeros_only(tmp_path):
     disk.close()
 
 
-def test_leftovers_of_a_crash_are_removed(tmp_path):
-    """A file that was being written when the power went is no file."""
+def test_temporary_files_left_by_a_crash_are_removed(tmp_path):
     (tmp_path / "snapshot.tmp").write_bytes(b"half")
     assert FileDisk(tmp_path).names() == []
 
 
-def test_what_somebody_copied_is_synced_before_it_is_relied_on(tmp_path):
-    """It may be in the page cache only, and lost with the power."""
+def test_sync_makes_existing_files_and_their_directory_durable(tmp_path):
+    """A copied file may be only in the page cache, and would be lost in a power failure."""
     (tmp_path / "wal").write_bytes(b"written, never synced")
     with mock.patch.object(os, "fsync") as fsync:
         FileDisk(tmp_path).sync(["wal"])
@@ -59,7 +58,6 @@ def test_a_failed_write_or_sync_is_final(tmp_path, call):
 
 
 def test_a_failed_replacement_leaves_the_old_file(tmp_path):
-    """Replacing is all or nothing."""
     disk = FileDisk(tmp_path)
     disk.replace("snapshot", b"old")
     failing = mock.patch.object(os, "fsync", side_effect=OSError(errno.EIO, "I/O error"))

@@ -56,14 +56,13 @@ async def follower(cluster: Cluster) -> tuple[str, SyncObjConsensus]:
     return next((n, m) for n, m in cluster.members.items() if m is not leader)
 
 
-async def test_it_is_a_consensus(three, autojump_clock):
-    """The driver has the port's shape."""
+async def test_three_members_elect_a_leader(three, autojump_clock):
     member: Consensus = await three.leader()
     assert member.leadership.is_leader
 
 
-async def test_a_proposal_is_applied_by_everybody(three, autojump_clock):
-    """The answer is the state machine's, the index that of the entry."""
+async def test_proposal_is_applied_by_all_members(three, autojump_clock):
+    """The result has the state machine's answer and the entry's index."""
     leader = await three.leader()
     applied = await leader.propose(b"one")
     assert applied.value == b"1"
@@ -83,16 +82,15 @@ async def test_many_proposals_share_syncs(three, autojump_clock):
     assert len(three.journals["a"].items) == 500 or leader is not three.members["a"]
 
 
-async def test_a_follower_names_the_leader(three, autojump_clock):
-    """And the proposal will never be applied."""
+async def test_follower_refuses_a_proposal_and_names_the_leader(three, autojump_clock):
     _, member = await follower(three)
     with pytest.raises(NotLeader) as caught:
         await member.propose(b"no")
     assert three.members[caught.value.leader or ""].leadership.is_leader
 
 
-async def test_the_same_identity_is_applied_once(three, autojump_clock):
-    """Repeated on the same or another leader, it gets its first answer."""
+async def test_retried_proposal_is_applied_once(three, autojump_clock):
+    """A retry gets the first answer, from the same leader or from another."""
     ident = ProposalId("client", 1, 1)
     leader = await three.leader()
     first = await leader.propose(b"once", ident=ident)
@@ -105,7 +103,7 @@ async def test_the_same_identity_is_applied_once(three, autojump_clock):
 
 
 @pytest.mark.parametrize(
-    ("raised", "told"),
+    ("raised", "message"),
     [
         (ValueError("no"), "entry .* cannot be applied .ValueError: no."),
         (MemoryError(), "too little memory to apply entry"),
@@ -113,8 +111,10 @@ async def test_the_same_identity_is_applied_once(three, autojump_clock):
         (RecursionError(), "RecursionError"),
     ],
 )
-async def test_a_member_stops_whose_state_machine_raises(tmp_path, autojump_clock, raised, told):
-    """It would have another state than the others. A restart begins from a whole one."""
+async def test_member_stops_when_its_state_machine_raises(
+    tmp_path, autojump_clock, raised, message
+):
+    """Its state would differ from that of the others. A restart begins from a snapshot."""
     async with running(tmp_path, "a", "b", "c") as cluster:
         leader = await cluster.leader()
         name, _ = await follower(cluster)
@@ -123,7 +123,7 @@ async def test_a_member_stops_whose_state_machine_raises(tmp_path, autojump_cloc
         cluster.journals[name].raises = raised
         await leader.propose(b"first")
         await leader.propose(b"poison")
-        with pytest.raises(Damaged, match=told) as caught:
+        with pytest.raises(Damaged, match=message) as caught:
             await member.run()
         assert caught.value.advice
         assert cluster.journals[name].items == [b"first"]
@@ -136,24 +136,24 @@ async def test_a_member_stops_whose_state_machine_raises(tmp_path, autojump_cloc
 
 
 async def test_a_command_that_cannot_be_read_stops_the_member(tmp_path, autojump_clock):
-    """Skipped, it would leave a replica that differs from those of newer members for good."""
-    told: list[SwarmletError] = []
+    """Skipping the command would make the replica differ from those of newer members."""
+    errors: list[SwarmletError] = []
     with pytest.RaisesGroup(Damaged):
         async with running(tmp_path, "a") as cluster:
             leader = await cluster.leader()
             try:
                 await leader.propose(b"newer")
             except SwarmletError as exc:
-                told.append(exc)
-    assert [type(exc) for exc in told] == [Damaged]
+                errors.append(exc)
+    assert [type(exc) for exc in errors] == [Damaged]
     assert not leader.leadership.is_leader
     with pytest.RaisesGroup(Damaged):  # nor does a restart skip it
         async with running(tmp_path, "a"):
             await trio.sleep(60)
 
 
-async def test_only_the_member_that_cannot_read_stops(three, autojump_clock):
-    """As in a rolling upgrade: those of the new version go on."""
+async def test_only_the_member_that_cannot_read_a_command_stops(three, autojump_clock):
+    """As in a rolling upgrade, the members of the new version continue."""
     leader = await three.leader()
     name, _ = await follower(three)
     await three.stop(name)
@@ -169,7 +169,7 @@ async def test_only_the_member_that_cannot_read_stops(three, autojump_clock):
 
 
 async def test_a_member_on_an_older_copy_of_its_files_stops(three, autojump_clock):
-    """It says why and what to do, its leader knows, and the others go on."""
+    """It reports the reason with advice, the leader lists it, and the others continue."""
     leader = await three.leader()
     name, _ = await follower(three)
     await leader.propose(b"old")
@@ -191,7 +191,6 @@ async def test_a_member_on_an_older_copy_of_its_files_stops(three, autojump_cloc
 
 
 async def test_an_entry_of_a_later_format_stops_the_member(tmp_path, autojump_clock):
-    """The same for what is around the commands."""
     with pytest.RaisesGroup(TooNew):
         async with running(tmp_path, "a") as cluster:
             leader = await cluster.leader()
@@ -203,15 +202,14 @@ async def test_an_entry_of_a_later_format_stops_the_member(tmp_path, autojump_cl
                 await leader.propose(b"x")
 
 
-async def test_a_large_command_is_refused(three, autojump_clock):
-    """Before it reaches the log."""
+async def test_oversized_command_is_refused_before_it_reaches_the_log(three, autojump_clock):
     leader = await three.leader()
     with pytest.raises(InvalidInput):
         await leader.propose(bytes((1 << 20) + 1))
 
 
 async def test_a_lost_leader_is_replaced(three, autojump_clock):
-    """Another one commits; the old one's callers learn that they do not know."""
+    """The new leader commits, and callers of the old one get OutcomeUnknown."""
     old = await three.leader()
     await old.propose(b"before")
     name = next(n for n, m in three.members.items() if m is old)
@@ -226,7 +224,7 @@ async def test_a_lost_leader_is_replaced(three, autojump_clock):
 
 
 async def test_a_member_that_nobody_can_dial_does_not_lead(three, autojump_clock):
-    """It hands over when that begins, takes part all the same, and is not handed the lead."""
+    """It hands over the leadership, still replicates, and cannot be made the leader."""
     name = (await three.leader()).leadership.leader
     assert name is not None
     await three.close_port(name)
@@ -251,8 +249,8 @@ async def test_a_read_waits_for_what_was_committed(three, autojump_clock):
     assert three.journals[name].items == [b"seen"]
 
 
-async def test_a_follower_that_asks_is_not_asked_in_turn(three, autojump_clock):
-    """Its question says that it has elected nobody else; one of another term says nothing."""
+async def test_follower_that_requests_a_read_index_counts_towards_the_quorum(three, autojump_clock):
+    """Its request proves that it has elected no other leader, but only if the terms match."""
     leader = await three.leader()
     name, _ = await follower(three)
     index = (await leader.propose(b"seen")).index
@@ -277,7 +275,7 @@ async def test_an_idle_leader_has_a_round_for_each_heartbeat_not_for_each_answer
 
 
 async def test_a_learner_becomes_a_voter(three, autojump_clock):
-    """It catches up first, over the stream the leader dialled."""
+    """The learner catches up first, on the stream that the leader dialled."""
     leader = await three.leader()
     for number in range(30):
         await leader.propose(b"%d" % number)
@@ -288,8 +286,7 @@ async def test_a_learner_becomes_a_voter(three, autojump_clock):
     assert len(three.journals["d"].items) == 30
 
 
-async def test_a_joiner_gets_a_snapshot_of_what_is_gone(tmp_path, autojump_clock):
-    """A log that was compacted is replaced by the state it led to."""
+async def test_new_member_gets_a_snapshot_when_the_log_is_compacted(tmp_path, autojump_clock):
     settings = RaftSettings(snapshot_entries=20, retain_entries=1)
     async with running(tmp_path, "a", settings=settings) as cluster:
         leader = await cluster.leader()
@@ -303,8 +300,7 @@ async def test_a_joiner_gets_a_snapshot_of_what_is_gone(tmp_path, autojump_clock
         assert joiner.statistics().snapshot_index > 1
 
 
-async def test_a_removed_member_is_told(three, autojump_clock):
-    """It stops instead of campaigning for ever."""
+async def test_removed_member_is_notified_and_stops_campaigning(three, autojump_clock):
     leader = await three.leader()
     name, member = await follower(three)
     await leader.remove_member(name)
@@ -315,8 +311,8 @@ async def test_a_removed_member_is_told(three, autojump_clock):
     assert leader.leadership.term == term
 
 
-async def test_a_member_that_was_let_in_again_takes_over(three, autojump_clock):
-    """The log that it learns tells of its removal too: that was another life, with another disk."""
+async def test_member_that_was_removed_and_added_again_can_lead(three, autojump_clock):
+    """Its new log contains its earlier removal, which must not apply to it any more."""
     leader = await three.leader()
     await three.start("d", None)
     await leader.add_member("d")
@@ -330,7 +326,7 @@ async def test_a_member_that_was_let_in_again_takes_over(three, autojump_clock):
 
 
 async def test_a_leader_that_removes_itself_hands_over(three, autojump_clock):
-    """The caller is sent to the successor, who does it."""
+    """The caller is redirected to the successor, which removes the member."""
     leader = await three.leader()
     name = next(n for n, m in three.members.items() if m is leader)
     with pytest.raises(NotLeader) as caught:
@@ -342,7 +338,7 @@ async def test_a_leader_that_removes_itself_hands_over(three, autojump_clock):
         await eventually(lambda: leader._core.removed)
 
 
-async def test_the_last_member_stays(tmp_path, autojump_clock):
+async def test_last_member_cannot_be_removed(tmp_path, autojump_clock):
     """A cluster without members could never change again."""
     async with running(tmp_path, "a") as cluster:
         leader = await cluster.leader()
@@ -351,7 +347,7 @@ async def test_the_last_member_stays(tmp_path, autojump_clock):
 
 
 async def test_a_lone_member_leads_at_once(tmp_path, autojump_clock):
-    """There is nobody to wait for, neither at first nor after a restart."""
+    """It waits for no election timeout, neither at its first start nor after a restart."""
     async with running(tmp_path, "a") as cluster:
         await (await cluster.leader()).propose(b"kept")
         assert trio.current_time() < 0.05
@@ -363,8 +359,7 @@ async def test_a_lone_member_leads_at_once(tmp_path, autojump_clock):
         assert cluster.journals["a"].items == [b"kept"]
 
 
-async def test_a_restarted_cluster_has_everything(three, autojump_clock):
-    """All members lose power at once."""
+async def test_cluster_keeps_all_entries_when_all_members_restart(three, autojump_clock):
     leader = await three.leader()
     for number in range(10):
         await leader.propose(b"%d" % number)
@@ -378,8 +373,10 @@ async def test_a_restarted_cluster_has_everything(three, autojump_clock):
     assert len(three.journals[name].items) == 11
 
 
-async def test_a_member_that_starts_alone_knows_what_was_committed(three, autojump_clock):
-    """It answers reads before it has a leader: with the last write, too, if it was stopped."""
+async def test_member_restarted_without_a_quorum_applies_all_committed_entries(
+    three, autojump_clock
+):
+    """It answers reads without a leader, and after a clean stop they include the last write."""
     leader = await three.leader()
     for number in range(10):
         await leader.propose(b"%d" % number)
@@ -396,8 +393,7 @@ async def test_a_member_that_starts_alone_knows_what_was_committed(three, autoju
     assert [b"%d" % number for number in range(10)] == three.journals["a"].items[:10]
 
 
-async def test_hostile_bytes_close_the_stream_only(three, autojump_clock):
-    """A peer that talks nonsense is hung up on; the member goes on."""
+async def test_invalid_bytes_close_the_stream_but_do_not_stop_the_member(three, autojump_clock):
     leader = await three.leader()
     near, far = trio.testing.memory_stream_pair()
     three.nursery.start_soon(leader.serve_peer, "b", far)
@@ -409,7 +405,6 @@ async def test_hostile_bytes_close_the_stream_only(three, autojump_clock):
 
 
 async def test_a_newer_stream_of_a_peer_replaces_the_older(three, autojump_clock):
-    """Bytes of a connection that its peer has given up are not waited for."""
     leader = await three.leader()
     older, far = trio.testing.memory_stream_pair()
     three.nursery.start_soon(leader.serve_peer, "stranger", far)
@@ -417,14 +412,16 @@ async def test_a_newer_stream_of_a_peer_replaces_the_older(three, autojump_clock
     newer, far = trio.testing.memory_stream_pair()
     three.nursery.start_soon(leader.serve_peer, "stranger", far)
     with trio.fail_after(SILENCE):
-        while await older.receive_some():  # it is asked whether it lives
+        while await older.receive_some():  # the older stream gets a ping first
             pass
     await newer.send_all(encode_frame(Ping()))
     (answer,) = FrameReader().feed(bytes(await newer.receive_some()))
     assert answer == Pong()
 
 
-async def test_a_copy_of_a_living_member_gets_no_stream(three, autojump_clock):
+async def test_second_stream_is_refused_while_the_first_of_that_member_answers(
+    three, autojump_clock
+):
     """Two voters with one name could elect two leaders."""
     leader = await three.leader()
     member, far = trio.testing.memory_stream_pair()
@@ -440,8 +437,8 @@ async def test_a_copy_of_a_living_member_gets_no_stream(three, autojump_clock):
     assert list(FrameReader().feed(bytes(await member.receive_some()))) == [Pong()]
 
 
-async def test_a_silent_stream_is_given_up(three, autojump_clock):
-    """TCP alone would keep it for many minutes."""
+async def test_silent_stream_is_closed(three, autojump_clock):
+    """TCP alone would keep a silent connection open for many minutes."""
     leader = await three.leader()
     near, far = trio.testing.memory_stream_pair()
     three.nursery.start_soon(leader.serve_peer, "stranger", far)
@@ -450,14 +447,14 @@ async def test_a_silent_stream_is_given_up(three, autojump_clock):
 
 
 async def test_a_failed_disk_stops_the_member(tmp_path, autojump_clock):
-    """Nothing is acknowledged, and the caller learns why."""
-    told: list[SwarmletError] = []
+    """Nothing is acknowledged, and the caller gets DiskFailed."""
+    errors: list[SwarmletError] = []
 
     async def propose(member: SyncObjConsensus) -> None:
         try:
             await member.propose(b"x")
         except SwarmletError as exc:
-            told.append(exc)
+            errors.append(exc)
 
     with pytest.RaisesGroup(DiskFailed):
         async with running(tmp_path, "a") as cluster:
@@ -465,12 +462,12 @@ async def test_a_failed_disk_stops_the_member(tmp_path, autojump_clock):
             full = OSError(errno.ENOSPC, "No space left on device")
             with mock.patch.object(os, "fdatasync", side_effect=full):
                 await propose(leader)
-    assert [type(exc) for exc in told] == [DiskFailed]
+    assert [type(exc) for exc in errors] == [DiskFailed]
     assert not leader.leadership.is_leader
 
 
 async def test_a_slow_sync_does_not_cost_the_leadership(three, autojump_clock):
-    """The leader goes on beating beside it, in the first such sync and in those after a pause."""
+    """The leader sends heartbeats during each slow sync, also after an idle period."""
     leader = await three.leader()
     before = leader.leadership
 
@@ -485,15 +482,13 @@ async def test_a_slow_sync_does_not_cost_the_leadership(three, autojump_clock):
     assert leader.leadership == before
 
 
-async def test_a_disk_that_hangs_costs_the_leadership_in_the_leaders_own_eyes_too(
-    three, autojump_clock
-):
-    """Else agents stay with it, and the next leader takes all of them for dead."""
+async def test_leader_with_a_hanging_disk_reports_that_it_no_longer_leads(three, autojump_clock):
+    """Otherwise agents would stay with it, and the next leader would declare their nodes down."""
     leader = await three.leader()
-    back = trio.Event()
+    disk_answers = trio.Event()
 
     async def hanging(call: Callable[[], object]) -> object:
-        await back.wait()
+        await disk_answers.wait()
         return call()
 
     async def propose() -> None:
@@ -508,7 +503,7 @@ async def test_a_disk_that_hangs_costs_the_leadership_in_the_leaders_own_eyes_to
                     break
         successor = await three.leader()
         assert successor is not leader
-        back.set()
+        disk_answers.set()
         async with aclosing(leader.watch_leadership()) as views:
             async for view in views:
                 if view.leader == successor.leadership.leader:
@@ -516,8 +511,8 @@ async def test_a_disk_that_hangs_costs_the_leadership_in_the_leaders_own_eyes_to
     assert [entry["event"] for entry in logs] == ["disk-hangs"]
 
 
-async def test_a_lone_member_goes_on_leading_with_a_disk_that_hangs(tmp_path, autojump_clock):
-    """There is nobody else: to lose its agents would help no one."""
+async def test_only_member_keeps_leading_with_a_hanging_disk(tmp_path, autojump_clock):
+    """No other member could take over, so dropping its agents would not help."""
     async with running(tmp_path, "a") as cluster:
         leader = await cluster.leader()
         before = leader.leadership
@@ -532,7 +527,9 @@ async def test_a_lone_member_goes_on_leading_with_a_disk_that_hangs(tmp_path, au
         assert leader.leadership == before
 
 
-async def test_a_standstill_during_a_sync_is_not_blamed_on_the_disk(tmp_path, autojump_clock):
+async def test_pause_of_the_process_during_a_sync_is_not_reported_as_a_hanging_disk(
+    tmp_path, autojump_clock
+):
     async def frozen(call):
         await trio.sleep(0.01)
         autojump_clock.jump(10)
@@ -547,7 +544,7 @@ async def test_a_standstill_during_a_sync_is_not_blamed_on_the_disk(tmp_path, au
 
 
 async def test_leadership_can_be_watched(three, autojump_clock):
-    """The present one first, then each change."""
+    """A watcher gets the current leadership first, then each change."""
     leader = await three.leader()
     name, member = await follower(three)
     views = member.watch_leadership()
@@ -559,15 +556,14 @@ async def test_leadership_can_be_watched(three, autojump_clock):
     await views.aclose()
 
 
-def test_settings_are_checked():
-    """Each problem is named."""
+def test_every_invalid_raft_setting_is_reported():
     assert LAN.problems() == []
     bad = RaftSettings(election_min=2.0, heartbeat=1.0, leader_timeout=9.0, max_batch=0)
     assert len(bad.problems()) == 4
 
 
-async def test_all_files_get_another_key_while_the_member_goes_on(three, autojump_clock):
-    """None opens with the former one afterwards, and a restart finds everything."""
+async def test_rekey_reencrypts_all_files_while_the_member_runs(three, autojump_clock):
+    """Afterwards the former key opens no file, and a restart finds all entries."""
     name, member = await follower(three)
     leader = await three.leader()
     async with trio.open_nursery() as nursery:
@@ -576,7 +572,7 @@ async def test_all_files_get_another_key_while_the_member_goes_on(three, autojum
         nursery.start_soon(member.rekey, bytes(32))
     last = await leader.propose(b"last")
     await member.wait_applied(last.index)
-    await member.rekey(bytes(32))  # which it has
+    await member.rekey(bytes(32))  # the key that it has already
     await three.stop(name)
     with pytest.raises(Damaged):
         three.make(name, None)
@@ -586,11 +582,9 @@ async def test_all_files_get_another_key_while_the_member_goes_on(three, autojum
     assert three.journals[name].items == [b"x"] * 20 + [b"last"]
 
 
-async def test_no_snapshot_is_written_while_files_get_another_key(
-    tmp_path, autojump_clock, monkeypatch
-):
-    """One of the two would find files gone that the other removes."""
-    under_way: list[object] = []
+async def test_snapshot_and_rekey_never_run_at_the_same_time(tmp_path, autojump_clock, monkeypatch):
+    """Each would miss files that the other removes."""
+    running_jobs: list[object] = []
     seen: set[object] = set()
 
     async def slow(call: Any) -> Any:
@@ -599,11 +593,11 @@ async def test_no_snapshot_is_written_while_files_get_another_key(
             *(job.func for job in (call.args[0] if call.func is not take_snapshot else ())),
         ]
         what = next((func for func in jobs if func in {take_snapshot, reseal}), None)
-        under_way.append(what)
+        running_jobs.append(what)
         await trio.sleep(0.01)
-        assert not {take_snapshot, reseal} <= set(under_way)
+        assert not {take_snapshot, reseal} <= set(running_jobs)
         seen.add(what)
-        under_way.remove(what)
+        running_jobs.remove(what)
         return call()
 
     monkeypatch.setattr(cluster_module, "inline", slow)

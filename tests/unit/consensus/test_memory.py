@@ -1,4 +1,4 @@
-"""The consensus that tests of other parts stand on."""
+"""MemoryConsensus, the fake that other tests use, behaves like the real consensus."""
 
 import pytest
 import trio
@@ -9,8 +9,7 @@ from tests.fakes.consensus import MemoryConsensus
 from tests.unit.consensus.cluster import Journal
 
 
-async def test_it_applies_at_once():
-    """A proposal is applied when propose returns, and counts."""
+async def test_fake_consensus_applies_a_proposal_before_it_returns():
     journal = Journal()
     member: Consensus = MemoryConsensus("a", journal)
     assert (await member.propose(b"x")).value == b"1"
@@ -18,8 +17,7 @@ async def test_it_applies_at_once():
     assert await member.read_index() == member.applied == 1
 
 
-async def test_leadership_is_in_the_tests_hand():
-    """Lost, nothing is accepted; gained, the term is a new one."""
+async def test_fake_consensus_refuses_proposals_until_it_leads_again_in_a_new_term():
     member = MemoryConsensus("a", Journal())
     member.lose_leadership("b")
     with pytest.raises(NotLeader) as caught:
@@ -30,8 +28,8 @@ async def test_leadership_is_in_the_tests_hand():
     await member.propose(b"x")
 
 
-async def test_what_a_leader_is_asked_ends_with_its_lead():
-    """At once, if it leads no more by then."""
+async def test_while_led_by_is_cancelled_when_that_leader_is_lost():
+    """If the leader is lost already, the block is cancelled at once."""
     member = MemoryConsensus("a", Journal())
     with member.while_led_by("a"):
         member.lose_leadership("b")
@@ -40,8 +38,7 @@ async def test_what_a_leader_is_asked_ends_with_its_lead():
         await trio.Event().wait()
 
 
-async def test_a_lost_answer_is_found_by_repeating():
-    """As in the real one: same identity, same answer, applied once."""
+async def test_retry_after_a_lost_answer_gets_that_answer_and_is_applied_once():
     journal = Journal()
     member = MemoryConsensus("a", journal)
     member.lose_answers()
@@ -52,8 +49,7 @@ async def test_a_lost_answer_is_found_by_repeating():
     assert journal.items == [b"x"]
 
 
-async def test_watchers_see_changes():
-    """The present leadership first."""
+async def test_watcher_gets_the_current_leadership_and_then_each_change():
     member = MemoryConsensus("a", Journal())
     seen: list[bool] = []
 
@@ -70,8 +66,7 @@ async def test_watchers_see_changes():
     assert seen == [True, False]
 
 
-async def test_a_state_machine_that_raises_stops_the_member():
-    """As in the real one."""
+async def test_fake_member_stops_when_its_state_machine_raises():
     journal = Journal()
     journal.raises = ValueError("no")
     member = MemoryConsensus("a", journal)
@@ -81,8 +76,7 @@ async def test_a_state_machine_that_raises_stops_the_member():
     assert journal.items == []
 
 
-async def test_a_command_that_cannot_be_read_stops_the_member():
-    """As in the real one: it takes part in nothing any more, and says why."""
+async def test_fake_member_stops_at_an_unreadable_command():
     member = MemoryConsensus("a", Journal())
     for command in (b"newer", b"next"):
         with pytest.raises(Damaged):

@@ -39,7 +39,9 @@ async def test_an_idle_leader_keeps_its_streams_and_its_lease(cluster, autojump_
     assert not streams(cluster.members[follower(cluster)])
 
 
-async def test_pings_share_the_writes_of_messages_or_go_alone(cluster, autojump_clock):
+async def test_pings_are_sent_with_messages_if_possible_and_otherwise_alone(
+    cluster, autojump_clock
+):
     leader = (await cluster.leader()).leadership.leader
     puts = {}
     for name, member in cluster.members.items():
@@ -59,7 +61,9 @@ async def test_pings_share_the_writes_of_messages_or_go_alone(cluster, autojump_
     [lambda m: m.propose(b"x"), lambda m: m.read_index(), lambda m: m.transfer_leadership()],
     ids=["write", "read", "transfer"],
 )
-async def test_work_does_not_wait_for_a_heartbeat(cluster, autojump_clock, call):
+async def test_polling_leader_does_not_delay_work_until_the_next_heartbeat(
+    cluster, autojump_clock, call
+):
     leader = await cluster.leader()
     started = trio.current_time()
     await call(leader)
@@ -83,7 +87,7 @@ async def test_a_broken_stream_is_replaced(cluster, autojump_clock, fault):
     assert leader.leadership.term == term
 
 
-async def test_a_leader_that_hears_nobody_steps_down(cluster, autojump_clock):
+async def test_polling_leader_steps_down_when_no_follower_answers(cluster, autojump_clock):
     leader = await cluster.leader()
     for member in set(cluster.members.values()) - {leader}:
         member._transport.send = mock.Mock()
@@ -93,7 +97,7 @@ async def test_a_leader_that_hears_nobody_steps_down(cluster, autojump_clock):
 
 
 async def long_round(clock, seconds, followers):
-    """Keep the loop from its sockets and timers. Followers go on, as if in their own processes."""
+    """Keep the event loop busy, while followers run on as if they were separate processes."""
 
     async def step():
         clock.jump(0.05)
@@ -121,7 +125,7 @@ async def test_a_leader_with_a_busy_loop_keeps_the_lead(cluster, autojump_clock,
         assert leader.leadership == before
 
 
-async def test_a_loop_that_stays_busy_ends_the_heartbeats(cluster, autojump_clock):
+async def test_heartbeats_stop_when_the_event_loop_stays_busy_too_long(cluster, autojump_clock):
     leader = await cluster.leader()
     leader._transport.send = mock.Mock()
     started = trio.current_time()
@@ -131,7 +135,7 @@ async def test_a_loop_that_stays_busy_ends_the_heartbeats(cluster, autojump_cloc
     assert SLOW_DISK_SECONDS - 1 < last - started <= SLOW_DISK_SECONDS
 
 
-async def test_a_heartbeat_overtakes_entries_that_wait(cluster, autojump_clock):
+async def test_heartbeat_overtakes_queued_entries_on_the_other_stream(cluster, autojump_clock):
     leader, name = await cluster.leader(), follower(cluster)
     beat = RaftHeartbeat(leader.leadership.term, trio.current_time())
     leader._transport._outbound[name].put(bytes(16 << 20))

@@ -39,8 +39,8 @@ def test_certificate_names_its_holder(root, role):
     assert ca.subject_of_pem(cert) == ca.CertificateSubject("n1", role, "c1")
 
 
-def test_certificate_lasts_as_long_as_asked(root):
-    """Validity ends one life after now, and begins before now (clocks differ)."""
+def test_certificate_has_the_requested_lifetime(root):
+    """Its validity also starts before now, because clocks differ."""
     _, cert = _issue(root)
     start, end = ca.validity(cert)
     assert start < NOW
@@ -75,7 +75,6 @@ def test_token_has_swarms_form(root):
 
 
 def test_rotated_token_is_refused_with_its_own_error(root):
-    """A token of this cluster with an old secret says so."""
     old, new = _tokens(root), _tokens(root)
     new = JoinTokens(
         worker=tokens.new_token(ca.digest(root.cert), random.Random(9)), manager=new.manager
@@ -85,7 +84,6 @@ def test_rotated_token_is_refused_with_its_own_error(root):
 
 
 def test_token_of_another_cluster_is_refused_with_its_own_error(root):
-    """A token that pins another CA says so."""
     foreign = _tokens(ca.create_root(NOW))
     with pytest.raises(tokens.TokenForeign, match="another cluster"):
         tokens.role_of(foreign.worker, _tokens(root))
@@ -95,13 +93,13 @@ def test_token_of_another_cluster_is_refused_with_its_own_error(root):
     "text", ["", "hello", "SWMTKN-1-abc-def", "SWMTKN-2-" + "0" * 50 + "-" + "0" * 25]
 )
 def test_malformed_token_is_refused_with_its_own_error(text):
-    """What is not a token at all says what a token looks like."""
+    """The error shows the form of a token."""
     with pytest.raises(tokens.TokenMalformed, match="SWMTKN-1-"):
         tokens.parse(text)
 
 
 def test_identity_survives_a_round_trip_through_its_files(root, tmp_path):
-    """What was saved is loaded again, and nobody else can read it."""
+    """The key file is readable only by its owner."""
     key, cert = _issue(root)
     identity = Identity("n1", Role.WORKER, "c1", key.decode(), cert, root.cert)
     files = IdentityFiles(tmp_path / "identity")
@@ -133,7 +131,7 @@ def test_damaged_identity_says_which_file_and_what_to_do(root, tmp_path, name, t
 
 
 def test_key_of_another_certificate_is_damage(root, tmp_path):
-    """TLS would refuse the pair later, with words that name no file."""
+    """Otherwise TLS would refuse the pair later, with an error that names no file."""
     _, cert = _issue(root)
     files = IdentityFiles(tmp_path)
     files.save(Identity("n1", Role.WORKER, "c1", ca.new_key().decode(), cert, root.cert))

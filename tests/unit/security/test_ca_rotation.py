@@ -1,4 +1,4 @@
-"""A CA that follows another: what TLS makes of it, and which CAs an operator may bring."""
+"""CA rotation: TLS between nodes at different steps, and validation of an operator's CA."""
 
 import datetime as dt
 import ssl
@@ -37,16 +37,16 @@ def _files(folder: Path, *, trusted: RootCa, issuer: RootCa) -> IdentityFiles:
     return files
 
 
-def _shake_hands(one: IdentityFiles, other: IdentityFiles) -> None:
+def _shake_hands(client: IdentityFiles, server: IdentityFiles) -> None:
     ca_rotation.handshake_in_memory(
-        client_context(one, AlpnProtocol.RAFT), server_context(other), "m1"
+        client_context(client, AlpnProtocol.RAFT), server_context(server), "m1"
     )
 
 
 @pytest.mark.parametrize("client", [(OLD, OLD), (OLD, NEXT), (NEXT, NEXT)])
 @pytest.mark.parametrize("server", [(OLD, OLD), (OLD, NEXT), (NEXT, NEXT)])
-def test_tls_holds_between_nodes_one_step_apart(client, server, tmp_path):
-    """(trusted, issuer) of a node go from the first pair to the last; two steps apart is too far.
+def test_nodes_at_most_one_rotation_step_apart_can_connect(client, server, tmp_path):
+    """Each node goes through three (trusted root, issuer) pairs; the first and last conflict.
 
     That is why a rotation waits for every node before its last step.
     """
@@ -61,7 +61,7 @@ def test_tls_holds_between_nodes_one_step_apart(client, server, tmp_path):
         _shake_hands(*ends)
 
 
-def _brought(
+def _external_ca(
     *,
     key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | ed25519.Ed25519PrivateKey | None = None,
     signer: ec.EllipticCurvePrivateKey | None = None,
@@ -71,7 +71,7 @@ def _brought(
     identified: bool = True,
     more: x509.ExtensionType | None = None,
 ) -> CaConfig:
-    """A CA certificate as ``openssl req -x509`` makes it, but for what is asked."""
+    """A CA certificate like one of ``openssl req -x509``, with the given deviations."""
     key = key or ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "ours")])
     start = dt.datetime.fromtimestamp(NOW / SECOND, dt.UTC) - dt.timedelta(days=10)
@@ -100,14 +100,13 @@ def _brought(
     return CaConfig(signing_ca_cert=ca.as_pem(cert), signing_ca_key=private.decode())
 
 
-def _given(config: CaConfig, present: RootCa | None = None) -> RootCa:
-    return ca_rotation.load_external_root(ClusterSpec(ca_config=config), NOW, present)
+def _load(config: CaConfig, current: RootCa | None = None) -> RootCa:
+    return ca_rotation.load_external_root(ClusterSpec(ca_config=config), NOW, current)
 
 
-def test_an_rsa_root_may_be_brought_and_replaced_again(tmp_path):
-    """Companies have them."""
-    config = _brought(key=rsa.generate_private_key(65537, 2048))
-    ours = _given(config)
+def test_external_rsa_root_is_accepted_and_can_be_rotated(tmp_path):
+    config = _external_ca(key=rsa.generate_private_key(65537, 2048))
+    ours = _load(config)
     successor = replace(_NEXT, cross=ca.cross_certify(ours, _NEXT, NOW))
     _shake_hands(
         _files(tmp_path / "client", trusted=ours, issuer=ours),
@@ -119,19 +118,21 @@ def test_an_rsa_root_may_be_brought_and_replaced_again(tmp_path):
     ("config", "reason"),
     [
         (lambda: CaConfig(signing_ca_cert="x", signing_ca_key="y"), "cannot be read"),
-        (lambda: _brought(key=ed25519.Ed25519PrivateKey.generate()), "neither an ECDSA nor"),
-        (lambda: replace(_brought(), signing_ca_key=ca.new_key().decode()), "not that of"),
-        (lambda: _brought(signer=ec.generate_private_key(ec.SECP256R1())), "not signed by itself"),
-        (lambda: _brought(days=5), "not valid now"),
-        (lambda: _brought(is_ca=False), "cannot sign another CA"),
-        (lambda: _brought(path_length=0), "cannot sign another CA"),
-        (lambda: _brought(identified=False), "lacks an extension"),
+        (lambda: _external_ca(key=ed25519.Ed25519PrivateKey.generate()), "neither an ECDSA nor"),
+        (lambda: replace(_external_ca(), signing_ca_key=ca.new_key().decode()), "not that of"),
+        (
+            lambda: _external_ca(signer=ec.generate_private_key(ec.SECP256R1())),
+            "not signed by itself",
+        ),
+        (lambda: _external_ca(days=5), "not valid now"),
+        (lambda: _external_ca(is_ca=False), "cannot sign another CA"),
+        (lambda: _external_ca(path_length=0), "cannot sign another CA"),
+        (lambda: _external_ca(identified=False), "lacks an extension"),
     ],
 )
-def test_a_ca_that_cannot_be_a_clusters_root_is_refused(config, reason):
-    """With the reason, and before anything changes."""
+def test_unsuitable_root_certificate_is_refused_with_the_reason(config, reason):
     with pytest.raises(InvalidInput, match=reason):
-        _given(config())
+        _load(config())
 
 
 _FOR_CLIENTS = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH])
@@ -149,38 +150,37 @@ _SIGNS_NOTHING = x509.KeyUsage(
 )
 
 
-@pytest.mark.parametrize("present", [None, OLD])
+@pytest.mark.parametrize("current", [None, OLD])
 @pytest.mark.parametrize(
     ("config", "reason"),
     [
-        (lambda: _brought(more=_FOR_ANOTHER), "permitted subtree violation"),
-        (lambda: _brought(more=_FOR_CLIENTS), "purpose"),
-        (lambda: _brought(more=_SIGNS_NOTHING), "each other"),
-        (lambda: _brought(key=rsa.generate_private_key(65537, 1024)), "key too small"),
+        (lambda: _external_ca(more=_FOR_ANOTHER), "permitted subtree violation"),
+        (lambda: _external_ca(more=_FOR_CLIENTS), "purpose"),
+        (lambda: _external_ca(more=_SIGNS_NOTHING), "each other"),
+        (lambda: _external_ca(key=rsa.generate_private_key(65537, 1024)), "key too small"),
     ],
 )
-def test_a_ca_under_which_no_node_could_talk_to_another_is_refused(config, reason, present):
-    """It would shut out the whole cluster, and with it every way back."""
+def test_a_ca_under_which_no_node_could_talk_to_another_is_refused(config, reason, current):
+    """It would lock out the whole cluster, with no way to undo the change."""
     with pytest.raises(InvalidInput, match=reason):
-        _given(config(), present)
+        _load(config(), current)
 
 
-def test_a_root_outlives_the_certificates_of_nodes():
-    """Else they would all be over at once, before anybody renews them."""
-    config = _brought(days=40)  # thirty are left
+def test_root_that_expires_before_node_certificates_is_refused():
+    """All certificates would become invalid at once, before any node renews its own."""
+    config = _external_ca(days=40)  # thirty are left
     with pytest.raises(InvalidInput, match="expires before"):
-        _given(config)
-    _given(replace(config, node_cert_expiry=29 * DAY))
+        _load(config)
+    _load(replace(config, node_cert_expiry=29 * DAY))
 
 
-def test_a_rotation_is_taken_back_also_when_the_present_root_would_not_pass_now():
-    """Nothing is worse by that."""
-    config = _brought(days=40)
-    present = RootCa(cert=config.signing_ca_cert, key=config.signing_ca_key)
+def test_rotation_can_be_cancelled_even_if_the_current_root_fails_validation():
+    config = _external_ca(days=40)
+    current = RootCa(cert=config.signing_ca_cert, key=config.signing_ca_key)
     cluster = Cluster(
         id="c1",
         spec=ClusterSpec(),
-        root_ca=present,
+        root_ca=current,
         next_ca=_NEXT,
         tokens=JoinTokens(worker="", manager=""),
     )

@@ -15,19 +15,19 @@ OWN = CertificateDates.beginning(Instant(NOW - 10 * DAY), LIFE)
 WRONG_CLOCKS = [0, NOW - 3650 * DAY, NOW - 365 * DAY, NOW + 365 * DAY, NOW + 3650 * DAY]
 
 
-def test_a_right_clock_signs_for_a_whole_life():
+def test_correct_clock_issues_certificates_with_the_full_lifetime():
     assert dates.dates_to_sign(OWN, NOW, LIFE) == (NOW, NOW + LIFE, False)
 
 
 @pytest.mark.parametrize("clock", WRONG_CLOCKS)
-def test_what_a_wrong_clock_signs_is_valid_now_and_by_that_clock_not_over(clock):
+def test_certificate_from_a_wrong_clock_is_valid_now_and_unexpired_by_that_clock(clock):
     signed = dates.dates_to_sign(OWN, clock, LIFE)
     assert signed.has_begun(NOW)
     assert signed.end >= max(OWN.end, clock + LIFE)
     assert signed.provisional is signed.is_due(NOW) is (clock > NOW)
 
 
-def test_a_provisional_certificate_makes_no_other_one_expire():
+def test_node_with_a_provisional_certificate_treats_no_valid_one_as_expired():
     own = dates.unconfirmed_dates(OWN, Instant(NOW + 3650 * DAY), LIFE)
     assert dates.expiry_cutoff(own, Instant(NOW + 3650 * DAY)) < NOW
 

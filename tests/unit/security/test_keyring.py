@@ -18,7 +18,7 @@ def path(tmp_path):
 
 
 def changed(path: Path, unlock_key: str) -> Keyring:
-    """A keyring that was sealed with a key, with nothing left to do."""
+    """A keyring whose rotation to this unlock key is finished."""
     keyring = Keyring(path)
     keyring.open()
     keyring.rotate(unlock_key)
@@ -35,8 +35,8 @@ def test_unlock_keys_look_like_swarmkits():
     assert unlock_key_for(ClusterSpec(), first) == ""
 
 
-def test_keys_are_made_once_for_their_owner_only(path):
-    """The second start finds the first one's; loose permissions are tightened."""
+def test_keyring_is_created_once_and_is_readable_only_by_its_owner(path):
+    """A second start reads the same keys, and tightens loose permissions."""
     keys = Keyring(path).keys
     path.chmod(0o644)
     assert Keyring(path).keys == keys
@@ -44,7 +44,7 @@ def test_keys_are_made_once_for_their_owner_only(path):
 
 
 def test_a_sealed_keyring_opens_with_its_unlock_key_only(path):
-    """And shows nothing of what it holds."""
+    """The file does not contain the keys in plaintext."""
     right, wrong = unlock_key_for(LOCKING), unlock_key_for(LOCKING)
     keys = changed(path, right).keys
     assert keys.raft not in path.read_bytes()
@@ -61,14 +61,14 @@ def test_a_sealed_keyring_opens_with_its_unlock_key_only(path):
 @pytest.mark.parametrize(
     "text", ["", "SWMKEY-1-", "x", "SWMKEY-1-" + "A" * 42, "A" * 43, "SWMKEY-1-ä"]
 )
-def test_what_is_no_unlock_key_is_told_from_a_wrong_one(path, text):
+def test_malformed_unlock_key_has_its_own_error(path, text):
     changed(path, unlock_key_for(LOCKING))
     with pytest.raises(InvalidInput, match="invalid key string"):
         Keyring(path).unlock(text)
 
 
-def test_a_change_draws_fresh_keys_and_keeps_the_former_until_it_is_finished(path):
-    """Those that lay open are worth nothing afterwards."""
+def test_rotation_generates_new_keys_and_keeps_the_former_until_it_is_finished(path):
+    """Keys that were stored in plaintext must open nothing afterwards."""
     keyring = Keyring(path)
     open_keys = keyring.keys
     keyring.rotate(unlock_key_for(LOCKING))
@@ -81,7 +81,7 @@ def test_a_change_draws_fresh_keys_and_keeps_the_former_until_it_is_finished(pat
     assert Keyring(path).keys.identity == ""
 
 
-def test_a_key_of_earlier_versions_is_taken_over(path):
+def test_bare_key_file_of_earlier_versions_is_still_read(path):
     path.write_bytes(bytes(range(32)))
     assert Keyring(path).keys == EncryptionKeys(bytes(range(32)))
     assert not Keyring(path).is_locked()

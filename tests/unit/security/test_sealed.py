@@ -1,4 +1,4 @@
-"""Sealed records and files."""
+"""Encryption of records and files at rest."""
 
 import pytest
 from hypothesis import given
@@ -19,8 +19,7 @@ def sealer(*, key: bytes = KEY, salt: bytes = SALT, context: bytes = b"file") ->
 
 
 @given(st.binary(max_size=300), st.integers(0, 2**40))
-def test_what_was_sealed_opens(plain, ordinal):
-    """A record opens in its place, and shows nothing of itself."""
+def test_sealed_record_opens_and_hides_its_plaintext(plain, ordinal):
     sealed = sealer().seal(ordinal, plain)
     assert sealer().open(ordinal, sealed) == plain
     assert len(plain) < 8 or plain not in sealed
@@ -35,20 +34,17 @@ def test_what_was_sealed_opens(plain, ordinal):
     ],
     ids=["key", "salt", "context"],
 )
-def test_a_record_opens_nowhere_else(other):
-    """Another key, or another file under the same key, does not open it."""
+def test_record_does_not_open_with_another_key_salt_or_context(other):
     with pytest.raises(Damaged):
         other.open(1, sealer().seal(1, b"data"))
 
 
-def test_a_record_opens_in_its_place_only():
-    """Records cannot be reordered."""
+def test_record_does_not_open_at_another_position():
     with pytest.raises(Damaged):
         sealer().open(2, sealer().seal(1, b"data"))
 
 
-def test_every_flipped_bit_is_noticed():
-    """In the ciphertext as in the tag."""
+def test_every_flipped_bit_in_ciphertext_or_tag_is_detected():
     sealed = sealer().seal(0, b"data")
     for bit in range(len(sealed) * 8):
         flipped = bytearray(sealed)

@@ -1,4 +1,4 @@
-"""What the state machine gives with a command: subnets, addresses, ports, numbers."""
+"""Allocation by the state machine: subnets, addresses, ports and node numbers."""
 
 import pytest
 from swarmlet.model.objects import TaskState
@@ -77,13 +77,13 @@ def test_a_removed_network_gives_its_subnet_back(world):
 
 def test_networks_may_not_overlap(world):
     world.networks(a_network("a", subnet="10.7.0.0/16"))
-    said = refusal(world, PutNetwork(network=a_network("b", subnet="10.7.3.0/24")))
-    assert said == "subnet 10.7.3.0/24 overlaps 10.7.0.0/16 of network a"
-    said = refusal(world, PutNetwork(network=a_network("c", subnet="100.64.1.0/24")))
-    assert "the nodes' own overlay addresses" in said
+    message = refusal(world, PutNetwork(network=a_network("b", subnet="10.7.3.0/24")))
+    assert message == "subnet 10.7.3.0/24 overlaps 10.7.0.0/16 of network a"
+    message = refusal(world, PutNetwork(network=a_network("c", subnet="100.64.1.0/24")))
+    assert "the nodes' own overlay addresses" in message
 
 
-def test_a_network_in_use_stays_and_says_who_uses_it(world):
+def test_removal_of_a_used_network_is_refused_and_names_its_user(world):
     world.networks(a_network("a"))
     world.service(a_service(networks=("a",), replicas=1))
     world.run()
@@ -96,7 +96,7 @@ def test_a_network_in_use_stays_and_says_who_uses_it(world):
 
 
 @pytest.mark.parametrize(
-    ("pools", "size", "taken", "found"),
+    ("pools", "size", "taken", "expected"),
     [
         (("10.0.0.0/8",), 24, ["10.0.0.0/9", "10.128.0.0/10"], "10.192.0.0/24"),
         (("10.9.0.0/24",), 24, ["10.9.0.255/32"], ""),
@@ -105,8 +105,8 @@ def test_a_network_in_use_stays_and_says_who_uses_it(world):
         (("192.168.4.0/22",), 24, ["192.168.4.0/23", "192.168.6.9/32"], "192.168.7.0/24"),
     ],
 )
-def test_first_free_subnet(pools, size, taken, found):
-    assert first_free_subnet(pools, size, taken) == found
+def test_first_free_subnet_is_the_lowest_that_overlaps_no_used_one(pools, size, taken, expected):
+    assert first_free_subnet(pools, size, taken) == expected
 
 
 # --- services -------------------------------------------------------------------------------------
@@ -134,7 +134,7 @@ def test_unknown_networks_are_refused(world):
     assert refusal(world, put) == "network nowhere not found"
 
 
-def test_published_ports_without_a_network_go_by_the_ingress_network(world):
+def test_published_service_without_a_network_joins_the_ingress_network(world):
     port = PortConfig(target_port=80, published_port=8080)
     put = PutService(service=a_service(ports=(port,)), expect=0)
     assert "no ingress network" in refusal(world, put)
@@ -145,12 +145,12 @@ def test_published_ports_without_a_network_go_by_the_ingress_network(world):
     assert vips(world) == ["10.0.1.2"]
 
 
-def test_a_published_port_has_one_owner_who_is_named(world):
+def test_conflict_of_published_ports_is_refused_and_names_the_owner(world):
     world.networks(a_network("ingress"))
     port = PortConfig(target_port=80, published_port=8080)
     world.service(a_service(ports=(port,)))
-    said = refusal(world, PutService(service=a_service("api", ports=(port,)), expect=0))
-    assert "port '8080' is already in use by service 'name-web' (web) as an ingress port" in said
+    message = refusal(world, PutService(service=a_service("api", ports=(port,)), expect=0))
+    assert "port '8080' is already in use by service 'name-web' (web) as an ingress port" in message
     udp = PortConfig(target_port=80, published_port=8080, protocol="udp")
     world.service(a_service("dns", ports=(udp,)))
     world.ok(DeleteService(id="web"))
@@ -163,17 +163,17 @@ def test_host_ports_and_ingress_ports_exclude_each_other(world):
     world.service(a_service("one", ports=(host,)))
     world.service(a_service("two", ports=(host,)))  # on nodes of its own
     mesh = PortConfig(target_port=80, published_port=8080)
-    said = refusal(world, PutService(service=a_service(ports=(mesh,)), expect=0))
-    assert "already in use by service 'name-one' (one) as a host-published port" in said
+    message = refusal(world, PutService(service=a_service(ports=(mesh,)), expect=0))
+    assert "already in use by service 'name-one' (one) as a host-published port" in message
 
 
-def test_a_host_port_that_is_published_everywhere_is_refused_as_such(world):
+def test_host_port_that_is_already_an_ingress_port_is_refused(world):
     world.networks(a_network("ingress"))
     mesh = PortConfig(target_port=80, published_port=8080)
     world.service(a_service("one", ports=(mesh,)))
     host = PortConfig(target_port=80, published_port=8080, publish_mode="host")
-    said = refusal(world, PutService(service=a_service(ports=(host,)), expect=0))
-    assert "already in use by service 'name-one' (one) as an ingress port" in said
+    message = refusal(world, PutService(service=a_service(ports=(host,)), expect=0))
+    assert "already in use by service 'name-one' (one) as an ingress port" in message
 
 
 @pytest.mark.parametrize(
@@ -188,17 +188,17 @@ def test_a_host_port_that_is_published_everywhere_is_refused_as_such(world):
         (4789, "tcp", False),
     ],
 )
-def test_what_the_nodes_live_by_cannot_be_published(world, port, protocol, taken):
-    """It would cut the nodes off from each other, and nobody could take it back."""
+def test_control_and_data_ports_of_the_cluster_cannot_be_published(world, port, protocol, taken):
+    """That would cut the nodes off from each other, so that nobody could undo it."""
     world.networks(a_network("ingress"))
-    asked = PortConfig(target_port=80, published_port=port, protocol=protocol)
-    (outcome,) = world.do(PutService(service=a_service(ports=(asked,)), expect=0))
+    requested = PortConfig(target_port=80, published_port=port, protocol=protocol)
+    (outcome,) = world.do(PutService(service=a_service(ports=(requested,)), expect=0))
     assert (outcome is not None) == taken
     if outcome is not None:
         assert "publish another" in outcome.message
 
 
-def test_chosen_ports_stay_through_updates(world):
+def test_allocated_published_ports_stay_through_updates(world):
     world.networks(a_network("ingress"))
     two = (PortConfig(target_port=80), PortConfig(target_port=81))
     world.service(a_service(ports=two))
@@ -212,7 +212,7 @@ def test_chosen_ports_stay_through_updates(world):
 # --- tasks ----------------------------------------------------------------------------------------
 
 
-def test_a_task_gets_its_address_with_its_node_and_keeps_it_to_its_end(world):
+def test_task_holds_an_address_from_its_placement_until_it_ends(world):
     world.networks(a_network("a"))
     world.service(a_service(networks=("a",), replicas=1))
     world.do(*world.orchestrate().commands)
@@ -226,14 +226,14 @@ def test_a_task_gets_its_address_with_its_node_and_keeps_it_to_its_end(world):
     assert world.store.address_owners("id-a") == {"10.0.0.2": "web"}
 
 
-def test_tasks_of_a_full_network_say_so_and_run_when_there_is_room(world):
+def test_tasks_in_a_full_network_stay_pending_with_a_reason_until_there_is_room(world):
     world.networks(a_network("a", subnet="10.9.0.0/29"))
     world.service(a_service(networks=("a",), replicas=6))
     world.run()
     assert len(world.running()) == 4
     waiting = [task for task in world.wanted() if task.status.state is TaskState.PENDING]
-    (said,) = {task.status.err for task in waiting}
-    assert said.startswith("network a has no free address in 10.9.0.0/29: move a service to")
+    (message,) = {task.status.err for task in waiting}
+    assert message.startswith("network a has no free address in 10.9.0.0/29: move a service to")
     world.service(a_service(networks=("a",), replicas=2))
     world.pass_time(2 * REST / 1e9)
     world.service(a_service(networks=("a",), replicas=4))
@@ -241,7 +241,7 @@ def test_tasks_of_a_full_network_say_so_and_run_when_there_is_room(world):
     assert len(world.running()) == 4
 
 
-def test_a_task_that_finds_no_node_keeps_no_address_from_another(world):
+def test_unschedulable_task_holds_no_address(world):
     world.networks(a_network("a", subnet="10.9.0.0/29"))
     world.service(a_service("big", networks=("a",), replicas=4, cpus=100))
     world.pass_time(1)
@@ -250,7 +250,7 @@ def test_a_task_that_finds_no_node_keeps_no_address_from_another(world):
     assert len(world.running("web")) == 3
 
 
-def test_addresses_go_round_in_a_ring():
+def test_released_address_is_not_the_next_to_be_allocated():
     pool = AddressPool("10.9.0.0/29", "", ("10.9.0.1",))
     first = pool.allocate("t1", START)
     pool.release("t1", first, START)
@@ -261,14 +261,14 @@ def test_addresses_go_round_in_a_ring():
 # --- nodes ----------------------------------------------------------------------------------------
 
 
-def test_nodes_have_numbers_for_life(world):
+def test_node_keeps_its_number_through_updates(world):
     world.nodes(a_node("n2"), a_node("n3"))
     world.nodes(a_node("n1", cpus=2))
     assert {node.id: node.number for node in world.store.nodes()} == {"n1": 1, "n2": 2, "n3": 3}
 
 
-def test_the_addresses_of_a_removed_node_rest_in_one_order_on_all_managers(world):
-    """Also on one that began from a snapshot, whose indexes have another order."""
+def test_all_managers_release_a_removed_nodes_addresses_in_the_same_order(world):
+    """That includes a manager that started from a snapshot, whose indexes have another order."""
     world.networks(a_network("a"))
     world.service(a_service(networks=("a",), replicas=2))
     version = world.found().spec_version

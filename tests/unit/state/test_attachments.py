@@ -1,4 +1,4 @@
-"""Places of plain containers in attachable networks: who gets one, and who is told why not."""
+"""Attaching plain containers to networks: their addresses, and the reasons for refusals."""
 
 import pytest
 from swarmlet.model.forwarding import Attachment
@@ -31,9 +31,9 @@ def world():
 
 
 def a_container(
-    *places: Attachment, ident: str = "c1", name: str = "box", node_id: str = "n1"
+    *attached: Attachment, ident: str = "c1", name: str = "box", node_id: str = "n1"
 ) -> AttachContainer:
-    container = AttachedContainer(id=ident, node_id=node_id, name=name, attachments=places)
+    container = AttachedContainer(id=ident, node_id=node_id, name=name, attachments=attached)
     return AttachContainer(container=container)
 
 
@@ -42,11 +42,11 @@ def at(network: str, address: str = "") -> Attachment:
 
 
 def addresses(world: World, ident: str = "c1") -> list[str]:
-    found = world.store.container(ident)
-    return [] if found is None else [a.address for a in found.attachments]
+    container = world.store.container(ident)
+    return [] if container is None else [a.address for a in container.attachments]
 
 
-def why(outcomes: list[Outcome]) -> str:
+def refusal_message(outcomes: list[Outcome]) -> str:
     (outcome,) = outcomes
     assert isinstance(outcome, Refusal)
     return outcome.message
@@ -58,7 +58,7 @@ def test_a_container_gets_an_address_in_each_network(world):
     assert world.store.address_owners("id-open") == {"10.9.0.2": "c1"}
 
 
-def test_to_ask_again_changes_nothing_and_another_network_is_added(world):
+def test_repeated_attach_changes_nothing_and_a_new_network_is_added(world):
     world.ok(a_container(at("open")))
     before = world.store.container("c1")
     world.ok(a_container(at("open", "10.9.0.2")))
@@ -67,14 +67,14 @@ def test_to_ask_again_changes_nothing_and_another_network_is_added(world):
     assert addresses(world) == ["10.9.0.2", "10.9.1.128"]
 
 
-def test_one_may_ask_for_an_address_of_the_subnet_beside_the_pool(world):
+def test_container_may_request_a_subnet_address_outside_the_pool(world):
     free = world.store.free_addresses("id-part", world.now)
     world.ok(a_container(at("part", "10.9.1.7")))
     assert addresses(world) == ["10.9.1.7"]
     assert world.store.free_addresses("id-part", world.now) == free
 
 
-def test_one_who_asks_for_an_address_gets_it_while_it_rests(world):
+def test_requested_address_is_granted_during_its_quarantine(world):
     world.ok(a_container(at("open", "10.9.0.5")))
     world.ok(DetachContainers(node_id="n1", ids=("c1",)))
     world.ok(a_container(at("open"), ident="c2"))
@@ -84,7 +84,7 @@ def test_one_who_asks_for_an_address_gets_it_while_it_rests(world):
 
 
 @pytest.mark.parametrize(
-    ("place", "text"),
+    ("attachment", "text"),
     [
         (at("closed"), "network closed not manually attachable"),
         (at("none"), "network id-none not found"),
@@ -96,17 +96,17 @@ def test_one_who_asks_for_an_address_gets_it_while_it_rests(world):
         (at("open", "::1"), "::1 is no address for a container in network open"),
     ],
 )
-def test_what_cannot_be_had_is_refused_with_the_reason(world, place, text):
+def test_invalid_attachment_is_refused_with_its_reason(world, attachment, text):
     world.service(a_service(networks=("open",), replicas=0))
     world.ok(a_container(at("open"), ident="c9", name="old"))
-    assert text in why(world.do(a_container(at("part"), place)))
+    assert text in refusal_message(world.do(a_container(at("part"), attachment)))
     assert world.store.container("c1") is None
     assert world.store.address_owners("id-part") == {}
 
 
-def test_another_address_of_the_same_network_is_refused(world):
+def test_second_address_in_the_same_network_is_refused(world):
     world.ok(a_container(at("open")))
-    text = why(world.do(a_container(at("open", "10.9.0.4"))))
+    text = refusal_message(world.do(a_container(at("open", "10.9.0.4"))))
     assert text == "it is in network open already, as 10.9.0.2"
 
 
@@ -114,36 +114,38 @@ def test_a_full_network_names_the_node_that_fills_it(world):
     for number in range(4):
         world.ok(a_container(at("open"), ident=f"c{number}", node_id="n1"))
     world.ok(a_container(at("open"), ident="c8", node_id="n2"))
-    assert why(world.do(a_container(at("open"), ident="c9"))) == (
+    assert refusal_message(world.do(a_container(at("open"), ident="c9"))) == (
         "network open has no free address in 10.9.0.0/29; "
         "containers on node host-n1 have 4 of its addresses"
     )
 
 
-def test_a_node_can_have_so_many_and_no_more(world, monkeypatch):
+def test_attached_containers_of_a_node_are_limited(world, monkeypatch):
     monkeypatch.setattr(attachments, "MAX_CONTAINERS", 1)
     world.ok(a_container(at("open")), a_container(at("open"), ident="c2", node_id="n2"))
     world.ok(a_container(at("part")))
-    refused = why(world.do(a_container(at("part"), ident="c3")))
+    refused = refusal_message(world.do(a_container(at("part"), ident="c3")))
     assert refused == "node host-n1 has 1 attached containers, and that is the most"
 
 
-def test_a_node_has_no_say_about_the_containers_of_others(world):
+def test_node_cannot_change_another_nodes_containers(world):
     world.ok(a_container(at("open")))
-    assert "is not of node n2" in why(world.do(a_container(at("part"), node_id="n2")))
-    assert "is not of node n9" in why(world.do(a_container(at("part"), node_id="n9", ident="c")))
+    assert "is not of node n2" in refusal_message(world.do(a_container(at("part"), node_id="n2")))
+    assert "is not of node n9" in refusal_message(
+        world.do(a_container(at("part"), node_id="n9", ident="c"))
+    )
     report = ContainerReport("c1", "abc", "stolen", running=True)
     world.ok(ReportContainers(node_id="n2", reports=(report,)))
     world.ok(DetachContainers(node_id="n2", ids=("c1",)))
-    found = world.store.container("c1")
-    assert found is not None
-    assert (found.name, found.running) == ("box", False)
+    container = world.store.container("c1")
+    assert container is not None
+    assert (container.name, container.running) == ("box", False)
 
 
-def test_nobody_takes_the_identifier_of_something_else(world):
-    """Addresses belong to identifiers."""
+def test_container_cannot_take_the_identifier_of_a_service(world):
+    """The owners of addresses are distinguished by their identifiers."""
     world.service(a_service())
-    refused = why(world.do(a_container(at("open"), ident="web")))
+    refused = refusal_message(world.do(a_container(at("open"), ident="web")))
     assert refused == "web is the identifier of something else"
 
 
@@ -158,21 +160,21 @@ def test_a_container_leaves_one_network_or_all(world):
     assert world.store.address_owners("id-part") == {}
 
 
-def test_reports_change_what_is_known_and_nothing_else(world):
+def test_container_report_updates_its_status_and_keeps_its_addresses(world):
     world.ok(a_container(at("open")))
     report = ContainerReport("c1", "abc", "new", running=True)
     world.ok(ReportContainers(node_id="n1", reports=(report,)))
-    found = world.store.container("c1")
-    assert found is not None
-    assert (found.container_id, found.name, found.running) == ("abc", "new", True)
+    container = world.store.container("c1")
+    assert container is not None
+    assert (container.container_id, container.name, container.running) == ("abc", "new", True)
     assert addresses(world) == ["10.9.0.2"]
     world.ok(ReportContainers(node_id="n1", reports=(report,)))
-    assert world.store.container("c1") is found
+    assert world.store.container("c1") is container
 
 
-def test_a_network_stays_while_containers_are_in_it_and_they_go_with_their_node(world):
+def test_attached_containers_block_network_removal_until_their_node_is_removed(world):
     world.ok(a_container(at("open")), a_container(at("open"), ident="c2", name="two"))
-    assert "network open is in use by container box on node host-n1 and 1 more" in why(
+    assert "network open is in use by container box on node host-n1 and 1 more" in refusal_message(
         world.do(DeleteNetwork(id="id-open"))
     )
     node = world.store.node("n1")

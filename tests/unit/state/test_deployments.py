@@ -19,14 +19,14 @@ def changed(world: StackWorld) -> list[list[str]]:
     return [list(deployment.changes) for deployment in world.history]
 
 
-def test_the_writes_of_one_process_are_one_version(world):
+def test_writes_of_one_client_process_form_one_stack_version(world):
     for process, names in enumerate((("web", "worker"), ("web",), ("worker",))):
         for name in names:
             world.write(member(name, f"app:{process}"), author=replace(ANN, process=process))
     assert changed(world) == [["web", "worker"], ["web"], ["worker"]]
 
 
-def test_a_process_that_lives_on_makes_a_version_for_each_round(world):
+def test_long_running_client_creates_a_stack_version_for_each_round_of_writes(world):
     world.write(member("web"))
     world.write(member("web", "app:2"))
     world.pass_time(31)
@@ -34,7 +34,7 @@ def test_a_process_that_lives_on_makes_a_version_for_each_round(world):
     assert changed(world) == [["web"], ["web"], ["worker"]]
 
 
-def test_scaling_and_swarmlets_labels_make_no_version(world):
+def test_scaling_and_swarmlet_labels_create_no_stack_version(world):
     world.deploy(member("web"))
     world.write(member("web", replicas=5, labels={"swarmlet.scale.paused": "true"}))
     assert len(world.history) == 1
@@ -52,7 +52,7 @@ def test_a_deployment_that_changes_nothing_is_kept_only_after_a_failure(world):
     assert world.states() == ["succeeded", "failed", "succeeded"]
 
 
-def test_a_stack_of_an_earlier_release_can_return_to_what_it_was(world):
+def test_stack_from_an_earlier_format_can_be_rolled_back_after_its_first_deployment(world):
     old = decode(encode((PutService(service=member("web"), expect=0, author=ANN),), world.now, 6))
     fsm.apply(world.store, old, world.store.index + 1)
     assert not world.history
@@ -67,7 +67,7 @@ def test_an_entry_of_an_earlier_format_begins_no_deployment(world):
     assert fsm.apply(world.store, decode(encode((command,), world.now, 6)), 9) != [None]
 
 
-def test_the_history_goes_soon_after_the_last_service(world):
+def test_stack_history_is_deleted_soon_after_its_last_service(world):
     world.deploy(member("web"))
     world.remove("web")
     world.tick(40)
@@ -104,7 +104,7 @@ def test_only_an_atomic_deployment_refuses_the_writes_of_an_earlier_one(world, a
     assert (world.write(member("web", "app:2"), earlier) is not None) == atomic
 
 
-def test_old_versions_go_by_number_and_by_size_but_the_last_ones_stay(world):
+def test_stack_history_is_limited_by_count_and_size_but_keeps_the_last_versions(world):
     for number in range(30):
         world.send(member("web", f"app:{number}"))
     assert [deployment.number for deployment in world.history] == list(range(10, 31))
@@ -113,7 +113,7 @@ def test_old_versions_go_by_number_and_by_size_but_the_last_ones_stay(world):
     assert [deployment.number for deployment in world.history] == [32, 33, 34]
 
 
-def test_a_snapshot_has_the_history(world):
+def test_snapshot_contains_the_stack_history(world):
     world.deploy(member("web"))
     world.send(member("web", "app:2"), atomic=True)
     assert restore_store(snapshot_store(world.store)()).deployments == world.store.deployments

@@ -1,4 +1,4 @@
-"""What a change is as an event."""
+"""The events that are derived from changes of the state."""
 
 import pytest
 from msgspec.structs import replace
@@ -22,7 +22,7 @@ NODE = a_node("n1")
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "told"),
+    ("before", "after", "attributes"),
     [
         (WEB, WEB, {}),
         (WEB, a_service(replicas=0), {"replicas.old": "2", "replicas.new": "0"}),
@@ -40,14 +40,14 @@ NODE = a_node("n1")
         (updated(WEB, UpdateState.UPDATING), WEB, {}),
     ],
 )
-def test_a_service_that_changed(before, after, told):
+def test_service_update_event_lists_the_changed_attributes(before, after, attributes):
     event = events.object_event(before, after, AT)
     assert (event.kind, event.action, event.id, event.at) == ("service", "update", "web", AT)
-    assert event.attributes == {"name": "name-web", **told}
+    assert event.attributes == {"name": "name-web", **attributes}
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "told"),
+    ("before", "after", "attributes"),
     [
         (
             NODE,
@@ -67,19 +67,19 @@ def test_a_service_that_changed(before, after, told):
         ),
     ],
 )
-def test_a_node_that_changed(before, after, told):
+def test_node_update_event_lists_the_changed_attributes(before, after, attributes):
     name = before.hostname
-    assert events.object_event(before, after, AT).attributes == {"name": name, **told}
+    assert events.object_event(before, after, AT).attributes == {"name": name, **attributes}
 
 
-def test_what_comes_and_goes_has_its_name_only():
+def test_create_and_remove_events_carry_only_the_name():
     assert events.object_event(None, WEB, AT).action == "create"
     gone = events.object_event(WEB, None, AT)
     assert (gone.action, gone.attributes) == ("remove", {"name": "name-web"})
 
 
-def test_what_a_snapshot_brings_is_told_as_one_step():
-    """Of a replica that was so far behind that it got no single entries any more."""
+def test_installed_snapshot_yields_one_event_for_each_changed_object():
+    """A replica that lags far behind receives a snapshot instead of the single entries."""
     world = World()
     world.nodes(a_node("n1"))
     world.service(a_service())
@@ -89,6 +89,6 @@ def test_what_a_snapshot_brings_is_told_as_one_step():
         known = world.store.service("api")
         service = a_service("api", image=image)
         world.ok(PutService(service=service, expect=known.version if known else 0))
-    told = [(e.action, e.id) for e in events.events_between(old, world.store)]
-    assert told == [("create", "api"), ("remove", "web")]
+    actions = [(e.action, e.id) for e in events.events_between(old, world.store)]
+    assert actions == [("create", "api"), ("remove", "web")]
     assert events.events_between(world.store, world.store) == []

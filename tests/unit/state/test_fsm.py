@@ -94,7 +94,7 @@ def refused(world: World, command: log.AnyCommand) -> str:
 # --- nodes and cluster ----------------------------------------------------------------------------
 
 
-def test_the_cluster_is_replaced_by_who_has_read_it(world):
+def test_put_cluster_needs_the_current_version(world):
     cluster = Cluster(
         id="c",
         spec=ClusterSpec(),
@@ -122,7 +122,7 @@ def test_an_epoch_is_refused_in_a_format_whose_snapshots_have_none():
     assert store.epochs == ()
 
 
-def test_objects_carry_index_and_time(world):
+def test_written_objects_carry_the_index_and_time_of_their_entry(world):
     first = world.store.node("n0")
     assert first is not None
     world.pass_time(5)
@@ -133,27 +133,27 @@ def test_objects_carry_index_and_time(world):
     assert (first.version, second.version) == (1, world.store.index)
 
 
-def test_a_stale_node_is_refused(world):
+def test_put_node_with_a_wrong_version_is_refused(world):
     assert refused(world, PutNode(node=a_node("n0"), expect=0)) == "conflict"
     assert refused(world, PutNode(node=a_node("n9"), expect=3)) == "conflict"
 
 
-def test_what_is_observed_leaves_the_rest_alone(world):
+def test_node_change_leaves_other_fields_alone_and_skips_removed_nodes(world):
     world.ok(ChangeNodes(changes=(NodeChange(id="n0", role=Role.MANAGER), NodeChange(id="gone"))))
     node = world.store.node("n0")
     assert node is not None
     assert (node.role, node.spec.role, node.hostname) == (Role.MANAGER, Role.WORKER, "host-n0")
 
 
-def test_an_observation_that_is_no_news_keeps_the_version(world):
-    """Otherwise an operator's update would be out of sequence for nothing."""
+def test_node_change_without_a_difference_keeps_the_version(world):
+    """A needless new version would fail an operator's update as out of sequence."""
     before = world.store.node("n0")
     assert before is not None
     world.ok(ChangeNodes(changes=(NodeChange(id="n0", status=before.status),)))
     assert world.store.node("n0") is before
 
 
-def test_a_removed_node_orphans_what_still_ran(world):
+def test_removing_a_node_orphans_its_unfinished_tasks(world):
     assigned(world)
     create(world, NewTask(id="t2", slot=2))
     world.ok(ChangeTasks(changes=(TaskChange(id="t2", node_id="n0"),)))
@@ -171,7 +171,7 @@ def test_a_removed_node_orphans_what_still_ran(world):
 # --- services -------------------------------------------------------------------------------------
 
 
-def test_a_name_belongs_to_one_service(world):
+def test_two_services_cannot_have_the_same_name(world):
     twin = a_service("other")
     twin = replace(twin, spec=replace(twin.spec, name="name-web"))
     (outcome,) = world.do(PutService(service=twin, expect=0))
@@ -184,8 +184,7 @@ def test_a_name_belongs_to_one_service(world):
     world.ok(PutService(service=twin, expect=0))
 
 
-def test_names_that_once_differed_in_letter_case_stay_usable():
-    """Up to format 5 they were two names."""
+def test_names_from_format_5_that_differ_only_in_case_stay_usable():
 
     def put(name: str, expect: int, level: int = log.FORMAT) -> log.Outcome:
         service = a_service(name)
@@ -220,7 +219,7 @@ def spec_version(world: World) -> int:
     return service.spec_version
 
 
-def test_only_what_tasks_are_made_of_changes_the_spec_version(world):
+def test_only_template_ports_and_networks_change_the_spec_version(world):
     first = spec_version(world)
     world.service(a_service(replicas=9, labels={"a": "b"}))
     assert spec_version(world) == first
@@ -244,8 +243,8 @@ def test_a_proposer_cannot_choose_the_spec_version(world):
     assert spec_version(world) == service.spec_version
 
 
-def test_an_update_that_begins_again_is_a_new_spec_version(world):
-    """So that the tasks which it makes are told from those of the one that was paused."""
+def test_restarted_update_gets_a_new_spec_version(world):
+    """The version distinguishes its tasks from those of the paused update."""
     world.service(a_service(image="app:2"), updating=True)
     begun = spec_version(world)
     service = world.store.service("web")
@@ -257,7 +256,7 @@ def test_an_update_that_begins_again_is_a_new_spec_version(world):
     assert spec_version(world) == world.store.index > begun
 
 
-def test_an_update_status_belongs_to_the_version_it_was_decided_on(world):
+def test_update_status_for_an_outdated_service_version_is_refused(world):
     service = world.store.service("web")
     assert service is not None
     done = UpdateStatus(state=UpdateState.COMPLETED, started_at=START)
@@ -268,7 +267,7 @@ def test_an_update_status_belongs_to_the_version_it_was_decided_on(world):
     assert refused(world, gone) == "conflict"
 
 
-def test_a_removed_service_asks_its_tasks_to_go(world):
+def test_removing_a_service_marks_its_tasks_for_removal(world):
     assigned(world)
     world.ok(DeleteService(id="web"))
     assert world.task("t1").desired is TaskState.REMOVE
@@ -279,7 +278,7 @@ def test_a_removed_service_asks_its_tasks_to_go(world):
 # --- tasks ----------------------------------------------------------------------------------------
 
 
-def test_tasks_are_made_from_the_template_they_were_decided_on(world):
+def test_creating_tasks_for_an_outdated_spec_version_is_refused(world):
     old = spec_version(world)
     world.service(a_service(image="app:2"))
     late = CreateTasks(service_id="web", spec_version=old, tasks=(NewTask(id="t2"),))
@@ -289,8 +288,8 @@ def test_tasks_are_made_from_the_template_they_were_decided_on(world):
     assert world.task("t1").status.message == "pending task scheduling"
 
 
-def test_when_a_task_came_up_and_ended_is_in_the_managers_time(world):
-    """The first time that they heard so; a node's clock does not matter, nor do repetitions."""
+def test_task_start_and_end_times_come_from_the_managers_clock(world):
+    """They are the times of the first reports; repeated reports do not change them."""
     assigned(world)
     times = []
     for state in (TaskState.RUNNING, TaskState.RUNNING, TaskState.FAILED, TaskState.FAILED):
@@ -301,11 +300,11 @@ def test_when_a_task_came_up_and_ended_is_in_the_managers_time(world):
     assert (task.running_at, task.ended_at) == (times[0], times[2])
 
 
-def test_a_task_is_given_up_once_unless_there_is_news_in_time(world):
+def test_task_deadline_is_set_once_and_cleared_by_a_new_status_in_time(world):
     assigned(world)
     change(world, late_at=START + 5)
     assert change(world, late_at=START + 7).late_at == START + 5
-    report(world, "n0", status(TaskState.ASSIGNED))  # no news
+    report(world, "n0", status(TaskState.ASSIGNED))  # the same status
     assert world.task("t1").late_at == START + 5
     report(world, "n0", status(TaskState.PREPARING))
     assert world.task("t1").late_at == 0
@@ -314,7 +313,7 @@ def test_a_task_is_given_up_once_unless_there_is_news_in_time(world):
     assert world.task("t1").late_at == world.now
 
 
-def test_a_task_is_made_once_and_not_on_a_node_that_is_gone(world):
+def test_task_is_created_once_and_never_on_a_removed_node(world):
     before = world.task("t1")
     create(world, NewTask(id="t1", slot=9), NewTask(id="t2", node_id="gone"))
     assert world.task("t1") == before
@@ -328,41 +327,41 @@ def test_a_task_is_placed_once(world):
 
 
 @pytest.mark.parametrize("node_id", ["gone", ""])
-def test_a_task_is_not_placed_on_nothing(world, node_id):
+def test_task_is_not_assigned_without_an_existing_node(world, node_id):
     task = change(world, node_id=node_id or None, status=status(TaskState.ASSIGNED))
     assert (task.node_id, task.status.state) == ("", TaskState.PENDING)
 
 
-def test_a_task_that_nobody_wants_is_not_placed(world):
+def test_task_that_should_shut_down_is_not_placed(world):
     change(world, desired=TaskState.SHUTDOWN)
     assert assigned(world).node_id == ""
 
 
-def test_a_task_that_no_agent_has_ends_with_the_wish(world):
+def test_unassigned_task_ends_as_soon_as_it_should_shut_down(world):
     task = change(world, desired=TaskState.SHUTDOWN)
     assert task.status.state is TaskState.SHUTDOWN
     assert task.status.message == "shut down before it started"
 
 
-def test_a_task_that_an_agent_has_ends_when_it_says_so(world):
+def test_assigned_task_keeps_its_state_until_its_agent_reports(world):
     assigned(world)
     assert change(world, desired=TaskState.SHUTDOWN).status.state is TaskState.ASSIGNED
 
 
-def test_wishes_only_grow(world):
+def test_desired_state_never_goes_back(world):
     assigned(world)
     change(world, desired=TaskState.SHUTDOWN)
     assert change(world, desired=TaskState.RUNNING).desired is TaskState.SHUTDOWN
 
 
-def test_nobody_wants_a_task_that_has_ended(world):
+def test_ended_task_gets_the_desired_state_shutdown(world):
     assigned(world)
     report(world, "n0", status(TaskState.FAILED, err="exit 1"))
     assert world.task("t1").desired is TaskState.SHUTDOWN
     assert not world.task("t1").is_active
 
 
-def test_states_only_grow_and_a_container_stays_known(world):
+def test_task_state_never_goes_back_and_keeps_its_container(world):
     assigned(world)
     box = ContainerStatus(container_id="c", pid=7)
     report(world, "n0", status(TaskState.RUNNING, container=box))
@@ -371,13 +370,13 @@ def test_states_only_grow_and_a_container_stays_known(world):
     assert (ended.state, ended.container) == (TaskState.FAILED, box)
 
 
-def test_a_node_speaks_for_its_own_tasks_only(world):
+def test_report_about_another_nodes_task_is_skipped(world):
     assigned(world)
     assert report(world, "n1", status(TaskState.RUNNING)).state is TaskState.ASSIGNED
     world.ok(ReportTasks(node_id="n0", reports=(TaskReport("gone", status(TaskState.RUNNING)),)))
 
 
-def test_a_clock_that_runs_ahead_is_set_back(world):
+def test_status_time_in_the_future_is_replaced_by_the_managers_time(world):
     assigned(world)
     ahead = TaskStatus(state=TaskState.RUNNING, at=Instant(START + 999 * SECOND))
     assert report(world, "n0", ahead).at == world.now
@@ -391,7 +390,7 @@ def test_the_same_report_twice_writes_once(world):
     assert world.task("t1") is before
 
 
-def test_forgotten_tasks_leave_every_index(world):
+def test_deleted_tasks_leave_every_index(world):
     assigned(world)
     world.ok(DeleteTasks(ids=("t1", "unknown")))
     assert list(world.store.tasks_of_service("web")) == []
@@ -400,7 +399,7 @@ def test_forgotten_tasks_leave_every_index(world):
     assert list(world.store.active_tasks("web")) == []
 
 
-def test_watchers_learn_what_was_touched(world):
+def test_change_set_holds_the_written_tasks_and_nodes(world):
     world.store.take_change()
     assert not world.store.take_change()
     task = assigned(world)
@@ -412,7 +411,7 @@ def test_watchers_learn_what_was_touched(world):
     assert (touched.tasks, touched.nodes) == ({"t1": task}, {"n1"})
 
 
-# --- forms ----------------------------------------------------------------------------------------
+# --- encoding -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", log.encode((), START)[:-1]])

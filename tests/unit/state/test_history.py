@@ -1,4 +1,4 @@
-"""What is remembered of changes of services, and for how long."""
+"""The history of a service: which changes it records, and how long it keeps them."""
 
 import msgspec
 import pytest
@@ -26,20 +26,20 @@ def put(world: World, service: Service, author: Author | None = ANN, reason: str
     return world.store.index
 
 
-def told(world: World) -> list[tuple[int, ServiceSpec | None, ServiceSpec | None]]:
+def recorded_changes(world: World) -> list[tuple[int, ServiceSpec | None, ServiceSpec | None]]:
     steps = history.spec_changes(world.store, world.found())
     return [(step.revision.version, step.before, step.after) for step in steps]
 
 
 def test_a_change_has_its_author_time_version_and_both_specs():
     world = World()
-    one, two, three = (labelled(text) for text in ("1", "2", "3"))
-    first, second = put(world, one), put(world, two)
-    third = put(world, three, THE_CLUSTER, "it failed")
-    assert told(world) == [
-        (third, two.spec, three.spec),
-        (second, one.spec, two.spec),
-        (first, None, one.spec),
+    web1, web2, web3 = (labelled(text) for text in ("1", "2", "3"))
+    first, second = put(world, web1), put(world, web2)
+    third = put(world, web3, THE_CLUSTER, "it failed")
+    assert recorded_changes(world) == [
+        (third, web2.spec, web3.spec),
+        (second, web1.spec, web2.spec),
+        (first, None, web1.spec),
     ]
     oldest, _, newest = world.store.history("web")
     assert (oldest.author, oldest.at, oldest.reason) == (ANN, world.now, "")
@@ -47,23 +47,23 @@ def test_a_change_has_its_author_time_version_and_both_specs():
     assert [step.created for step in history.spec_changes(world.store, world.found())] == [0, 0, 1]
 
 
-def test_what_changes_no_spec_is_no_change():
-    """A stack that is deployed every hour as it is must not push out who changed it."""
+def test_write_of_an_unchanged_spec_adds_no_revision():
+    """Hourly deployments of an unchanged stack must not push real changes out of the history."""
     world = World()
     put(world, labelled("1"))
     put(world, labelled("1"))
     assert len(world.store.history("web")) == 1
 
 
-def test_what_was_refused_is_not_remembered():
+def test_refused_write_adds_no_revision():
     world = World()
     put(world, labelled("1"))
     world.do(PutService(service=labelled("2"), expect=77, author=ANN))
     assert len(world.store.history("web")) == 1
 
 
-def test_a_log_of_before_leaves_no_history():
-    """Managers that begin from snapshots of different age would not hold the same."""
+def test_write_without_an_author_adds_no_revision():
+    """Old logs have no authors, and managers that start from different snapshots must agree."""
     world = World()
     put(world, labelled("1"), None)
     assert world.store.history("web") == ()
@@ -73,7 +73,7 @@ def test_a_log_of_before_leaves_no_history():
     ]
 
 
-def test_a_history_goes_with_its_service():
+def test_removing_a_service_deletes_its_history():
     world = World()
     put(world, labelled("1"))
     world.ok(DeleteService(id="web"))
@@ -81,18 +81,20 @@ def test_a_history_goes_with_its_service():
     assert len(world.store.history("web")) == 1
 
 
-def test_the_latest_changes_are_kept():
+def test_history_keeps_only_the_latest_changes():
     world = World()
     versions = [put(world, labelled(str(number))) for number in range(history.KEPT + 5)]
-    assert [version for version, _, _ in told(world)] == versions[: -history.KEPT - 1 : -1]
+    assert [version for version, _, _ in recorded_changes(world)] == versions[
+        : -history.KEPT - 1 : -1
+    ]
 
 
-def test_who_changed_a_large_service_stays_longer_than_what():
+def test_history_of_a_large_service_drops_old_specs_but_keeps_the_revisions():
     world = World()
     size = history.SPEC_BYTES // 2
     versions = [put(world, labelled(str(number) * size)) for number in range(5)]
-    assert [version for version, _, _ in told(world)] == versions[::-1]
-    (_, before, after), (_, none, between), (_, _, unknown), *_ = told(world)
+    assert [version for version, _, _ in recorded_changes(world)] == versions[::-1]
+    (_, before, after), (_, none, between), (_, _, unknown), *_ = recorded_changes(world)
     assert None not in {before and before.name, after and after.name}
     assert (none, between) == (None, before)
     assert unknown is None
@@ -105,7 +107,7 @@ def test_who_changed_a_large_service_stays_longer_than_what():
     ]
 
 
-def test_the_login_for_pulls_is_not_remembered():
+def test_history_does_not_store_registry_credentials():
     world = World()
     put(world, replace(labelled("1"), registry_auth="hush"))
     put(world, replace(labelled("2"), registry_auth="hush!"))
@@ -113,7 +115,7 @@ def test_the_login_for_pulls_is_not_remembered():
 
 
 @pytest.mark.parametrize("fields", [11, 12])
-def test_snapshots_of_before_still_load(fields):
+def test_older_snapshots_with_fewer_tables_still_load(fields):
     world = World()
     put(world, labelled("1"))
     whole = msgspec.msgpack.decode(snapshot.snapshot_store(world.store)())

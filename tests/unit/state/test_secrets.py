@@ -1,4 +1,4 @@
-"""Secrets and configs in the state machine: names, labels, and the services that hold them."""
+"""Secrets and configs in the state machine: names, labels, and references from services."""
 
 from typing import Any
 
@@ -26,19 +26,19 @@ def make(kind: str, name: str, data: bytes = b"data") -> Secret | Config:
     return a_secret(name, data=data) if kind == "secret" else a_config(name, data=data)
 
 
-def put(one: Secret | Config, expect: int = 0) -> AnyCommand:
-    if isinstance(one, Secret):
-        return PutSecret(secret=one, expect=expect)
-    return PutConfig(config=one, expect=expect)
+def put(item: Secret | Config, expect: int = 0) -> AnyCommand:
+    if isinstance(item, Secret):
+        return PutSecret(secret=item, expect=expect)
+    return PutConfig(config=item, expect=expect)
 
 
-def delete(one: Secret | Config) -> AnyCommand:
-    return DeleteSecret(id=one.id) if isinstance(one, Secret) else DeleteConfig(id=one.id)
+def delete(item: Secret | Config) -> AnyCommand:
+    return DeleteSecret(id=item.id) if isinstance(item, Secret) else DeleteConfig(id=item.id)
 
 
-def found(world: World, one: Secret | Config) -> Any:
-    table = world.store.secrets if isinstance(one, Secret) else world.store.configs
-    return table.get(one.id)
+def stored(world: World, item: Secret | Config) -> Any:
+    table = world.store.secrets if isinstance(item, Secret) else world.store.configs
+    return table.get(item.id)
 
 
 def using(kind: str, name: str, service_id: str = "web") -> Service:
@@ -55,7 +55,7 @@ def refusal(world: World, command: AnyCommand) -> tuple[str, str]:
 
 
 @KINDS
-def test_names_are_unique_within_a_kind(kind):
+def test_secret_and_config_names_are_unique_within_their_kind(kind):
     world = World()
     world.secrets(a_secret("same"))
     world.configs(a_config("same"))
@@ -67,49 +67,49 @@ def test_names_are_unique_within_a_kind(kind):
 
 
 @KINDS
-def test_of_one_that_is_there_only_labels_change(kind):
+def test_updating_a_secret_or_config_changes_only_its_labels(kind):
     world = World()
-    one = make(kind, "one", b"first")
-    world.ok(put(one))
+    item = make(kind, "one", b"first")
+    world.ok(put(item))
     world.pass_time(5)
-    spec = replace(one.spec, name="renamed", labels={"a": "b"})
-    changed = replace(one, spec=spec, data=b"second")
+    spec = replace(item.spec, name="renamed", labels={"a": "b"})
+    changed = replace(item, spec=spec, data=b"second")
     assert refusal(world, put(changed, expect=7))[0] == "conflict"
-    world.ok(put(changed, expect=found(world, one).version))
-    now = found(world, one)
-    assert (now.spec.name, now.spec.labels, now.data) == ("one", {"a": "b"}, b"first")
-    assert (now.version, now.updated_at) == (world.store.index, world.now)
-    assert now.created_at < now.updated_at
+    world.ok(put(changed, expect=stored(world, item).version))
+    updated = stored(world, item)
+    assert (updated.spec.name, updated.spec.labels, updated.data) == ("one", {"a": "b"}, b"first")
+    assert (updated.version, updated.updated_at) == (world.store.index, world.now)
+    assert updated.created_at < updated.updated_at
 
 
 @KINDS
-def test_one_that_is_used_stays(kind):
+def test_secret_or_config_in_use_cannot_be_deleted(kind):
     world = World()
-    one = make(kind, "one")
-    world.ok(put(one))
+    item = make(kind, "one")
+    world.ok(put(item))
     world.service(using(kind, "one", "b"))
     text = f"rpc error: code = InvalidArgument desc = {kind} 'one' is in use by the following "
-    assert refusal(world, delete(one)) == ("invalid", text + "service: name-b")
+    assert refusal(world, delete(item)) == ("invalid", text + "service: name-b")
     world.service(using(kind, "one", "a"))
-    assert refusal(world, delete(one)) == ("invalid", text + "services: name-a, name-b")
-    world.ok(DeleteService(id="a"), DeleteService(id="b"), delete(one))
-    assert found(world, one) is None
-    assert refusal(world, delete(one)) == ("not-found", f"{kind} {one.id} not found")
-    world.ok(put(one))  # its name is free again
+    assert refusal(world, delete(item)) == ("invalid", text + "services: name-a, name-b")
+    world.ok(DeleteService(id="a"), DeleteService(id="b"), delete(item))
+    assert stored(world, item) is None
+    assert refusal(world, delete(item)) == ("not-found", f"{kind} {item.id} not found")
+    world.ok(put(item))  # its name is free again
 
 
 @KINDS
-def test_a_service_cannot_name_what_is_not_there(kind):
+def test_service_cannot_refer_to_a_missing_secret_or_config(kind):
     world = World()
-    one = PutService(service=using(kind, "one"), expect=0)
+    single = PutService(service=using(kind, "one"), expect=0)
     text = "rpc error: code = InvalidArgument desc = "
-    assert refusal(world, one) == ("invalid", f"{text}{kind} not found: one")
+    assert refusal(world, single) == ("invalid", f"{text}{kind} not found: one")
     both = a_service(**{f"{kind}s": ("two", "one")})
     many = PutService(service=both, expect=0)
     assert refusal(world, many) == ("invalid", f"{text}{kind}s not found: two, one")
 
 
-def test_a_reference_names_the_secret_as_it_is_called():
+def test_secret_reference_with_a_wrong_name_is_refused():
     world = World()
     world.secrets(a_secret("key"))
     wrong = SecretReference(secret_id="id-key", secret_name="other", file=a_file("key"))
@@ -122,7 +122,7 @@ def test_a_reference_names_the_secret_as_it_is_called():
 
 
 def test_a_rollback_to_a_secret_that_is_gone_is_not_refused():
-    """Its tasks say what they miss; a refused rollback would leave the update where it is."""
+    """Its tasks report the missing secret; a refusal would leave the failed update in place."""
     world = World()
     world.secrets(a_secret("key"))
     world.service(using("secret", "key"))
@@ -139,15 +139,15 @@ def test_a_snapshot_holds_secrets_and_configs():
     world.secrets(a_secret("b"), a_secret("a"))
     world.configs(a_config("a", data=b"\0\xff"))
     again = snapshot.restore_store(snapshot.snapshot_store(world.store)())
-    assert [one.spec.name for one in again.secrets.ordered()] == ["a", "b"]
+    assert [item.spec.name for item in again.secrets.ordered()] == ["a", "b"]
     named = again.configs.by_name("a")
     assert named is not None
     assert named.data == b"\0\xff"
 
 
 @KINDS
-def test_data_is_in_no_text(kind):
-    one = make(kind, "one", b"hidden")
-    for shown in (repr(one), str(put(one)), f"{[one]}"):
+def test_secret_and_config_data_never_appears_in_a_repr(kind):
+    item = make(kind, "one", b"hidden")
+    for shown in (repr(item), str(put(item)), f"{[item]}"):
         assert "hidden" not in shown
         assert "one" in shown

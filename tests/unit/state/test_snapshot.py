@@ -19,7 +19,7 @@ def world():
     return world
 
 
-def test_pieces_make_the_bytes_of_the_whole(world, monkeypatch):
+def test_snapshot_encoded_in_pieces_equals_one_encoded_at_once(world, monkeypatch):
     data = snapshot.snapshot_store(world.store)()
     assert msgspec.msgpack.encode(msgspec.msgpack.decode(data, type=snapshot.Snapshot)) == data
     monkeypatch.setattr(snapshot, "_SORT_RUN", 7)
@@ -30,7 +30,7 @@ def test_pieces_make_the_bytes_of_the_whole(world, monkeypatch):
 
 
 @pytest.mark.parametrize("size", [0, 65_535, 65_536, 2 * sealed.CHUNK_BYTES + 1])
-def test_a_large_state_is_packed_and_sealed_like_a_small_one(size):
+def test_large_state_is_packed_and_encrypted_like_a_small_one(size):
     state, key = b"x" * size, bytes(sealed.KEY_BYTES)
     assert pack_with_blob([1, "a"], state) == pack([1, "a", state])
     assert sealed.open_blob(key, sealed.seal_blob(key, state, context=b"c"), context=b"c") == state

@@ -1,4 +1,4 @@
-"""Which changes are a person's: those alone fail the change that another one asks for."""
+"""Which changes count as edits by users: only those conflict with another user's update."""
 
 import pytest
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ CLUSTER = Cluster(
 
 
 @pytest.mark.parametrize(
-    "by_a_person",
+    "edit",
     [
         lambda c: replace(c, spec=ClusterSpec(name="default", labels={"a": "b"})),
         lambda c: replace(c, unlock_key="SWMKEY-1-x"),
@@ -27,12 +27,12 @@ CLUSTER = Cluster(
         lambda c: replace(c, next_ca=NEXT),
     ],
 )
-def test_what_people_change_of_the_cluster(by_a_person):
-    assert tables.is_edit(CLUSTER, by_a_person(CLUSTER))
+def test_changing_spec_unlock_key_tokens_or_ca_of_the_cluster_is_an_edit(edit):
+    assert tables.is_edit(CLUSTER, edit(CLUSTER))
 
 
-def test_a_rotation_of_the_ca_that_goes_on_is_no_edit():
-    """Only who begins it, or calls it off, decides anything."""
+def test_progress_of_a_ca_rotation_is_no_edit():
+    """Only starting or cancelling a rotation is a user's decision."""
     begun = replace(CLUSTER, next_ca=NEXT)
     crossed = replace(CLUSTER, next_ca=replace(NEXT, cross="x"))
     over = replace(
@@ -43,16 +43,16 @@ def test_a_rotation_of_the_ca_that_goes_on_is_no_edit():
     assert tables.is_edit(crossed, CLUSTER)
 
 
-def a_noted_node() -> World:
-    """A node that managers noted something about since it was made."""
+def world_with_down_node() -> World:
+    """A world with a node whose status the managers have changed since its creation."""
     world = World()
     world.nodes(a_node("n0"))
     world.node_state("n0", NodeState.DOWN)
     return world
 
 
-def test_what_managers_note_of_a_node_is_no_edit():
-    world = a_noted_node()
+def test_status_change_of_a_node_is_no_edit():
+    world = world_with_down_node()
     (node,) = world.store.nodes()
     assert world.store.last_edit_index("n0") == node.version - 1
     spec = replace(node.spec, availability=Availability.DRAIN)
@@ -60,8 +60,8 @@ def test_what_managers_note_of_a_node_is_no_edit():
     assert world.store.last_edit_index("n0") == world.store.index
 
 
-def test_after_a_snapshot_an_objects_version_counts():
-    """When it was edited is not replicated: no reader of that manager has an older version."""
-    again = snapshot.restore_store(snapshot.snapshot_store(a_noted_node().store)())
+def test_last_edit_index_after_a_snapshot_is_the_objects_version():
+    """The edit index is not replicated; no client of that manager has read an older version."""
+    again = snapshot.restore_store(snapshot.snapshot_store(world_with_down_node().store)())
     (node,) = again.nodes()
     assert again.last_edit_index("n0") == node.version

@@ -1,4 +1,4 @@
-"""Frames from the wire: whatever comes, a typed message or a refusal."""
+"""Raft frames: any input gives a typed message or a ProtocolError."""
 
 import msgspec
 import pytest
@@ -39,8 +39,8 @@ def test_messages_survive_any_cut_of_the_stream(size):
     assert got == MESSAGES
 
 
-def test_members_of_two_releases_understand_each_others_answers():
-    """An older one says nothing of who can dial whom: that is no complaint."""
+def test_append_response_decodes_with_fewer_or_more_fields():
+    """An older version omits the dial fields, which then default to "dialable"."""
     tag, *fields = msgspec.msgpack.decode(
         msgspec.msgpack.encode(AppendResponse(3, 4, True, 1.5, 0.0, True))
     )
@@ -53,8 +53,8 @@ def test_members_of_two_releases_understand_each_others_answers():
 
 
 @pytest.mark.parametrize("later", [["gossip", 1, {"a": 2}], ["beat", "soon", 1.0]])
-def test_what_only_a_later_release_understands_is_skipped(later):
-    """A closed stream would be dialled again, closed again, and so on."""
+def test_message_of_a_later_version_is_skipped(later):
+    """Closing the stream instead would make the peer redial and fail in a loop."""
     body = msgspec.msgpack.encode(later)
     frame = bytes([PROTOCOL]) + len(body).to_bytes(4, "big") + body
     known, skipped = encode_frame(RaftHeartbeat(3, 1.0)), []
@@ -64,8 +64,7 @@ def test_what_only_a_later_release_understands_is_skipped(later):
 
 
 @given(st.binary(max_size=200))
-def test_hostile_bytes_never_do_worse_than_be_refused(data):
-    """Either nothing, or a message, or ProtocolError."""
+def test_arbitrary_bytes_raise_nothing_but_protocol_error(data):
     try:
         list(FrameReader().feed(data))
         list(FrameReader().feed(bytes([PROTOCOL]) + len(data).to_bytes(4, "big") + data))
@@ -75,7 +74,6 @@ def test_hostile_bytes_never_do_worse_than_be_refused(data):
 
 @given(st.recursive(st.none() | st.integers() | st.text() | st.binary(), st.lists, max_leaves=20))
 def test_well_formed_msgpack_of_the_wrong_shape_is_refused(value):
-    """Types are checked before anything else sees them."""
     try:
         body = msgspec.msgpack.encode(value)
     except OverflowError:
@@ -85,14 +83,14 @@ def test_well_formed_msgpack_of_the_wrong_shape_is_refused(value):
 
 
 def test_a_long_frame_is_refused_before_it_is_buffered():
-    """The length alone is enough."""
+    """The length prefix alone causes the refusal."""
     prefix = bytes([PROTOCOL]) + (MAX_FRAME_BYTES + 1).to_bytes(4, "big")
     with pytest.raises(ProtocolError, match="more than"):
         list(FrameReader().feed(prefix))
 
 
 def test_another_protocol_version_is_refused():
-    """The first byte of each frame says the version."""
+    """The first byte of each frame is the version."""
     with pytest.raises(ProtocolError, match="version 2"):
         list(FrameReader().feed(bytes([2, 0, 0, 0, 0])))
 
@@ -102,8 +100,7 @@ def test_another_protocol_version_is_refused():
     [[(b"\1", 3, 1)], [(b"", 2, 1)], [(b"\1", 2, -1)], [(b"\1", 2, 1), (b"\1", 2, 1)]],
     ids=["gap", "empty", "term", "twice"],
 )
-def test_entries_that_cannot_stand_there_are_refused(entries):
-    """Entries follow the previous index one by one, and say something."""
+def test_append_with_invalid_or_non_consecutive_entries_is_refused(entries):
     frame = encode_frame(AppendEntries(1, 1, 1, 0, entries, 0.0))
     with pytest.raises(ProtocolError, match="stands where"):
         list(FrameReader().feed(frame))

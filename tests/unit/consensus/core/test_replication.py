@@ -1,4 +1,4 @@
-"""What is under way to a follower is bounded, and sent again when it is lost."""
+"""Data in flight to a follower is bounded by a window, and is resent when it is lost."""
 
 from unittest import mock
 
@@ -23,7 +23,7 @@ def drain(transfer: SnapshotTransfer) -> list[int]:
 
 
 def test_a_snapshot_is_sent_within_a_window(transfer):
-    """An acknowledgement makes room for as much again."""
+    """Each acknowledged byte makes room for one more."""
     assert drain(transfer) == [0, 10, 20]
     transfer.acknowledge(20)
     assert drain(transfer) == [30, 40]
@@ -31,8 +31,7 @@ def test_a_snapshot_is_sent_within_a_window(transfer):
     assert drain(transfer) == []
 
 
-def test_a_stuck_transfer_goes_back(transfer):
-    """From the last acknowledged byte, once a whole heartbeat brought nothing."""
+def test_snapshot_transfer_rewinds_after_a_heartbeat_without_progress(transfer):
     drain(transfer)
     transfer.acknowledge(10)
     drain(transfer)
@@ -42,8 +41,7 @@ def test_a_stuck_transfer_goes_back(transfer):
     assert drain(transfer) == [10, 20, 30]
 
 
-def test_a_follower_that_starts_again_is_sent_everything_again(transfer):
-    """It restarted and has nothing."""
+def test_restarted_follower_gets_the_snapshot_from_its_beginning(transfer):
     drain(transfer)
     transfer.acknowledge(30)
     transfer.acknowledge(0)
@@ -51,7 +49,7 @@ def test_a_follower_that_starts_again_is_sent_everything_again(transfer):
 
 
 def test_entries_in_flight_are_bounded_until_acknowledged():
-    """By bytes; a new connection starts afresh."""
+    """The limit is in bytes, and a new connection empties the window."""
     progress = Progress()
     with mock.patch.object(replication, "WINDOW_BYTES", 100):
         progress.record_sent([(bytes(60), 1, 1)])
@@ -65,8 +63,7 @@ def test_entries_in_flight_are_bounded_until_acknowledged():
         assert progress.has_room()
 
 
-def test_a_finished_transfer_is_forgotten():
-    """The follower acknowledged the snapshot's index."""
+def test_snapshot_transfer_ends_when_the_follower_acknowledges_its_index():
     progress = Progress()
     progress.transfer = SnapshotTransfer(LogPosition(9, 2), b"blob")
     progress.acknowledge(8)

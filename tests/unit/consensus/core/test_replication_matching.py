@@ -25,16 +25,16 @@ def entries(wal: Wal, start: int, stop: int) -> list[LogEntry]:
     return [entry for entry in wal[:] if start <= entry[1] < stop]
 
 
-def take(wal: Wal, message: AppendEntries, commit: int) -> int | None:
-    """Do what the core does; return the last index acknowledged, or None after a refusal."""
-    found = match_append(wal, commit, message)
-    if found.hint is not None:
+def append(wal: Wal, message: AppendEntries, commit: int) -> int | None:
+    """Apply an append as the core does; return the acknowledged index, or None on a mismatch."""
+    log_match = match_append(wal, commit, message)
+    if log_match.hint is not None:
         return None
-    if found.entries:
-        wal.deleteEntriesFrom(found.prev_index + 1 - wal.first)
-        for entry in found.entries:
+    if log_match.entries:
+        wal.deleteEntriesFrom(log_match.prev_index + 1 - wal.first)
+        for entry in log_match.entries:
             wal.add(*entry)
-    return found.matched
+    return log_match.matched
 
 
 #: Terms never fall along a log; two logs agree up to a point, then each goes its own way.
@@ -44,8 +44,8 @@ theirs = st.lists(st.sampled_from([4, 5]), max_size=5).map(sorted)
 
 
 @given(common, mine, theirs, st.data())
-def test_what_is_acknowledged_is_the_leaders(shared, own, new, data):
-    """Whatever part of its log a leader sends, committed entries stay and no ack is too wide."""
+def test_follower_acknowledges_only_entries_that_match_the_leaders(shared, own, new, data):
+    """Whatever part of its log the leader sends, committed entries stay unchanged."""
     follower, leader = log(shared + own), log(shared + new)
     commit = data.draw(st.integers(1, 1 + len(shared)))
     prev = data.draw(st.integers(1, leader.last))
@@ -53,7 +53,7 @@ def test_what_is_acknowledged_is_the_leaders(shared, own, new, data):
     part = entries(leader, prev + 1, stop)
     message = AppendEntries(6, 0, prev, leader.at(prev)[2], part, 0.0)
     before = follower[:]
-    acknowledged = take(follower, message, commit)
+    acknowledged = append(follower, message, commit)
     assert follower[: commit - follower.first + 1] == before[: commit - follower.first + 1]
     if acknowledged is None:
         assert follower[:] == before
@@ -64,17 +64,17 @@ def test_what_is_acknowledged_is_the_leaders(shared, own, new, data):
 
 @given(common, mine, theirs)
 def test_repair_needs_a_round_trip_for_each_term_at_most(shared, own, new):
-    """Following the hints, a leader arrives, and the logs are equal."""
+    """A leader that follows the hints makes both logs equal."""
     follower, leader = log(shared + own), log([*shared, *new, 6])
     prev, trips = leader.last, 0
     while True:
         part = entries(leader, prev + 1, leader.last + 1)
         message = AppendEntries(6, 0, prev, leader.at(prev)[2], part, 0.0)
-        found = match_append(follower, 1, message)
-        if found.hint is None:
+        log_match = match_append(follower, 1, message)
+        if log_match.hint is None:
             break
-        prev, trips = found.hint - 1, trips + 1
-    take(follower, message, 1)
+        prev, trips = log_match.hint - 1, trips + 1
+    append(follower, message, 1)
     assert follower[:] == leader[:]
     assert trips <= 2 + len(set(own))
 
@@ -87,39 +87,39 @@ def test_a_late_append_changes_nothing(shared, data):
     stop = data.draw(st.integers(prev + 1, follower.last + 1))
     before = follower[:]
     part = entries(follower, prev + 1, stop)
-    take(follower, AppendEntries(1, 0, prev, follower.at(prev)[2], part, 0.0), 1)
+    append(follower, AppendEntries(1, 0, prev, follower.at(prev)[2], part, 0.0), 1)
     assert follower[:] == before
 
 
-def says(prev: int, prev_term: int, *, acked: int, term: int = 6) -> AppendEntries:
-    """A heartbeat."""
+def heartbeat(prev: int, prev_term: int, *, acked: int, term: int = 6) -> AppendEntries:
+    """An AppendEntries message without entries."""
     return AppendEntries(term, 0, prev, prev_term, [], 0.0, acked)
 
 
-def test_entries_that_were_never_acknowledged_are_not_missed():
+def test_unacknowledged_entries_do_not_count_as_lost():
     """A follower may be behind, and differ in what it has beyond its acknowledgements."""
     mine = log([1, 1, 3])
-    assert not has_lost_entries(mine, 5, says(9, 6, acked=0))  # a new leader knows nothing yet
-    assert not has_lost_entries(mine, 6, says(9, 6, acked=3))
-    assert not has_lost_entries(mine, 6, says(4, 6, acked=3))
-    assert not has_lost_entries(mine, 6, says(3, 1, acked=3))
-    assert not has_lost_entries(mine, 6, says(4, 3, acked=4))
+    assert not has_lost_entries(mine, 5, heartbeat(9, 6, acked=0))  # a new leader knows nothing yet
+    assert not has_lost_entries(mine, 6, heartbeat(9, 6, acked=3))
+    assert not has_lost_entries(mine, 6, heartbeat(4, 6, acked=3))
+    assert not has_lost_entries(mine, 6, heartbeat(3, 1, acked=3))
+    assert not has_lost_entries(mine, 6, heartbeat(4, 3, acked=4))
 
 
-def test_acknowledged_entries_that_are_missing_or_others_are_missed():
+def test_missing_or_different_acknowledged_entries_count_as_lost():
     mine = log([1, 1, 3])
-    assert has_lost_entries(mine, 6, says(9, 6, acked=5))
-    assert has_lost_entries(mine, 6, says(4, 6, acked=4))
+    assert has_lost_entries(mine, 6, heartbeat(9, 6, acked=5))
+    assert has_lost_entries(mine, 6, heartbeat(4, 6, acked=4))
 
 
-def test_a_term_in_which_something_was_acknowledged_is_missed():
-    """The log may be whole: what was voted in that term is forgotten all the same."""
-    assert has_lost_entries(log([1, 1, 3]), 5, says(4, 3, acked=4))
+def test_term_below_that_of_an_acknowledgement_counts_as_lost_data():
+    """Even if the log is complete, the member has lost its vote of that term."""
+    assert has_lost_entries(log([1, 1, 3]), 5, heartbeat(4, 3, acked=4))
 
 
 @pytest.mark.parametrize("prev", [1, 2, 3, 4])
-def test_entries_of_a_term_that_was_used_again_are_not_put_behind_the_true_ones(prev):
-    """A majority from old copies has elected a leader in the term that this follower knows."""
+def test_different_entries_with_the_same_index_and_term_stop_the_follower(prev):
+    """A majority that started from old disk copies has elected a leader in a used term."""
     follower, leader = log([1, 2]), log([1, 2])
     follower.add(b"\1true", 4, 2)
     for index in (4, 5):

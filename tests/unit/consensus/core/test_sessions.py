@@ -1,4 +1,4 @@
-"""Exactly-once sessions: once, answered again, and bounded."""
+"""Client sessions: a proposal is applied once, a retry is answered, and memory is bounded."""
 
 from unittest import mock
 
@@ -8,7 +8,7 @@ from swarmlet.consensus.core.sessions import STALE, ClientSessions, ProposalResu
 
 
 class Counter:
-    """Counts what is applied."""
+    """An apply function that counts its calls."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -18,56 +18,54 @@ class Counter:
         return ProposalResult(ok=True, value=b"%d" % self.count)
 
 
-def ask(
+def propose(
     table: ClientSessions, counter: Counter, client: str, seq: int, floor: int = 0
 ) -> ProposalResult:
     return table.apply_once(Proposal(client, seq, floor, b""), counter)
 
 
 def test_a_repeated_proposal_gets_its_first_answer():
-    """It is not applied again, also after others."""
+    """It is not applied again, even after other proposals."""
     table, counter = ClientSessions(), Counter()
-    first = ask(table, counter, "a", 1)
-    ask(table, counter, "a", 2)
-    ask(table, counter, "b", 1)
-    assert ask(table, counter, "a", 1) == first
+    first = propose(table, counter, "a", 1)
+    propose(table, counter, "a", 2)
+    propose(table, counter, "b", 1)
+    assert propose(table, counter, "a", 1) == first
     assert counter.count == 3
 
 
-def test_below_its_floor_a_client_gets_nothing():
-    """What it said it would not ask again is forgotten, and refused rather than applied."""
+def test_proposal_below_the_clients_floor_is_refused_as_stale():
     table, counter = ClientSessions(), Counter()
-    ask(table, counter, "a", 1)
-    ask(table, counter, "a", 5, floor=4)
-    assert ask(table, counter, "a", 1) == STALE
+    propose(table, counter, "a", 1)
+    propose(table, counter, "a", 5, floor=4)
+    assert propose(table, counter, "a", 1) == STALE
     assert counter.count == 2
 
 
-def test_the_client_silent_longest_is_forgotten_first():
-    """The bound depends on the log only, so all members forget alike."""
+def test_least_recently_used_session_is_dropped_first():
+    """The limit depends only on the log, so all members drop the same session."""
     with mock.patch.object(sessions, "MAX_CLIENTS", 2):
         table, counter = ClientSessions(), Counter()
         for client in ("a", "b", "a", "c"):
-            ask(table, counter, client, 1)
+            propose(table, counter, client, 1)
         assert [client for client, _, _ in table.snapshot()] == ["a", "c"]
 
 
-def test_a_client_that_never_raises_its_floor_is_bounded():
-    """Its oldest answers go."""
+def test_oldest_answers_are_dropped_if_a_client_never_raises_its_floor():
     with mock.patch.object(sessions, "MAX_ANSWERS", 3):
         table, counter = ClientSessions(), Counter()
         for seq in range(10):
-            ask(table, counter, "a", seq)
+            propose(table, counter, "a", seq)
         (_, floor, answers), *_ = table.snapshot()
         assert (floor, [seq for seq, _, _ in answers]) == (7, [7, 8, 9])
 
 
 def test_sessions_survive_a_snapshot():
-    """Order included: it decides whom the bound forgets."""
+    """Their order survives too, because it decides which session is dropped next."""
     table, counter = ClientSessions(), Counter()
     for client in ("a", "b", "a"):
-        ask(table, counter, client, 1)
+        propose(table, counter, client, 1)
     copy = ClientSessions()
     copy.load(table.snapshot())
     assert copy.snapshot() == table.snapshot()
-    assert ask(copy, counter, "a", 1) == ProposalResult(ok=True, value=b"1")
+    assert propose(copy, counter, "a", 1) == ProposalResult(ok=True, value=b"1")

@@ -1,4 +1,4 @@
-"""Snapshots: round trip, seal, format, and chunks on their way in."""
+"""Raft snapshots: storing, encryption, formats, and receiving in chunks."""
 
 import pytest
 from swarmlet.consensus.core.entries import TooNew
@@ -35,8 +35,7 @@ def test_a_stored_snapshot_is_read_again():
     assert b"the state" not in b"".join(disk.files.values())
 
 
-def test_any_flipped_bit_is_damage():
-    """A snapshot is whole or refused."""
+def test_snapshot_with_any_flipped_bit_is_refused():
     disk = stored()
     (name,) = disk.names()
     whole = disk.files[name]
@@ -47,16 +46,15 @@ def test_any_flipped_bit_is_damage():
             SnapshotStore(MemoryDisk({name: bytes(flipped)}), KEY).load()
 
 
-def test_a_damaged_newest_one_is_not_replaced_by_an_older_one():
-    """The log may not reach back to the older one."""
+def test_damaged_newest_snapshot_does_not_fall_back_to_an_older_one():
+    """The log may not reach back to the older snapshot."""
     disk = stored()
     disk.files["snapshot-0000000000000009"] = b"SWARMSNP" + bytes(40)
     with pytest.raises(Damaged, match="snapshot-0000000000000009"):
         SnapshotStore(disk, KEY).load()
 
 
-def test_a_newer_format_is_refused():
-    """On disk and from a peer."""
+def test_snapshot_of_a_newer_format_is_refused_from_disk_and_from_a_peer():
     blob = bytearray(encode_snapshot(SNAPSHOT))
     blob[8:10] = (9).to_bytes(2, "big")
     with pytest.raises(TooNew):
@@ -65,8 +63,8 @@ def test_a_newer_format_is_refused():
         SnapshotStore(MemoryDisk({"snapshot-0000000000000007": bytes(blob)}), KEY).load()
 
 
-def test_saving_drops_older_files_only():
-    """One that is newer, installed meanwhile, stays."""
+def test_saving_a_snapshot_deletes_only_older_ones():
+    """A newer snapshot that was installed meanwhile stays."""
     disk = stored()
     store = SnapshotStore(disk, KEY)
     store.save(LogPosition(20, 3), b"newer")
@@ -85,7 +83,7 @@ def test_a_full_disk_keeps_the_old_snapshot():
     assert disk.names() == ["snapshot-0000000000000001"]
 
 
-def test_chunks_count_in_order_and_of_one_snapshot_only():
+def test_receiver_accepts_only_consecutive_chunks_of_one_snapshot():
     """A lost, repeated or foreign chunk adds nothing."""
     incoming = SnapshotReceiver()
     mark = LogPosition(5, 1)

@@ -1,4 +1,4 @@
-"""A member that begins with a state of before."""
+"""A Raft member that is bootstrapped from a saved state."""
 
 import msgpack
 from swarmlet.consensus.core.storage import bootstrap_from_state
@@ -7,8 +7,10 @@ from tests.unit.consensus.cluster import running
 from tests.unit.consensus.faults import KEY
 
 
-async def test_it_leads_at_once_and_goes_on_where_the_state_ended(tmp_path, autojump_clock):
-    """Versions of objects are indexes: one that came back lower would be taken for an older one."""
+async def test_member_bootstrapped_from_a_state_leads_and_continues_at_its_index(
+    tmp_path, autojump_clock
+):
+    """Versions of objects are log indexes, so the index must never go back."""
     state = msgpack.packb([b"before"])
     bootstrap_from_state(state, 5000, member="a", directory=tmp_path / "a", key=KEY)
     async with running(tmp_path) as cluster:
@@ -22,8 +24,8 @@ async def test_it_leads_at_once_and_goes_on_where_the_state_ended(tmp_path, auto
             await cluster.stop("a")
 
 
-async def test_others_get_that_state_when_they_join(tmp_path, autojump_clock):
-    """It is in no entry of the log: they need the snapshot."""
+async def test_new_members_receive_the_bootstrapped_state(tmp_path, autojump_clock):
+    """No log entry contains that state, so they need the snapshot."""
     bootstrap_from_state(
         msgpack.packb([b"before"]), 7, member="a", directory=tmp_path / "a", key=KEY
     )

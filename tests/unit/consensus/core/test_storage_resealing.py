@@ -1,4 +1,4 @@
-"""All files of a member get another key."""
+"""Re-encrypting all files of a Raft member with a new key."""
 
 import pytest
 from swarmlet.consensus.core.snapshot import RaftSnapshot, SnapshotStore, encode_snapshot
@@ -28,25 +28,25 @@ def filled() -> MemoryDisk:
     return disk
 
 
-def demand_whole(disk: MemoryDisk, key: bytes) -> None:
+def assert_intact(disk: MemoryDisk, key: bytes) -> None:
     wal, snapshot = Wal(disk, key), SnapshotStore(disk, key).load()
     assert snapshot is not None
     assert snapshot.state == b"the state"
     assert ([entry[1] for entry in wal[:]], wal.term) == ([2, 3, 4], 4)
 
 
-def test_everything_opens_with_the_new_key_only():
+def test_resealed_files_open_with_the_new_key_only():
     disk = filled()
-    demand_whole(disk, KEY)
+    assert_intact(disk, KEY)
     reseal(disk, old=KEY, new=NEW)
-    demand_whole(disk, NEW)
+    assert_intact(disk, NEW)
     with pytest.raises(Damaged):
         Wal(disk, KEY)
     with pytest.raises(Damaged):
         SnapshotStore(disk, KEY).load()
 
 
-def test_an_interruption_after_any_write_is_made_good_by_doing_it_again():
+def test_interrupted_reseal_is_completed_by_running_it_again():
     whole = filled()
     sizes = [len(whole.files[name]) for name in whole.names()]
     for done in range(len(sizes)):
@@ -55,10 +55,10 @@ def test_an_interruption_after_any_write_is_made_good_by_doing_it_again():
         with pytest.raises(DiskFailed):
             reseal(disk, old=KEY, new=NEW)
         reseal(again := MemoryDisk(disk.files), old=KEY, new=NEW)
-        demand_whole(again, NEW)
+        assert_intact(again, NEW)
 
 
-def test_a_damaged_file_is_left_for_its_reader_to_name():
+def test_reseal_leaves_a_damaged_file_unchanged():
     disk = filled()
     name = disk.names()[1]
     disk.files[name] = disk.files[name][:-1] + b"?"

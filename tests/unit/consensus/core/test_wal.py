@@ -1,4 +1,4 @@
-"""The log on disk: what a crash may leave, and what only damage can."""
+"""The log on disk: torn writes after a crash are dropped, and other damage is detected."""
 
 import zlib
 
@@ -15,7 +15,7 @@ OTHER_KEY = bytes(32)
 
 
 def write(disk: MemoryDisk | FileDisk, *batches: list[int]) -> Wal:
-    """Write entries, one frame a batch, and a vote with each."""
+    """Write entries, with one frame and one vote for each batch."""
     wal = Wal(disk, KEY)
     for number, batch in enumerate(batches, 1):
         wal.setCurrentTerm(number, "a")
@@ -26,7 +26,7 @@ def write(disk: MemoryDisk | FileDisk, *batches: list[int]) -> Wal:
 
 
 def run(wal: Wal) -> None:
-    """Write what waits, which must be something."""
+    """Run the log's pending write, which must exist."""
     job = wal.pending_write()
     assert job is not None
     job()
@@ -36,8 +36,7 @@ def indexes(wal: Wal) -> list[int]:
     return [entry[1] for entry in wal[:]]
 
 
-def test_what_was_written_is_read_again(tmp_path):
-    """Entries, term and vote survive, through a cut and a second process."""
+def test_entries_term_and_vote_survive_a_truncation_and_a_restart(tmp_path):
     disk = FileDisk(tmp_path)
     wal = write(disk, [1, 2, 3, 4], [5, 6])
     wal.deleteEntriesFrom(3)
@@ -51,7 +50,7 @@ def test_what_was_written_is_read_again(tmp_path):
 
 
 def test_a_torn_tail_is_dropped_at_every_byte():
-    """Power cut anywhere in the last frame: the frames before it are all there."""
+    """After a power failure anywhere in the last frame, all earlier frames are read."""
     disk = MemoryDisk()
     write(disk, [1, 2], [3, 4])
     (name,) = disk.names()
@@ -70,7 +69,7 @@ def test_a_torn_tail_is_dropped_at_every_byte():
 
 
 def test_a_flipped_bit_before_the_last_frame_is_damage():
-    """Any bit of any synced frame but the last: refused, with file and offset."""
+    """The error names the file and the offset."""
     disk = MemoryDisk()
     write(disk, [1, 2], [3, 4])
     (name,) = disk.names()
@@ -88,7 +87,7 @@ def test_a_flipped_bit_before_the_last_frame_is_damage():
 
 
 def test_a_segment_without_its_first_frame_is_damage():
-    """A segment appears with that frame or not at all, so it was there."""
+    """A segment is created atomically with its first frame, so no crash can explain that."""
     disk = MemoryDisk()
     write(disk, [1, 2])
     (name,) = disk.names()
@@ -97,8 +96,8 @@ def test_a_segment_without_its_first_frame_is_damage():
             Wal(MemoryDisk({name: disk.files[name][:end]}), KEY)
 
 
-def test_frames_cut_off_an_older_segment_are_missed():
-    """The next segment knows how many frames came before: a lost tail is damage."""
+def test_frames_missing_from_an_older_segment_are_damage():
+    """The next segment's header records how many frames its predecessor had."""
     disk = MemoryDisk()
     wal = write(disk, [1, 2], [3, 4])
     wal.rekey(KEY)  # begins a segment
@@ -109,26 +108,26 @@ def test_frames_cut_off_an_older_segment_are_missed():
         Wal(disk, KEY)
 
 
-def test_what_a_start_may_not_believe_is_written_anew():
-    """Frames that were appended may be in the page cache only: the first write holds them all."""
+def test_log_with_possibly_unsynced_frames_is_rewritten_at_start():
+    """Appended frames may be only in the page cache, so the first write contains all of them."""
     disk = MemoryDisk()
     write(disk, [1, 2], [3, 4])
-    (believed,) = disk.names()
-    before = disk.files[believed]
+    (first_name,) = disk.names()
+    before = disk.files[first_name]
     wal = Wal(disk, KEY)
     run(wal)
     (name,) = disk.names()
-    assert name != believed
+    assert name != first_name
     again = Wal(MemoryDisk({name: disk.files[name]}), KEY)
     assert again[1:] == wal[1:]
     assert (again.first, again.term, again.vote) == (wal.first, wal.term, wal.vote)
     # A crash may bring the older file back, without the frame that never was on the disk.
-    back = MemoryDisk({believed: before[:-10], name: disk.files[name]})
+    back = MemoryDisk({first_name: before[:-10], name: disk.files[name]})
     assert indexes(Wal(back, KEY)) == [1, 2, 3, 4]
 
 
-def test_a_start_that_notes_nothing_leaves_no_file():
-    """A manager that ends soon after each start would fill its disk with them."""
+def test_start_without_new_records_creates_no_segment():
+    """Otherwise a manager in a restart loop would fill its disk with segments."""
     disk = MemoryDisk()
     write(disk, [1])
     before = dict(disk.files)
@@ -140,8 +139,8 @@ def test_a_start_that_notes_nothing_leaves_no_file():
     assert disk.files == before
 
 
-def test_a_long_row_of_segments_becomes_one():
-    """Each start that wrote something left one; a later start sweeps them away, a part a write."""
+def test_many_segments_are_merged_into_one_at_start():
+    """Each start that writes adds a segment. The old ones are removed in parts, with each write."""
     disk = MemoryDisk()
     writer = SegmentWriter(disk, KEY, [])
     for number in range(200):
@@ -167,7 +166,7 @@ def test_a_missing_segment_is_damage():
 
 
 def test_a_torn_tail_stays_dropped_after_the_next_start():
-    """A later segment fixes what counts, so bytes behind a torn tail never come back."""
+    """The next segment records the number of valid frames, so torn bytes never count again."""
     disk = MemoryDisk()
     write(disk, [1, 2], [3])
     (name,) = disk.names()
@@ -178,7 +177,7 @@ def test_a_torn_tail_stays_dropped_after_the_next_start():
 
 
 def test_frames_swapped_between_files_are_damage():
-    """The same frame number of another log does not open, though its checksum is right."""
+    """A frame from another log fails to decrypt, although its number and checksum are right."""
     mine, other = MemoryDisk(), MemoryDisk()
     write(mine, [1], [2])
     write(other, [1], [2])
@@ -189,16 +188,14 @@ def test_frames_swapped_between_files_are_damage():
         Wal(MemoryDisk({name: spliced}), KEY)
 
 
-def test_another_key_is_refused():
-    """A log of another key is damage, not an empty log."""
+def test_log_with_another_key_is_damaged_rather_than_empty():
     disk = MemoryDisk()
     write(disk, [1])
     with pytest.raises(Damaged, match="does not open"):
         Wal(disk, OTHER_KEY)
 
 
-def test_nothing_is_readable_on_disk():
-    """Commands are encrypted."""
+def test_commands_are_encrypted_on_disk():
     disk = MemoryDisk()
     wal = Wal(disk, KEY)
     wal.add(b"\0\1" + b"\x90" + b"a secret thing", 1, 1)
@@ -208,8 +205,7 @@ def test_nothing_is_readable_on_disk():
     assert b"secret" not in b"".join(disk.files.values())
 
 
-def test_a_newer_format_is_refused_by_name():
-    """A segment of a later version of swarmlet is neither read nor overwritten."""
+def test_segment_of_a_newer_format_is_refused_with_its_number():
     disk = MemoryDisk()
     write(disk, [1])
     (name,) = disk.names()
@@ -220,7 +216,7 @@ def test_a_newer_format_is_refused_by_name():
         Wal(MemoryDisk({name: bytes(raw)}), KEY)
 
 
-def test_segments_go_once_a_snapshot_covers_them():
+def test_segments_are_deleted_once_a_snapshot_covers_them():
     """Compaction removes whole files and rewrites nothing."""
     disk = MemoryDisk()
     wal = write(disk, [1, 2, 3])
@@ -248,8 +244,8 @@ def test_a_lost_snapshot_is_damage():
         Wal(disk, KEY).anchor(LogPosition(5, 1))
 
 
-def test_what_is_committed_is_noted_with_other_records_or_at_last():
-    """Whatever is torn off, the note does not reach behind the log."""
+def test_commit_index_is_written_with_other_records_or_at_shutdown():
+    """Wherever the log is torn, the stored commit index never exceeds the last entry."""
     disk = MemoryDisk()
     wal = write(disk, [1, 2, 3])
     wal.committed = 3
