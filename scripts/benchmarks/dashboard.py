@@ -83,7 +83,7 @@ def _milliseconds(
 def _idle() -> float:
     """Return the dashboard's CPU use in percent, with one data update every two seconds."""
 
-    def told() -> Iterator[bytes]:
+    def updates() -> Iterator[bytes]:
         board = boards.crowd(TASKS)
         yield msgspec.json.encode(board) + b"\n"
         for tick in count(1):
@@ -91,7 +91,7 @@ def _idle() -> float:
             yield msgspec.json.encode(boards.later(board, tick)) + b"\n"
 
     api = FakeApi()
-    api.on("GET /swarmlet/board", lambda _: Pieces(told()))
+    api.on("GET /swarmlet/board", lambda _: Pieces(updates()))
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "api.sock")
         with serve(api, path), seat("-H", f"unix://{path}", "top", "--view", "tasks") as user:

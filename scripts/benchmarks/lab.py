@@ -140,26 +140,26 @@ class Lab:
     ) -> list[Json]:
         """Wait for ``count`` running tasks that satisfy ``ok``, and return them."""
 
-        def look() -> list[Json] | None:
+        def probe() -> list[Json] | None:
             wanted = encode_filters(service=[service], **{"desired-state": ["running"]})
             tasks = self.client(host).get("/tasks", wanted)
             running = [t for t in tasks if t["Status"]["State"] == "running" and ok(t)]
             return running if len(running) == count else None
 
-        return until(look, f"{count} tasks of {service} run")
+        return until(probe, f"{count} tasks of {service} run")
 
     def wait_count(self, host: str, service: str, count: int) -> None:
         """Wait for ``count`` running tasks, by the service's status: cheaper than listing tasks."""
         query = encode_filters(id=[service]) | {"status": "true"}
 
-        def look() -> bool:
+        def probe() -> bool:
             (listed,) = self.client(host).get("/services", query)
             missing: int = count - listed["ServiceStatus"]["RunningTasks"]
             # Polling takes processor time from the engines, so poll fast only near the end.
             time.sleep(POLL * max(0, min(missing, 10) - 2))
             return missing == 0
 
-        until(look, f"{count} tasks of {service} run")
+        until(probe, f"{count} tasks of {service} run")
 
     def remove(self, host: str, *services: str) -> None:
         """Remove services, and wait until no engine has a container."""

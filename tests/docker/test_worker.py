@@ -97,7 +97,7 @@ async def shown(rig: Rig, *args: str, **spec: Any) -> tuple[Any, Any]:
     return inspected["Config"], inspected["HostConfig"]
 
 
-async def said(rig: Rig, host: EngineHost, *args: str, **spec: Any) -> str:
+async def output_of(rig: Rig, host: EngineHost, *args: str, **spec: Any) -> str:
     """Run a task to completion and return its container's output."""
     assignment = task(*args, **spec)
     rig.assign(assignment)
@@ -106,7 +106,7 @@ async def said(rig: Rig, host: EngineHost, *args: str, **spec: Any) -> str:
 
 
 async def test_user_hostname_environment_and_ulimits_reach_the_process(rig, engine_host):
-    text = await said(
+    text = await output_of(
         rig,
         engine_host,
         "sh",
@@ -131,8 +131,8 @@ async def test_user_hostname_environment_and_ulimits_reach_the_process(rig, engi
 
 
 async def test_arguments_follow_the_images_entry_point_and_a_command_replaces_it(rig, engine_host):
-    assert await said(rig, engine_host, "mine", image="busybox:entry") == "entry mine\n"
-    text = await said(rig, engine_host, "b", image="busybox:entry", command=("echo", "a"))
+    assert await output_of(rig, engine_host, "mine", image="busybox:entry") == "entry mine\n"
+    text = await output_of(rig, engine_host, "b", image="busybox:entry", command=("echo", "a"))
     assert text == "a b\n"
 
 
@@ -165,7 +165,7 @@ async def test_resource_limits_and_isolation_settings_reach_the_container(rig):
 
 
 async def test_labels_set_devices_shm_size_and_security_options(rig, engine_host):
-    text = await said(
+    text = await output_of(
         rig,
         engine_host,
         *(
@@ -215,7 +215,7 @@ async def test_bind_volume_and_tmpfs_mounts_work(rig, engine_host, tmp_path):
         target="/kept",
         volume_options=VolumeOptions(labels={"tier": "gold"}, driver_config=Driver(name="local")),
     )
-    text = await said(
+    text = await output_of(
         rig,
         engine_host,
         "sh",
@@ -244,12 +244,12 @@ async def test_bind_volume_and_tmpfs_mounts_work(rig, engine_host, tmp_path):
     assert "drwx------" in text
     made = json.loads(engine_host.docker("volume", "inspect", "kept").stdout)
     assert made[0]["Labels"] == {"tier": "gold"}
-    again = await said(rig, engine_host, "cat", "/kept/file", mounts=(volume,))
+    again = await output_of(rig, engine_host, "cat", "/kept/file", mounts=(volume,))
     assert again == "v\n"
     empty = Mount(
         type="volume", source="", target="/data", volume_options=VolumeOptions(no_copy=True)
     )
-    assert await said(rig, engine_host, "ls", "/data", mounts=(empty,)) == ""
+    assert await output_of(rig, engine_host, "ls", "/data", mounts=(empty,)) == ""
 
 
 async def test_host_ports_are_bound_and_a_taken_port_fails_the_task(rig, engine_host):
@@ -565,17 +565,21 @@ async def test_an_engine_that_comes_back_gets_its_tasks_started_again(doomed_hos
         rig.assign(quick, deaf)
         await rig.until(quick, TaskState.RUNNING)
         await rig.until(deaf, TaskState.RUNNING)
-        before = {one.name: await rig.inspect(one) for one in (quick, deaf)}
+        before = {assignment.name: await rig.inspect(assignment) for assignment in (quick, deaf)}
         await _in_thread(getattr(doomed_host, how))
         both = {quick.task_id, deaf.task_id}
         if how != "kill_engine":  # its containers go on until its successor ends them
             await eventually(lambda: rig.places.halted == both, what="nobody is sent to them")
             assert all(rig.status(task_id).halted for task_id in both)
         await _in_thread(doomed_host.boot if how == "kill" else doomed_host.start)
-        for one in (quick, deaf):
-            await eventually_async(partial(_runs_anew, rig, one.name, before[one.name]))
-            assert max(rig.states(one.task_id)) is TaskState.RUNNING
-            await eventually(lambda one=one: not rig.status(one.task_id).halted)
+        for assignment in (quick, deaf):
+            await eventually_async(
+                partial(_runs_anew, rig, assignment.name, before[assignment.name])
+            )
+            assert max(rig.states(assignment.task_id)) is TaskState.RUNNING
+            await eventually(
+                lambda assignment=assignment: not rig.status(assignment.task_id).halted
+            )
         assert (rig.places.ever_halted, rig.places.halted) == (both, frozenset())
 
 

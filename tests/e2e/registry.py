@@ -37,9 +37,9 @@ class Registry:
         cluster.engine("m1", "rm", "draft")
         output = cluster.engine("m1", "push", image).stdout
         cluster.engine("m1", "rmi", image)
-        found = re.search(r"digest: (sha256:[0-9a-f]{64})", output)
-        assert found, output
-        return found[1]
+        match = re.search(r"digest: (sha256:[0-9a-f]{64})", output)
+        assert match, output
+        return match[1]
 
     def login(self, folder: Path) -> Path:
         """Write docker's config file with our user's login there; returns the folder."""

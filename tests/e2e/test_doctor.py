@@ -91,11 +91,11 @@ def test_doctor_on_a_worker_checks_it_and_its_links_to_other_nodes(cluster):
 def test_cluster_doctor_and_system_prune_reach_every_node(cluster):
     """A clock warning is allowed, since the playground's clock may be unsynchronised."""
     done = cluster.swarmlet("m2", "doctor", "--cluster", "--format", "json")
-    found = [json.loads(line) for line in done.stdout.splitlines()]
-    troubles = {(f["Where"], f["Check"]) for f in found if f["Result"] != "ok"}
+    findings = [json.loads(line) for line in done.stdout.splitlines()]
+    troubles = {(f["Where"], f["Check"]) for f in findings if f["Result"] != "ok"}
     assert ("cluster", "managers") in troubles  # two managers tolerate no failure, like one
     assert {check for _, check in troubles} <= {"managers", "clock", "kernel", "memory", "disk"}
-    ports = {f["Where"]: f["Detail"] for f in found if f["Check"] == "control-port"}
+    ports = {f["Where"]: f["Detail"] for f in findings if f["Check"] == "control-port"}
     assert ports.keys() == set(cluster.hosts)
     assert ports["w2"] == f"this node uses {PORT}/tcp"
 

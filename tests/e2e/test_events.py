@@ -71,7 +71,7 @@ def test_a_worker_reports_only_its_engines_events(cluster):
     eventually(
         lambda: "network connect far" in past_events(cluster, "w1"), "w1 tells its engine's events"
     )
-    events = [one for one in past_events(cluster, "w1") if "far" in one]
+    events = [event for event in past_events(cluster, "w1") if "far" in event]
     assert not [event for event in events if event.startswith(("service", "network create"))]
 
 

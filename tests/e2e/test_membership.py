@@ -177,10 +177,10 @@ def test_each_wrong_token_has_its_own_clear_error(cluster):
     for given, address, words in cases:
         ours = cluster.swarmlet("w2", "join", "--token", given, address, check=False)
         stock = cluster.docker("w2", "swarm", "join", "--token", given, address, check=False)
-        for said in (ours, stock):
-            assert said.returncode != 0, (given, said)
-            assert words in said.stderr, (given, said)
-            assert "Traceback" not in said.stderr
+        for done in (ours, stock):
+            assert done.returncode != 0, (given, done)
+            assert words in done.stderr, (given, done)
+            assert "Traceback" not in done.stderr
         answers.add(ours.stderr.splitlines()[0])
         assert swarm(cluster, "w2")["LocalNodeState"] == "inactive"
     assert len(answers) >= 4, answers

@@ -95,7 +95,7 @@ def spec_versions(cluster: Cluster) -> dict[str, int]:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "expected"),
     [
         ("    imagee: busybox:lab\n", "imagee"),
         ("    deploy: {replicas: many}\n", "replicas"),
@@ -103,11 +103,11 @@ def spec_versions(cluster: Cluster) -> dict[str, int]:
         ("   x: [\n", ""),
     ],
 )
-def test_a_bad_file_deploys_nothing_and_says_where(cluster, file, wrong, said):
+def test_a_bad_file_deploys_nothing_and_says_where(cluster, file, wrong, expected):
     file.write_text(f"services:\n  good:\n    image: busybox:lab\n  bad:\n    image: b\n{wrong}")
     status, output = deploy(cluster, file, check=False)
     assert status == 8, output
-    assert said in output
+    assert expected in output
     assert f"{file.name}:6" in output or "line 6" in output or "6:" in output, output
     assert cluster.client("m1").get("/services") == []
 

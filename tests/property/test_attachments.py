@@ -84,29 +84,29 @@ class Cluster:
             for network in networks[1:]:
                 self._put(node, self.engines[node][created], [network])
 
-    def connect(self, node: str, one: PlainContainer, network: str, *, dies: int) -> None:
-        ident = resolve_container_id(self.records(node), one.label, one.container_id)
+    def connect(self, node: str, plain: PlainContainer, network: str, *, dies: int) -> None:
+        ident = resolve_container_id(self.records(node), plain.label, plain.container_id)
         wanted = AttachedContainer(
             id=ident,
             node_id=node,
-            name=one.name,
-            container_id=one.container_id,
+            name=plain.name,
+            container_id=plain.container_id,
             attachments=(Attachment(NETWORKS[network]),),
         )
-        if network in one.places or not self.do(AttachContainer(container=wanted)):
+        if network in plain.places or not self.do(AttachContainer(container=wanted)):
             return
         if dies > 1:
-            self._put(node, one, [network])
+            self._put(node, plain, [network])
 
-    def _put(self, node: str, one: PlainContainer, networks: list[str]) -> None:
+    def _put(self, node: str, plain: PlainContainer, networks: list[str]) -> None:
         """Connect a container in the engine at the addresses that the cluster assigned."""
-        ident = resolve_container_id(self.records(node), one.label, one.container_id)
+        ident = resolve_container_id(self.records(node), plain.label, plain.container_id)
         container = self.store.container(ident)
         assert container is not None
         places = {a.network_id: a.address for a in container.attachments}
         given = {n: places[NETWORKS[n]] for n in networks}
-        self.truth[one.container_id] = ident
-        self.engines[node][one.container_id] = replace(one, places=one.places | given)
+        self.truth[plain.container_id] = ident
+        self.engines[node][plain.container_id] = replace(plain, places=plain.places | given)
 
     def compare(self, node: str) -> bool:
         """Reconcile a node's engine as its agent does; returns whether nothing differed."""

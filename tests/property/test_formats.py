@@ -82,11 +82,11 @@ class Managers:
         for member in self.members.values():
             member.apply(self.log)
 
-    def lead(self, name: str, heard: frozenset[str]) -> None:
+    def lead(self, name: str, connected: frozenset[str]) -> None:
         """Let a leader connected to these members raise the format, if it is upgraded."""
         leader = self.members[name]
         leader.apply(self.log)
-        reads = {other: self.members[other].reads for other in heard}
+        reads = {other: self.members[other].reads for other in connected}
         level = formats.common_format(leader.store.nodes(), reads)
         if leader.reads == FORMAT and level > leader.store.format:
             self.log.append(encode((), START, level))

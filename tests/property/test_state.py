@@ -1,4 +1,4 @@
-"""The state machine: total, deterministic, forward only; its store: indexes never drift."""
+"""The state machine is deterministic and only moves forward; its indexes stay consistent."""
 
 import msgspec
 from hypothesis import given
@@ -41,7 +41,7 @@ _INDEXES = (
 
 
 def replay(log: Log, store: Store | None = None) -> tuple[Store, list[bytes]]:
-    """Apply a log; also the entries as they would be in Raft's."""
+    """Apply a log to a store; returns the store and the encoded Raft entries."""
     store = store or Store()
     entries = []
     for at, entry in log:
@@ -51,11 +51,11 @@ def replay(log: Log, store: Store | None = None) -> tuple[Store, list[bytes]]:
 
 
 def objects(store: Store) -> dict[tuple[type[StoreObject], str], StoreObject]:
-    found: list[StoreObject] = [one for table in store.core_tables() for one in table]
-    found += [*store.attached_containers(), *store.secrets.all(), *store.configs.all()]
+    items: list[StoreObject] = [item for table in store.core_tables() for item in table]
+    items += [*store.attached_containers(), *store.secrets.all(), *store.configs.all()]
     if store.cluster:
-        found.append(store.cluster)
-    return {(type(one), one.id): one for one in found}
+        items.append(store.cluster)
+    return {(type(item), item.id): item for item in items}
 
 
 @given(commands, instants)
@@ -67,15 +67,15 @@ def test_every_command_survives_its_encoding(command, at):
 
 @given_shared(logs)
 def test_two_replicas_of_one_log_hold_the_same_bytes(log):
-    """Also when one of them starts from the other's snapshot in the middle."""
-    one, entries = replay(log)
+    """This also holds when one replica restores a snapshot in the middle."""
+    first, entries = replay(log)
     other = Store()
     for index, entry in enumerate(entries, start=1):
         if index == len(entries) // 2:
             other = snapshot.restore_store(snapshot.snapshot_store(other)())
         fsm.apply(other, decode(entry), index)
-    assert snapshot.snapshot_store(one)() == snapshot.snapshot_store(other)()
-    assert snapshot.digest(one)() == snapshot.digest(other)()
+    assert snapshot.snapshot_store(first)() == snapshot.snapshot_store(other)()
+    assert snapshot.digest(first)() == snapshot.digest(other)()
 
 
 @given_shared(logs)
@@ -91,13 +91,13 @@ def test_a_snapshot_brings_back_tables_and_indexes(log):
 
 
 @given_shared(logs)
-def test_histories_are_of_services_that_are_there(log):
+def test_only_existing_services_have_a_history(log):
     store, _ = replay(log)
     assert store.histories.keys() <= {service.id for service in store.services()}
 
 
 @given_shared(logs)
-def test_versions_grow_and_tell_what_changed(log):
+def test_a_changed_object_gets_the_log_index_as_its_version(log):
     store = Store()
     for at, entry in log:
         before = objects(store)
@@ -109,8 +109,8 @@ def test_versions_grow_and_tell_what_changed(log):
 
 
 @given_shared(logs, logs)
-def test_a_change_of_a_node_conflicts_with_other_peoples_changes_alone(log, more):
-    """Whatever is noted between reading and writing: what counts is whether the spec was set."""
+def test_only_spec_changes_make_a_node_update_conflict(log, more):
+    """Status changes between the read and the write do not count."""
     store, _ = replay(log)
     read = {node.id: node for node in store.nodes()}
     untouched = set(read)
@@ -148,8 +148,8 @@ def test_tasks_only_move_forward(log):
 
 
 @given_shared(logs)
-def test_what_follows_by_itself_is_settled(log):
-    """Nobody wants an ended task; one that nobody wants ends, or an agent has to end it."""
+def test_desired_and_observed_task_states_stay_consistent(log):
+    """An ended task is not desired. An undesired task has ended, or has an agent to stop it."""
     store, _ = replay(log)
     for task in store.tasks():
         state = task.status.state
@@ -159,7 +159,7 @@ def test_what_follows_by_itself_is_settled(log):
 
 
 @given_shared(logs, logs)
-def test_what_was_refused_changes_nothing(log, more):
+def test_a_refused_command_changes_nothing(log, more):
     store, _ = replay(log)
     for at, entry in more:
         for command in entry:
@@ -185,6 +185,6 @@ def test_a_node_set_led_by_changes_equals_one_built_anew(log, stride):
 
 @given_shared(logs)
 def test_a_snapshot_reads_as_plain_msgpack(log):
-    """Other tools can look into it: no object needs this package to be read."""
+    """Other tools can decode a snapshot without this package."""
     store, _ = replay(log)
     assert msgspec.msgpack.decode(snapshot.snapshot_store(store)())[0] == store.format

@@ -1,4 +1,4 @@
-"""The core with one cure taken out. The simulator, or a directed scenario, must find each one."""
+"""Patches that each remove one Raft fix. The simulator or a scenario must detect each one."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,19 +19,19 @@ from swarmlet.consensus.interface import ReadRequester
 
 
 def _cut_always(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
-    """PySyncObj's own rule: what follows the previous entry goes, conflict or not."""
-    found = match_append(wal, commit, message)
-    if found.hint is not None or message.prev_index < wal.first:
-        return found
+    """PySyncObj's own rule: truncate after the previous entry, even without a conflict."""
+    match = match_append(wal, commit, message)
+    if match.hint is not None or message.prev_index < wal.first:
+        return match
     end = message.prev_index + len(message.entries)
     return AppendMatch(message.prev_index, message.prev_term, message.entries, end, None)
 
 
 def _claim_all(wal: Wal, commit: int, message: AppendEntries) -> AppendMatch:
     """Acknowledge the whole log, though only its beginning was compared."""
-    found = match_append(wal, commit, message)
+    match = match_append(wal, commit, message)
     end = max(wal.last, message.prev_index + len(message.entries))
-    return found if found.hint is not None else found._replace(matched=end)
+    return match if match.hint is not None else match._replace(matched=end)
 
 
 def _any_term(self: RaftCore, peer: RaftPeer, _term: int, sent: float) -> bool:
@@ -140,7 +140,7 @@ def _believe(disk: Disk, key: bytes) -> LoadedSegments:
     return load_segments(disk, key)._replace(unsure=False)
 
 
-#: name -> (where, attribute, replacement). What each one breaks stands in docs/design/consensus.md.
+#: name -> (owner, attribute, replacement). docs/design/consensus.md lists what each breaks.
 ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
     "no-conflict-truncation": (raft, "match_append", _cut_always),
     "ack-cap": (raft, "match_append", _claim_all),
@@ -167,7 +167,7 @@ ABLATIONS: Final[dict[str, tuple[object, str, object]]] = {
 
 @contextmanager
 def ablated(name: str) -> Iterator[None]:
-    """Run the body without that cure."""
+    """Run the ``with`` block with the named Raft fix removed."""
     where, attribute, replacement = ABLATIONS[name]
     with mock.patch.object(where, attribute, replacement):
         handler = {VoteGranted: RaftCore._on_vote_granted}

@@ -1,6 +1,6 @@
-"""The same mistakes tried on our core. Each function returns True when the damage is done.
+"""PySyncObj's known bugs, tried on our core. Each function returns True if the bug shows.
 
-Run with a cure taken out (:mod:`tests.sim.ablations`), the one that needs it must return True.
+With a fix removed (:mod:`tests.sim.ablations`), the function that tests it must return True.
 """
 
 from swarmlet.consensus.core.entries import REGULAR
@@ -24,7 +24,7 @@ SMALL = RaftSettings(snapshot_entries=20, retain_entries=1)
 
 
 def truncation_without_conflict() -> bool:
-    """A late, short append of the same term must not cut what was acknowledged behind it."""
+    """A late, short append of the same term must not truncate acknowledged entries after it."""
     lab = led("abc")
     a, b = lab.cores["a"], lab.cores["b"]
     base = a.wal.last
@@ -58,7 +58,7 @@ def two_membership_changes() -> bool:
 
 
 def poison() -> bool:
-    """An exception in apply stops that member before it applies anything else; others go on."""
+    """An exception in apply must stop that member at once, while the others continue."""
     lab = led("abc")
     lab.registers["b"].poisoned = True
     lab.put("a", 2, key="poison")
@@ -74,7 +74,7 @@ def poison() -> bool:
 
 
 def callback_exception() -> bool:
-    """The core calls nobody back: answers are returned, so a caller's failure cannot touch it."""
+    """A caller's failure must not affect the core, which returns results and has no callbacks."""
     lab = led("abc")
     lab.put("a", 5)
     lab.cores["a"].round(lab.now)  # and its result is thrown away
@@ -102,7 +102,7 @@ def stale_ack() -> bool:
 
 
 def no_fsync() -> bool:
-    """What promises something leaves only after the disk has it."""
+    """An acknowledgement must be sent only after its entries are synced to disk."""
     lab = led("abc")
     b = lab.cores["b"]
     lab.put("a", 3)
@@ -114,7 +114,7 @@ def no_fsync() -> bool:
 
 
 def compaction_in_place() -> bool:
-    """Power cut at each disk operation of a compaction: all that was synced is there."""
+    """A power cut at any disk operation of a compaction must lose no synced entry."""
     for operations in range(15, 40):
         lab = led("a", settings=SMALL)
         lab.disks["a"].operations_left = operations
@@ -145,7 +145,7 @@ def dump_then_crash() -> bool:
 
 
 def damaged_dump() -> bool:
-    """A damaged snapshot stops the start; it is not an empty state."""
+    """A damaged snapshot must fail the start, and not count as an empty state."""
     lab = led("a")
     name = next(n for n in lab.disks["a"].names() if n.startswith("snapshot"))
     lab.disks["a"].files[name][-5] ^= 1
@@ -157,14 +157,14 @@ def damaged_dump() -> bool:
 
 
 def commit_from_disk() -> bool:
-    """After a restart nothing is committed until a leader says so."""
+    """After a restart, no entry counts as committed until a leader confirms it."""
     lab = led("abc")
     commit = lab.cores["b"].commit
     return not lab.start("b").commit < commit
 
 
 def deaf_leader() -> bool:
-    """A leader that nobody answers steps down within a second or so."""
+    """A leader that gets no responses must step down within about a second."""
     lab = led("abc")
     lab.isolate("a")
     lab.beat(12, ids="a")
@@ -254,7 +254,7 @@ def unknown_version() -> bool:
 
 
 def removed_campaigns() -> bool:
-    """A removed member learns it and stops; terms do not grow."""
+    """A removed member must learn of its removal and stop, without raising terms."""
     lab = led("abc")
     a, c = lab.cores["a"], lab.cores["c"]
     a.change_members({"a", "b"})
@@ -263,7 +263,7 @@ def removed_campaigns() -> bool:
 
 
 def commit_by_chunk() -> bool:
-    """A chunk moves no commit index over entries that were never compared."""
+    """A snapshot chunk must not advance the commit index over entries never compared."""
     lab = led("abc")
     b = lab.cores["b"]
     lab.isolate("c")
@@ -320,32 +320,32 @@ def uncompared_suffix() -> bool:
 
 
 def stale_read() -> bool:
-    """A leader that was replaced without knowing it confirms no read."""
+    """An isolated leader, which may have been replaced, must not confirm a read."""
     lab = led("abc")
     lab.isolate("a")
     lab.now += 0.3
-    asked = lab.now
+    begun = lab.now
     lab.cores["a"].request_quorum_check()
     lab.round("a")
     lab.settle()
-    return lab.cores["a"].last_quorum_contact() >= asked
+    return lab.cores["a"].last_quorum_contact() >= begun
 
 
 def witness_of_a_later_term() -> bool:
-    """Nor by the word of a member that may have elected another one."""
+    """A read request from a member in a later term must not count towards the leader's quorum."""
     lab = led("abc")
     old = lab.cores["a"].term
     lab.isolate("a")
     lab.elect("b")
-    heard = [
+    contacts = [
         lab.cores["a"].last_quorum_contact(ReadRequester("c", term)) for term in (old, old + 1)
     ]
-    assert heard[0] >= lab.now  # that it was asked late is no harm: its read began before
-    return heard[1] >= lab.now
+    assert contacts[0] >= lab.now  # a late request is harmless: its read began earlier
+    return contacts[1] >= lab.now
 
 
 def vote_while_led() -> bool:
-    """A member that hears its leader gives no vote, so that leader is not disturbed."""
+    """A member in contact with its leader must refuse votes, so that the leader stays."""
     lab = led("abc")
     lab.cut = {("a", "c")}
     lab.beat(30)
@@ -353,7 +353,7 @@ def vote_while_led() -> bool:
 
 
 def vote_counted_twice() -> bool:
-    """Two votes of one member are one vote."""
+    """A duplicate vote from one member must count once."""
     lab = Lab("abcde")
     lab.campaign("a")
     a = lab.cores["a"]
@@ -363,7 +363,7 @@ def vote_counted_twice() -> bool:
 
 
 def vote_forgotten() -> bool:
-    """A member that restarts in a term knows whom it voted for."""
+    """A member that restarts within a term must remember its vote."""
     lab = Lab("abc")
     lab.now += 1.0
     b = lab.cores["b"]
@@ -404,7 +404,7 @@ def power_cut_in_install() -> bool:
 
 
 def page_cache_believed() -> bool:
-    """What a failed sync left in memory only is on the disk before a restarted member claims it."""
+    """Entries that a failed sync left in the page cache must be synced after a restart."""
     lab = led("abc")
     lab.isolate("c")
     lab.put("a", 5)
@@ -421,7 +421,7 @@ def page_cache_believed() -> bool:
 
 
 def commit_before_sync() -> bool:
-    """Alone, a member commits nothing before its own disk has it."""
+    """A single member must commit nothing before its own disk has synced it."""
     lab = led("a")
     a = lab.cores["a"]
     commit = a.commit
@@ -431,7 +431,7 @@ def commit_before_sync() -> bool:
 
 
 def loss_papered_over() -> bool:
-    """A member on an older copy of its disk is not brought up to date by a snapshot: it stops."""
+    """A member on an old copy of its disk must stop, not be caught up by a snapshot."""
     lab = led("abc", settings=SMALL)
     files = {name: bytearray(data) for name, data in lab.disks["b"].files.items()}
     for value in range(60):
@@ -450,7 +450,7 @@ def loss_papered_over() -> bool:
 
 
 def vote_of_an_empty_member() -> bool:
-    """A manager that missed two demotions is not elected by one that was promoted again, empty."""
+    """A member with an empty log must not elect a manager that missed two demotions."""
     lab = led("abc")
     lab.isolate("c")
     for members in ({"a", "b"}, {"a"}):
@@ -490,5 +490,5 @@ DIRECTED: dict[str, Damage] = {
     "empty-no-vote": vote_of_an_empty_member,
 }
 
-#: Cures whose absence the simulator finds within a few seeds: the checkers themselves work.
+#: Fixes whose removal the simulator detects within a few seeds, which shows that its checks work.
 FOUND_BY_SEEDS = ("no-conflict-truncation", "exactly-once")

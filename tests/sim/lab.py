@@ -1,4 +1,4 @@
-"""A cluster of cores whose every message and tick is under the test's hand."""
+"""A cluster of Raft cores in which the test controls every message and clock tick."""
 
 import random
 from collections import defaultdict, deque
@@ -13,7 +13,7 @@ from tests.sim.raft import KEY, Registers, SimDisk, command
 
 
 class Lab:
-    """Members named by letters; messages wait in queues until delivered."""
+    """Raft members named by letters, whose messages wait in queues until they are delivered."""
 
     def __init__(self, ids: str, *, settings: RaftSettings | None = None) -> None:
         self.now = 1000.0
@@ -55,7 +55,7 @@ class Lab:
         return self.start(i)
 
     def round(self, i: str) -> Ready:
-        """One round of one member, its disk work and snapshot included."""
+        """Run one round of a member, including its disk writes and its snapshot."""
         done = self.cores[i].round(self.now)
         self.post(i, done.now)
         for job in done.jobs:
@@ -63,8 +63,8 @@ class Lab:
         self.post(i, done.later)
         if done.background is not None:
             self.cores[i].snapshot_taken(done.background())
-        for one in done.applied:
-            self.answers += [answer.value for answer in one.answers]
+        for applied in done.applied:
+            self.answers += [answer.value for answer in applied.answers]
         return done
 
     def post(self, i: str, messages: list[OutgoingMessage]) -> None:
@@ -72,7 +72,7 @@ class Lab:
             self.queues[i, to].append(message)
 
     def flow(self, a: str, b: str, count: int = 1 << 30) -> None:
-        """Deliver what waits from a to b; b then has a round."""
+        """Deliver the queued messages from ``a`` to ``b``, then run a round of ``b``."""
         queue = self.queues[a, b]
         for _ in range(min(count, len(queue))):
             message = queue.popleft()
@@ -82,7 +82,7 @@ class Lab:
             self.round(b)
 
     def settle(self, *, limit: int = 200) -> int:
-        """Deliver until nothing waits; return how many exchanges it took."""
+        """Deliver messages until all queues are empty; returns the number of exchanges."""
         for turn in range(limit):
             waiting = [pair for pair, queue in self.queues.items() if queue]
             if not waiting:
@@ -92,7 +92,7 @@ class Lab:
         return limit
 
     def beat(self, times: int = 1, *, ids: str | None = None) -> None:
-        """Let time pass in steps of a heartbeat, everybody working."""
+        """Advance time by heartbeats, running the members and delivering their messages."""
         for _ in range(times):
             self.now += self.settings.heartbeat + 0.01
             for i in ids or self.cores:
@@ -100,7 +100,7 @@ class Lab:
             self.settle()
 
     def elect(self, i: str) -> RaftCore:
-        """Make a member leader, by a transfer nobody refuses."""
+        """Make a member the leader, as by a leadership transfer."""
         self.campaign(i)
         self.settle()
         self.beat(2)

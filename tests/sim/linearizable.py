@@ -1,4 +1,4 @@
-"""Is a history of a register linearizable? Wing and Gong's search with memory."""
+"""A linearizability checker for registers: Wing and Gong's search, with memoisation."""
 
 from dataclasses import dataclass
 from typing import Final
@@ -48,14 +48,14 @@ def is_linearizable(history: list[Op]) -> bool:
 
 def _candidates(ops: list[Op], first: int, beyond: frozenset[int]) -> tuple[list[int], float]:
     """Return the operations that may come next, and when the first of them ended."""
-    limit, found = INFINITY, []
+    limit, pending = INFINITY, []
     for i in range(first, len(ops)):
         if ops[i].begun > limit:
             break
         if i not in beyond:
-            found.append(i)
+            pending.append(i)
             limit = min(limit, ops[i].done)
-    return [i for i in found if ops[i].begun <= limit], limit
+    return [i for i in pending if ops[i].begun <= limit], limit
 
 
 def _effect(op: Op, value: int | None) -> tuple[bool, int | None]:

@@ -1,4 +1,4 @@
-"""A cluster of cores in virtual time, with seeded faults, and checkers that watch every step.
+"""A seeded simulation of Raft cores in virtual time, with faults and invariant checks.
 
 Nothing here waits or touches a real disk: a run is a function of its seed. The checkers: one leader
 a term, a new leader has all that is committed, every member applies the same entries and reaches
@@ -39,7 +39,7 @@ SMALL_WINDOWS: Final[dict[str, Any]] = {
 
 
 class ViolationError(Exception):
-    """A promise was broken."""
+    """An invariant of Raft was violated."""
 
 
 class PowerCutError(Exception):
@@ -47,10 +47,10 @@ class PowerCutError(Exception):
 
 
 class SimDisk:
-    """Files that survive; an armed power cut loses or tears the operation it hits.
+    """An in-memory disk on which a power cut can lose or tear the operation that it hits.
 
-    An armed failure of a sync ends the process, not the machine: as in Linux's page cache, what was
-    written can be read, and synced again "successfully", until the power goes.
+    A failed sync ends the process, not the machine. As in Linux's page cache, the written data can
+    be read, and synced again "successfully", until the power goes.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -67,7 +67,7 @@ class SimDisk:
         return bytes(self.files[name])
 
     def sync(self, names: Iterable[str]) -> None:
-        """Nobody copies files here."""
+        """Do nothing: all files of this disk are written through its own methods."""
 
     def append(self, name: str, data: bytes) -> None:
         if self._is_cut():
@@ -94,7 +94,7 @@ class SimDisk:
         self.files.pop(name, None)
 
     def power_off(self) -> None:
-        """Forget what only the page cache had."""
+        """Discard the data that only the page cache had."""
         for name, size in self._on_disk.items():
             del self.files[name][size:]
         self._on_disk.clear()
@@ -140,7 +140,7 @@ def command(key: str, kind: str, value: int) -> bytes:
 
 @dataclass
 class Ledger:
-    """What the whole cluster has agreed on so far."""
+    """The committed entries, states and leaders so far, against which each member is checked."""
 
     committed: dict[int, tuple[int, int]] = field(default_factory=dict)
     #: The term in which an entry was first seen committed: only later leaders must have it. One
@@ -177,7 +177,7 @@ class Ledger:
 
 
 class WatchedCore(RaftCore):
-    """A core that reports what it applies. Ablations derive from it."""
+    """A Raft core that reports each applied entry to the checker."""
 
     ledger: Ledger
     registers: Registers
@@ -197,7 +197,7 @@ class _Wait:
 
 @dataclass
 class Node:
-    """A core and its driver."""
+    """A simulated Raft member: its core, and the state of its driver."""
 
     core: WatchedCore
     registers: Registers
@@ -213,7 +213,7 @@ class Node:
 
 
 class Sim:
-    """One seeded run."""
+    """One seeded run of the Raft simulation."""
 
     def __init__(
         self, seed: int, *, core: type[WatchedCore] = WatchedCore, seconds: float = 20.0
@@ -252,7 +252,7 @@ class Sim:
         heapq.heappush(self._events, (self.now + delay, self._count, call, args))
 
     def run(self) -> None:
-        """Run to the end, or raise what was found."""
+        """Run to the end. Raises ViolationError if an invariant is violated."""
         with mock.patch.multiple(replication, **SMALL_WINDOWS):
             self._run()
 
@@ -428,16 +428,16 @@ class Sim:
                     call(None)
             else:
                 node.committing[placed.index] = _Wait(node.core.term, waiting)
-        for one in done.applied:
-            wait = node.committing.pop(one.index, None)
+        for applied in done.applied:
+            wait = node.committing.pop(applied.index, None)
             if wait is not None and wait.term == node.core.term:
-                for call, answer in zip(wait.done, one.answers, strict=False):
+                for call, answer in zip(wait.done, applied.answers, strict=False):
                     call(answer.value if answer.ok else None)
 
     # -- the network
 
     def _reconnect(self, a: str, b: str) -> None:
-        """A new stream from a to b: what was on the old one is lost."""
+        """Replace the stream from ``a`` to ``b``, losing the messages that were in flight."""
         link = self._links.setdefault((a, b), [0.0, 0.0, 0.0])
         link[0] += 1
         up = a in self.nodes and b in self.nodes and (a, b) not in self.blocked
@@ -472,7 +472,7 @@ class Sim:
     # -- faults
 
     def _close_ports(self) -> None:
-        """Close the ports of less than half of the members: they still dial the others."""
+        """Block incoming connections to a minority of members; they can still connect out."""
         few = len(self.founders) // 2
         self.closed = set(random.Random(self.seed).sample(self.founders, few))
         self.stats["closed ports"] += len(self.closed)
@@ -505,21 +505,21 @@ class Sim:
 
     def _partition(self) -> None:
         self.stats["partitions"] += 1
-        kind, one = self.rng.randrange(5), self.rng.choice(self.ids)
+        kind, member = self.rng.randrange(5), self.rng.choice(self.ids)
         pairs = [(a, b) for a in self.ids for b in self.ids if a != b]
         part = set(self.rng.sample(self.ids, self.rng.randrange(1, len(self.ids) + 1)))
         leader = self.leader()
         match kind:
             case 0:
-                self.blocked = {p for p in pairs if one in p}
+                self.blocked = {p for p in pairs if member in p}
             case 1:
                 self.blocked = {p for p in pairs if (p[0] in part) != (p[1] in part)}
             case 2:
                 side = self.rng.randrange(2)
-                self.blocked = {p for p in pairs if p[side] == one}
+                self.blocked = {p for p in pairs if p[side] == member}
             case 3:
                 self.blocked = {p for p in pairs if self.rng.random() < 0.3}
-            case _:  # the leader is deaf, yet heard
+            case _:  # the leader can send, but receives nothing
                 self.blocked = {p for p in pairs if leader and p[1] == leader.core.me}
         self._reconnect_all()
 
@@ -545,17 +545,17 @@ class Sim:
         if leader is None:
             return
         core, members = leader.core, set(leader.core.configuration.members)
-        one = self.rng.choice(self.ids)
-        if one in members and len(members) > 3 and one != core.me:
-            self._submit_change(leader, members - {one})
-        elif one not in members:
+        member = self.rng.choice(self.ids)
+        if member in members and len(members) > 3 and member != core.me:
+            self._submit_change(leader, members - {member})
+        elif member not in members:
             settled = core.may_change and all(n.core.term <= core.term for n in self.nodes.values())
-            if settled and one not in core.learner_ids() and self.rng.random() < 0.5:
-                self._begin_anew(one)  # as a node does that was demoted
-            elif one not in self.nodes:
-                self.start(one)
-            core.add_learner(one)
-            self.at(0.1, self._promote, core.me, leader.generation, one, 0)
+            if settled and member not in core.learner_ids() and self.rng.random() < 0.5:
+                self._begin_anew(member)  # as a node does that was demoted
+            elif member not in self.nodes:
+                self.start(member)
+            core.add_learner(member)
+            self.at(0.1, self._promote, core.me, leader.generation, member, 0)
 
     def _begin_anew(self, i: str) -> None:
         self.crash(i)
@@ -619,7 +619,7 @@ class Sim:
                 _finish_read(finish, node, op)
             elif node.core.is_leader or leader is None:
                 self._read_index(node, op, finish, node, None)
-            else:  # a follower asks, and its question takes a while
+            else:  # a follower's request reaches the leader after a delay
                 witness = ReadRequester(target, node.core.term)
                 delay = self.rng.random() * 0.3
                 self.at(delay, self._read_index, leader, op, finish, node, witness)
@@ -636,24 +636,24 @@ class Sim:
         reader: Node,
         witness: ReadRequester | None,
     ) -> None:
-        """Read at ``reader`` what the leader's index stands for; it is the leader, or a witness."""
+        """Serve a read at ``reader``, the leader or a follower, using the leader's read index."""
         core = leader.core
         if self.nodes.get(core.me) is not leader or not core.may_read:
             finish(None)
             return
-        asked, term, index = self.now, core.term, core.commit
-        if core.last_quorum_contact(witness) < asked:
+        begun, term, index = self.now, core.term, core.commit
+        if core.last_quorum_contact(witness) < begun:
             core.request_quorum_check()
             self.at(0, self._wake, core.me, leader.generation)
 
         def poll() -> None:
-            alive = all(self.nodes.get(one.core.me) is one for one in (leader, reader))
+            alive = all(self.nodes.get(node.core.me) is node for node in (leader, reader))
             if not alive or not core.is_leader or core.term != term:
                 finish(None)
-            elif core.last_quorum_contact(witness) >= asked and reader.core.applied_index >= index:
+            elif core.last_quorum_contact(witness) >= begun and reader.core.applied_index >= index:
                 self.stats["index reads" if witness is None else "reads of witnesses"] += 1
                 _finish_read(finish, reader, op)
-            elif self.now - asked < 0.9:
+            elif self.now - begun < 0.9:
                 self.at(0.005, poll)
 
         self.at(0.002, poll)
@@ -666,8 +666,8 @@ class Sim:
             raise ViolationError("no leader after the faults ended")
         if leader.core.me in self.closed:
             raise ViolationError(f"{leader.core.me} leads, and nobody can dial it")
-        if found := [i for n in self.nodes.values() for i in n.core.regressed_ids()]:
-            raise ViolationError(f"{found} are said to have lost what they acknowledged")
+        if regressed := [i for n in self.nodes.values() for i in n.core.regressed_ids()]:
+            raise ViolationError(f"{regressed} are said to have lost what they acknowledged")
         for i in leader.core.configuration.members:
             node = self.nodes.get(i)
             if node is not None and node.core.applied_index < leader.core.applied_index - 20:

@@ -1,6 +1,6 @@
-"""PySyncObj 0.3.17 as it is, with only transport and clock replaced: what it gets wrong.
+"""Demonstrations of bugs in unmodified PySyncObj 0.3.17, with a fake transport and clock.
 
-Each function returns True when the damage is done. The line numbers are those of its syncobj.py.
+Each function returns True if the bug shows. The line numbers refer to its syncobj.py.
 """
 
 import gc
@@ -38,7 +38,7 @@ CLOCK = _Clock()
 
 @contextmanager
 def stock_library() -> Iterator[None]:
-    """Undo what our seam replaced, and quieten the library."""
+    """Undo swarmlet's patches of PySyncObj, and silence its log, for the ``with`` block."""
     random.seed(1)
     module = pysyncobj.syncobj
     with (
@@ -53,7 +53,7 @@ def stock_library() -> Iterator[None]:
 
 
 class Net:
-    """Queues between members, delivered by hand."""
+    """Message queues between members, which the test delivers explicitly."""
 
     def __init__(self) -> None:
         self.queues: dict[tuple[str, str], deque[bytes]] = defaultdict(deque)
@@ -67,7 +67,7 @@ class Net:
             message = PICKLE.loads(queue.popleft())
             done += 1
             if (a, b) not in self.cut and b in self.members:
-                with suppress(*self.forgiven):  # holes of their own
+                with suppress(*self.forgiven):  # errors that other bugs cause
                     self.members[b].transport._onMessageReceived(Node(a), message)
         return done
 
@@ -75,8 +75,8 @@ class Net:
         while any(self.flow(a, b) for a, b in list(self.queues) if self.queues[a, b]):
             pass
 
-    def isolate(self, one: str, others: str) -> None:
-        self.cut |= {(one, o) for o in others} | {(o, one) for o in others}
+    def isolate(self, member: str, others: str) -> None:
+        self.cut |= {(member, o) for o in others} | {(o, member) for o in others}
 
 
 class _Wire(Transport):
@@ -90,7 +90,7 @@ class _Wire(Transport):
 
 
 class Member(SyncObj):
-    """A replicated list."""
+    """A PySyncObj member that replicates a list."""
 
     def __init__(self, net: Net, me: str, others: str, **settings: Any) -> None:
         self.items: list[Any] = []
@@ -120,18 +120,18 @@ def cluster(size: int, **settings: Any) -> tuple[Net, list[Any]]:
     return net, members
 
 
-def elect(net: Net, one: Any) -> None:
-    one._SyncObj__raftElectionDeadline = 0
+def elect(net: Net, member: Any) -> None:
+    member._SyncObj__raftElectionDeadline = 0
     for _ in range(2):
-        one.doTick(0)
+        member.doTick(0)
         net.settle()
 
 
 def beat(net: Net, members: list[Any], times: int = 3) -> None:
     for _ in range(times):
         CLOCK.now += 0.11
-        for one in members:
-            one.doTick(0)
+        for member in members:
+            member.doTick(0)
         net.settle()
 
 
@@ -143,34 +143,34 @@ def led(size: int, **settings: Any) -> tuple[Net, list[Any]]:
     return net, members
 
 
-def tick(one: Any, times: int = 1) -> None:
+def tick(member: Any, times: int = 1) -> None:
     for _ in range(times):
         CLOCK.now += 0.11
-        one.doTick(0)
+        member.doTick(0)
 
 
-def end(one: Any) -> int:
-    return int(one._SyncObj__raftLog[-1][1])
+def end(member: Any) -> int:
+    return int(member._SyncObj__raftLog[-1][1])
 
 
 def alone(directory: Path, count: int) -> tuple[Any, dict[str, Any]]:
-    """One member with files and ``count`` committed items."""
+    """Create a single member with a journal on disk and ``count`` committed items."""
     settings = {
         "journalFile": str(directory / "j"),
         "fullDumpFile": str(directory / "dump"),
         "useFork": False,
     }
-    one = Member(Net(), "a", "", **settings)
-    one._SyncObj__raftElectionDeadline = 0
-    one.doTick(0)
+    member = Member(Net(), "a", "", **settings)
+    member._SyncObj__raftElectionDeadline = 0
+    member.doTick(0)
     for i in range(count):
-        one.put(i)
-    tick(one, 3)
-    return one, settings
+        member.put(i)
+    tick(member, 3)
+    return member, settings
 
 
 def truncation_without_conflict(_: Path) -> bool:
-    """991-1004: a short resent batch cuts acknowledged entries; then the leader dies."""
+    """Lines 991-1004: a short resent batch truncates acknowledged entries."""
     net, (a, b, c) = led(3, appendEntriesBatchSizeBytes=100)
     net.cut |= {("a", "c"), ("c", "a"), ("b", "c"), ("c", "b")}
     results: list[int] = []
@@ -203,7 +203,7 @@ def truncation_without_conflict(_: Path) -> bool:
 
 
 def two_membership_changes(_: Path) -> bool:
-    """186, 1361: cut off, a leader removes everybody else and commits alone."""
+    """Lines 186, 1361: an isolated leader removes all other members and commits alone."""
     net, (a, b, c) = led(3)
     results: list[int] = []
     net.isolate("a", "bc")
@@ -219,16 +219,16 @@ def two_membership_changes(_: Path) -> bool:
 
 
 def poison(_: Path) -> bool:
-    """728: an exception is applied again at each tick; nothing behind it ever is."""
+    """Line 728: an entry that raises is applied again at each tick, and blocks all later ones."""
     net, members = led(3)
     a = members[0]
     a.boom(1)
     a.put(2)
     for _round in range(10):
         CLOCK.now += 0.11
-        for one in members:
+        for member in members:
             try:
-                one.doTick(0)
+                member.doTick(0)
             except ValueError:
                 continue
         net.settle()
@@ -236,7 +236,7 @@ def poison(_: Path) -> bool:
 
 
 def callback_exception(_: Path) -> bool:
-    """728: an exception in a callback makes the leader apply the entry twice."""
+    """Line 728: an exception in a callback makes the leader apply the entry twice."""
     net, members = led(3)
     raised: list[int] = []
 
@@ -248,9 +248,9 @@ def callback_exception(_: Path) -> bool:
     members[0].put("x", callback=fails_once)
     for _round in range(5):
         CLOCK.now += 0.11
-        for one in members:
+        for member in members:
             try:
-                one.doTick(0)
+                member.doTick(0)
             except RuntimeError:
                 continue
         net.settle()
@@ -258,7 +258,7 @@ def callback_exception(_: Path) -> bool:
 
 
 def stale_ack(_: Path) -> bool:
-    """1071: an acknowledgement of an old term counts in a new one: no quorum, yet committed."""
+    """Line 1071: an old term's acknowledgement commits an entry without a quorum."""
     net, (a, b, c, d, e) = led(5)
     net.cut |= {("a", o) for o in "cde"}
     for i in range(3):
@@ -272,21 +272,21 @@ def stale_ack(_: Path) -> bool:
     c._SyncObj__raftElectionDeadline = 0
     for _round in range(2):
         c.doTick(0)
-        for one in "abde":
-            net.flow("c", one)
+        for member in "abde":
+            net.flow("c", member)
         if _round == 0:
-            for one in "abde":
-                net.flow(one, "c")
+            for member in "abde":
+                net.flow(member, "c")
     net.queues.clear()
     net.cut |= {("c", "a"), ("c", "b")}
     a._SyncObj__raftElectionDeadline = 0
     a.doTick(0)
-    for one in "cde":
-        net.flow("a", one)
-        net.flow(one, "a")
+    for member in "cde":
+        net.flow("a", member)
+        net.flow(member, "a")
     net.cut = {("a", o) for o in "bce"}
-    for one in "bce":
-        net.queues["a", one].clear()
+    for member in "bce":
+        net.queues["a", member].clear()
     results: list[int] = []
     for i in range(2):
         a.put(f"new{i}", callback=lambda _, error: results.append(error))
@@ -304,7 +304,7 @@ def stale_ack(_: Path) -> bool:
 
 
 def no_fsync(directory: Path) -> bool:
-    """A journal in a file: not one sync for a hundred answered puts, nor for votes."""
+    """A journal file is never synced, neither for a hundred acknowledged writes nor for votes."""
     with (
         mock.patch.object(os, "fsync") as fsync,
         mock.patch.object(os, "fdatasync") as fdatasync,
@@ -325,7 +325,7 @@ def no_fsync(directory: Path) -> bool:
 
 
 def compaction_in_place(directory: Path) -> bool:
-    """Compaction rewrites the file in place: killed in the middle, the tail is gone."""
+    """Compaction rewrites the journal in place, so a crash in the middle loses its tail."""
     path = str(directory / "j")
     journal: Any = pysyncobj.journal.FileJournal(path)
     for i in range(1, 101):
@@ -344,39 +344,42 @@ def compaction_in_place(directory: Path) -> bool:
 
 
 def dump_then_crash(directory: Path) -> bool:
-    """1489: a crash between dump and compaction makes the restart clear the journal."""
-    one, settings = alone(directory, 10)
-    one.forceLogCompaction()
-    one.doTick(0)
-    one._SyncObj__serializer.checkSerializing = lambda: (1, None)  # its child is still being reaped
+    """Line 1489: a crash between dump and compaction makes the restart clear the journal."""
+    member, settings = alone(directory, 10)
+    member.forceLogCompaction()
+    member.doTick(0)
+    member._SyncObj__serializer.checkSerializing = lambda: (
+        1,
+        None,
+    )  # its child is still being reaped
     results: list[int] = []
     for i in range(5):
-        one.put(i, callback=lambda _, error: results.append(error))
-    tick(one, 3)
-    one._SyncObj__raftLog.flush()
+        member.put(i, callback=lambda _, error: results.append(error))
+    tick(member, 3)
+    member._SyncObj__raftLog.flush()
     again = Member(Net(), "a", "", **settings)
     again.doTick(0)
-    return results.count(0) == 5 and end(again) < end(one)
+    return results.count(0) == 5 and end(again) < end(member)
 
 
 def damaged_dump(directory: Path) -> bool:
-    """1510: a bare except, and the member serves an empty state as a leader."""
-    one, settings = alone(directory, 10)
-    one.forceLogCompaction()
-    one.doTick(0)
-    tick(one)
-    one._SyncObj__raftLog.flush()
+    """Line 1510: a damaged dump is ignored, and the member leads with an empty state."""
+    member, settings = alone(directory, 10)
+    member.forceLogCompaction()
+    member.doTick(0)
+    tick(member)
+    member._SyncObj__raftLog.flush()
     with (directory / "dump").open("r+b") as file:
         file.truncate(20)
     again: Any = Member(Net(), "a", "", **settings)
     again.doTick(0)
     again._SyncObj__raftElectionDeadline = 0
     tick(again, 5)
-    return bool(again.items != one.items and again._isLeader())
+    return bool(again.items != member.items and again._isLeader())
 
 
 def commit_from_disk(directory: Path) -> bool:
-    """1029: the stored commit index outlives the log's tail; what comes next is applied."""
+    """Line 1029: a stored commit index beyond the log's end applies uncommitted entries."""
     journal: Any = pysyncobj.journal.FileJournal(str(directory / "b"))
     for i in range(1, 6):
         journal.add(b"\x01", i, 1)
@@ -401,7 +404,7 @@ def commit_from_disk(directory: Path) -> bool:
 
 
 def deaf_leader(_: Path) -> bool:
-    """A leader that nobody answers leads for 30 s, beside its successor."""
+    """A leader that gets no responses keeps leading for 30 s, beside its successor."""
     net, (a, b, c) = led(3)
     net.isolate("a", "bc")
     began = CLOCK.now
@@ -451,8 +454,8 @@ def configuration_forgotten(directory: Path) -> bool:
     journal: Any = pysyncobj.journal.FileJournal(str(directory / "a"))
     journal.add(b"\x01", 1, 0)
     journal.add(b"\x01", 2, 1)
-    for i, one in ((3, "d"), (4, "e")):
-        journal.add(b"\x02" + PICKLE.dumps(["add", one, one]), i, 1)
+    for i, member in ((3, "d"), (4, "e")):
+        journal.add(b"\x02" + PICKLE.dumps(["add", member, member]), i, 1)
     journal.setRaftCommitIndex(2)
     journal.setCurrentTerm(1, None)
     journal._destroy()
@@ -476,7 +479,7 @@ def ack_of_removed(_: Path) -> bool:
 
 
 def lost_chunk(directory: Path) -> bool:
-    """A snapshot that lost a chunk is put in place of what was there before."""
+    """A snapshot with a missing chunk replaces the member's previous state."""
     net, (a, b) = led(2, useFork=False, logCompactionBatchSize=64)
     for i in range(40):
         a.put(f"{i}-{random.random()}")  # noqa: TID251 -- the stock library's own seed
@@ -497,19 +500,19 @@ def lost_chunk(directory: Path) -> bool:
 
 def unknown_version(_: Path) -> bool:
     """An entry of an unknown version is skipped, and its successor applied twice."""
-    one: Any = Member(Net(), "a", "")
-    one._SyncObj__raftElectionDeadline = 0
-    one.doTick(0)
-    tick(one, 2)
-    one._applyCommand(PICKLE.dumps(9), None, 3)
-    one.put("x")
-    one.put("y")
-    tick(one, 5)
-    return bool(one.items.count("x") > 1 or one.items.count("y") > 1)
+    member: Any = Member(Net(), "a", "")
+    member._SyncObj__raftElectionDeadline = 0
+    member.doTick(0)
+    tick(member, 2)
+    member._applyCommand(PICKLE.dumps(9), None, 3)
+    member.put("x")
+    member.put("y")
+    tick(member, 5)
+    return bool(member.items.count("x") > 1 or member.items.count("y") > 1)
 
 
 def removed_campaigns(_: Path) -> bool:
-    """A removed member is never told: it campaigns for ever, in ever higher terms."""
+    """A removed member is never notified, and campaigns for ever in ever higher terms."""
     net, members = led(3)
     a, _b, c = members
     net.forgiven = (KeyError,)
@@ -521,7 +524,7 @@ def removed_campaigns(_: Path) -> bool:
 
 
 def commit_by_chunk(_: Path) -> bool:
-    """1032: a snapshot chunk commits a suffix that was never compared with the leader's log."""
+    """Line 1032: a snapshot chunk commits entries never compared with the leader's log."""
     b: Any = Member(Net(), "b", "ac")
     entry = (b"\0" + PICKLE.dumps((b._methodToID["put_v0"], ("never committed",))), 2, 2)
     append = {"type": "append_entries", "prevLogIdx": 1, "prevLogTerm": 0, "entries": [entry]}

@@ -1,4 +1,4 @@
-"""Each cure is needed: without it a directed scenario, or a seed of the simulator, finds damage."""
+"""Each Raft fix is needed: without it, a scenario or a seed of the simulator fails."""
 
 import pytest
 from swarmlet.errors import Damaged
@@ -8,27 +8,24 @@ from tests.sim.cured import DIRECTED, FOUND_BY_SEEDS
 from tests.sim.raft import Sim, ViolationError
 
 
-def test_every_ablation_is_found_somehow():
-    """No cure is without a test that misses it."""
+def test_every_removed_raft_fix_has_a_scenario_or_seed_that_detects_it():
     assert set(ABLATIONS) == set(DIRECTED) | set(FOUND_BY_SEEDS)
 
 
 @pytest.mark.parametrize("name", DIRECTED)
-def test_the_scenario_does_no_damage_to_the_whole_core(name):
-    """With all cures in place, the scenario ends well."""
+def test_each_raft_scenario_passes_with_all_fixes_in_place(name):
     assert not DIRECTED[name]()
 
 
 @pytest.mark.parametrize("name", DIRECTED)
-def test_the_scenario_finds_the_missing_cure(name):
-    """With that one cure taken out, it does not."""
+def test_each_raft_scenario_fails_without_its_fix(name):
     with ablated(name):
         assert DIRECTED[name]()
 
 
 @pytest.mark.parametrize("name", FOUND_BY_SEEDS)
-def test_the_simulator_finds_the_missing_cure(name):
-    """Among twenty seeds, which all pass with it."""
+def test_the_raft_simulator_detects_a_removed_fix(name):
+    """One of twenty seeds fails, though all of them pass with the fix."""
     with ablated(name), pytest.raises((ViolationError, Damaged)):
         _run_seeds(20)
 

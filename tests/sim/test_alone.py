@@ -1,4 +1,4 @@
-"""A quorum that is lost for good: one member goes on alone, with all that it holds."""
+"""After a quorum is lost for good, one Raft member continues alone with its whole log."""
 
 import pytest
 from swarmlet.consensus.core.raft import RaftCore
@@ -10,7 +10,7 @@ from tests.sim.raft import PowerCutError
 
 
 def lost(lab: Lab, survivor: str) -> None:
-    """All others are off, and what was on its way is gone."""
+    """Turn off all members except the survivor, and drop all messages in flight."""
     for i in set(lab.cores) - {survivor}:
         del lab.cores[i]
     lab.queues.clear()
@@ -21,8 +21,8 @@ def leads_alone(core: RaftCore) -> bool:
 
 
 @pytest.mark.parametrize("settings", [None, SMALL], ids=["entries", "snapshot"])
-def test_the_survivor_keeps_what_others_acknowledged_without_its_knowing(settings):
-    """A leader answers clients before its followers hear that the entry is committed."""
+def test_a_forced_survivor_keeps_entries_that_it_had_not_seen_committed(settings):
+    """A leader responds to clients before its followers learn that the entry is committed."""
     lab = led("abc", settings=settings)
     for value in range(40):
         lab.put("a", value)
@@ -45,8 +45,8 @@ def test_the_survivor_keeps_what_others_acknowledged_without_its_knowing(setting
     assert lab.values("b") == {"k": 78}
 
 
-def test_it_can_be_repeated_after_a_power_cut_at_any_moment():
-    """Until its disk has the new configuration it is the member that it was; then it leads."""
+def test_forcing_a_new_cluster_can_be_repeated_after_a_power_cut_at_any_moment():
+    """The member leads alone only once its disk has the new configuration."""
     for operations in range(6):
         lab = led("abc")
         lost(lab, "b")
@@ -55,7 +55,7 @@ def test_it_can_be_repeated_after_a_power_cut_at_any_moment():
         try:
             lab.beat(4)
         except PowerCutError:
-            b = lab.start("b")  # as its daemon does that knows nothing of it
+            b = lab.start("b")  # a normal restart, without forcing
             lab.beat(30)
             assert b.is_leader is (b.configuration.members == ("b",))
             b = lab.start("b", alone=True)
@@ -70,8 +70,8 @@ def test_it_can_be_repeated_after_a_power_cut_at_any_moment():
         assert again.wal.last == last + 1  # the no-op of its term
 
 
-def test_others_that_come_back_change_nothing():
-    """They have a quorum of what was; told that they are out, they do not elect each other."""
+def test_former_members_that_return_do_not_disturb_a_forced_survivor():
+    """They form a quorum of the old cluster, but elect nobody once notified of their removal."""
     lab = led("abc")
     lost(lab, "b")
     b = lab.start("b", alone=True)
@@ -88,8 +88,8 @@ def test_others_that_come_back_change_nothing():
     assert not any(lab.cores[i].is_leader for i in "ac")
 
 
-def test_new_members_make_it_a_cluster_again():
-    """One of a former member's name too, once it has begun anew."""
+def test_a_forced_survivor_can_add_new_members():
+    """A former member's name can be reused with an empty disk."""
     lab = led("abc")
     lost(lab, "b")
     b = lab.start("b", alone=True)
@@ -107,7 +107,7 @@ def test_new_members_make_it_a_cluster_again():
 
 
 def parted(*, write: bool) -> Lab:
-    """``b`` went on alone and is off again; ``a`` and ``c`` came back and elected each other."""
+    """Return a split cluster: ``b`` continued alone and is off; ``a`` and ``c`` have a leader."""
     lab = led("abc")
     lost(lab, "b")
     lab.start("b", alone=True)
@@ -127,7 +127,7 @@ def parted(*, write: bool) -> Lab:
 
 
 def meet(lab: Lab, times: int = 100) -> None:
-    """Former members dial ``b`` again and again: it tells them that they are none."""
+    """Let former members connect to ``b`` repeatedly, and receive its removal notices."""
     for _ in range(times):
         for i in set(lab.cores) - {"b"}:
             notice = lab.cores["b"].removal_notice(i)
@@ -143,8 +143,8 @@ def rivals(lab: Lab) -> dict[str, list[str]]:
     return {i: core.split_peers(lab.now) for i, core in sorted(lab.cores.items())}
 
 
-def test_two_clusters_know_of_each_other_and_lose_nothing():
-    """Both have acknowledged writes: only an operator can say which of them count."""
+def test_both_sides_of_a_split_cluster_detect_it_and_keep_their_writes():
+    """Both sides have acknowledged writes, so only an operator can choose between them."""
     lab = parted(write=True)
     b = lab.start("b")
     meet(lab)
@@ -159,7 +159,7 @@ def test_two_clusters_know_of_each_other_and_lose_nothing():
         meet(lab)
 
 
-def test_one_that_has_written_keeps_it_without_a_quorum_too():
+def test_a_former_member_with_new_writes_keeps_them_without_a_quorum():
     lab = parted(write=True)
     lost(lab, "a")
     lab.start("a")
@@ -170,7 +170,7 @@ def test_one_that_has_written_keeps_it_without_a_quorum_too():
     assert rivals(lab) == {"a": ["b"], "b": ["a"]}
 
 
-def test_a_leader_that_has_written_nothing_gives_way():
+def test_former_members_without_new_writes_accept_their_removal():
     lab = parted(write=False)
     b = lab.start("b")
     meet(lab)
@@ -180,8 +180,8 @@ def test_a_leader_that_has_written_nothing_gives_way():
     assert rivals(lab) == {"a": [], "b": [], "c": []}
 
 
-def test_the_survivor_knows_the_others_after_its_log_was_cut():
-    """Each segment begins with what must last; a second time alone is another fork."""
+def test_a_forced_survivor_remembers_former_members_across_restarts():
+    """Each log segment begins with the forks. Forcing a second time adds another one."""
     lab = parted(write=True)
     for alone in (False, False, True):
         lab.start("b", alone=alone)

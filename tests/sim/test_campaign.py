@@ -13,15 +13,14 @@ SEEDS = range(80)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_no_promise_is_broken(seed):
+def test_the_raft_simulation_violates_no_invariant(seed):
     """Crashes, partitions, slow and torn disks, transfers and membership changes do no harm."""
     sim = Sim(seed)
     sim.run()
     assert sim.stats["operations"] > 0
 
 
-def test_a_run_is_a_function_of_its_seed():
-    """The same seed gives the same run, to the last event."""
+def test_the_same_seed_gives_the_same_raft_simulation():
     first, second = Sim(7), Sim(7)
     first.run()
     second.run()
@@ -29,8 +28,8 @@ def test_a_run_is_a_function_of_its_seed():
     assert first.history == second.history
 
 
-def test_nothing_is_pickled():
-    """A run goes through with pickle broken: the library's own way of serializing is never used."""
+def test_the_raft_core_never_uses_pickle():
+    """A simulation passes with pickle disabled, so PySyncObj's serialisation is never used."""
     broken = mock.Mock(side_effect=AssertionError)
     with (
         mock.patch("pickle.loads", broken),

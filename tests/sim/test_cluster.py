@@ -63,25 +63,25 @@ def batch(first: int, step: int, count: int) -> subprocess.CompletedProcess[str]
 
 
 @pytest.mark.parametrize("seeds", BATCHES, ids=str)
-def test_no_promise_is_broken(seeds):
+def test_the_cluster_simulation_violates_no_invariant(seeds):
     run = batch(*seeds)
     assert run.returncode == 0, run.stdout + run.stderr
 
 
-def test_the_seeds_reach_every_rare_state():
+def test_the_simulation_seeds_reach_every_rare_state():
     totals = [ast.literal_eval(batch(*seeds).stdout.rpartition("CPU: ")[2]) for seeds in BATCHES]
     assert not set(RARE_STATES).difference(*totals)
 
 
-def test_a_run_is_a_function_of_its_seed():
-    """Whatever ran before it in the same process."""
+def test_the_same_seed_gives_the_same_cluster_simulation():
+    """Earlier runs in the same process have no effect."""
     alone, after_another = simulate("--story", 4, 1).stdout, simulate("--story", 3, 2).stdout
     (digest,) = (line for line in alone.splitlines() if line.startswith("digest of seed 4"))
     assert digest in after_another.splitlines()
 
 
 @pytest.mark.parametrize("guard", ABLATIONS)
-def test_a_promise_breaks_without_the_guard(guard):
+def test_the_cluster_simulation_detects_each_removed_guard(guard):
     first, promises = MISSED_AT[guard]
     run = simulate("--ablate", guard, "--step", CYCLE, first, SEARCHED)
     assert any(f"\npromise {number}: " in run.stdout for number in promises), run.stdout

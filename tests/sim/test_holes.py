@@ -1,4 +1,4 @@
-"""The 19 holes of PySyncObj 0.3.17: each is shown in the stock library, and closed in ours."""
+"""The 19 known bugs of PySyncObj 0.3.17: each shows in the stock library, and not in our core."""
 
 from unittest import mock
 
@@ -9,23 +9,21 @@ from tests.sim.cured import CURED
 from tests.sim.stock import STOCK, stock_library
 
 
-def test_both_sides_are_shown():
-    """Every hole has a demonstration against the stock library and one against ours."""
+def test_each_pysyncobj_bug_is_tried_on_the_stock_library_and_on_our_core():
     assert list(STOCK) == list(CURED)
     assert len(STOCK) == 19
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # the stock journal closes nothing
 @pytest.mark.parametrize("hole", STOCK)
-def test_the_stock_library_has_the_hole(hole, tmp_path):
-    """Without our filter, the damage is done."""
+def test_stock_pysyncobj_has_the_bug(hole, tmp_path):
     with stock_library():
         assert STOCK[hole](tmp_path)
 
 
 @pytest.mark.parametrize("hole", CURED)
-def test_ours_has_not(hole):
-    """With it, the same attempt does no damage, and nothing is pickled on the way."""
+def test_our_raft_core_does_not_have_the_pysyncobj_bug(hole):
+    """The same scenario does no damage, and uses no pickle."""
     with (
         mock.patch.object(pysyncobj.pickle, "loads", side_effect=AssertionError),
         mock.patch.object(pysyncobj.pickle, "dumps", side_effect=AssertionError),

@@ -1,4 +1,4 @@
-"""A member whose log is not what it acknowledged: it says so and stops; nobody else ever does."""
+"""A Raft member that lost acknowledged entries reports it and stops; no other member does."""
 
 import pytest
 from swarmlet.consensus.core.messages import AppendEntries, AppendResponse
@@ -9,7 +9,7 @@ from tests.sim.lab import Lab, led
 
 
 def copied(lab: Lab, i: str) -> dict[str, bytearray]:
-    """What is on a member's disk now."""
+    """Return a copy of the files on a member's disk."""
     return {name: bytearray(data) for name, data in lab.disks[i].files.items()}
 
 
@@ -25,8 +25,8 @@ def write(lab: Lab, count: int, *, through: str = "a") -> None:
         lab.beat()
 
 
-def test_a_member_on_an_old_copy_of_its_disk_stops_and_says_what_to_do():
-    """And its leader knows, once told, however often the member is started again."""
+def test_a_member_on_an_old_copy_of_its_disk_stops_with_advice():
+    """Its leader records the regression, and it stops again after each restart."""
     lab = led("abc")
     files = copied(lab, "b")
     write(lab, 5)
@@ -43,8 +43,8 @@ def test_a_member_on_an_old_copy_of_its_disk_stops_and_says_what_to_do():
     assert lab.values("c") == lab.values("a")
 
 
-def test_a_member_whose_disk_was_emptied_is_not_fed_again():
-    """Under its old name: it could vote twice."""
+def test_a_member_whose_disk_was_emptied_gets_no_entries_again():
+    """Under its old name, it could vote twice in a term."""
     lab = led("abc")
     lab.disks["b"].files.clear()
     b = lab.start("b", bootstrap="abc")
@@ -54,8 +54,8 @@ def test_a_member_whose_disk_was_emptied_is_not_fed_again():
     assert lab.cores["a"].regressed_ids() == ["b"]
 
 
-def test_a_message_to_an_earlier_member_of_the_name_is_no_proof():
-    """It came late; what the leader knows of the member that is there now says otherwise."""
+def test_a_late_append_for_an_earlier_member_of_the_same_name_is_not_a_rollback():
+    """The leader's record of the current member shows that it has lost nothing."""
     lab = led("abc")
     a = lab.cores["a"]
     late = AppendEntries(
@@ -74,8 +74,8 @@ def test_a_message_to_an_earlier_member_of_the_name_is_no_proof():
 
 
 @pytest.mark.parametrize("settings", [None, SMALL], ids=["entries", "snapshot"])
-def test_a_member_that_was_away_for_long_is_no_such_member(settings):
-    """Cut off, or restarted on the disk that it had; fed entries, or a snapshot."""
+def test_a_member_that_was_away_for_long_is_not_mistaken_for_a_rolled_back_one(settings):
+    """It was isolated or restarted on its own disk, and catches up by entries or a snapshot."""
     lab = led("abc", settings=settings)
     write(lab, 5)
     lab.isolate("b")
@@ -91,8 +91,8 @@ def test_a_member_that_was_away_for_long_is_no_such_member(settings):
     assert lab.values("b") == lab.values("c") == lab.values("a")
 
 
-def test_a_learner_of_an_earlier_leadership_is_a_new_one():
-    """What it acknowledged then was overwritten since: it must not count, or be missed."""
+def test_a_learners_progress_from_an_earlier_leadership_is_discarded():
+    """The entries that it acknowledged then were overwritten, so they must not count."""
     lab = led("abc")
     a = lab.cores["a"]
     d = lab.join("d")
@@ -118,8 +118,8 @@ def test_a_learner_of_an_earlier_leadership_is_a_new_one():
     assert d.wal.last == a.wal.last
 
 
-def test_a_learner_that_begins_anew_is_fed_again():
-    """Nothing depends on it: a node may be demoted and promoted again while it catches up."""
+def test_a_learner_that_restarts_with_an_empty_disk_catches_up_again():
+    """No commit depends on a learner, and a node may be demoted while it catches up."""
     lab = led("abc")
     a = lab.cores["a"]
     lab.join("d")
@@ -133,7 +133,7 @@ def test_a_learner_that_begins_anew_is_fed_again():
     assert lab.values("d") == lab.values("a")
 
 
-def test_what_a_removed_member_had_acknowledged_does_not_count_for_its_successor():
+def test_a_removed_members_acknowledgements_do_not_count_for_its_successor():
     """A node that is demoted and promoted again joins under its name with an empty log."""
     lab = led("abc")
     a, c = lab.cores["a"], lab.cores["c"]

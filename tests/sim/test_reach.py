@@ -1,17 +1,17 @@
-"""Members that nobody can dial: they take part, and another one leads if there is one."""
+"""Raft members that accept no connections take part, but hand the lead to a reachable one."""
 
 import pytest
 
 from tests.sim.lab import Lab, led
 
-#: Heartbeats in which a leader is replaced that others cannot dial any more.
+#: Heartbeats within which a leader is replaced once others cannot connect to it.
 SOON = 8
 
 
 def close(lab: Lab, member: str, *, to: str = "", noticed: bool = True) -> None:
-    """Nobody (or not these) can dial a member now; its own streams to the others stand.
+    """Block connections to a member from all others, or from ``to``; its own streams stay.
 
-    If that is not ``noticed``, those that it was dialled on look whole to it.
+    Without ``noticed``, the member still sees its incoming streams as open.
     """
     for other in to or set(lab.cores) - {member}:
         lab.cores[other].set_time(lab.now)
@@ -20,7 +20,7 @@ def close(lab: Lab, member: str, *, to: str = "", noticed: bool = True) -> None:
 
 
 def lose(lab: Lab, member: str) -> None:
-    """A member is off: so are its streams."""
+    """Turn a member off, and close its streams."""
     del lab.cores[member]
     for core in lab.cores.values():
         core.set_time(lab.now)
@@ -34,7 +34,7 @@ def leader(lab: Lab) -> str:
 @pytest.mark.parametrize("noticed", [True, False])
 @pytest.mark.parametrize("ids", ["ab", "abc", "abcde"])
 def test_a_leader_that_nobody_can_dial_hands_over(ids, *, noticed):
-    """With all that it committed, and once: the next one leads on."""
+    """The next leader has all committed entries, and stays the leader."""
     lab = led(ids)
     close(lab, "a", noticed=noticed)
     lab.beat(SOON)
@@ -46,8 +46,8 @@ def test_a_leader_that_nobody_can_dial_hands_over(ids, *, noticed):
     assert lab.values("a") == {"k": 2}
 
 
-def test_a_leader_that_most_can_dial_leads_on():
-    """One way that is closed is no reason."""
+def test_a_leader_that_most_members_can_dial_stays_the_leader():
+    """One blocked connection causes no transfer."""
     lab = led("abc")
     term = lab.cores["a"].term
     close(lab, "a", to="b")
@@ -55,21 +55,21 @@ def test_a_leader_that_most_can_dial_leads_on():
     assert (leader(lab), lab.cores["a"].term) == ("a", term)
 
 
-def test_a_leader_leads_on_where_no_other_can_be_dialled():
-    """All streams are its own: each other one could be dialled by nobody but this one."""
+def test_an_unreachable_leader_stays_if_no_other_member_is_reachable_either():
+    """Only the leader's outgoing connections work; the others cannot reach each other."""
     lab = led("abcde")
     close(lab, "a")
-    for one in "bcde":
-        for other in set("bcde") - {one}:
-            lab.cores[one].set_streams(other, dials=False, dialled=False)
-            lab.cut.add((one, other))
+    for member in "bcde":
+        for other in set("bcde") - {member}:
+            lab.cores[member].set_streams(other, dials=False, dialled=False)
+            lab.cut.add((member, other))
     term = lab.cores["a"].term
     lab.beat(50)
     assert (leader(lab), lab.cores["a"].term) == ("a", term)
 
 
 def test_a_lost_leader_is_followed_by_one_that_can_be_dialled():
-    """Also if another would have been first to campaign."""
+    """This holds even if the unreachable member would have campaigned first."""
     lab = led("abc")
     close(lab, "c")
     lab.beat(SOON)
@@ -80,8 +80,8 @@ def test_a_lost_leader_is_followed_by_one_that_can_be_dialled():
     assert (leader(lab), lab.cores["b"].term) == ("b", term + 1)
 
 
-def test_what_only_a_member_has_that_nobody_can_dial_is_not_lost():
-    """It must lead first, and hands over then."""
+def test_entries_that_only_an_unreachable_member_has_are_not_lost():
+    """That member must lead first, and then hands over."""
     lab = led("abc")
     close(lab, "c")
     lab.cut |= {("a", "b"), ("b", "a")}

@@ -1,10 +1,10 @@
-"""Whom a leader asks whether it still leads, before it answers a read."""
+"""How a leader confirms that it still leads before it answers a read."""
 
 from tests.sim.lab import Lab, led
 
 
 def ask(lab: Lab) -> tuple[float, set[str]]:
-    """Begin a read at the leader; returns when, and who is asked."""
+    """Begin a read at the leader; returns the time, and the members that it contacts."""
     lab.now += 0.01
     lab.cores["a"].request_quorum_check()
     return lab.now, {to for to, _ in lab.round("a").now}
@@ -13,26 +13,26 @@ def ask(lab: Lab) -> tuple[float, set[str]]:
 def test_a_read_asks_no_more_than_a_majority():
     for members, needed in (("a", 0), ("abc", 1), ("abcde", 2)):
         lab = led(members)
-        begun, asked = ask(lab)
+        begun, contacted = ask(lab)
         lab.settle()
-        assert len(asked) == needed
+        assert len(contacted) == needed
         assert lab.cores["a"].last_quorum_contact() >= begun
 
 
-def test_a_read_waits_for_one_that_fell_silent_until_the_next_heartbeat():
+def test_a_read_waits_for_a_silent_follower_only_until_the_next_heartbeat():
     lab = led("abc")
-    _, asked = ask(lab)
+    _, contacted = ask(lab)
     lab.settle()
-    (silent,) = asked
+    (silent,) = contacted
     lab.isolate(silent)
     begun, _ = ask(lab)
     lab.settle()
     assert lab.cores["a"].last_quorum_contact() < begun
     lab.beat()
     assert lab.cores["a"].last_quorum_contact() >= begun
-    begun, asked = ask(lab)
+    begun, contacted = ask(lab)
     lab.settle()
-    assert asked == {"b", "c"} - {silent}
+    assert contacted == {"b", "c"} - {silent}
     assert lab.cores["a"].last_quorum_contact() >= begun
 
 

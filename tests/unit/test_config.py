@@ -1,4 +1,4 @@
-"""Where settings come from, and which are refused."""
+"""The sources of the daemon's settings, and which values are refused."""
 
 import pytest
 from swarmlet.config import load

@@ -212,7 +212,7 @@ class Monkey:
         return [event for event in (*self.events, *self._broken.values()) if event.may_explain(at)]
 
 
-def asked(act: Callable[[], object]) -> None:
+def call_api(act: Callable[[], object]) -> None:
     """Make an API call, and turn its errors into Refused."""
     try:
         act()

@@ -8,7 +8,7 @@ from typing import Final
 
 from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
 
-from tests.e2e.chaos.monkey import Broken, Fault, Refused, asked
+from tests.e2e.chaos.monkey import Broken, Fault, Refused, call_api
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster
 
 #: Timeout of an API request in seconds.
@@ -72,7 +72,7 @@ def autoscale(cluster, host, rng):
         edit = partial(_set_labels, prefix="swarmlet.scale.", labels=labels)
         change(manager_client(cluster, host), f"/services/{name}", edit)
 
-    return _wished(partial(use, policy), partial(use, {}))
+    return _with_undo(partial(use, policy), partial(use, {}))
 
 
 def _set_labels(spec, prefix, labels):
@@ -84,7 +84,7 @@ def rebalance(cluster, host, _rng):
     """Move tasks back to nodes that were away."""
     plan = {}
     client = manager_client(cluster, host)
-    asked(lambda: plan.update(client.post("/swarmlet/rebalance", {"Services": SCALED})))
+    call_api(lambda: plan.update(client.post("/swarmlet/rebalance", {"Services": SCALED})))
     return Broken(f"{len(plan['Moves'])} moves")
 
 
@@ -112,7 +112,7 @@ def schedule(cluster, host, _rng):
             if exc.status != 404:
                 raise
 
-    return _wished(partial(asked, create), partial(asked, remove))
+    return _with_undo(partial(call_api, create), partial(call_api, remove))
 
 
 def drain(cluster: Cluster, host: str, rng: random.Random) -> Broken:
@@ -122,7 +122,7 @@ def drain(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     def be(availability: str) -> None:
         _change_node(manager_client(cluster, via), host, {"Availability": availability})
 
-    return _wished(partial(be, "drain"), partial(be, "active"))
+    return _with_undo(partial(be, "drain"), partial(be, "active"))
 
 
 def demote(cluster: Cluster, host: str, rng: random.Random) -> Broken:
@@ -133,7 +133,7 @@ def demote(cluster: Cluster, host: str, rng: random.Random) -> Broken:
         _change_node(manager_client(cluster, via), host, {"Role": role})
 
     was, other = ("manager", "worker") if host in cluster.managers else ("worker", "manager")
-    return _wished(partial(be, other), partial(be, was))
+    return _with_undo(partial(be, other), partial(be, was))
 
 
 def swap_roles(cluster: Cluster, host: str, rng: random.Random) -> Broken:
@@ -147,7 +147,7 @@ def swap_roles(cluster: Cluster, host: str, rng: random.Random) -> Broken:
         _change_node(client, promoted, {"Role": "manager"})
         _change_node(client, demoted, {"Role": "worker"})
 
-    swapped = _wished(partial(swap, worker, manager), partial(swap, manager, worker))
+    swapped = _with_undo(partial(swap, worker, manager), partial(swap, manager, worker))
     return swapped._replace(what=f"{worker} for {manager} {swapped.what}".strip())
 
 
@@ -155,7 +155,9 @@ def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
     """Make a worker leave. Healing joins it again and removes its former node."""
     via = rng.choice(cluster.managers)
     token: list[str] = []
-    asked(lambda: token.append(manager_client(cluster, via).get("/swarm")["JoinTokens"]["Worker"]))
+    call_api(
+        lambda: token.append(manager_client(cluster, via).get("/swarm")["JoinTokens"]["Worker"])
+    )
     client = cluster.client(host)
     node = str(client.get("/info")["Swarm"]["NodeID"])
     note = ""
@@ -178,7 +180,7 @@ def leave(cluster: Cluster, host: str, rng: random.Random) -> Broken:
             change(at, f"/nodes/{node}", lambda spec: spec.update(Role="worker"))
             at.delete(f"/nodes/{node}", {"force": "1"})
 
-    return Broken(note, partial(asked, join), asks=True)
+    return Broken(note, partial(call_api, join), asks=True)
 
 
 def _left_nothing(cluster: Cluster, host: str) -> None:
@@ -210,7 +212,7 @@ def guest(cluster: Cluster, host: str, rng: random.Random) -> Broken:
         return f"network and service {name} come"
 
     notes: list[str] = []
-    asked(lambda: notes.append(toggle()))
+    call_api(lambda: notes.append(toggle()))
     return Broken(notes[0])
 
 
@@ -227,7 +229,7 @@ def _guest(name: str, port: int) -> Json:
     }
 
 
-def _wished(act: Callable[[], None], undo: Callable[[], None]) -> Broken:
+def _with_undo(act: Callable[[], None], undo: Callable[[], None]) -> Broken:
     """Run an API operation. Its undo is kept even after an error, as it may have applied."""
     note = ""
     try:
@@ -259,7 +261,7 @@ def confirmed(client: Client, path: str) -> Json:
 def _change_node(client: Client, host: str, fields: Json) -> None:
     """Update fields in the spec of a host's current node."""
     listed: list[Json] = []
-    asked(lambda: listed.extend(client.get("/nodes")))
+    call_api(lambda: listed.extend(client.get("/nodes")))
     nodes = [n for n in listed if n["Description"].get("Hostname") == host]
     if not nodes:
         raise Refused(f"no node is known as {host}")
@@ -277,7 +279,7 @@ def change(client: Client, path: str, edit: Callable[[Json], None]) -> None:
         version = {"version": str(current["Version"]["Index"])}
         client.post(f"/{kind}/{current['ID']}/update", current["Spec"], version)
 
-    asked(write)
+    call_api(write)
 
 
 WISHES: Final[dict[str, Fault]] = {

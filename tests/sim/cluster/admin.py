@@ -15,7 +15,7 @@ class Admin:
             await getattr(self, self.world.rng.choice(actions))(machine)
 
     async def edit_node(self, node_id: str, **changes: str):
-        """Return the answer, and the spec as it was."""
+        """Change a node's spec; returns the response and the previous spec."""
         answer = await self.world.call("GET", f"/nodes/{node_id or 'unknown'}")
         if not answer.ok:
             return answer, {}
@@ -48,7 +48,7 @@ class Admin:
         await self.set_role(machine, "worker" if is_voter else "manager")
 
     async def change_several_roles(self, _machine) -> None:
-        """As a script does, or two people at once."""
+        """Change the roles of two nodes concurrently, as a script or two people might."""
         machines = list(self.world.machines.values())
         async with trio.open_nursery() as nursery:
             for machine in self.world.rng.sample(machines, min(2, len(machines))):
@@ -81,7 +81,7 @@ class Admin:
         await self.edit_node(machine.last_node_id, Availability="active")
 
     async def remove(self, machine) -> None:
-        """Take a node out of the cluster; the operator has it join again."""
+        """Remove a node from the cluster; the simulated operator joins it again later."""
         if await self.set_role(machine, "worker"):
             self.world.checks.emptied.add(machine)
             self.world.note(None, "remove", node=machine.name)

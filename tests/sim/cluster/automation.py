@@ -1,4 +1,4 @@
-"""Services that swarmlet itself scales, moves, releases and starts: promises 10 to 13.
+"""Services that swarmlet itself scales, moves, releases and starts (promises 10 to 13).
 
 ``shop`` sleeps and grows, and gets updates that pause. ``api`` is released in steps, to a client
 that keeps its connection. ``worker`` is busy without clients. ``vip`` preempts all it can.
@@ -19,7 +19,7 @@ SHOP_PORT, API_PORT = 8001, 8002
 #: Seconds after the faults for a client to be served, and for a corrected job to complete.
 WITHIN = 120.0
 
-#: Seconds after which the leader knows of a connection, or that it has lost touch with its node.
+#: Seconds within which the leader learns of a connection, or of the loss of its node.
 REPORTED_WITHIN = 6.0
 
 
@@ -72,7 +72,7 @@ class Automation:
             await trio.sleep(1.0)
 
     async def _edit(self, name: str, *, image: str = "", replicas: int | None = None) -> bool:
-        """Change a service, and correct its constraints."""
+        """Change a service's image or replicas, and remove its placement constraints."""
         if not (answer := await self.world.call("GET", f"/services/{name}")).ok:
             return False
         spec, template = answer.body["Spec"], answer.body["Spec"]["TaskTemplate"]
@@ -91,7 +91,7 @@ class Automation:
     # Users.
 
     async def _visit_shop(self) -> None:
-        """Quiet times, single clients and peaks."""
+        """Send the shop a random mix of quiet times, single clients and peaks."""
         while True:
             await self._visit(self.world.rng.choice((3, 3, 40)))
             await trio.sleep(self.world.rng.choice((2, 20)))
@@ -102,7 +102,7 @@ class Automation:
             await trio.sleep(0.2)
 
     async def _keep_connection(self) -> None:
-        """As the pool of a proxy does. It connects again when its task is stopped or lost."""
+        """Keep one connection to ``api`` open, as a proxy does; reconnect when its task is gone."""
         while True:
             leader = self.world.leader()
             if leader and not self._is_api_in_use(leader.manager.replica.view, seconds=0):
@@ -110,7 +110,7 @@ class Automation:
             await trio.sleep(0.5)
 
     def _is_api_in_use(self, view, seconds: float = REPORTED_WITHIN) -> bool:
-        """Whether the kept connection has been open for so long, to a task that serves."""
+        """Whether the kept connection has been open for ``seconds``, to a task that serves."""
         kept = self.kept_connection
         if not (kept and kept.is_open) or trio.current_time() - kept.since < seconds:
             return False
@@ -143,7 +143,7 @@ class Automation:
     # Promises.
 
     def on_state(self, view) -> None:
-        """Check each state of the true cluster."""
+        """Check the promises of automated services against each committed state."""
         require, counts = self.world.checks.require, self.world.counts
         if worker := view.service_by_name("worker"):
             require(worker.spec.replicas, 11, "the busy worker is put to sleep")
@@ -174,7 +174,7 @@ class Automation:
             counts["run timed out"] += any(run.timed_out for run in runs.runs)
 
     async def check(self) -> None:
-        """The shop answers before anybody corrects it, and corrected jobs run. Then all goes."""
+        """Check that the shop serves and that corrected jobs complete, then remove the services."""
         world, problem = self.world, (8, "nothing was looked at")
         with trio.move_on_after(WITHIN):
             for spec in _specs():

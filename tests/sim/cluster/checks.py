@@ -26,7 +26,7 @@ from tests.sim.cluster.machine import PROCESS
 #: Seconds after which a leader must have noticed that a voter has died.
 NOTICED_WITHIN = 2.0
 
-#: Seconds in which a node writes down what it has obeyed, if its disk is well.
+#: Seconds within which a node with a healthy disk stores the leader state that it followed.
 REMEMBERED_WITHIN = 0.5
 
 
@@ -67,9 +67,9 @@ class Checks:
         self.histories: WeakKeyDictionary[Replica, History] = WeakKeyDictionary()
         #: The latest state of the one true cluster.
         self.truth = self._empty = History()
-        #: Machines that may hold another state than the true one: users avoid them.
+        #: Machines whose state may differ from the true one. Users avoid them.
         self.doubted: set = set()
-        #: What each machine has obeyed, the latest last.
+        #: The leader states that each machine has followed, the latest last.
         self.obeyed: dict[object, list[Obeyed]] = {}
         #: Machines whose operator is deleting their state, and those that were ever emptied.
         self.wiping: set = set()
@@ -94,7 +94,7 @@ class Checks:
             self.fail(promise, text)
 
     def replacements(self) -> list[tuple[object, str, object]]:
-        """Listen where the product applies, obeys, votes, and changes its voters."""
+        """Return patches that observe applied entries, assignments, votes and voter changes."""
         apply, load, snapshot = Replica.apply, Replica.load, Replica.snapshot
         handle = AgentSession._handle_message
         change_members, emit = RaftCore.change_members, RaftCore._emit
@@ -141,10 +141,10 @@ class Checks:
             (RaftCore, "change_members", on_change),
         ]
 
-    # 1 and 2: there is one history, and nobody obeys a leader that lacks a part of it.
+    # 1 and 2: there is one history, and no node follows a leader that lacks a part of it.
 
     def choose(self, machines: set, *, forgive: bool) -> None:
-        """The state of these machines is the true one from now on, whatever it lacks."""
+        """Make these machines' state the true one from now on, even if it lacks writes."""
         self._chosen = set(machines)
         self.doubted = set(self.world.machines.values()) - machines
         if forgive:
@@ -212,7 +212,7 @@ class Checks:
             self.doubted.discard(machine)
 
     def on_daemon_end(self, machine) -> None:
-        """What it had no time or room to write down, a node may have forgotten."""
+        """Drop the followed states that a node had no time or disk space to store."""
         before = trio.current_time() - REMEMBERED_WITHIN
         self.obeyed[machine] = [o for o in self.obeyed.get(machine, ()) if o.at < before][-1:]
         self._ended_at[machine.name] = trio.current_time()
@@ -225,7 +225,9 @@ class Checks:
             self.require(not lost, 3, f"{machine} has deleted its Raft log")
         old, new = before.get("identity/node.pem"), after.get("identity/node.pem")
         behind = [m.clock_error for m in self.world.machines.values() if m.clock_error < 0]
-        do_wrong_clocks_agree = len(set(behind)) < len(behind)  # nothing tells them from right ones
+        do_wrong_clocks_agree = len(set(behind)) < len(
+            behind
+        )  # equal errors look like the right time
         if old and new and old != new and not do_wrong_clocks_agree:
             is_damaged = _expiry(new) < self.world.true_time() < _expiry(old)
             self.require(not is_damaged, 3, f"{machine} has put an expired certificate in place")
@@ -243,11 +245,11 @@ class Checks:
             self.require(not is_again, 7, f"{name} runs again, though its job was complete")
 
     def on_container_stop(self, machine, container: dict) -> None:
-        """The original ``db`` has the data: a young replacement must not drive it out."""
+        """Check that the original ``db``, which has the data, does not stop for a replacement."""
         if service_of(container) != "db" or machine in self.emptied or self.world.has_lost_state:
             return
         if container["Name"] not in self._known_to_start:
-            return  # no manager has heard of its start, so no client was sent to it
+            return  # no manager has recorded its start, so no client was sent to it
         others = [c for m in self.world.machines.values() for c in m.engine.running("db")]
         if any(other["CreatedAt"] < container["CreatedAt"] for other in others):
             return  # it is a replacement itself, and gives way to the original

@@ -9,7 +9,7 @@ import trio
 
 
 class VirtualClock(trio.abc.Clock):
-    """It has timers of its own, for streams and disks: trio's cost several times as much."""
+    """A trio clock with its own cheaper timers, for simulated streams and disks."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -17,7 +17,7 @@ class VirtualClock(trio.abc.Clock):
         self._numbers = itertools.count()
 
     def start_clock(self) -> None:
-        """It starts at 0."""
+        """Do nothing: virtual time starts at 0."""
 
     def current_time(self) -> float:
         return self.now

@@ -15,7 +15,7 @@ Image = dict[str, bytes | None]
 
 
 class Disk:
-    """``on_step`` is called before and after each sync, ``on_commit`` with each durable image."""
+    """A simulated disk. Calls ``on_step`` around each sync, ``on_commit`` with synced images."""
 
     def __init__(
         self, root: Path, on_step: Callable[[], None], on_commit: Callable[[Image, Image], None]
@@ -65,14 +65,14 @@ class Disk:
         return image
 
     def image(self) -> Image:
-        """All that was written, synced or not."""
+        """Return all files as written, whether synced or not."""
         return {
             str(path.relative_to(self.root)): None if path.is_dir() else path.read_bytes()
             for path in self.root.rglob("*")
         }
 
     def restore(self, image: Image) -> None:
-        """Replace the directory."""
+        """Replace the directory's contents with an image."""
         shutil.rmtree(self.root)
         self.root.mkdir()
         for name, data in sorted(image.items()):

@@ -1,6 +1,6 @@
-"""A machine's engine, its containers' work, and the kernel's forwarding.
+"""A simulated machine's engine, its containers' behaviour, and its kernel's forwarding.
 
-A container does what its image is called. A volume is a file of numbered writes.
+An image's name selects what its containers do. A volume is a file of numbered writes.
 """
 
 import json
@@ -71,8 +71,8 @@ class MachineEngine(FakeEngine):
         return engine
 
     def running(self, service: str = "") -> list[dict]:
-        found = (c for c in self.containers.values() if c["State"]["Running"])
-        return [c for c in found if service in {"", service_of(c)}]
+        running = (c for c in self.containers.values() if c["State"]["Running"])
+        return [c for c in running if service in {"", service_of(c)}]
 
     def writes(self, ident: str) -> bool:
         return ident in self.containers and bool(self.containers[ident]["Mounts"])
@@ -160,7 +160,7 @@ class MachineEngine(FakeEngine):
 
 
 class _DirectClient(EngineHttpClient):
-    """Calls without HTTP, which would take a fifth of a run's time."""
+    """Calls the fake engine directly, since HTTP would take a fifth of a run's time."""
 
     def __init__(self, engine: MachineEngine, process) -> None:
         super().__init__(self._refuse)
@@ -215,7 +215,7 @@ def _copy(document):
 
 
 class Kernel:
-    """Takes what a node forwards by, and its names, at once. No packets are simulated."""
+    """A fake forwarder and resolver that applies tables at once, and simulates no packets."""
 
     failure = ""
     engine_has_rules, engine_rules_gone = True, False
@@ -243,7 +243,7 @@ class Kernel:
         return "the simulated kernel has no tunnels"
 
     def set_tunnel(self, *_) -> None:
-        """There are none."""
+        """Do nothing: the simulated kernel has no tunnels."""
 
     async def _do_nothing(self, *_) -> None:
         await trio.lowlevel.checkpoint()

@@ -1,4 +1,4 @@
-"""What goes wrong: each fault begins, lasts a while, and ends."""
+"""The simulation's faults: each one begins, lasts a while, and ends."""
 
 import trio
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ class Faults:
     def __init__(self, world) -> None:
         self.world = world
         self.rng = world.rng
-        #: What happens to a daemon in the middle of an operation.
+        #: Kinds of faults that may hit a daemon in the middle of an operation.
         self.traps: list = []
         #: Whether a manager has lost its state since the cluster last had to be forced.
         self.has_lost_manager = False
@@ -29,7 +29,7 @@ class Faults:
         return not self._active and all(m.is_up for m in self.world.machines.values())
 
     async def run(self, kinds: list[str], until: float) -> None:
-        """Begin faults until a time, and return when all have ended."""
+        """Inject random faults until the time ``until``, and return when all have ended."""
         async with trio.open_nursery() as self._nursery:
             while kinds and trio.current_time() < until:
                 self._nursery.start_soon(self._inject, getattr(self, self.rng.choice(kinds)))
@@ -49,7 +49,7 @@ class Faults:
         self._active -= 1
 
     def _pick_victim(self):
-        """The leader, or a machine with data, more often than the others."""
+        """Pick a random machine, favouring the leader and machines with data."""
         machines, leader = list(self.world.machines.values()), self.world.leader()
         with_data = [m for m in machines if m.engine.running("db") or m.engine.running("store")]
         group = self.rng.choice((machines, [leader] if leader else [], with_data))
@@ -61,7 +61,7 @@ class Faults:
     # Crashes at chosen points.
 
     def maybe_set_trap(self, machine) -> None:
-        """Have one of the next steps of this machine, or of the leader, fail."""
+        """Maybe inject a fault at one of the next steps of this machine or of the leader."""
         if self.traps and not self._is_exclusive and self.rng.random() < 0.6:
             victim = self.rng.choice((machine, self.world.leader() or machine))
             victim.set_trap(self.rng.randrange(self.rng.choice((6, 20, 60))), self._spring)
@@ -95,7 +95,7 @@ class Faults:
         machine.power_on()
 
     async def long_absence(self, machine) -> None:
-        """One machine at a time, so that the others can change the cluster meanwhile."""
+        """Power off one machine for long, so that the others can change the cluster meanwhile."""
         if not all(other.has_power for other in self.world.machines.values()):
             return
         machine.power_off()
@@ -104,7 +104,7 @@ class Faults:
         machine.power_on()
 
     async def absence_of_a_primary(self, _machine) -> None:
-        """The node of a volume that has a copy stays off for long enough that it takes over."""
+        """Power off a volume's primary node for long enough that its copy takes over."""
         leader, machines = self.world.leader(), self.world.machines.values()
         if leader and all(machine.has_power for machine in machines):
             copied = {g.primary for g in leader.manager.replica.view.volumes.ordered() if g.copies}
@@ -124,7 +124,7 @@ class Faults:
                 nursery.start_soon(self.power_cut, machine)
 
     async def older_release(self, machine) -> None:
-        """A worker says for a while that it reads only the format before."""
+        """Make a worker report for a while that it reads only the previous log format."""
         async with self.world.operator.lock:
             if machine.manager or machine.last_node_id in self.world.voters() or not machine.is_up:
                 return
@@ -135,7 +135,7 @@ class Faults:
         await self.restart(machine)
 
     async def flipped_bit(self, machine) -> None:
-        """The state of a follower changes in its memory."""
+        """Corrupt the state in a manager's memory."""
         manager = machine.manager
         if manager and manager.is_ready() and len(self.world.voters()) > 2 and self.is_only():
             store = manager.replica._store
@@ -213,7 +213,7 @@ class Faults:
         self._snapshot = None
 
     async def _wait_settled(self) -> bool:
-        """Let the other faults end. Entries that only one disk has would be lost with that disk."""
+        """Wait until other faults end and all is replicated; returns False on a timeout."""
         self._is_exclusive = True
         with trio.move_on_after(60):
             while not (self.is_only() and self.world.is_settled()):  # noqa: ASYNC110
@@ -235,7 +235,7 @@ class Faults:
         self.world.has_lost_state = self.has_lost_manager = True
 
     async def rollback(self, machine) -> None:
-        """One machine, or all managers, start from the snapshot."""
+        """Restart one machine, or all managers, from the earlier snapshot of their disks."""
         world = self.world
         if not await self._wait_settled():
             return
@@ -260,7 +260,7 @@ class Faults:
 
     async def _boot_from_old_disks(self, victims: list, *, is_total: bool) -> None:
         world, (machine, *_) = self.world, victims
-        if self.rng.random() < 0.4:  # all that the others know is on their disks
+        if self.rng.random() < 0.4:  # restart the others too, so that they have only their disks
             for other in world.machines.values():
                 other.kill()
         cuts = self._pairs(victims) if self.rng.random() < 0.5 else set()
@@ -306,7 +306,7 @@ class Faults:
         machine.clock_error = 0
 
     async def isolation_under_a_slow_clock(self, _machine) -> None:
-        """The replacement of ``db`` is stamped with an earlier time than the original."""
+        """Isolate ``db`` under a slow leader clock, so that its replacement looks older."""
         leader, machines = self.world.leader(), self.world.machines.values()
         hosts = [machine for machine in machines if machine.engine.running("db")]
         if leader and hosts and leader not in hosts:

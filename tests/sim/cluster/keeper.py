@@ -1,4 +1,4 @@
-"""Somebody who keeps a database: updates, moves, saves and restores it, and has bad luck."""
+"""A simulated user who updates, moves, backs up and restores a database under faults."""
 
 import re
 import shutil
@@ -104,7 +104,7 @@ class VolumeKeeper:
     # What the keeper does.
 
     async def _request(self, action: str, body: dict, name: str = NAME) -> bool:
-        """Ask for an operation; return whether it was reported as done."""
+        """Request a volume operation; returns whether it was reported as done."""
         self.world.note(None, f"volume {action}", **body)
         path = f"/swarmlet/volumes/{name}"
         answer = await self.world.call("POST", f"{path}/{action}", body)
@@ -141,7 +141,7 @@ class VolumeKeeper:
         await self._update()
 
     async def _update_in_vain(self) -> None:
-        """Add a volume, with an image that does not exist or does not work; then go back."""
+        """Update with a new volume and a missing or crashing image, then go back."""
         await self._deploy(self.world.rng.choice(("missing:1", "crashes:1")), self.NAME, "logs")
         await self.world.pause(8.0)
         await self._update()
@@ -160,7 +160,7 @@ class VolumeKeeper:
                 world.checks.require(not missing, 5, f"the restore lacks {sorted(missing)}")
 
     async def _break_store(self) -> None:
-        """For a while the store is silent or locked, or a disk has read errors; or it is gone."""
+        """Make the backup repository hang, lock, hit read errors or vanish, and try a backup."""
         world, restic = self.world, self.world.volumes.restic
         fault = world.rng.choice(("is_silent", "is_locked", "has_read_errors", *["vanishes"] * 2))
         world.note(None, f"the repository {fault}")
@@ -212,7 +212,7 @@ class VolumeKeeper:
             self.world.checks.require(is_safe, 4, "a drain has ended without a last copy")
 
     async def _lose_volume(self) -> None:
-        """The volume is removed on its engine while no task runs, and somebody makes it anew."""
+        """Delete and recreate the volume directly on its engine, while no task runs."""
         await self._deploy("writes:1", self.NAME, replicas=0)
         await trio.sleep(8.0)
         group = self._group()
@@ -226,10 +226,10 @@ class VolumeKeeper:
                 machine.engine.folder(self.NAME).mkdir(parents=True)
         await self._update()
 
-    # What the keeper checks, and puts right at the end.
+    # Checks, and repairs at the end.
 
     def on_state(self, view) -> None:
-        """A copy that takes over by itself lacks no more than the settings allow."""
+        """Check that a copy that takes over automatically is no older than the settings allow."""
         now = trio.current_time()
         self._lost_at = {node: self._lost_at.get(node, now) for node in view.down_nodes()}
         group = view.volumes.get(self.NAME)
@@ -245,7 +245,7 @@ class VolumeKeeper:
             self.world.checks.require(is_allowed, 4, f"a copy takes over without {lacking:.0f} s")
 
     async def find_problem(self) -> str:
-        """Deploy the service as it should be, follow the cluster's advice, and say what is left."""
+        """Redeploy the service and follow the cluster's advice; returns any remaining problem."""
         world = self.world
         if self.spec is None:
             return ""

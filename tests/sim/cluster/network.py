@@ -1,6 +1,7 @@
 """TCP between simulated machines: delays, cuts in one or both directions, and closed ports.
 
-Handshakes are OpenSSL's own, with the nodes' real contexts and certificates. What follows is plain.
+TLS handshakes are real, with the nodes' contexts and certificates. The data after them is not
+encrypted.
 """
 
 import errno
@@ -48,7 +49,7 @@ def shake_hands(client: ssl.SSLContext, server: ssl.SSLContext, name: str) -> Ha
 
 
 class Stream(TlsStream):
-    """One end of a connection. Each piece carries a ``note``: its sender's state at that time."""
+    """One end of a connection. Each chunk carries a ``note``: its sender's state when sent."""
 
     socket = nullcontext()
 
@@ -127,7 +128,7 @@ class Stream(TlsStream):
             self.network.streams.pop(self._number, None)
 
     def reassess(self, *, timeout: float = KEEPALIVE_IDLE + GIVES_UP_AFTER) -> None:
-        """Send what the network takes now, and give up in time if nothing is acknowledged."""
+        """Deliver what the network now lets through, or set a timeout if the path is blocked."""
         if self._is_broken():
             return
         passes = self._passes()
@@ -199,7 +200,7 @@ class Stream(TlsStream):
         return self._number
 
     def close(self) -> None:
-        """The other side hears of it as soon as the network lets it."""
+        """Close this end. The peer gets EOF as soon as the network lets it through."""
         if not self.is_closed:
             if self._is_broken() or not self.process.is_alive:
                 self._unsent.clear()
@@ -259,7 +260,7 @@ class Network:
         self.loss = 0.0
         #: Pairs of names: packets from the first to the second are dropped.
         self.cuts: set[tuple[str, str]] = set()
-        #: The same, for the connections that the first one dials: a closed port.
+        #: Like ``cuts``, but only for connections that the first machine opens: a closed port.
         self.closed_ports: set[tuple[str, str]] = set()
         self.is_troubled = False
         self.streams: dict[int, Stream] = {}
@@ -269,7 +270,7 @@ class Network:
         self._handshakes: WeakKeyDictionary = WeakKeyDictionary()
 
     def changed(self) -> None:
-        """Call this after each change of the cuts, the ports, or a machine's power."""
+        """Re-check all streams; call after changing cuts, closed ports or a machine's power."""
         is_dark = any(not machine.has_power for machine in self._machines.values())
         self.is_troubled = bool(self.cuts or self.closed_ports or is_dark)
         for stream in list(self.streams.values()):
@@ -306,11 +307,11 @@ class Network:
         listener = self.listeners.get((host, port))
         if not (listener and listener.process.is_alive and process.is_alive):
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
-        ours = Stream(self, process, is_client=True)
-        theirs = Stream(self, listener.process, is_client=False)
-        ours.peer, theirs.peer = theirs, ours
-        listener.queue.send_nowait(theirs)
-        return ours
+        client_end = Stream(self, process, is_client=True)
+        server_end = Stream(self, listener.process, is_client=False)
+        client_end.peer, server_end.peer = server_end, client_end
+        listener.queue.send_nowait(server_end)
+        return client_end
 
     def disconnect(self, process) -> None:
         """Close all streams of a process that has ended."""

@@ -1,4 +1,4 @@
-"""An operator, who reads what each machine says and follows that and docs/recovery.md."""
+"""A simulated operator, who follows each node's error messages and docs/recovery.md."""
 
 import math
 
@@ -19,10 +19,10 @@ class Operator:
         while True:
             await trio.sleep(4.0)
             async with self.lock:
-                await self.look()
+                await self.inspect_all()
 
     def _lasts(self, key: object, is_so: object) -> bool:
-        """Whether something has been so for long, while no fault could explain it."""
+        """Whether a condition has held for long, while no fault could explain it."""
         now = trio.current_time()
         if not is_so or not self.world.faults.is_calm():
             self._first_seen.pop(key, None)
@@ -31,10 +31,10 @@ class Operator:
             return True
         return False
 
-    async def look(self) -> None:
+    async def inspect_all(self) -> None:
         for machine in self.world.machines.values():
             if machine.is_up:
-                await self._look_at(machine)
+                await self._inspect(machine)
         stopped = [m for m in self.world.machines.values() if self._has_stopped(m)]
         if self._lasts("no leader", not self.world.leader()):
             has_reason = stopped or self.world.faults.has_lost_manager
@@ -44,7 +44,7 @@ class Operator:
     def _has_stopped(self, machine) -> bool:
         return machine.is_up and "has stopped" in machine.process.node.local_state().error
 
-    async def _look_at(self, machine) -> None:
+    async def _inspect(self, machine) -> None:
         local, world = machine.process.node.local_state(), self.world
         if local.state == "locked":
             await self._unlock(machine)
@@ -74,7 +74,7 @@ class Operator:
             machine.power_on()
 
     async def _bring_back(self, machine) -> None:
-        """For a manager that has stopped, while others may have the later state."""
+        """Demote and promote a manager that has stopped, or make it leave if it was removed."""
         world = self.world
         if (await world.call("GET", f"/nodes/{machine.node_id}")).status == 404:
             await self.leave(machine)
@@ -112,7 +112,7 @@ class Operator:
         checks.wiping.discard(machine)
 
     async def force_new_cluster(self) -> None:
-        """Continue with the manager that has most of the true history."""
+        """Force a new cluster from the manager that has most of the true history."""
         world = self.world
         managers = [m for m in world.machines.values() if m.manager or self._has_stopped(m)]
         survivor = max(managers, key=self._true_depth, default=None)
@@ -137,7 +137,7 @@ class Operator:
         return state.depth + 0.5 * bool(machine.manager)
 
     async def tidy_up(self, nodes: list[dict], services: list[dict]) -> None:
-        """End what users left half done: nodes without a machine, drains, broken services."""
+        """Clean up after the users: nodes without a machine, drains, and broken services."""
         world = self.world
         present = {machine.last_node_id for machine in world.machines.values()}
         for node in nodes:

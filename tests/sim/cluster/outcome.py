@@ -1,4 +1,4 @@
-"""What must hold once the faults have ended: promises 8 and 9."""
+"""The checks once all faults have ended: convergence and no leftovers (promises 8 and 9)."""
 
 import trio
 from swarmlet.state import snapshot
@@ -8,7 +8,7 @@ from tests.sim.cluster.engine import service_of
 #: Seconds for the cluster and its operator to put everything right.
 SETTLES_WITHIN = 240.0
 
-#: Of one daemon that rests: its tasks, and the ends of its connections, beside those per node.
+#: Limits for an idle daemon: its trio tasks, and its connections per node.
 MAX_TASKS = 150
 MAX_STREAMS = 5
 

@@ -32,7 +32,7 @@ class Pipeline:
             await self.world.pause(10.0)
 
     async def _deploy(self, version: int, *, is_broken: bool) -> bool:
-        """Whether all was sent. A broken version fails in its first service only."""
+        """Deploy a version; returns whether all was sent. A broken one has one bad service."""
         body = {"Services": SERVICES, "Atomic": bool(version), "Timeout": 60 * SECOND}
         if not (begun := await self.world.call("POST", f"{PATH}/deployments", body)).ok:
             return False
@@ -58,7 +58,7 @@ class Pipeline:
         return (await self.world.call("POST", f"/services/{path}deployment={deployment}", spec)).ok
 
     async def check(self) -> None:
-        """Once the leader is done, the stack has one version, which works."""
+        """Check that the stack has one working version once the last deployment has ended."""
         with trio.move_on_after(WITHIN):
             while not self._has_ended():  # noqa: ASYNC110
                 await trio.sleep(1.0)

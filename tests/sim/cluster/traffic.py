@@ -15,7 +15,7 @@ from tests.sim.cluster.machine import PROCESS
 
 
 class Connection(NamedTuple):
-    """To the task with this address, which is ``container``."""
+    """An open client connection to the task at ``address``, which runs in ``container``."""
 
     address: str
     container: dict
@@ -28,7 +28,7 @@ class Connection(NamedTuple):
 
 
 class MeteringKernel(Kernel):
-    """Holds the clients of sleeping services, and counts the connections of its tasks."""
+    """A fake forwarder that holds clients of sleeping services, and counts connections."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
@@ -70,7 +70,7 @@ def _kernels(world) -> list[MeteringKernel]:
 
 
 def connect(world, port: int) -> Connection | None:
-    """Send one first packet to a published port of any node."""
+    """Connect to a published port of a random node; returns None if no task accepts."""
     kernels = [kernel for kernel in _kernels(world) if kernel.tables]
     if not kernels:
         return None

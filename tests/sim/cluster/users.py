@@ -1,4 +1,4 @@
-"""People and pipelines that use the cluster at once, through the API of any manager."""
+"""Simulated users and pipelines that call the API of any manager concurrently."""
 
 import base64
 import json
@@ -27,7 +27,7 @@ def service_spec(name: str, image: str, replicas: int = 1, **more) -> dict:
 
 
 def _is_refusal(error: str) -> bool:
-    """Whether an error says that nothing was changed."""
+    """Whether an error guarantees that nothing was changed."""
     has_no_leader = "has no leader" in error and "may have been made" not in error
     return has_no_leader or "out of sequence" in error
 
@@ -93,7 +93,7 @@ class Writers:
 
 
 class Deployer:
-    """Deploys, scales, breaks, corrects, rolls back, removes and creates again."""
+    """A simulated user who deploys, scales, breaks, rolls back and removes services."""
 
     def __init__(self, world) -> None:
         self.world = world
