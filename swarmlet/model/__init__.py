@@ -1,1 +1,1 @@
-"""Specs as Docker spells them, stored objects, defaults and validation. Pure."""
+"""Specs in Docker's API format, stored objects, defaults and validation. Pure."""

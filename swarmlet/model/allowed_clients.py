@@ -1,7 +1,7 @@
 """Which clients may use the published ports of a service (docs/hosts.md).
 
-The label is a list such as ``192.0.2.0/24,2001:db8::/32,5432=198.51.100.7``. A port that entries
-name has only their ranges; the other entries are for all other ports.
+The label is a list such as ``192.0.2.0/24,2001:db8::/32,5432=198.51.100.7``. A port that has
+entries of its own allows only their ranges; entries without a port apply to all other ports.
 """
 
 import ipaddress
@@ -22,7 +22,7 @@ AddressRange = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class AllowedRange(NamedTuple):
-    """One entry of the label. ``port`` is 0 for all ports, ``protocol`` "" for all protocols."""
+    """An allowed range of clients. ``port`` 0 means all ports, ``protocol`` "" all protocols."""
 
     clients: AddressRange
     port: int = 0
@@ -94,7 +94,7 @@ def allowed_ranges(labels: Mapping[str, str], protocol: str, port: int) -> tuple
 
 
 def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
-    """A limit that would not hold is refused: its port would be open without a word."""
+    """Refuse a client limit that cannot be enforced: the port would silently stay open."""
     for entry in ALLOW.get(spec.labels, ()):
         if entry.port and not any(
             entry.names(port.protocol or "tcp", port.published_port) for port in spec.ports

@@ -1,9 +1,9 @@
-"""What a dashboard shows, as ``GET /swarmlet/board`` streams it, and the usage that nodes report.
+"""The dashboard's data, as ``GET /swarmlet/board`` streams it, and the usage reports of nodes.
 
-The first line has everything; later ones have what changed, a table's row at a time, and what tasks
-use. Rows are flat and ready to be shown: whoever follows needs no other call to draw its screen.
-What refers to another row is its ``id``; images come apart from their digests, states as the API's
-words. Times are nanoseconds since the epoch, amounts bytes and billionths of a core.
+The first line has all rows; later lines have the changed rows and the usage of tasks. Rows are flat
+and ready for display, so a client needs no other call. Rows refer to each other by ``id``. Images
+and digests are separate fields, and states use the API's names. Times are nanoseconds since the
+epoch, amounts are bytes and billionths of a core.
 """
 
 import operator
@@ -17,30 +17,30 @@ from swarmlet.runtime.clock import SECOND, Instant, Nanos
 # --- board --------------------------------------------------------------------------------------
 
 
-#: Characters of a digest, or of a task's identifier, that tell it from its neighbours.
+#: Length of the prefix of a digest or a task ID that is displayed.
 MARK_LENGTH: Final = 7
 
 
 def image_version(image: str, digest: str) -> str:
-    """``app:latest@1a2b3c4``: an image, told from others that had its name."""
+    """An image name with its short digest, such as ``app:latest@1a2b3c4``."""
     return f"{image}@{digest}" if digest else image
 
 
 def task_label(name: str, task_id: str) -> str:
-    """``web.1.q3x0f8c``: a task, told from the others of its slot."""
+    """A task's name with its short ID, such as ``web.1.q3x0f8c``."""
     return f"{name}.{task_id[:MARK_LENGTH]}"
 
 
 class BoardRow(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Base of all rows; ``id`` is the object's."""
+    """Base of the dashboard's rows; ``id`` is the ID of the object."""
 
     id: str
 
 
 class NodeRow(BoardRow, frozen=True):
-    """A node. ``state`` is the API's (ready, disconnected, down, unknown).
+    """A node's row. ``state`` is the API's (ready, disconnected, down, unknown).
 
-    Of a manager ``reachable`` says whether Raft hears it, ``leader`` whether it leads.
+    For a manager, ``reachable`` and ``leader`` are its status in Raft.
     """
 
     name: str
@@ -72,13 +72,12 @@ class HealthSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class ServiceRow(BoardRow, frozen=True):
-    """A service. ``wanted`` is how many tasks shall run (or, of a job, complete).
+    """A service's row. ``wanted`` is the number of tasks that should run (for a job: complete).
 
-    ``health`` says whether it runs as asked. Managers of release 0.1 do not send it.
-
-    ``mode`` is replicated, global, replicated-job or global-job; ``update`` and ``message`` are the
-    API's ``UpdateStatus``, "" when there was none; ``before`` is the image of the previous spec.
-    ``version`` is what an update has to name; ``ports`` are as ``*:8080->80/tcp``.
+    Managers of version 0.1 do not send ``health``. ``mode`` is replicated, global, replicated-job
+    or global-job. ``update`` and ``message`` are the API's ``UpdateStatus``, "" without an update.
+    ``before`` is the image of the previous spec. ``version`` is the index that an update must send.
+    ``ports`` look like ``*:8080->80/tcp``.
     """
 
     name: str
@@ -91,7 +90,7 @@ class ServiceRow(BoardRow, frozen=True):
     stack: str = ""
     before: str = ""
     #: The first digits of the digests of ``image`` and ``before``; "" if there is none, or if the
-    #: manager is older than release 0.3.
+    #: manager is older than version 0.3.
     digest: str = ""
     before_digest: str = ""
     update: str = ""
@@ -103,10 +102,10 @@ class ServiceRow(BoardRow, frozen=True):
 
 
 class TaskRow(BoardRow, frozen=True):
-    """A task. ``slot`` is 0 for those of global services; ``since`` is when its state was reached.
+    """A task's row. ``slot`` is 0 in a global service; ``since`` is when its state was reached.
 
-    ``current``: it is what its service wants now, not of an older version. ``error`` is why it
-    failed, why it is pending, or what its failing health check says.
+    ``current``: the task matches the service's current spec. ``error`` is why it failed, why it is
+    pending, or the output of its failing health check.
     """
 
     service: str
@@ -120,13 +119,13 @@ class TaskRow(BoardRow, frozen=True):
     digest: str = ""
     error: str = ""
     current: bool = True
-    #: What its containers may use at most; 0 for no limit.
+    #: The task's resource limits; 0 for no limit.
     nano_cpus: int = 0
     memory: int = 0
 
 
 class NetworkRow(BoardRow, frozen=True):
-    """A network that spans nodes; ``taken`` addresses are in use."""
+    """An overlay network's row; ``taken`` is the number of addresses in use."""
 
     name: str
     subnet: str
@@ -147,7 +146,7 @@ class BoardRows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RemovedRows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Identifiers of rows that are no more, by table."""
+    """The IDs of removed rows, by table."""
 
     nodes: tuple[str, ...] = ()
     services: tuple[str, ...] = ()
@@ -156,7 +155,7 @@ class RemovedRows(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class ResourceUsage(msgspec.Struct, frozen=True, array_like=True):
-    """What something uses now: nano-CPUs, bytes of memory, and bytes a second of four kinds."""
+    """Current usage: nano-CPUs, bytes of memory, and network and disk bytes per second."""
 
     cpu: int = 0
     memory: int = 0
@@ -166,18 +165,18 @@ class ResourceUsage(msgspec.Struct, frozen=True, array_like=True):
     written: int = 0
 
     def __add__(self, other: "ResourceUsage") -> "ResourceUsage":
-        """Both together."""
+        """The sum of each field."""
         return ResourceUsage(*map(operator.add, astuple(self), astuple(other)))
 
     def __sub__(self, other: "ResourceUsage") -> "ResourceUsage":
-        """This without the other."""
+        """The difference of each field."""
         return ResourceUsage(*map(operator.sub, astuple(self), astuple(other)))
 
 
 class UsageSample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What was used at a time, by identifier. Nodes: the whole host, not its tasks only.
+    """Resource usage at one time, by ID. A node's figure covers its whole host.
 
-    Those of the past, which come first, have no ``tasks``.
+    Historical samples, which are sent first, have no ``tasks``.
     """
 
     at: Instant
@@ -187,7 +186,7 @@ class UsageSample(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 class BoardEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An event of the cluster in words; ``kind`` is node, service, task, network or the like."""
+    """A cluster event as text; ``kind`` is node, service, task, network or the like."""
 
     at: Instant
     kind: str
@@ -197,9 +196,10 @@ class BoardEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RaftStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Consensus as the answering manager sees it; ``matched`` are entries that others have.
+    """The Raft status of the manager that serves the dashboard.
 
-    ``leader`` is a node's identifier, "" while there is none. ``matched`` is known to the leader.
+    ``leader`` is a node ID, "" while there is none. Only the leader fills in ``matched``, the index
+    up to which each manager has replicated the log.
     """
 
     leader: str
@@ -211,10 +211,10 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Board(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One line. With ``whole`` everything from before is void.
+    """One line of the dashboard's stream. With ``whole`` it replaces all earlier data.
 
-    ``doubt`` says why all this may be old (no quorum, a replica that lags); it holds until a line
-    without it. A line comes every 2 s at least.
+    ``doubt`` is the reason why the data may be stale (no quorum, a lagging replica); it holds until
+    a line without it. A line is sent at least every 2 s.
     """
 
     at: Instant
@@ -229,27 +229,27 @@ class Board(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 # --- usage reports ------------------------------------------------------------------------------
-# What a node tells managers of its usage while somebody watches, as JSON lines.
+# The usage that a node streams to subscribed managers, as JSON lines.
 
-#: Where a node's door has it.
+#: The path at which a node serves its usage to managers.
 USAGE_PATH: Final = "/swarmlet/usage"
 
-#: Bytes of a line at most: ten minutes of a thousand services are a few megabytes.
+#: Maximum bytes of a line: ten minutes of a thousand services are a few megabytes.
 USAGE_BYTES: Final = 1 << 24
 
-#: Between two samples of the past. They are of whole multiples of it, so that those of all nodes
+#: Interval of historical samples. Their times are multiples of it, so that the samples of all nodes
 #: can be added up.
 PAST_STEP: Final = Nanos(10 * SECOND)
 
-#: How many of those there are: ten minutes.
+#: Number of historical samples: ten minutes.
 PAST_SAMPLES: Final = 60
 
-#: Between two samples while somebody watches.
+#: Interval of samples while there is a subscriber.
 LIVE_STEP: Final = Nanos(2 * SECOND)
 
 
 class NodeUsage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What is new: samples of the past, all of them at first, and what is used now."""
+    """One usage report: the historical samples not sent yet, and the current usage."""
 
     past: tuple[UsageSample, ...] = ()
     now: UsageSample
@@ -260,12 +260,12 @@ HOUR_SAMPLES: Final = 360
 
 
 class TaskUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Nano-CPUs and bytes of memory that so many ``tasks`` use together."""
+    """Nano-CPUs and bytes of memory that a number of ``tasks`` use together."""
 
     cpu: int = 0
     memory: int = 0
     tasks: int = 0
 
     def __add__(self, other: "TaskUsage") -> "TaskUsage":
-        """Both together."""
+        """The sum of each field."""
         return TaskUsage(self.cpu + other.cpu, self.memory + other.memory, self.tasks + other.tasks)

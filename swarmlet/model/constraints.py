@@ -1,8 +1,8 @@
 """Placement constraints: ``node.labels.zone == east``.
 
 Syntax and meaning are swarmkit's (manager/constraint): ``==`` and ``!=`` only, values compare
-without regard to case, a label that is not there has the value "". Unlike swarmkit an unknown key
-is refused when it is written, not left to match nothing.
+case-insensitively, a missing label has the value "". Unlike swarmkit an unknown key is refused when
+it is written, not left to match nothing.
 """
 
 import functools
@@ -21,7 +21,7 @@ _VALUE: Final = re.compile(r"[a-z0-9:\-_\s.*()?+\[\]\\^$|/]+", re.IGNORECASE)
 _NODE_LABEL: Final = "node.labels."
 _ENGINE_LABEL: Final = "engine.labels."
 
-#: Names that one architecture goes by: the kernel's on the left, Go's and Docker's on the right.
+#: Maps the kernel's name of an architecture to the name that Go and Docker use.
 _ARCHITECTURES: Final = {"x86_64": "amd64", "aarch64": "arm64"}
 
 
@@ -34,7 +34,7 @@ class Constraint(msgspec.Struct, frozen=True):
     value: str
 
     def matches(self, node: Node) -> bool:
-        """Whether ``node`` satisfies this."""
+        """Whether ``node`` satisfies the constraint."""
         if self.key == "node.ip":
             return _ip_matches(self.value, node.status.addr) == self.equal
         value = self.value.casefold()
@@ -45,13 +45,13 @@ class Constraint(msgspec.Struct, frozen=True):
 
 
 def normalize_architecture(name: str) -> str:
-    """The one name for an architecture that has several."""
+    """Docker's name for an architecture, such as ``amd64`` for ``x86_64``."""
     name = name.casefold()
     return _ARCHITECTURES.get(name, name)
 
 
 def parse_constraint(expression: str) -> Constraint | str:
-    """The constraint, or what is wrong with the expression (swarmkit's words)."""
+    """Parse a constraint. Returns swarmkit's error message if the expression is invalid."""
     key, operator, value = _split(expression)
     if not operator:
         return "constraint expected one operator from ==, !="
@@ -66,12 +66,12 @@ def parse_constraint(expression: str) -> Constraint | str:
 
 
 def constraint_problems(expressions: Iterable[str]) -> list[str]:
-    """What is wrong with these expressions, all of it; empty when nothing is."""
+    """The error message of each invalid constraint expression."""
     return [text for text in map(parse_constraint, expressions) if isinstance(text, str)]
 
 
 def preference_warnings(placement: Placement) -> list[str]:
-    """Keys that no node has anything for: Docker takes them, and spreads over the others."""
+    """Warnings for spread preferences with an unknown key, which Docker accepts and ignores."""
     keys = [
         preference.spread.spread_descriptor
         for preference in placement.preferences
@@ -85,7 +85,7 @@ def preference_warnings(placement: Placement) -> list[str]:
 
 
 def node_matches(expressions: tuple[str, ...], node: Node) -> bool:
-    """Whether a node satisfies all of them. One that cannot be parsed is satisfied by no node."""
+    """Whether a node satisfies all constraints. No node satisfies an invalid one."""
     return all(
         not isinstance(constraint, str) and constraint.matches(node)
         for constraint in _parse_cached(expressions)
@@ -94,7 +94,7 @@ def node_matches(expressions: tuple[str, ...], node: Node) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _parse_cached(expressions: tuple[str, ...]) -> tuple[Constraint | str, ...]:
-    """Tasks of a service share their expressions: parse them once."""
+    """Parse constraints, with a cache: the tasks of a service share their expressions."""
     return tuple(map(parse_constraint, expressions))
 
 
@@ -112,7 +112,7 @@ def _is_valid_key(key: str) -> bool:
 
 
 def _normalize_key(key: str) -> tuple[str, str]:
-    """The key without regard to case, and a label's own key, whose case matters."""
+    """Split a key into its lower-case part and the case-sensitive name of a label, if any."""
     normalized = key.casefold()
     for prefix in (_NODE_LABEL, _ENGINE_LABEL):
         if normalized.startswith(prefix):
@@ -121,12 +121,12 @@ def _normalize_key(key: str) -> tuple[str, str]:
 
 
 def node_attribute(key: str, node: Node) -> str:
-    """What a node has for a key, ``node.labels.zone`` or another one; "" when it has nothing."""
+    """A node's value for a key such as ``node.labels.zone``; "" if it has none."""
     normalized, label = _normalize_key(key)
     return _VALUES[normalized](node, label) if normalized in _VALUES else ""
 
 
-#: What a node has for each key; those of labels are followed by the label's own.
+#: Reads a node's value for each key. The second argument is the name of a label.
 _VALUES: Final[dict[str, Callable[[Node, str], str]]] = {
     "node.id": lambda node, _: node.id,
     "node.hostname": lambda node, _: node.hostname,

@@ -72,7 +72,7 @@ class CronSchedule(NamedTuple):
         return latest
 
     def format_time(self, instant: int) -> str:
-        """``2026-03-29 03:00:00 CEST``: a time in the zone of the schedule."""
+        """Format a time in the schedule's zone, as in ``2026-03-29 03:00:00 CEST``."""
         return f"{dt.datetime.fromtimestamp(instant // NANOS, self.zone):%Y-%m-%d %H:%M:%S %Z}"
 
 
@@ -91,7 +91,7 @@ def parse_zone(text: str) -> dt.tzinfo:
 
 @lru_cache(maxsize=4096)
 def parse_cron(text: str, zone: dt.tzinfo = dt.UTC) -> CronSchedule:
-    """Five fields, six with seconds first, ``@daily`` and the like, or ``@every 90m``.
+    """Parse five fields, six with seconds first, ``@daily`` and the like, or ``@every 90m``.
 
     A leading ``CRON_TZ=Asia/Tokyo`` or ``TZ=…`` replaces ``zone``.
     """
@@ -110,7 +110,7 @@ def parse_cron(text: str, zone: dt.tzinfo = dt.UTC) -> CronSchedule:
 
 
 def step_warning(text: str) -> str:
-    """Why a valid expression such as ``*/90 * * * *`` is no interval; else ""."""
+    """A warning if a step such as ``*/90 * * * *`` exceeds the range of its field; else ""."""
     words = [word for word in text.split() if "=" not in word]
     for word, (unit, size, suffix) in zip(words[::-1][2:], _STEP_FIELDS, strict=False):
         step = word.partition("/")[2]

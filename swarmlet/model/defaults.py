@@ -32,13 +32,13 @@ CERT_EXPIRY: Final = Nanos(90 * 24 * 3600 * SECOND)
 RESTART_DELAY: Final = Nanos(5 * SECOND)
 MONITOR: Final = Nanos(5 * SECOND)
 
-#: How long a task that an update waits for may stay in one state before it counts as failed: long
-#: enough for a large image on a slow line. The time that its health check and the end of its
-#: predecessor may take comes on top (see :func:`progress_timeout`).
+#: How long a task may stay in one state before an update counts it as failed: long enough for a
+#: large image on a slow line. The time for its health check and for the stop of its predecessor is
+#: added (see :func:`progress_timeout`).
 PROGRESS_TIMEOUT: Final = Nanos(10 * 60 * SECOND)
-#: And then so much more: after a time without a quorum, news of it may be on the way.
+#: Extra time after that timeout: after a loss of quorum, the task's status may still be on its way.
 PROGRESS_GRACE: Final = Nanos(30 * SECOND)
-#: Docker's health check, where the spec leaves it open.
+#: Docker's defaults for a health check.
 HEALTH_RETRIES: Final = 3
 HEALTH_PERIOD: Final = Nanos(30 * SECOND)
 
@@ -46,17 +46,17 @@ HEALTH_PERIOD: Final = Nanos(30 * SECOND)
 #: (docs/design/manager.md). Labels of the cluster change them, in seconds.
 SUSPECT_AFTER: Final = Nanos(17 * SECOND // 10)
 DOWN_AFTER: Final = Nanos(33 * SECOND // 10)
-#: Heartbeats that a setting must leave: one may be late by half.
+#: The shortest failure timeout, in heartbeat periods: a heartbeat may be half a period late.
 MIN_SILENT_PERIODS: Final = 1.5
 
-#: Seconds that a reader waits for the leader; then it gets what its manager knows. An answer takes
-#: milliseconds, and a reader must not wait for an election.
+#: Seconds that a read waits for the leader before it uses the manager's local state. The leader
+#: replies in milliseconds, and a read must not wait for an election.
 READ_BARRIER_TIMEOUT: Final = 0.5
 
 #: Above this many nodes the heartbeat stretches in proportion: 1,000 nodes beat every 5 s.
 NODES_PER_HEARTBEAT: Final = 200
 
-#: The size of a cluster counts in whole steps, because every agent is told when it changes.
+#: The size of a cluster counts in whole steps, because every agent is notified when it changes.
 SIZE_STEP: Final = 100
 
 #: Guard against a hot loop where the policy has no delay: of any six starts of a slot, the last is
@@ -66,7 +66,7 @@ GUARD_PERIOD: Final = 3 * SECOND
 
 
 class EffectiveRestartPolicy(msgspec.Struct, frozen=True):
-    """A restart policy with nothing left open. ``attempts`` and ``window`` of 0 mean no limit."""
+    """A restart policy with defaults applied. ``attempts`` and ``window`` of 0 mean no limit."""
 
     condition: str
     delay: Nanos
@@ -75,7 +75,7 @@ class EffectiveRestartPolicy(msgspec.Struct, frozen=True):
 
 
 def restart_policy(spec: TaskSpec) -> EffectiveRestartPolicy:
-    """Any end, after 5 s, without limit, unless the spec says otherwise."""
+    """A task's restart policy. By default it restarts after any exit, after 5 s, without limit."""
     policy = spec.restart_policy or RestartPolicy()
     return EffectiveRestartPolicy(
         condition=policy.condition or "any",
@@ -86,7 +86,7 @@ def restart_policy(spec: TaskSpec) -> EffectiveRestartPolicy:
 
 
 class UpdatePolicy(msgspec.Struct, frozen=True):
-    """How tasks are replaced, with nothing left open. ``parallelism`` 0 is all at once."""
+    """How tasks are replaced, with all defaults applied. ``parallelism`` 0 is all at once."""
 
     parallelism: int
     delay: Nanos
@@ -97,7 +97,7 @@ class UpdatePolicy(msgspec.Struct, frozen=True):
 
 
 def update_policy(config: UpdateConfig | None) -> UpdatePolicy:
-    """One task at a time, stop-first, watched for 5 s, paused by a failure; see UpdateConfig."""
+    """Apply the update defaults: one task at a time, stop-first, 5 s monitor, pause on failure."""
     update = UpdateConfig(parallelism=1) if config is None else config
     return UpdatePolicy(
         parallelism=update.parallelism,
@@ -110,7 +110,7 @@ def update_policy(config: UpdateConfig | None) -> UpdatePolicy:
 
 
 def rollback_config(spec: ServiceSpec) -> UpdateConfig | None:
-    """The settings of rollbacks. Behind a proxy, a service without any keeps its start-first."""
+    """A service's rollback settings. Behind a proxy, the default inherits start-first."""
     inherits = spec.rollback_config is None and update_policy(spec.update_config).start_first
     if inherits and is_behind_proxy(spec):
         return UpdateConfig(parallelism=1, order="start-first")
@@ -118,12 +118,12 @@ def rollback_config(spec: ServiceSpec) -> UpdateConfig | None:
 
 
 def drain_period(container: ContainerSpec) -> Nanos:
-    """How long the clients of a task that is to stop are waited for."""
+    """How long a stopping task waits for its open connections to end."""
     return Nanos(DRAIN.get(container.labels, DEFAULT_DRAIN) * SECOND)
 
 
 def progress_timeout(template: TaskSpec) -> Nanos:
-    """How long a task may be on its way to RUNNING without any news of it."""
+    """How long a starting task may go without a status change before an update fails it."""
     container = template.container
     limit = PROGRESS_TIMEOUT + drain_period(container) + stop_grace(container)
     health = container.healthcheck
@@ -140,9 +140,9 @@ def stop_grace(container: ContainerSpec) -> Nanos:
 
 
 def runs_again(old: ServiceSpec, new: ServiceSpec) -> bool:
-    """Whether an update runs a job again: always, as in Docker, if its label does not say less.
+    """Whether an update runs a job again: always, as in Docker, unless ``on-change`` is set.
 
-    Then only a change does that counts for its tasks; labels of the service do not.
+    With ``on-change``, an update that changes only the service's labels does not run it.
     """
     if RERUN.read(new.labels) != ON_CHANGE:
         return True
@@ -161,22 +161,19 @@ def history_limit(cluster: ClusterSpec) -> int:
 
 
 def cluster_size(nodes: int) -> int:
-    """The number of nodes that timings go by; 0 for a small cluster."""
+    """The node count that timeouts scale with, rounded down to hundreds; 0 in a small cluster."""
     return nodes - nodes % SIZE_STEP
 
 
 def heartbeat_period(cluster: ClusterSpec, nodes: int = 0) -> Nanos:
-    """Time between two heartbeats of an agent; stretched in large clusters.
-
-    Beats must not drown the leader.
-    """
+    """Time between an agent's heartbeats; longer in large clusters, to limit the leader's load."""
     period = cluster.dispatcher and cluster.dispatcher.heartbeat_period
     size = max(cluster_size(nodes), NODES_PER_HEARTBEAT)
     return Nanos((period or HEARTBEAT) * size // NODES_PER_HEARTBEAT)
 
 
 def cert_expiry(cluster: ClusterSpec) -> Nanos:
-    """Life of a node certificate."""
+    """The validity period of a node certificate."""
     expiry = cluster.ca_config and cluster.ca_config.node_cert_expiry
     return Nanos(expiry) if expiry else CERT_EXPIRY
 
@@ -195,7 +192,7 @@ def failure_timeouts(cluster: ClusterSpec, nodes: int = 0) -> tuple[Nanos, Nanos
 
 
 def normalize_spec(spec: ServiceSpec) -> ServiceSpec:
-    """Fill what every reader needs to see: how many tasks, and types of ports and mounts."""
+    """Fill in the defaults that every reader needs: task counts, and types of ports and mounts."""
     mode = spec.mode
     if mode.replicated_job is not None:
         mode = ServiceMode(replicated_job=_full_job(mode.replicated_job))
@@ -222,7 +219,7 @@ def normalize_spec(spec: ServiceSpec) -> ServiceSpec:
 
 
 def _full_job(job: ReplicatedJob) -> ReplicatedJob:
-    """One task at a time, and as many completions as tasks at a time."""
+    """Apply a job's defaults: one task at a time, and as many completions as concurrent tasks."""
     max_concurrent = 1 if job.max_concurrent is None else job.max_concurrent
     total = max_concurrent if job.total_completions is None else job.total_completions
     return ReplicatedJob(max_concurrent=max_concurrent, total_completions=total)

@@ -1,4 +1,4 @@
-"""The versions of a stack: what each deployment changed, who asked for it, and how it ended."""
+"""The history of a stack: each deployment's changes, author and outcome."""
 
 import enum
 from typing import Final
@@ -10,23 +10,23 @@ from swarmlet.model.objects import Author
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
 
-#: The format of the replicated state that has deployments.
+#: The first format of the replicated state that stores deployments.
 DEPLOYMENTS_FORMAT: Final = 7
 
-#: Nanoseconds after which a deployment has failed, if its client names no other time.
+#: Default timeout of a deployment, in nanoseconds.
 DEFAULT_TIMEOUT: Final = 600 * SECOND
 
 _decoder: Final = msgspec.msgpack.Decoder(ServiceSpec)
 
 
 class DeploymentState(enum.StrEnum):
-    """How far a deployment is."""
+    """The progress of a deployment."""
 
     #: More services will be written.
     APPLYING = "applying"
-    #: All are written, and some do not run as asked yet.
+    #: All services are written, and some have not converged yet.
     CONVERGING = "converging"
-    #: All run as asked; the leader checks that they keep running.
+    #: All services have converged; the leader checks that they keep running.
     MONITORING = "monitoring"
     SUCCEEDED = "succeeded"
     FAILED = "failed"
@@ -37,7 +37,7 @@ class DeploymentState(enum.StrEnum):
 
     @property
     def is_open(self) -> bool:
-        """Whether the outcome is not known yet."""
+        """Whether the deployment is still in progress."""
         return self in _OPEN
 
 
@@ -49,9 +49,9 @@ _OPEN: Final = frozenset(
 class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """A service's spec before and after a deployment, as msgpack; b"" if the service was absent.
 
-    ``registry_auth`` is the login that it had before. ``was_updating``: the update to ``before``
-    had not ended, so that spec may never have worked. ``networks`` has the names of its networks
-    then, by identifier.
+    ``registry_auth`` is the previous registry login. ``was_updating``: the update to ``before`` had
+    not ended, so that spec may never have worked. ``networks`` maps the IDs of its networks to
+    their names at that time.
     """
 
     before: bytes = b""
@@ -62,16 +62,16 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
 
 
 def decode_spec(encoded: bytes) -> ServiceSpec | None:
-    """One side of a :class:`ServiceChange`."""
+    """Decode ``before`` or ``after`` of a :class:`ServiceChange`; None if it is empty."""
     return _decoder.decode(encoded) if encoded else None
 
 
 class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """One version of a stack. ``number`` counts from 1; ``version`` is the index of the last write.
 
-    ``services`` must run for it to succeed, and ``changes`` has those that it wrote, by name.
-    ``timeout`` is in nanoseconds, 0 for none. A rollback has the number that it ``returns_to``;
-    0 is the stack without services. ``inferred``: its client wrote services without announcing a
+    ``services`` must run for it to succeed, and ``changes`` has the written services by name.
+    ``timeout`` is in nanoseconds, 0 for none. ``returns_to`` is the target version of a rollback; 0
+    is the stack without services. ``inferred``: its client wrote services without announcing a
     deployment, as Docker's client and ``service update`` do; then all services must run.
     """
 
@@ -89,18 +89,18 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     timeout: int = 0
     returns_to: int | None = None
     services: tuple[str, ...] = ()
-    #: Services that are removed when it succeeds.
+    #: Services that are removed when the deployment succeeds.
     obsolete: tuple[str, ...] = ()
     changes: dict[str, ServiceChange] = {}
 
     @property
     def has_changes(self) -> bool:
-        """Whether it left any service with another spec."""
+        """Whether the deployment changed the spec of any service."""
         return any(change.before != change.after for change in self.changes.values())
 
     @property
     def needs_rollback(self) -> bool:
-        """Whether it is atomic and has failed."""
+        """Whether the deployment is atomic and has failed."""
         return self.atomic and self.state is DeploymentState.FAILED
 
 

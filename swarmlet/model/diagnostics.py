@@ -9,21 +9,21 @@ from swarmlet.runtime.clock import Instant, Nanos
 
 
 class Connectivity(enum.StrEnum):
-    """How one node reaches another in one way."""
+    """The result of one kind of probe from a node to a peer."""
 
     UNTRIED = "untried"
-    WELL = "well"
+    WELL = "well"  # packets of all sizes pass
     SMALL = "small"  # small packets pass, full ones do not
     NONE = "none"
-    UNKNOWN = "unknown"  # the node has not been told of the other
+    UNKNOWN = "unknown"  # the node has no record of the peer
 
 
 class PeerCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a node found on its way to another. ``addr`` is the control port that it tried.
+    """The results of a node's probes of one peer. ``addr`` is the control address that it tried.
 
-    ``heard`` is what came in from the other meanwhile: a question that arrives but whose answer
-    does not tells which way is broken. ``encrypted`` is tried where encrypted networks lead.
-    ``tunnelled``: all networks use the tunnels. ``obstacle`` is why the two have no path.
+    ``heard`` rates the probes received from the peer meanwhile, which shows the broken direction.
+    ``encrypted`` is probed only for peers that share an encrypted network. ``tunnelled``: all
+    networks use the tunnels. ``obstacle`` is the reason why the two nodes have no path.
     """
 
     id: str
@@ -38,34 +38,34 @@ class PeerCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class TrafficKind(enum.StrEnum):
-    """Packets that a node needs."""
+    """A kind of traffic that a node's firewall must let through."""
 
     VXLAN = "vxlan"
     CONTROL = "control"
     TASKS = "tasks"  # between tasks of different nodes
-    NAMES = "names"  # questions of a node's own tasks
+    NAMES = "names"  # DNS queries of a node's own tasks
     WIREGUARD = "wireguard"  # of encrypted networks, as it is on the wire
-    ENCRYPTED = "encrypted"  # the same, out of the tunnels
+    ENCRYPTED = "encrypted"  # of encrypted networks, after decryption
 
 
 class FirewallBlock(msgspec.Struct, frozen=True, kw_only=True):
-    """A chain of another program that refuses what a node needs."""
+    """A firewall chain of another program that blocks traffic that a node needs."""
 
     chain: str
     traffic: TrafficKind
 
 
 class NodeCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a node found.
+    """The result of a node's check of its own networking.
 
-    ``differences`` are the things in which its kernel is not as planned (``more`` others are not
-    named), ``repaired`` those that were and are no more; ``failure`` is why the kernel could not be
-    looked at, or lags behind; ``problems`` are what it cannot forward at all; ``unmade`` are
-    networks that the engine refused to make, and why. ``resolver`` is why names are not answered,
-    ``engine`` what ails the engine's own rules. ``refusals`` are of other programs, ``suspects``
-    those that may refuse what comes from other nodes. ``mtu`` is the largest packet between nodes,
-    ``encrypted_mtu`` that of encrypted networks, 0 without tunnels. ``began`` and ``ended`` are by
-    its own clock; ``offset`` is how far that is ahead of the asker's, who fills it in.
+    ``differences`` lists where the kernel differs from the plan (``more`` counts unlisted ones),
+    and ``repaired`` the differences that were fixed. ``failure`` is why the kernel could not be
+    read or is out of date. ``problems`` lists what cannot be forwarded, ``unmade`` the networks
+    that the engine refused to create. ``resolver`` and ``engine`` are errors of DNS and of the
+    engine's firewall rules. ``refusals`` are blocking chains of other programs, ``suspects`` chains
+    that may block peers. ``mtu`` is the largest packet between nodes, ``encrypted_mtu`` in
+    encrypted networks (0 without tunnels). ``began`` and ``ended`` use the node's clock; the caller
+    sets ``offset`` to how far that clock is ahead of its own.
     """
 
     began: Instant = Instant(0)
@@ -89,5 +89,5 @@ class NodeCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 def clock_offset(sent: Instant, started_at: Instant, ended: Instant, received: Instant) -> Nanos:
-    """How far another's clock is ahead, as NTP has it: what the way took cancels out."""
+    """How far a peer's clock is ahead, by NTP's formula, which cancels the network delay."""
     return Nanos(((started_at - sent) + (ended - received)) // 2)

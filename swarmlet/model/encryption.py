@@ -19,7 +19,7 @@ class Encryption(enum.IntEnum):
 
     @property
     def text(self) -> str:
-        """The value of the label."""
+        """The stage as a value of the cluster's label."""
         return _TEXTS[self]
 
 
@@ -39,5 +39,5 @@ GROUP: Final = LabelGroup((LABEL,))
 
 
 def encryption_of(labels: Mapping[str, str]) -> Encryption:
-    """The stage of a cluster with these labels."""
+    """The encryption stage of a cluster with these labels."""
     return LABEL.get(labels, Encryption.OFF)

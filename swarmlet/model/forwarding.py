@@ -1,7 +1,7 @@
-"""What a node needs to know of the cluster to forward packets and to answer names.
+"""The records that a node needs to forward packets and to resolve names.
 
-Records, one for each object, keyed by its identifier: managers send a node those that concern it,
-and then only those that change. What a node does with them is :mod:`swarmlet.net.plan.planner`.
+There is one record for each object, keyed by its ID. Managers send a node the records that concern
+it, and then only changes. :mod:`swarmlet.net.plan.planner` turns them into rules.
 """
 
 import enum
@@ -17,13 +17,13 @@ from swarmlet.model.tunnels import TunnelKeys
 class ForwardingRecord(
     msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True, cache_hash=True
 ):
-    """Base of all records."""
+    """Base of the forwarding records; ``id`` is the ID of the object."""
 
     id: str
 
 
 class Reachability(enum.StrEnum):
-    """What managers think of a node: new connections avoid a suspect, those to a lost one end."""
+    """A node's state for routing: a suspect gets no new connections; those to a lost node end."""
 
     READY = "ready"
     SUSPECT = "suspect"
@@ -31,10 +31,10 @@ class Reachability(enum.StrEnum):
 
 
 class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
-    """A node of the cluster: ``number`` (1 to 4095) is its own for life, ``addr`` an IP address.
+    """A node of the cluster: ``number`` (1 to 4095) never changes, ``addr`` an IP address.
 
-    ``tunnel`` are its keys for encrypted networks. Of a node ``behind_nat``, ``addr`` is that of
-    its router. ``encryption`` is the cluster's setting.
+    ``tunnel`` are its keys for encrypted networks. If it is ``behind_nat``, ``addr`` is its
+    router's address. ``encryption`` is the cluster's setting.
     """
 
     number: int
@@ -48,9 +48,9 @@ class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
 
 
 class NetworkRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
-    """An overlay network. In one that is ``ingress``, for published ports, nobody has a name.
+    """An overlay network. An ``ingress`` network, for published ports, has no DNS names.
 
-    ``mtu`` is the size of its largest packet, 0 for as much as fits.
+    ``mtu`` is the size of its largest packet; 0 means automatic.
     """
 
     name: str
@@ -64,9 +64,9 @@ class NetworkRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
 
 
 class Attachment(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A place in a network: of a task, or, as its virtual address, of a service.
+    """The address of a task in a network, or the virtual address of a service.
 
-    ``address`` is "" until it is given. ``aliases`` are further names in that network.
+    ``address`` is "" until it is assigned. ``aliases`` are further names in that network.
     """
 
     network_id: str
@@ -75,7 +75,7 @@ class Attachment(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class PublishedPort(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """``published`` on every node leads to ``target`` of the tasks. Protocol tcp, udp or sctp.
+    """A tcp, udp or sctp port: ``published`` on every node is forwarded to the tasks' ``target``.
 
     ``allowed`` are the ranges of its clients, IPv4 and IPv6; None for everybody. The processes of a
     node may always use that node's port.
@@ -105,28 +105,28 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     #: Identifies the release in progress, if any; and its canaries' percentage of new connections.
     release: int = 0
     canary_share: int = 0
-    #: The IPv6 address that its label names; and whether it turns IPv6 clients away.
+    #: The IPv6 address from the service's label; and whether IPv6 clients are refused.
     ipv6_address: str = ""
     ipv4_only: bool = False
 
     @property
     def ipv6_listen_address(self) -> str:
-        """Where the relay listens for its IPv6 clients; "" if they are not served."""
+        """Where the relay listens for the service's IPv6 clients; "" if they are not served."""
         return self.ipv6_address or ("" if self.publish_address or self.ipv4_only else ANY_IPV6)
 
     @property
     def ipv4_addresses(self) -> tuple[str, ...]:
-        """Where the kernel forwards its ports ("" for everywhere), also for the relay."""
+        """The addresses at which the kernel forwards the ports ("" for all), also for the relay."""
         if self.ipv6_address and self.publish_address not in {"", RELAY_TARGET}:
             return self.publish_address, RELAY_TARGET
         return (self.publish_address,)
 
 
 class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
-    """A task that has addresses and has not ended; or a plain container, which is of no service.
+    """A task that has addresses and has not ended, or a plain container (without a service).
 
-    ``node`` is the number of its node. ``serving``: it runs, is healthy and shall go on; of a plain
-    container, whose engine's identifier is told as well: it runs.
+    ``node`` is the number of its node. ``serving``: the task runs, is healthy and is not meant to
+    stop; a plain container only has to run. ``container_id`` is set for a plain container.
     """
 
     service_id: str
@@ -143,15 +143,15 @@ class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
 
     @property
     def is_plain(self) -> bool:
-        """Whether it is a plain container."""
+        """Whether the record is of a plain container rather than a task."""
         return not self.service_id
 
 
 class ForwardingTables(msgspec.Struct, frozen=True, kw_only=True):
-    """All records that a node knows, by identifier. ``me`` is its own number, 0 if not known.
+    """All forwarding records of a node, by ID. ``me`` is its own number, 0 if not known.
 
-    ``control_port`` is where its daemon listens: no service may take that from it. ``halted`` are
-    tasks of its own that have no process; it knows that first, and nobody else need say so.
+    ``control_port`` is the daemon's port, which no service may take over. ``halted`` are the node's
+    own tasks that have no process; it detects this before any manager does.
     """
 
     me: int = 0

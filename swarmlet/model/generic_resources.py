@@ -1,8 +1,7 @@
-"""Generic resources, GPUs and the like: what a node has, what a task holds of it, what is free.
+"""Generic resources such as GPUs: counting them, and assigning a node's free ones to tasks.
 
-An engine is told of them by ``--node-generic-resource``: each by its name (``gpu=UUID1``), or by
-how many there are (``ssd=4``). A task asks for a number of a kind in either case, or for one by its
-name.
+An engine declares them with ``--node-generic-resource``, by name (``gpu=UUID1``) or as a count
+(``ssd=4``). A task requests a number of one kind, or a single resource by its name.
 """
 
 import functools
@@ -13,15 +12,15 @@ from typing import Final
 
 from swarmlet.model.specs import DiscreteResource, GenericResource, NamedResource
 
-#: What a container finds its resources by, followed by their kind (swarmkit's EnvFormat).
+#: Prefix of the environment variables that list a container's resources (swarmkit's EnvFormat).
 _PREFIX: Final = "DOCKER_RESOURCE_"
 
 
 @functools.lru_cache(maxsize=1024)
 def count_by_kind(resources: tuple[GenericResource, ...]) -> Mapping[str, int]:
-    """How many there are of each kind, none of them 0: a named one is one.
+    """The number of resources of each kind, without zeros. A named resource counts as one.
 
-    Remembered: all tasks of a service ask for the same, and many nodes have the same.
+    Cached, because all tasks of a service request the same, and many nodes have the same.
     """
     totals: Counter[str] = Counter()
     for resource in resources:
@@ -33,7 +32,7 @@ def count_by_kind(resources: tuple[GenericResource, ...]) -> Mapping[str, int]:
 
 
 class ResourceInventory:
-    """What of a node's resources nobody holds."""
+    """The generic resources of a node that no task holds."""
 
     def __init__(self, owned: Iterable[GenericResource]) -> None:
         self._names: dict[str, dict[str, None]] = {}
@@ -45,9 +44,9 @@ class ResourceInventory:
                 self._counts[discrete_spec.kind] += discrete_spec.value
 
     def claim(self, claimed: Iterable[GenericResource]) -> bool:
-        """Take away what a task holds. Returns whether all of it was there.
+        """Remove a task's resources from the inventory. Returns whether all were available.
 
-        It may not be: an engine can be started again with other resources.
+        Some may be missing, because an engine can restart with other resources.
         """
         complete = True
         for resource in claimed:
@@ -61,14 +60,11 @@ class ResourceInventory:
         return complete
 
     def choose(self, requests: tuple[GenericResource, ...]) -> tuple[GenericResource, ...] | None:
-        """Free ones as they are asked for: these names, so many; None if there are too few.
-
-        Of those that have names the first are chosen.
-        """
+        """Choose free resources for these requests, first names first; None if too few are free."""
         requested_names = named_resources(requests)
         if any(name.value not in self._names.get(name.kind, {}) for name in requested_names):
             return None
-        # In the order of what was asked: every member must choose the same, in the same order.
+        # In the order of the requests: every manager must choose the same, in the same order.
         claimed = [
             request
             for request in dict.fromkeys(requests)
@@ -89,7 +85,7 @@ class ResourceInventory:
 
 
 def named_resources(resources: Iterable[GenericResource]) -> frozenset[NamedResource]:
-    """The resources that have a name: two tasks never use one at a time."""
+    """The named resources among these. Two tasks never hold the same one at a time."""
     return frozenset(
         resource.named_resource_spec
         for resource in resources
@@ -98,7 +94,7 @@ def named_resources(resources: Iterable[GenericResource]) -> frozenset[NamedReso
 
 
 def resource_env(resources: Iterable[GenericResource]) -> list[str]:
-    """How a container learns what it has: ``DOCKER_RESOURCE_GPU=UUID1,UUID2``."""
+    """Environment variables for a task's resources: ``DOCKER_RESOURCE_GPU=UUID1,UUID2``."""
     values: dict[str, list[str]] = {}
     for resource in resources:
         if (named_spec := resource.named_resource_spec) is not None:

@@ -15,15 +15,15 @@ ALL_GPUS: Final = -1
 
 _DEVICE: Final = re.compile(r"(/[^:,]+)(?::(/[^:,]+))?(?::([rwm]{1,3}))?")
 
-#: Between options; not between the categories of ``label=level:s0:c100,c200``.
+#: A comma between options, but not between the categories of ``label=level:s0:c100,c200``.
 _SEPARATOR: Final = re.compile(r",(?!\s*c[0-9])")
 
-#: Security options that take power away: anybody may ask for these.
+#: Security options that only drop privileges, and so need no permission.
 _HARMLESS: Final = frozenset({"no-new-privileges:true"})
 
 
 class Device(NamedTuple):
-    """A device of the host, and where and how a container has it."""
+    """A host device, with its path and permissions in the container."""
 
     source: str
     target: str
@@ -31,7 +31,7 @@ class Device(NamedTuple):
 
 
 class HostAccess(NamedTuple):
-    """What the labels ask for. ``gpus`` is a number, or all of them; ``shm_size`` is in bytes."""
+    """The host access of a task. ``gpus`` is a count or ``ALL_GPUS``; ``shm_size`` is in bytes."""
 
     privileged: bool = False
     devices: tuple[Device, ...] = ()
@@ -41,7 +41,7 @@ class HostAccess(NamedTuple):
 
     @property
     def privileged_labels(self) -> list[str]:
-        """The labels that ask for power over the host."""
+        """The names of the labels that need the cluster's ``--allow-privileged``."""
         unsafe_options = set(self.security) - _HARMLESS
         requested = {
             PRIVILEGED.name: self.privileged,
@@ -67,12 +67,12 @@ def _parse_permission(text: str) -> bool:
 def _devices(text: str) -> tuple[Device, ...]:
     devices = []
     for part in map(str.strip, text.split(",")):
-        fits = _DEVICE.fullmatch(part)
-        if fits is None:
+        match = _DEVICE.fullmatch(part)
+        if match is None:
             raise ValueError(
                 f"/dev/x, /dev/x:/dev/y or /dev/x:/dev/y:rwm is wanted, not {quote_input(part)}"
             )
-        devices.append(Device(fits[1], fits[2] or fits[1], fits[3] or "rwm"))
+        devices.append(Device(match[1], match[2] or match[1], match[3] or "rwm"))
     return tuple(devices)
 
 
@@ -88,7 +88,7 @@ def _security(text: str) -> tuple[str, ...]:
 
 
 def _security_option(text: str) -> str:
-    """An option as every engine reads it. Profiles of seccomp go into the API's own field."""
+    """Normalize a security option for all engines. Seccomp profiles use the API's own field."""
     name, _, value = text.replace(":", "=", 1).partition("=")
     match name, value:
         case "no-new-privileges", "" | "true":

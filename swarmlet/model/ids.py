@@ -1,4 +1,4 @@
-"""Identifiers, object versions, and names, also for services that nobody named."""
+"""Object IDs, the rule for service names, and generated names for unnamed services."""
 
 import re
 from typing import Final
@@ -15,14 +15,13 @@ ID_LENGTH: Final = 25
 #: 36**25 exceeds 2**128: an identifier holds 128 random bits, as swarmkit's do.
 _ID_BITS: Final = 128
 
-#: What engines call containers and the commands in them.
+#: An engine's ID of a container or of an exec instance.
 ENGINE_ID: Final = re.compile("[0-9a-f]{64}")
 
-#: Characters of it that clients show, which is enough to name one, and that engines take for a
-#: container's host name.
+#: Length of a short ID, which clients show and engines use as a container's host name.
 SHORT_ID: Final = 12
 
-#: Characters of a service's name: a DNS label's.
+#: Maximum length of a service name, as for a DNS label.
 MAX_NAME_LENGTH: Final = 63
 
 _SERVICE_NAME: Final = re.compile(r"[a-zA-Z0-9]([a-zA-Z0-9_-]{0,61}[a-zA-Z0-9])?")
@@ -48,7 +47,7 @@ def is_service_name(name: str) -> bool:
 
 
 # --- generated names ----------------------------------------------------------------------------
-# Names for services that nobody named. Clients leave that to the daemon, as Docker's does it.
+# Clients leave the naming of an unnamed service to the daemon, as with Docker.
 
 _ADJECTIVES: Final = (
     "agile amber ample awake bold brave brisk calm candid clever cosy crisp curious daring"
@@ -63,7 +62,7 @@ _NOUNS: Final = (
 
 
 def generate_name(ident: str) -> str:
-    """``calm_otter``: one of some thousand names, the same for the same identifier."""
+    """A name such as ``calm_otter``, derived from an ID. There are about two thousand."""
     adjectives, nouns = _ADJECTIVES.split(), _NOUNS.split()
     rest, noun_index = divmod(int(ident, 36), len(nouns))
     return f"{adjectives[rest % len(adjectives)]}_{nouns[noun_index]}"

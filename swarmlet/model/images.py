@@ -9,10 +9,10 @@ from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_duration
 from swarmlet.model.sizes import quote_input
 
-#: The replicated format that images came with.
+#: The first replicated format with images.
 IMAGES_SINCE: Final = 6
 
-#: The store takes the first free one. Only root can bind them, so no local user can pose as it.
+#: The store takes the first free port. Only root can bind them, so no local user can pose as it.
 STORE_PORTS: Final = range(377, 387)
 STORE_HOST: Final = "127.0.0.1"
 STORE_USER: Final = "swarmlet"
@@ -37,7 +37,7 @@ _REGISTRY: Final = re.compile(r"(https?://)?([a-z0-9][a-z0-9.-]*(?::[0-9]{1,5})?
 
 HUB: Final = "docker.io"
 
-#: What users are told of a tag that was pushed to the cluster.
+#: The message for a tag that was pushed to the cluster.
 FROM_STORE: Final = "its digest is from the cluster's store, and no registry was asked"
 
 OCI_INDEX: Final = "application/vnd.oci.image.index.v1+json"
@@ -58,7 +58,7 @@ class ImageReference(NamedTuple):
 
     @classmethod
     def parse(cls, image: str) -> "ImageReference":
-        """Split any text. The address of the store is no part of the name."""
+        """Split an image name, without validation. The store's address is dropped."""
         first, _, rest = image.partition("/")
         tagged, _, digest = (rest if first in STORE_ADDRESSES else image).partition("@")
         name, _, tag = familiar_image_name(tagged).rpartition(":")
@@ -66,12 +66,12 @@ class ImageReference(NamedTuple):
 
     @property
     def repository(self) -> str:
-        """Its name in the store. The colon before a registry's port is not allowed there."""
+        """The image's name in the store, where the colon before a registry's port is invalid."""
         return self.name.replace(":", "__")
 
     @property
     def registry(self) -> str:
-        """The registry that an engine would ask for it."""
+        """The registry from which an engine would pull the image."""
         first, slash, _ = self.name.partition("/")
         return first if slash and ("." in first or ":" in first or first == "localhost") else HUB
 
@@ -161,7 +161,7 @@ GROUP: Final = LabelGroup((_COPIES, _KEEP, _CACHE, _WORKER_PUSH))
 
 
 def read_settings(labels: Mapping[str, str]) -> ImageSettings:
-    """The settings; a malformed label counts as its default."""
+    """The image settings in a cluster's labels; a malformed label counts as its default."""
     return ImageSettings(
         copies=_COPIES.get(labels, 2),
         keep=_KEEP.get(labels, 24 * 3600),

@@ -1,4 +1,4 @@
-"""What the cluster stores about a scheduled job: its place in the schedule, and its runs."""
+"""The stored status of a scheduled job: its position in the schedule, and its runs."""
 
 import enum
 from typing import Final
@@ -7,14 +7,14 @@ import msgspec
 
 from swarmlet.runtime.clock import Instant
 
-#: Ended runs that are kept of a job, and the end of the log that is kept of each.
+#: How many ended runs of a job are kept, and how much of the end of each run's log.
 RUNS_KEPT: Final = 20
 LOG_LINES: Final = 20
 LOG_BYTES: Final = 2_048
 
 
 class RunState(enum.StrEnum):
-    """What became of a run."""
+    """The state of one run of a scheduled job."""
 
     RUNNING = "running"
     STOPPING = "stopping"
@@ -23,14 +23,14 @@ class RunState(enum.StrEnum):
     STOPPED = "stopped"
     #: An earlier run had not ended.
     SKIPPED = "skipped"
-    #: No leader saw its due time.
+    #: The cluster had no leader at the due time.
     MISSED = "missed"
     #: The service is no job, and was restarted.
     RESTARTED = "restarted"
 
 
 class JobRun(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """One run. Its tasks have ``number`` as their ``job_iteration``.
+    """One run of a scheduled job. Its tasks have ``number`` as their ``job_iteration``.
 
     ``due_at`` is 0 if a user started it. ``times`` counts skipped runs in a row, which share one
     record. ``task_id`` is the task that ``node``, ``exit_code`` and ``log`` come from; ``log`` is
@@ -52,21 +52,21 @@ class JobRun(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
 
     @property
     def is_open(self) -> bool:
-        """Whether it has not ended."""
+        """Whether the run has not ended."""
         return self.state in {RunState.RUNNING, RunState.STOPPING}
 
     @property
     def summary(self) -> str:
-        """``run 7 failed: non-zero exit (1)``."""
+        """One line about the run, such as ``run 7 failed: non-zero exit (1)``."""
         state = "started" if self.state is RunState.RUNNING else self.state
         return f"run {self.number} {state}{f': {self.message}' if self.message else ''}"
 
 
 class ScheduleCursor(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """All due times up to ``handled_until`` have been run, skipped or missed.
+    """A job's position in its schedule: due times up to ``handled_until`` are handled.
 
-    ``schedule`` is the expression with its zone that this is true of, and "" while no runs are
-    started. ``suspended`` is set by ``job suspend``.
+    ``schedule`` is the expression with its zone to which the position refers, and "" while no runs
+    are started. ``suspended`` is set by ``job suspend``.
     """
 
     schedule: str = ""
@@ -75,7 +75,7 @@ class ScheduleCursor(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
 
 
 class ScheduleStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """One scheduled job. ``runs`` are in order; ``totals`` counts all ended runs by state."""
+    """A scheduled job's status. ``runs`` are in order; ``totals`` counts ended runs by state."""
 
     version: int = 0
     cursor: ScheduleCursor = ScheduleCursor()

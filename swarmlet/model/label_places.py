@@ -38,7 +38,7 @@ _HOW_TO_SET: Final = {
     Place.CLUSTER: "set it for the cluster (swarmlet update)",
 }
 
-#: So many labels of one object are compared with the known ones, up to a millisecond each.
+#: Maximum labels of one object that get a spelling suggestion, which takes up to 1 ms each.
 _MAX_HINTS: Final = 20
 _MAX_COMPARED: Final = 60
 
@@ -47,7 +47,7 @@ _TRAEFIK_PLACE: Final = (
     "(deploy.labels)"
 )
 
-#: What other tools call the same thing.
+#: Other tools' words for swarmlet's settings.
 _SYNONYMS: Final = {"cron": "schedule", "timezone": "zone", "tz": "zone", "autoscale": "scale"}
 
 _SEPARATORS: Final = re.compile(r"[\s._/:-]+")
@@ -59,7 +59,7 @@ def _words(name: str) -> tuple[str, ...]:
     return tuple(_SEPARATORS.split(name.casefold().strip()))
 
 
-#: By their words after the prefix, with dots between them.
+#: The known labels, keyed by their words after the prefix, joined with dots.
 _BY_WORDS: Final = {
     ".".join(_words(name)[1:]): name
     for names in SETTINGS.values()
@@ -82,18 +82,18 @@ def service_warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
 
 
 def warnings(names: Iterable[str], place: Place) -> Iterator[tuple[str, str]]:
-    """The labels that are meant for swarmlet and have no effect here, each with the reason."""
+    """The labels meant for swarmlet that have no effect at ``place``, as (label, reason)."""
     for count, name in enumerate(name for name in names if is_ignored(name, place)):
         yield name, explain(name, place, with_hint=count < _MAX_HINTS)
 
 
 def describe(names: Iterable[str], place: Place) -> list[str]:
-    """The same as lines for a user."""
+    """Warning lines for the labels that are meant for swarmlet and have no effect at ``place``."""
     return [f"Labels.{name}: {reason}" for name, reason in warnings(names, place)]
 
 
 def is_ignored(name: str, place: Place) -> bool:
-    """Whether a label is meant for swarmlet, in whatever spelling, and has no effect here."""
+    """Whether a label is meant for swarmlet, in any spelling, and has no effect at ``place``."""
     if name in SETTINGS[place] or name in WRITTEN.get(place, ()):
         return False
     if how_to_set(name):
@@ -101,14 +101,14 @@ def is_ignored(name: str, place: Place) -> bool:
     parts = _PARTS.match(name.casefold())
     if parts is None:
         return False
-    # Another tool may have a name like ours; then it hardly has our settings too.
+    # Another tool may have a similar name, but hardly the same settings too.
     return parts[1] == "swarmlet" or (
         ".".join(_words(parts[2])) in _BY_WORDS and resembles_swarmlet(parts[1])
     )
 
 
 def explain(name: str, place: Place, *, with_hint: bool = True) -> str:
-    """Why a label has no effect here, with its right place or spelling."""
+    """Why a label has no effect at ``place``, with its right place or spelling."""
     if advice := how_to_set(name):
         return f"has no effect on {place.value}; {advice}"
     parts = _PARTS.match(name.casefold())
@@ -125,7 +125,7 @@ def how_to_set(name: str) -> str:
 
 
 def similar_label(setting: str) -> str:
-    """The label that somebody may have meant by this name without the prefix; "" for none."""
+    """The known label closest to a misspelt name (given without the prefix); "" for none."""
     words = [_SYNONYMS.get(word, word) for word in _words(setting[:_MAX_COMPARED])]
     text = ".".join(words)
     # A part left out (priority), or one too many (deploy.schedule).
@@ -136,7 +136,7 @@ def similar_label(setting: str) -> str:
 
 
 def resembles_swarmlet(word: str) -> bool:
-    """Whether a word in lower case is ``swarmlet`` but for one slip."""
+    """Whether a word in lower case is ``swarmlet`` with at most one typo."""
     return 7 <= len(word) <= 9 and bool(_closest(word, ["swarmlet"], 0.85))
 
 

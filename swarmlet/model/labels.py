@@ -52,14 +52,14 @@ class Label(NamedTuple, Generic[_T]):
     strict: bool = False
 
     def read(self, labels: Mapping[str, str]) -> _T | None:
-        """The value; None if it is absent or malformed (an older release stores any text)."""
+        """The parsed value; None if absent or malformed (older versions store any text)."""
         try:
             return self.parse(labels[self.name]) if self.name in labels else None
         except ValueError:
             return None
 
     def get(self, labels: Mapping[str, str], default: _T) -> _T:
-        """The value, or ``default`` if it is absent or malformed."""
+        """The parsed value, or ``default`` if it is absent or malformed."""
         value = self.read(labels)
         return default if value is None else value
 
@@ -69,7 +69,7 @@ class Label(NamedTuple, Generic[_T]):
         return text
 
     def problem(self, labels: Mapping[str, str]) -> str:
-        """Why the value is malformed; "" if it is valid or absent."""
+        """Why the label's value is malformed; "" if it is valid or absent."""
         try:
             if self.name in labels:
                 self.parse(labels[self.name])

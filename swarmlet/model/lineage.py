@@ -1,8 +1,8 @@
-"""Whether a cluster's state descends from the state that a node has obeyed.
+"""Checks that a leader's state continues the state of the last leader that a node followed.
 
-Terms and indexes cannot tell: a manager that starts from an old copy of its disk uses the same ones
-again, and overtakes them in time. So each leadership writes a random name into the state, its
-epoch, and each node remembers the last epoch and index that it was told.
+Terms and indexes cannot show this: a manager that starts from an old copy of its disk reuses them,
+and overtakes them in time. So each leadership writes a random name into the state, its epoch, and
+each node stores the last epoch and index that it received.
 """
 
 import enum
@@ -11,10 +11,11 @@ from typing import Final
 
 import msgspec
 
-#: The format of commands that has epochs.
+#: The first command format with epochs.
 EPOCH_FORMAT: Final = 7
 
-#: Epochs in the state. A node that was away for more leaderships is checked by its index alone.
+#: Number of epochs that the state keeps. A node that was away for more leaderships is checked by
+#: its index alone.
 EPOCHS_KEPT: Final = 256
 
 
@@ -26,10 +27,10 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class LeaderPosition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How far the state of a leader was when it spoke to a node.
+    """The epoch and index of a leader's state, as last sent to a node.
 
     ``generation`` grows with each ``init --force-new-cluster``. ``epoch`` is "" while the managers
-    write an older format. ``signature`` proves to managers that no worker made it up.
+    write an older format. ``signature`` proves to managers that no worker forged it.
     """
 
     generation: int = 0
@@ -40,18 +41,18 @@ class LeaderPosition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
 
 class Descent(enum.Enum):
-    """What a position says of the managers that are shown it."""
+    """How the managers' state relates to the last leader position that a node stored."""
 
-    #: Their state continues that of the position, or an operator has chosen it instead.
+    #: The managers' state continues the position, or an operator has chosen it instead.
     CONTINUES = enum.auto()
-    #: They had that state themselves, and have lost it.
+    #: These managers had the state of the position, and have lost it.
     ROLLED_BACK = enum.auto()
-    #: Other managers had it: the node has obeyed a second cluster.
+    #: Other managers had that state: the node has followed a second cluster.
     OTHER_CLUSTER = enum.auto()
 
 
 def contains(epochs: Sequence[Epoch], index: int, position: LeaderPosition) -> bool:
-    """Whether a state with these epochs, at this index, has all that a position stands for."""
+    """Whether a state with these epochs, at this index, includes all commands up to a position."""
     if not position.epoch:
         return position.index <= index
     ends = [*(epoch.after for epoch in epochs[1:]), index]
@@ -72,8 +73,8 @@ def judge_descent(
 ) -> Descent:
     """Compare a position with a state that a quorum of ``voters`` has confirmed.
 
-    ``known_voters`` are those of the position that are nodes in this state. To remove all of them
-    gives up a cluster that was forced to continue without this one.
+    ``known_voters`` are the position's voters that are nodes in this state. Removing all of them
+    abandons a cluster that was forced to continue without this one.
     """
     if position.generation < generation:
         return Descent.CONTINUES

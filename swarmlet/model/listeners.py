@@ -1,7 +1,8 @@
 """Listening ports of hosts, and their conflicts with published ports. Pure.
 
-A published port of the cluster is open at every address of every node, and comes before whatever
-program listens there. IPv6 clients are the exception: the relay cannot open a port that is taken.
+A published port of the cluster is open at every address of every node, and takes precedence over
+any program that listens there. IPv6 clients are the exception: the relay cannot open a port that is
+taken.
 """
 
 from collections import defaultdict
@@ -12,21 +13,21 @@ import msgspec
 
 from swarmlet.model.publish_addresses import ANY_IPV4, ANY_IPV6, EVERYWHERE, PublishAddresses
 
-#: What a node answers to a GET of this path: a JSON list of :class:`Listener`.
+#: The path at which a node serves a JSON list of :class:`Listener`.
 LISTENERS_PATH: Final = "/swarmlet/listeners"
 
-#: Where operators come in. With socket activation another program listens there.
+#: The port of ssh. With socket activation, a program other than sshd listens on it.
 _SSH_PORT: Final = 22
 _SSH_SERVERS: Final = frozenset({"sshd", "dropbear"})
 
-#: Nodes that a sentence names.
+#: Maximum number of nodes that a message lists.
 _MAX_NAMES: Final = 3
 
 
 class Listener(msgspec.Struct, frozen=True, omit_defaults=True, rename="pascal"):
-    """A program that has a port of its host, at one address or ("") at all.
+    """A program that listens on a port of its host, at one address or at all ("").
 
-    An ``ipv6`` socket at all addresses may have those of IPv4 too.
+    An ``ipv6`` socket at all addresses may accept IPv4 connections too.
     """
 
     protocol: str
@@ -37,13 +38,13 @@ class Listener(msgspec.Struct, frozen=True, omit_defaults=True, rename="pascal")
 
     @property
     def is_ssh(self) -> bool:
-        """Whether other machines come in here to work on this one."""
+        """Whether this is an SSH server that other machines can reach."""
         ssh = self.port == _SSH_PORT or self.program in _SSH_SERVERS
         return ssh and self.protocol == "tcp" and not self.address.startswith("127.")
 
 
 class HostListeners(NamedTuple):
-    """A node: its name, the address by which others know it, and who listens there."""
+    """A node's name, its advertised address, and the programs that listen on it."""
 
     name: str
     addr: str
@@ -51,7 +52,7 @@ class HostListeners(NamedTuple):
 
 
 class PortConflict(NamedTuple):
-    """A published port that programs of these nodes have. ``is_ssh``: by it operators come in."""
+    """A published port on which a program of these nodes listens. ``is_ssh``: an SSH server."""
 
     protocol: str
     port: int
@@ -66,7 +67,7 @@ class PortConflict(NamedTuple):
 
     @property
     def node_list(self) -> str:
-        """The nodes, in words."""
+        """The nodes as text for a message, such as ``nodes a, b, c and 2 more``."""
         omitted = len(self.nodes) - _MAX_NAMES
         node_names = ", ".join(self.nodes[:_MAX_NAMES]) + (
             f" and {omitted} more" if omitted > 0 else ""
@@ -92,8 +93,8 @@ def find_conflicts(
 ) -> list[PortConflict]:
     """The listeners on nodes that conflict with publishing these (protocol, number) ports.
 
-    At one address a program that listens at all of them loses only that one: nobody is locked out.
-    Any node may have an address by which none is known: 127.0.0.1, or that of a second interface.
+    A port published at one address takes only that address from a program, so it is no SSH lockout.
+    An address that no node advertises (127.0.0.1, a second interface) may exist on any node.
     """
     address = "" if addresses.ipv4 == ANY_IPV4 else addresses.ipv4
     is_known = any(host.addr == address for host in hosts)
@@ -101,7 +102,7 @@ def find_conflicts(
     ssh = set[tuple[str, int]]()
     losers, keepers = set[tuple[str, int, str]](), set[tuple[str, int, str]]()
     for host in hosts:
-        # What listens at all addresses of a host has this one only if the host has it.
+        # A wildcard listener conflicts only if its host may have this address.
         taken = {address, ""} if host.addr == address or not is_known else {address}
         for listener in host.listeners:
             if (listener.protocol, listener.port) not in ports:

@@ -41,12 +41,12 @@ class Descriptor(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True
 
     @property
     def is_attestation(self) -> bool:
-        """Whether this entry of an index describes another one, and is nothing to run."""
+        """Whether this entry of an index describes another entry instead of a runnable image."""
         return bool(self.attested) or (self.platform is not None and self.platform.os == "unknown")
 
     @property
     def attested(self) -> str:
-        """The digest of the entry that this attestation is about, if it says."""
+        """The digest of the entry that this attestation describes; "" if it names none."""
         return (self.annotations or {}).get("vnd.docker.reference.digest", "")
 
 
@@ -64,17 +64,17 @@ class Manifest(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
 
     @property
     def content_type(self) -> str:
-        """Its media type, which OCI manifests need not state."""
+        """The manifest's media type, with a default because OCI manifests may omit it."""
         return self.media_type or (OCI_MANIFEST if self.config else OCI_INDEX)
 
     @property
     def blobs(self) -> list[Descriptor]:
-        """Its configuration and the layers that a registry stores."""
+        """The image's configuration and the layers that a registry stores."""
         layers = [layer for layer in self.layers or () if not layer.urls]
         return [self.config, *layers] if self.config else []
 
 
-#: Made here: msgspec can crash if two threads are the first to use a type.
+#: Created at import: msgspec can crash if two threads are the first to use a type.
 _DECODER: Final = msgspec.json.Decoder(Manifest)
 
 

@@ -1,4 +1,4 @@
-"""Warnings for a change of a service that gives its tasks other data at a path."""
+"""Warnings for a service update that mounts different data at a path."""
 
 import posixpath
 from collections.abc import Iterator, Mapping
@@ -12,12 +12,12 @@ from swarmlet.model.templates import FIELDS, LABELS, BadTemplate, TemplateScope
 
 _VOLUME_TYPES: Final = frozenset({"volume", "cluster"})
 
-#: The fields of templates, each standing for itself: most differ from task to task.
+#: Expands each template field to itself, because most differ from task to task.
 _UNEXPANDED: Final = {field: "{{" + field + "}}" for field in FIELDS}
 
 
 class _Storage(NamedTuple):
-    """What a task finds at a path. The default is the container's own file system."""
+    """The storage behind a path in a task. The default is the container's own file system."""
 
     type: str = ""
     source: str = ""
@@ -35,7 +35,7 @@ class _Storage(NamedTuple):
 
 
 def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[str]:
-    """Name each volume that a path no longer leads to, and each host path that is replaced."""
+    """Yield a warning for each path that loses its volume or gets another host path."""
     old_mounts, new_mounts = _mounts_by_path(old), _mounts_by_path(new)
     for path in sorted(old_mounts.keys() | new_mounts.keys()):
         before, after = _storage_at(path, old_mounts), _storage_at(path, new_mounts)

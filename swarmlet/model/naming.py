@@ -1,4 +1,4 @@
-"""Names as Docker's clients know them: of fields on the wire, of images, of the label of stacks."""
+"""Docker's naming conventions: API fields, image names, and the labels of stacks."""
 
 from typing import Final
 
@@ -11,7 +11,7 @@ IMAGE_LABEL: Final = "com.docker.stack.image"
 #: Label of a version of a stack's secret or config: the name that all its versions have in common.
 VERSION_LABEL: Final = "swarmlet.version-of"
 
-#: The registry that names without one are about.
+#: Prefixes of the default registry, Docker Hub.
 _HUB: Final = ("docker.io/", "index.docker.io/")
 
 #: Words that Docker's API spells in its own way.
@@ -48,5 +48,5 @@ def docker_name(field: str) -> str:
     return "".join(_WORDS.get(word, word.capitalize()) for word in field.strip("_").split("_"))
 
 
-#: The status message of a node that said goodbye: it left the cluster, or its host shut down.
+#: The status message of a node that signed off: it left the cluster, or its host shut down.
 NODE_SHUT_DOWN: Final = "the node shut down"

@@ -1,4 +1,4 @@
-"""The network spec as the Engine API spells it, with its defaults and address helpers.
+"""The network spec in the Engine API's format, with its defaults and address helpers.
 
 Source: Engine API v1.41 to v1.47, ``NetworkCreate``. Subnets and addresses are IPv4 texts.
 """
@@ -12,11 +12,11 @@ import msgspec
 
 from swarmlet.model.specs import Labels, Spec
 
-#: Where subnets are taken from when a user names none (Docker's default).
+#: The pools of subnets if a user configures none (Docker's default).
 DEFAULT_POOLS: Final = ("10.0.0.0/8",)
 DEFAULT_SUBNET_SIZE: Final = 24
 
-#: The start of that pool, where clouds, offices and VPNs begin too. New subnets lie behind it.
+#: The start of that pool, where clouds, offices and VPNs begin too. New subnets avoid it.
 CROWDED_SUBNETS: Final = ("10.0.0.0/10", "10.64.0.0/13", "10.72.0.0/14")
 
 #: TCP port on which the nodes talk to each other.
@@ -25,20 +25,20 @@ DEFAULT_CONTROL_PORT: Final = 2377
 #: UDP port of the data path between nodes (VXLAN, RFC 7348).
 DEFAULT_DATA_PORT: Final = 4789
 
-#: A host's subnet that is wider than this may be a route to many places: what the host has inside
-#: of it, its own addresses and those of gateways, it names as well.
+#: A host's subnet with a shorter prefix may be a summary route. The host then also reports its own
+#: addresses and gateways inside that subnet.
 LAN_LENGTH: Final = 24
 
-#: Addresses of the nodes themselves inside the overlay (RFC 6598: not a customer's).
+#: Addresses of the nodes themselves inside the overlay (RFC 6598, shared address space).
 NODE_POOL: Final = "100.64.0.0/16"
 
-#: The part of it that nodes have: 4,096 numbers in each :class:`NodeAddressKind`.
+#: The part of that pool that is in use: 4,096 addresses for each :class:`NodeAddressKind`.
 NODE_ADDRESSES: Final = "100.64.0.0/18"
 
 #: The network of published ports whose service is in no other network.
 INGRESS: Final = "ingress"
 
-#: Networks that every engine has: a task in one is in no network of the cluster.
+#: Networks that every engine has. A task in one of them joins no overlay network.
 NODE_LOCAL: Final = ("bridge", "host", "none")
 
 #: Option of a network whose packets are encrypted between nodes; present means yes, as in Docker.
@@ -47,7 +47,7 @@ ENCRYPTED: Final = "encrypted"
 #: Option of a network: the size of its largest packet, in containers and between nodes.
 MTU: Final = "com.docker.network.driver.mtu"
 
-#: What every host must take (RFC 791), and the most that an IPv4 packet can have.
+#: The MTU that every host must accept (RFC 791), and the largest IPv4 packet.
 MIN_MTU: Final = 576
 MAX_MTU: Final = 65_535
 
@@ -62,7 +62,7 @@ class IpamConfig(Spec, frozen=True):
 
 
 class Ipam(Spec, frozen=True):
-    """How addresses are managed; managers do that themselves, whatever the driver."""
+    """A network's IP address management. Managers assign the addresses, whatever the driver."""
 
     driver: str = ""
     options: dict[str, str] = msgspec.field(default_factory=dict)
@@ -70,7 +70,7 @@ class Ipam(Spec, frozen=True):
 
 
 class NetworkSpec(Spec, frozen=True):
-    """A network as a user asks for it."""
+    """The spec of a network, as a user submits it."""
 
     name: str = ""
     labels: Labels = msgspec.field(default_factory=dict[str, str])
@@ -86,7 +86,7 @@ class NetworkSpec(Spec, frozen=True):
 
     @property
     def addresses(self) -> IpamConfig:
-        """The range of addresses that was asked for, or an empty one."""
+        """The requested address range, or an empty one."""
         return self.ipam.config[0] if self.ipam and self.ipam.config else IpamConfig()
 
     @property
@@ -96,15 +96,15 @@ class NetworkSpec(Spec, frozen=True):
 
     @property
     def mtu(self) -> int:
-        """The size of its largest packet, 0 for as much as fits; also if nobody can read it."""
+        """The network's MTU option; 0 (automatic) if it is absent or malformed."""
         try:
             return parse_mtu(self.options.get(MTU, "0"))
         except ValueError:
-            return 0  # of a network from before it was looked at
+            return 0  # stored before the option was validated
 
 
 def parse_mtu(text: str) -> int:
-    """The value of that option, 0 for as much as fits. Raises ValueError."""
+    """Parse a network's MTU option; 0 means automatic. Raises ValueError."""
     if not (text.isascii() and text.isdigit()):
         raise ValueError(text)
     size = int(text[:9])
@@ -114,11 +114,11 @@ def parse_mtu(text: str) -> int:
 
 
 class NodeAddressKind(enum.IntEnum):
-    """What an address of a node is for; each has 4,096 of the pool's, one for each number."""
+    """The purpose of a node's internal address. Each kind has 4,096, one for each node number."""
 
     OVERLAY = 0
     ENCRYPTED = 1  # in the overlay of encrypted networks
-    FIRST_LANE = 2  # in the tunnels that carry those
+    FIRST_LANE = 2  # in the tunnels that carry encrypted networks
     SECOND_LANE = 3
 
 
@@ -127,7 +127,7 @@ LANE_POOL: Final = "100.64.32.0/19"
 
 
 def node_address(number: int, location: NodeAddressKind = NodeAddressKind.OVERLAY) -> str:
-    """The address of a node inside the overlay (its VTEP), or another one that it has."""
+    """The address of a node inside the overlay (its VTEP), or its address of another kind."""
     return str(ipaddress.IPv4Address(_FIRST_ADDRESS + location * 4096 + number))
 
 
@@ -135,7 +135,7 @@ _FIRST_ADDRESS: Final = int(ipaddress.IPv4Network(NODE_POOL)[0])
 
 
 def find_overlap(subnet: str, others: list[str]) -> str:
-    """The first of ``others`` that overlaps ``subnet``, or nothing."""
+    """The first of ``others`` that overlaps ``subnet``, or ""."""
     network = ipaddress.IPv4Network(subnet)
     return next((o for o in others if network.overlaps(ipaddress.IPv4Network(o))), "")
 
@@ -145,5 +145,5 @@ _ADDRESS: Final = re.compile(rf"{_OCTET}(?:\.{_OCTET}){{3}}")
 
 
 def is_address(text: str) -> bool:
-    """Whether it is one of IPv4, and so may be put into a command."""
+    """Whether a text is an IPv4 address, and so is safe to put into a command."""
     return _ADDRESS.fullmatch(text) is not None

@@ -1,4 +1,4 @@
-"""What the cluster stores. Immutable; changed only by :mod:`swarmlet.state.fsm`.
+"""The objects that the cluster stores. Immutable; changed only by :mod:`swarmlet.state.fsm`.
 
 Each object carries ``version``: the Raft index that wrote it (``Version.Index`` of the Engine API).
 """
@@ -41,10 +41,10 @@ class StoreObject(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
 
 
 class TaskState(enum.IntEnum):
-    """Life of a task. Observed states only grow; the numbers are swarmkit's, with room between.
+    """The state of a task. Observed states only grow; the numbers are swarmkit's.
 
     Managers move a task to ASSIGNED, its agent from there on. REMOVE and ORPHANED are never
-    observed on a node: REMOVE is desired only, ORPHANED says that its node is gone for good.
+    observed on a node: REMOVE is desired only, ORPHANED means that its node is gone for good.
     """
 
     NEW = 0
@@ -69,7 +69,7 @@ class TaskState(enum.IntEnum):
 
     @property
     def api_name(self) -> str:
-        """The API's word for it."""
+        """The state's name in the API."""
         return self.name.lower()
 
 
@@ -80,7 +80,7 @@ _RUNNING: Final = TaskState.RUNNING
 def slot_number(slot: int, *, job: bool) -> int:
     """The number of a slot as the API shows it: a job's count from 0, all others from 1.
 
-    In the store all count from 1, so that 0 is always a slot which is a node.
+    In the store all count from 1, so that 0 always means a global service's slot.
     """
     return slot - 1 if job and slot else slot
 
@@ -95,11 +95,11 @@ class ContainerStatus(msgspec.Struct, frozen=True, gc=False, omit_defaults=True)
 
 
 class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """What was last observed of a task. ``err`` says what went wrong, in a user's words.
+    """The last observed status of a task. ``err`` is the error message for users.
 
-    ``halted``: it has no process now, and may have one again in the same container: its engine went
-    down, or it is not known yet why it ended. Nobody shall be sent to it meanwhile.
-    ``failed_check`` is what its health check said, while that fails or if it ended the task.
+    ``halted``: the task has no process now and gets no traffic, but may resume in the same
+    container: its engine went down, or the cause of its exit is not known yet. ``failed_check`` is
+    the output of its health check, while that fails or if it ended the task.
     """
 
     state: TaskState
@@ -112,7 +112,7 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
 
     @property
     def reason(self) -> str:
-        """All that went wrong, the cause first; "" if nothing did."""
+        """The task's errors in one text, the cause first; "" if there are none."""
         return "; ".join(filter(None, (self.failed_check, self.err)))
 
 
@@ -125,7 +125,7 @@ class EvictionReason(enum.StrEnum):
 
 
 class EvictionState(enum.StrEnum):
-    """How far an eviction is."""
+    """The progress of an eviction."""
 
     QUEUED = "queued"
     STARTED = "started"
@@ -138,7 +138,7 @@ class Eviction(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
 
     ``target`` is the node for its ``successor``; "" lets the scheduler choose. ``revision`` counts
     the writes of this record, and ``at`` is the time of the last one. A drain began at ``since``,
-    and ``failures`` of its successors have failed.
+    and ``failures`` counts its failed successors.
     """
 
     reason: EvictionReason
@@ -153,7 +153,7 @@ class Eviction(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
 
     @property
     def is_open(self) -> bool:
-        """Whether the leader still works on it."""
+        """Whether the eviction is queued or in progress."""
         return self.state in {EvictionState.QUEUED, EvictionState.STARTED}
 
 
@@ -161,14 +161,13 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
     """One attempt to run one slot of a service; never reused: a restart is a new task in the slot.
 
     ``slot`` counts from 1 for replicated services; it is 0 for global ones, whose slot is the node.
-    ``not_before`` holds a replacement at READY until then (restart delay). ``attachments`` are the
-    networks it joins; they get their addresses when the task gets its node, and keep them until the
-    task has ended. So it is with ``generic_resources``, those that it holds of its node.
-    ``running_at`` and ``ended_at`` are when the managers first heard so; ``late_at`` is when an
-    update gives up waiting for it, unless there is news of it before. 0 is not yet.
-    ``job_iteration`` is the execution of a job that it belongs to; None for no job.
-    ``nominated_node`` keeps room for a pending task that has preempted others. ``usage`` is what it
-    was measured or is expected to use, if its service is placed by that.
+    ``not_before`` holds a replacement at READY until then (restart delay). The addresses in
+    ``attachments`` and the ``generic_resources`` are assigned together with the node, and held
+    until the task ends. ``running_at`` and ``ended_at`` are when managers first received these
+    states. ``late_at`` is when an update times out on the task, unless its status changes first. A
+    time of 0 is unset. ``job_iteration`` is the run of its job; None outside jobs.
+    ``nominated_node`` reserves room for a pending task that has preempted others. ``usage`` is the
+    measured or expected usage, if its service is placed by usage.
     """
 
     service_id: str
@@ -193,20 +192,17 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
 
     @property
     def number(self) -> int:
-        """The number of its slot as users see it, see :func:`slot_number`."""
+        """The task's slot number as users see it, see :func:`slot_number`."""
         return slot_number(self.slot, job=self.job_iteration is not None)
 
     @property
     def name(self) -> str:
-        """``service.slot.id``, and ``service.node.id`` for slot 0, as Docker has it.
-
-        Its container has the same name.
-        """
+        """The name of the task and its container: ``service.slot.id``, or ``service.node.id``."""
         return f"{self.service_name}.{self.number or self.node_id}.{self.id}"
 
     @property
     def api_desired_state(self) -> TaskState:
-        """What is desired of it in the API's words: a job's task shall complete, not run on."""
+        """The desired state that the API shows: COMPLETE instead of RUNNING for a job's task."""
         if self.job_iteration is None:
             return self.desired
         completed = self.status.state is TaskState.COMPLETE and self.desired < TaskState.REMOVE
@@ -214,27 +210,27 @@ class Task(StoreObject, frozen=True, kw_only=True, gc=False):
 
     @property
     def slot_key(self) -> tuple[str, int, str]:
-        """What identifies the slot that this task fills: service, number, node of a global one."""
+        """The key of the task's slot: service ID, slot number, and node ID if it is global."""
         return (self.service_id, self.slot, "" if self.slot else self.node_id)
 
     @property
     def container_id(self) -> str:
-        """The engine's identifier of its container, "" while there is none."""
+        """The ID of the task's container, "" while there is none."""
         return self.status.container.container_id if self.status.container else ""
 
     @property
     def is_active(self) -> bool:
-        """Whether it fills its slot: it has not ended and nobody asked it to."""
+        """Whether the task fills its slot: it has not ended and is not meant to stop."""
         return self.desired <= _RUNNING and self.status.state <= _RUNNING
 
     @property
     def is_leaving(self) -> bool:
-        """Whether a successor on another node is about to take its slot."""
+        """Whether a successor on another node is about to take the task's slot."""
         return self.eviction is not None and self.eviction.state is EvictionState.STARTED
 
 
 class UpdateState(enum.StrEnum):
-    """Where the update of a service stands."""
+    """The state of a service's update."""
 
     UPDATING = "updating"
     PAUSED = "paused"
@@ -245,7 +241,7 @@ class UpdateState(enum.StrEnum):
 
     @property
     def in_progress(self) -> bool:
-        """Whether tasks are being replaced, forth or back."""
+        """Whether tasks are being replaced, by an update or a rollback."""
         return self in {UpdateState.UPDATING, UpdateState.ROLLBACK_STARTED}
 
     @property
@@ -255,7 +251,7 @@ class UpdateState(enum.StrEnum):
 
 
 class Release(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """An update that is in its steps. The service's previous spec is the stable version."""
+    """A canary release in progress. The service's previous spec is the stable version."""
 
     #: The spec version that new stable tasks get.
     stable_version: int
@@ -264,7 +260,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults
     #: The present step, counted from 0, and the nanoseconds of it that are known to have passed.
     step: int = 0
     elapsed: int = 0
-    #: The canaries' percentage of new connections. It rises when those of a step run.
+    #: The canaries' percentage of new connections. It rises when the canaries of a step run.
     share: int = 0
     #: What the step waits for; its time counts only while this is "".
     waiting: str = ""
@@ -291,18 +287,18 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     release: Release | None = None
     #: This rollback ended a release.
     aborted: bool = False
-    #: It is start-first whatever the spec says: it undoes a start-first update of a stack.
+    #: This update is start-first despite the spec: it undoes a stack's start-first update.
     starts_first: bool = False
-    #: Kept until the update has ended well.
+    #: Kept until the update has succeeded.
     fallback: Fallback | None = None
     #: Steps of its release, counted from 1, that have passed by their time alone.
     untested_steps: tuple[int, ...] = ()
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """Which execution of a job is the present one, counted from 0, and when it began.
+    """The current run of a job, counted from 0, and when it began.
 
-    One that ``is_stopped`` by the rollback of its stack starts no further task.
+    ``is_stopped``: a rollback of its stack stopped the job, so it starts no further task.
     """
 
     iteration: int = 0
@@ -314,8 +310,8 @@ class ScalingStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     """The last change of an autoscaled service, and the autoscaler's present ``problem``.
 
     ``manual`` is 1 or -1 while the autoscaler must not undo a change up or down, made by hand at
-    ``manual_at``. The ``busy`` tasks go last when it shrinks. ``data_nodes`` has, for each slot of
-    a service that may sleep, the node on which it last ran with local data.
+    ``manual_at``. The ``busy`` tasks are removed last in a scale-down. ``data_nodes`` has, for each
+    slot of a service that may sleep, the node on which it last ran with local data.
     """
 
     at: Instant = Instant(0)
@@ -328,17 +324,16 @@ class ScalingStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
 
 
 class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
-    """A service.
+    """A service, with its spec and the status of its updates.
 
-    ``spec_version`` is the index at which its tasks' template last changed, or its latest update or
-    rollback began: a task that carries it was made by that update. A task is up to date when it is
-    what would be made now (:mod:`swarmlet.control.task_template`). ``attachments`` are its
-    networks, with its virtual addresses; ``ports`` are the spec's, each with the number that is
-    published. ``job_status`` is that of a job. All three are the state machine's to give.
-    ``registry_auth`` is the client's ``X-Registry-Auth``, passed on to pulls; "" for none.
-    ``written`` is the version that clients see: the index at which it was last written as a whole.
-    The progress of an update, in ``update_status``, leaves it alone: who changes a service that is
-    being updated must not fail over that.
+    ``spec_version`` is the index at which the task template last changed, or the latest update or
+    rollback began; tasks of that update carry it. :mod:`swarmlet.control.task_template` decides
+    whether a task is up to date. The state machine sets ``attachments`` (networks with virtual
+    addresses), ``ports`` (with their published numbers) and ``job_status``. ``registry_auth`` is
+    the client's ``X-Registry-Auth``, passed on to pulls; "" for none. ``written`` is the version
+    that clients see: the index of the last write of the whole service. Progress in
+    ``update_status`` does not change it, so that a client's write during an update causes no
+    version conflict.
     """
 
     spec: ServiceSpec
@@ -354,17 +349,17 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
     scaling: ScalingStatus | None = None
 
     def __hash__(self) -> int:
-        """So that it can be a key of what is kept while it is there; labels have no hash."""
+        """Hash by ID, so that a service can be a weak cache key; its labels are not hashable."""
         return hash(self.id)
 
     @property
     def release(self) -> Release | None:
-        """The release that is in its steps, if any."""
+        """The canary release in progress, if any."""
         return self.update_status.release if self.update_status else None
 
     @property
     def is_stopped(self) -> bool:
-        """Whether it is a job that starts no further task."""
+        """Whether the service is a stopped job, which starts no further task."""
         return self.job_status is not None and self.job_status.is_stopped
 
     def is_canary(self, task: Task) -> bool:
@@ -374,7 +369,7 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
 
     @property
     def stable(self) -> "Service":
-        """The service that all tasks but canaries are made of."""
+        """The service with its stable spec, from which all tasks except canaries are created."""
         if self.release is None or self.previous_spec is None:
             return self
         return msgspec.structs.replace(
@@ -400,16 +395,16 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
         )
 
 
-#: Why a node is down that peers heard in the leader's place.
+#: Status message of a node that is down for the leader, but that its peers still reach.
 HEARD_BY_OTHERS: Final = "heartbeat failure, though other nodes heard it"
 
 
-#: What is said of a manager that is well, but for that.
+#: Status message of a manager that is healthy, except that its state has diverged.
 STATE_DIFFERS: Final = "the state of this manager differs from that of the other managers"
 
 
 class NodeState(enum.StrEnum):
-    """What managers know of a node's life. DISCONNECTED is the API's word for *suspect*."""
+    """A node's liveness as managers see it. DISCONNECTED is the API's word for *suspect*."""
 
     UNKNOWN = "unknown"
     DOWN = "down"
@@ -425,11 +420,11 @@ class Plugin(msgspec.Struct, frozen=True, gc=False):
 
 
 class Credentials(msgspec.Struct, frozen=True, gc=False):
-    """By what a node knows others, and by what others know it: digests, as join tokens have them.
+    """Digests of a node's trusted root and of its issuing CA, in the form used in join tokens.
 
-    ``root`` is the CA that it trusts. ``cross`` stands for the CA that certified it: the cross
-    certificate of that CA, which no other rotation has, or "" for a cluster's first CA. A node that
-    left has neither, and never will.
+    ``root`` is the CA that the node trusts. ``cross`` is the cross certificate of the CA that
+    certified it, unique to one rotation; "" for a cluster's first CA. A node that has left has
+    neither, and never will.
     """
 
     root: str = ""
@@ -437,14 +432,13 @@ class Credentials(msgspec.Struct, frozen=True, gc=False):
 
 
 class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """What a node says of itself when it connects.
+    """The description that a node sends when it connects.
 
-    ``subnets`` are those of its own addresses and routes: overlay networks keep clear of them.
-    ``data_addr`` is where packets of overlay networks reach it, "" where its daemon is reached.
-    ``tunnel`` are its keys for encrypted networks; a node without cannot encrypt.
-    ``unreached`` are the nodes that do not answer its probes through the overlay;
-    ``unreached_tunnels`` those that do not in the overlay of encrypted networks. ``behind_nat`` is
-    the leader's finding: nobody can connect to the node, except through its tunnels.
+    ``subnets`` are those of its addresses and routes; overlay networks avoid them. ``data_addr`` is
+    its address for overlay traffic, "" if that is the daemon's address. ``tunnel`` has its
+    WireGuard keys; without them it cannot encrypt. ``unreached`` lists the nodes that fail its
+    probes in the overlay, ``unreached_tunnels`` in the encrypted overlay. The leader sets
+    ``behind_nat`` if other nodes can reach the node only through its tunnels.
     """
 
     hostname: str
@@ -464,7 +458,7 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
 
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """The life of a node as the leader judges it. ``addr`` is an IP address without a port."""
+    """A node's liveness as the leader determines it. ``addr`` is an IP address without a port."""
 
     state: NodeState = NodeState.UNKNOWN
     message: str = ""
@@ -475,9 +469,9 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
 class Node(StoreObject, frozen=True, kw_only=True, gc=False):
     """A machine of the cluster.
 
-    ``spec.role`` is what the operator wants; ``role`` is what its certificate says and what it may
-    do now. ``manager_addr`` is ``host:port`` of its manager listener, "" for a worker.
-    ``number`` counts nodes from 1; packets between nodes carry it (the state machine gives it).
+    ``spec.role`` is the desired role; ``role`` is the current one, as in its certificate.
+    ``manager_addr`` is ``host:port`` of its manager listener, "" for a worker. ``number`` counts
+    nodes from 1; packets between nodes carry it (the state machine assigns it).
     """
 
     spec: NodeSpec
@@ -489,17 +483,17 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
 
     @property
     def hostname(self) -> str:
-        """Its hostname, "" before it first connected."""
+        """The node's hostname, "" before it first connected."""
         return self.description.hostname if self.description else ""
 
     @property
     def behind_nat(self) -> bool:
-        """Whether others reach it only through its tunnels."""
+        """Whether other nodes reach this node only through its tunnels."""
         return self.description is not None and self.description.behind_nat
 
     @property
     def schedulable(self) -> bool:
-        """Whether new tasks may go there."""
+        """Whether the node accepts new tasks."""
         return (
             self.status.state is NodeState.READY and self.spec.availability is Availability.ACTIVE
         )
@@ -508,7 +502,7 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
 class RootCa(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """The cluster's certificate authority: PEM texts. The key never leaves the managers.
 
-    ``cross`` is its key certified by the CA before it: who trusts only that one trusts it by this.
+    ``cross`` certifies this CA's key with the previous CA, for nodes that trust only that one.
     """
 
     cert: str
@@ -524,7 +518,7 @@ class JoinTokens(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Network(StoreObject, frozen=True, kw_only=True, gc=False):
-    """An overlay network. Its addresses are the state machine's to give, see state.addresses.
+    """An overlay network. The state machine assigns its addresses.
 
     ``pool`` is the part of ``subnet`` that tasks and services get their addresses from.
     """
@@ -536,7 +530,7 @@ class Network(StoreObject, frozen=True, kw_only=True, gc=False):
 
 
 class Secret(StoreObject, frozen=True, kw_only=True, gc=False):
-    """Bytes that only the tasks of services that name it see. No log shows them."""
+    """A secret: data that only the tasks of referencing services can read. It is never logged."""
 
     spec: SecretSpec
     data: bytes
@@ -546,7 +540,7 @@ class Secret(StoreObject, frozen=True, kw_only=True, gc=False):
 
 
 class Config(StoreObject, frozen=True, kw_only=True, gc=False):
-    """As :class:`Secret`, of bytes that users may see too."""
+    """A config: like a :class:`Secret`, but users may read its data."""
 
     spec: ConfigSpec
     data: bytes
@@ -558,8 +552,8 @@ class Config(StoreObject, frozen=True, kw_only=True, gc=False):
 class AttachedContainer(StoreObject, frozen=True, kw_only=True, gc=False):
     """A plain container in attachable networks, on the engine of one node.
 
-    It has its addresses while this object is there, whether it runs or not; the state machine gives
-    them. ``hostname`` is "" where the engine chooses it, and ``container_id`` until that is known.
+    The state machine assigns its addresses; they stay while this object exists, running or not.
+    ``hostname`` is "" where the engine chooses it, and ``container_id`` until that is known.
     """
 
     node_id: str
@@ -589,27 +583,27 @@ class StoredImage(StoreObject, frozen=True, kw_only=True, gc=False):
 
     @property
     def repository(self) -> str:
-        """Its name without a tag."""
+        """The image's name without a tag."""
         return self.id.partition("@")[0]
 
     @property
     def digest(self) -> str:
-        """The digest of its manifest."""
+        """The digest of the image's manifest."""
         return self.id.partition("@")[2]
 
 
 class ImageSource(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A task's image in the store. If it is ``cached``, the engine may also ask its registry."""
+    """A task's image in the store. If it is ``cached``, the engine may also pull it directly."""
 
     id: str
     cached: bool = False
 
 
 class ApiClient(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """Who may use the API from elsewhere: the holder of the certificate with this serial number.
+    """A remote client of the API, identified by the serial number of its certificate.
 
-    A certificate that is in no such object is refused, whoever signed it. ``roots`` are digests of
-    the CAs that lead to it: it is void once the cluster trusts another.
+    A certificate without such a record is refused, whoever signed it. ``roots`` are the digests of
+    the CAs that it chains to; it becomes invalid once the cluster trusts none of them.
     """
 
     name: str
@@ -623,8 +617,8 @@ class Cluster(StoreObject, frozen=True, kw_only=True, gc=False):
     """The one cluster object. ``address_pools`` is where subnets of new networks come from.
 
     All nodes trust ``root_ca``. While it is replaced, ``next_ca`` is its successor, which certifies
-    nodes as soon as it has its cross certificate (docs/design/security.md). ``unlock_key``
-    opens managers after a restart (``SWMKEY-1-…``); "" while autolock is off.
+    nodes as soon as it has its cross certificate (docs/design/security.md). ``unlock_key`` unlocks
+    managers after a restart (``SWMKEY-1-…``); "" while autolock is off.
     """
 
     spec: ClusterSpec
@@ -649,12 +643,12 @@ class Cluster(StoreObject, frozen=True, kw_only=True, gc=False):
 
 
 class Author(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """Who asked for a change, and by what means; "" for what does not apply or is not known.
+    """Who requested a change, and with which client; "" for fields that are unknown or unused.
 
-    ``user`` has the process that called, and ``login`` is who logged in to become that user (sudo).
-    ``client`` is the name of a certificate, and ``address`` where its holder called from.
-    ``program`` is what the client calls itself; ``node_id`` is the node whose API took the call.
-    ``process`` is the number of the calling process there: it tells one command from the next.
+    ``user`` owns the calling process, and ``login`` is the user who logged in (before sudo).
+    ``client`` is the name of a client certificate, and ``address`` the caller's address.
+    ``program`` is the client's name for itself; ``node_id`` is the node whose API took the call.
+    ``process`` is the caller's PID on that node, which distinguishes consecutive commands.
     """
 
     user: str = ""
@@ -666,16 +660,16 @@ class Author(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     process: int = 0
 
 
-#: The author of what nobody asked for at that moment: an update that rolls itself back.
+#: The author of automatic changes, such as an update that rolls itself back.
 THE_CLUSTER: Final = Author()
 
 
 class Revision(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """A change of a service's spec.
 
-    ``version`` is what clients saw as the service's from then on. ``before`` is the spec that was
-    replaced, as msgpack: b"" when there was none yet, None when it is not kept any more. ``reason``
-    says why a service went back to an earlier spec; "" for all other changes.
+    ``version`` is the service's version after the change. ``before`` is the spec that was replaced,
+    as msgpack: b"" when there was none yet, None when it is not kept any more. ``reason`` is why a
+    service went back to an earlier spec; "" for all other changes.
     """
 
     version: int

@@ -1,4 +1,4 @@
-"""How the packets of unencrypted networks travel between two nodes, if they can."""
+"""Whether two nodes exchange overlay traffic as plain VXLAN, through a tunnel, or not at all."""
 
 import enum
 import ipaddress
@@ -11,23 +11,23 @@ from swarmlet.model.forwarding import PeerRecord
 #: Nodes of this version send any network through tunnels, and answer probes past a firewall.
 NETWORK_VERSION: Final = 1
 
-#: The obstacle that is no fault: nobody relays between two such nodes.
+#: An expected obstacle, not a fault: no relay connects two nodes behind NAT.
 BOTH_BEHIND_NAT: Final = "both are behind NAT"
 
-#: Why an IPv6 address does not do for a node, and the way out.
+#: Why a node cannot use an IPv6 address, and the remedy.
 NEEDS_IPV4: Final = "packets of networks pass between nodes over IPv4 only"
 GIVE_IPV4: Final = (
     "give each node an IPv4 address that the others reach (a private network or a VPN will do), "
     "and name it with --advertise-addr"
 )
 
-#: The likely way out where a node with a private address and one with a public one have no path.
+#: The likely remedy if a node with a private address cannot reach one with a public address.
 GIVE_PUBLIC: Final = (
     "if the private address is translated (1:1 NAT), give that node its public one with "
     "--advertise-addr, or with advertise_addr in swarmletd.toml and a restart"
 )
 
-#: Nodes that a message names.
+#: Maximum number of nodes that a message lists.
 _NAMED: Final = 5
 
 #: Ranges that the internet does not route (RFC 1918, 6598, 2544, 3927, 1122).
@@ -41,7 +41,7 @@ _PRIVATE: Final = tuple(
 
 
 class PeerPath(enum.Enum):
-    """The way between two nodes."""
+    """How overlay packets travel between two nodes."""
 
     PLAIN = "plain"
     TUNNEL = "tunnel"
@@ -49,7 +49,7 @@ class PeerPath(enum.Enum):
 
 
 def path_between(first: PeerRecord | None, second: PeerRecord) -> PeerPath:
-    """The same from both ends. ``first`` is None for a node that lacks its own record."""
+    """The path between two nodes, in either order. ``first`` is None if its record is missing."""
     if not needs_tunnel(first or second, second):
         return PeerPath.PLAIN
     return PeerPath.NONE if first is None or obstacle(first, second) else PeerPath.TUNNEL
@@ -72,7 +72,7 @@ def obstacle(first: PeerRecord, second: PeerRecord) -> str:
 
 
 def ipv4_lack(*peers: PeerRecord) -> str:
-    """Why one of these nodes takes no part in networks for its IPv6 address, or ""."""
+    """Why a node with an IPv6 address cannot join networks; "" if all these nodes have IPv4."""
     peer = next((peer for peer in peers if ":" in peer.addr), None)
     if peer is None:
         return ""
@@ -88,7 +88,7 @@ def tunnel_lack(peer: PeerRecord) -> str:
 
 
 def name_some(names: Collection[str]) -> str:
-    """The first few of these nodes, and how many more there are."""
+    """The first few node names in sorted order, and the number of the others."""
     return name_first(sorted(names))
 
 
@@ -99,7 +99,7 @@ def name_first(names: Sequence[str], limit: int = _NAMED) -> str:
 
 
 def is_public(host: str) -> bool:
-    """Whether it is an IPv4 address outside the ranges of private networks."""
+    """Whether ``host`` is an IPv4 address outside the private ranges."""
     try:
         address = ipaddress.IPv4Address(host)
     except ValueError:

@@ -125,7 +125,7 @@ AFFINITY_LABELS: Final = (AFFINITY, ANTI_AFFINITY, SOFT_AFFINITY, SOFT_ANTI_AFFI
 
 
 class PlacementPolicy(NamedTuple):
-    """What the labels ask for one service. Other services are named as the user wrote them."""
+    """A service's placement settings. Other services are named as the user wrote them."""
 
     pack: bool = False
     prefer: tuple[str, ...] = ()
@@ -141,7 +141,7 @@ DEFAULT_POLICY: Final = PlacementPolicy()
 
 
 def placement_policy(labels: Mapping[str, str], cluster: Mapping[str, str]) -> PlacementPolicy:
-    """The policy of a service with these labels, in a cluster with those."""
+    """The placement policy of a service, from its labels and the cluster's defaults."""
     return PlacementPolicy(
         pack=(STRATEGY.read(labels) or STRATEGY.read(cluster)) == "pack",
         prefer=PREFER.get(labels, PREFER.get(cluster, ())),
@@ -160,7 +160,7 @@ def placement_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 
 def full_names(spec: "ServiceSpec", name: str) -> tuple[str, ...]:
-    """What a name in the labels of a service may mean: first a service of the same stack."""
+    """The services that a name in an affinity label may mean: first the one in the same stack."""
     stack = spec.labels.get(STACK_LABEL)
     return (f"{stack}_{name}", name) if stack else (name,)
 

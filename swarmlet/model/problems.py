@@ -34,7 +34,7 @@ FieldProblems = Iterator[FieldProblem]
 
 
 def problem_if(condition: bool, path: str, message: str) -> FieldProblems:  # noqa: FBT001 - reads as a sentence
-    """One problem, if it is one."""
+    """Yield one problem if ``condition`` is true."""
     if condition:
         yield FieldProblem(path, message)
 
@@ -65,9 +65,9 @@ def api_name(struct: msgspec.Struct, field: str) -> str:
 def integer_problems(
     path: str, struct: msgspec.Struct | None, *fields: str, option: str | None = None
 ) -> FieldProblems:
-    """Numbers that must be whole, not negative and fit 63 bits.
+    """A problem for each of these fields that is negative or does not fit 63 bits.
 
-    ``option`` begins the names of the client's options for them, by which Docker speaks of them.
+    ``option`` is the prefix of the client's options for the fields, which Docker's messages name.
     """
     for field in fields:
         value = getattr(struct, field, None)

@@ -10,7 +10,7 @@ from swarmlet.model.labels import Label, LabelGroup
 if TYPE_CHECKING:
     from swarmlet.model.specs import ServiceSpec
 
-#: Characters of a query.
+#: Maximum length of a query.
 MAX_QUERY: Final = 4_096
 
 _PORTS: Final = {"http": 80, "https": 443}
@@ -23,7 +23,7 @@ class QueryFailed(Unavailable):
 
 
 class PrometheusServer(NamedTuple):
-    """``prefix`` is the path before ``/api/v1``."""
+    """The address of a Prometheus server. ``prefix`` is the path before ``/api/v1``."""
 
     host: str
     port: int
@@ -32,7 +32,7 @@ class PrometheusServer(NamedTuple):
 
     @property
     def authority(self) -> str:
-        """``host:port``."""
+        """The server as ``host:port``."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 

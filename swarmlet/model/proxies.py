@@ -1,7 +1,7 @@
-"""Services behind a reverse proxy that reads the lists of the API (docs/operating.md).
+"""Services behind a reverse proxy that polls the API for tasks (docs/operating.md).
 
-Such a proxy sends requests to a task until it reads the lists again. So a task can run on for a
-while after it has left them: the shutdown delay. Traefik's labels switch it on.
+Such a proxy sends requests to a task until its next poll. So a task can keep running for a while
+after the API stops listing it: the shutdown delay. Traefik's labels enable the delay.
 """
 
 from collections.abc import Iterator, Mapping
@@ -15,7 +15,7 @@ from swarmlet.model.quantities import NANOS, format_duration, parse_bool, parse_
 if TYPE_CHECKING:
     from swarmlet.model.specs import ServiceSpec
 
-#: Traefik reads the lists every 15 s, and may put off a change for 2 s more.
+#: Traefik polls every 15 s, and may delay a change for 2 s more.
 TRAEFIK_DELAY: Final = 20 * NANOS
 #: A successor that waits for the delay must stay well within the progress timeout of its update.
 MAX_DELAY: Final = 5 * 60 * NANOS
@@ -44,7 +44,7 @@ SHUTDOWN_DELAY: Final = Label(
 class TraefikLabels(NamedTuple):
     """The labels of a service that Traefik routes to.
 
-    Traefik ignores the case of their names, so ``names`` has each spelling by its lower case.
+    Traefik ignores the case of their names, so ``names`` maps each lower-case name to its spelling.
     ``lbswarm`` is the label that makes it use the virtual address, whether it is set or not.
     """
 
@@ -53,13 +53,15 @@ class TraefikLabels(NamedTuple):
     uses_vip: bool
 
     def find(self, prefix: str = "", part: str = "") -> str:
-        """The first label with this beginning and this part; "" if there is none."""
-        found = (name for key, name in self.names.items() if key.startswith(prefix) and part in key)
-        return next(found, "")
+        """The first label that starts with ``prefix`` and contains ``part``; "" for none."""
+        matches = (
+            name for key, name in self.names.items() if key.startswith(prefix) and part in key
+        )
+        return next(matches, "")
 
 
 def traefik_labels(labels: Mapping[str, str]) -> TraefikLabels | None:
-    """None unless Traefik routes to the service. By default it needs no ``traefik.enable``."""
+    """A service's Traefik labels; None without any, or if ``traefik.enable`` is false."""
     names = {name.lower(): name for name in labels if name[:8].lower() == "traefik."}
     if not names or not _is_true(labels.get(names.get("traefik.enable", ""), "true")):
         return None
@@ -77,7 +79,7 @@ def _is_true(text: str) -> bool:
 
 
 def shutdown_delay(spec: "ServiceSpec") -> int:
-    """Nanoseconds between a task's leaving the lists and its stop, while other tasks serve."""
+    """Nanoseconds that a task keeps running after the API stops listing it, if others serve."""
     if spec.is_job:
         return 0
     traefik = traefik_labels(spec.labels)
@@ -85,7 +87,7 @@ def shutdown_delay(spec: "ServiceSpec") -> int:
 
 
 def is_behind_proxy(spec: "ServiceSpec") -> bool:
-    """Whether its labels say that a proxy routes to a service."""
+    """Whether a service's labels show that a reverse proxy routes to it."""
     return traefik_labels(spec.labels) is not None or shutdown_delay(spec) > 0
 
 
@@ -122,23 +124,23 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
 def _task_address_warnings(
     spec: "ServiceSpec", traefik: TraefikLabels
 ) -> Iterator[tuple[str, str]]:
-    """Traefik picks the tasks itself, so nothing works that the load balancer does."""
-    way_out = f"set the label {traefik.lbswarm}=true"
+    """Warn of load balancer features that have no effect because Traefik picks tasks itself."""
+    remedy = f"set the label {traefik.lbswarm}=true"
     if _is_dnsrr(spec):
-        way_out += " and endpoint mode vip"
+        remedy += " and endpoint mode vip"
     bypass = "Traefik sends requests to the tasks directly"
     if scaling.MIN.read(spec.labels) == 0:
         yield (
             scaling.MIN.name,
-            f"Traefik answers 404 while the service sleeps, and does not wake it; {way_out}",
+            f"Traefik answers 404 while the service sleeps, and does not wake it; {remedy}",
         )
     if release.STEPS.name in spec.labels:
         yield (
             release.STEPS.name,
-            f"{bypass}, so a new task gets as many as an old one in every step; {way_out}",
+            f"{bypass}, so a new task gets as many as an old one in every step; {remedy}",
         )
     if WEIGHT.name in spec.task_template.container.labels:
-        yield WEIGHT.name, f"{bypass}, whatever their weights; {way_out}"
+        yield WEIGHT.name, f"{bypass}, whatever their weights; {remedy}"
     if STICKY.name in spec.labels and not traefik.find(part=_STICKY):
         yield STICKY.name, f"{bypass}, so its clients do not stick; set the label {_COOKIE}"
 
@@ -148,14 +150,14 @@ _COOKIE: Final = f"traefik.http.services.NAME{_STICKY}.cookie=true"
 
 
 def _vip_warnings(spec: "ServiceSpec", traefik: TraefikLabels) -> Iterator[tuple[str, str]]:
-    """Traefik knows one server, and the load balancer knows one client."""
-    way_out = f"remove the label {traefik.lbswarm}"
+    """Warn of settings that fail when Traefik sends all requests to the virtual address."""
+    remedy = f"remove the label {traefik.lbswarm}"
     if _is_dnsrr(spec):
         yield (
             traefik.lbswarm,
             (
                 "endpoint mode dnsrr has no virtual address, so Traefik answers 404; "
-                f"use mode vip, or {way_out}"
+                f"use mode vip, or {remedy}"
             ),
         )
     if STICKY.name in spec.labels:
@@ -163,11 +165,11 @@ def _vip_warnings(spec: "ServiceSpec", traefik: TraefikLabels) -> Iterator[tuple
             STICKY.name,
             (
                 "all requests come from Traefik's address, so one task gets them all; "
-                f"{way_out}, and set {_COOKIE}"
+                f"{remedy}, and set {_COOKIE}"
             ),
         )
     if cookie := traefik.find(part=_STICKY):
-        yield cookie, f"Traefik knows only the virtual address, so clients do not stick; {way_out}"
+        yield cookie, f"Traefik knows only the virtual address, so clients do not stick; {remedy}"
 
 
 def _is_dnsrr(spec: "ServiceSpec") -> bool:
@@ -175,7 +177,7 @@ def _is_dnsrr(spec: "ServiceSpec") -> bool:
 
 
 def _rollback_stops_all(spec: "ServiceSpec") -> bool:
-    """Whether a rollback has the outage that the settings of updates avoid."""
+    """Whether a rollback would stop all tasks first, although updates are start-first."""
     update, rollback = spec.update_config, spec.rollback_config
     if (
         not update

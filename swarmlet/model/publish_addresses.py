@@ -1,4 +1,4 @@
-"""At which addresses of the nodes a service's ports are published (docs/hosts.md)."""
+"""The node addresses at which a service's ports are published (docs/hosts.md)."""
 
 import ipaddress
 from collections.abc import Iterator, Mapping
@@ -20,7 +20,7 @@ IPV6_FORMAT: Final = 7
 
 
 class PublishAddresses(NamedTuple):
-    """The address of each family; "" if its clients are not served."""
+    """The IPv4 and IPv6 address of published ports; "" if that family is not served."""
 
     ipv4: str = ANY_IPV4
     ipv6: str = ANY_IPV6
@@ -31,7 +31,7 @@ _NOWHERE: Final = PublishAddresses("", "")
 
 
 def parse_addresses(text: str) -> PublishAddresses:
-    """One address, or one of each family with a comma between them. Raises ValueError."""
+    """Parse one address, or one of each family separated by a comma. Raises ValueError."""
     by_version: dict[int, str] = {}
     for word in text.split(","):
         try:

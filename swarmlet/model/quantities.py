@@ -1,7 +1,4 @@
-"""Lengths of time, sizes and amounts as people write them, and back. Pure; raises ValueError.
-
-The message of each ValueError says what is wanted, for a user.
-"""
+"""Parses and formats durations, sizes and amounts. Pure; a ValueError has a message for users."""
 
 import re
 from typing import Final
@@ -44,7 +41,7 @@ CPU_WORDS: Final = "a number of CPUs such as 0.5 or 2"
 
 
 def parse_duration(text: str) -> int:
-    """Nanoseconds of ``1m30s``; Go's form, with days and weeks. A bare ``0`` is no time at all."""
+    """Parse a Go duration such as ``1m30s`` into nanoseconds. Days, weeks and ``0`` are allowed."""
     if text == "0":
         return 0
     total, position = 0.0, 0
@@ -60,21 +57,21 @@ def parse_duration(text: str) -> int:
 
 
 def parse_cpus(text: str) -> int:
-    """Billionths of a core of ``0.5``."""
+    """Parse a number of CPUs such as ``0.5`` into billionths of a core."""
     if not _CPUS.fullmatch(text.strip()) or float(text) * NANOS > LARGEST:
         raise ValueError(f"{CPU_WORDS} is wanted, not {quote_input(text)}")
     return round(float(text) * NANOS)
 
 
 def parse_count(text: str) -> int:
-    """A whole number, zero or more."""
+    """Parse a whole number, zero or more."""
     if not _INTEGER.fullmatch(text.strip()) or len(text) > 18:
         raise ValueError(f"a whole number is wanted, not {quote_input(text)}")
     return int(text)
 
 
 def parse_ratio(text: str) -> float:
-    """A share between 0 and 1."""
+    """Parse a ratio between 0 and 1."""
     try:
         number = float(text)
     except ValueError:
@@ -85,21 +82,21 @@ def parse_ratio(text: str) -> float:
 
 
 def parse_percent(text: str) -> float:
-    """0.6 for ``60%``. The result may be above 1."""
+    """Parse a percentage: ``60%`` is 0.6. The result may be above 1."""
     if not re.fullmatch(r"\d{1,6}(\.\d{1,6})?%", text.strip(), re.ASCII):
         raise ValueError(f"a percentage such as 60% is wanted, not {quote_input(text)}")
     return float(text.strip()[:-1]) / 100
 
 
 def parse_bool(text: str) -> bool:
-    """``true`` or ``false``, also in Go's other spellings."""
+    """Parse ``true`` or ``false``, also in Go's other spellings."""
     if text.lower() not in {"true", "t", "1", "false", "f", "0"}:
         raise ValueError(f"true or false is wanted, not {quote_input(text)}")
     return text.lower() in {"true", "t", "1"}
 
 
 def format_duration(nanos: int) -> str:
-    """``1m30s`` of nanoseconds, Go's way without its zero parts."""
+    """Format nanoseconds as a Go duration without zero parts, such as ``1m30s``."""
     if nanos == 0:
         return "0s"
     parts = []
@@ -111,12 +108,12 @@ def format_duration(nanos: int) -> str:
 
 
 def format_age(nanos: int) -> str:
-    """``4m12s``: whole seconds, none if a clock has made the age negative."""
+    """Format an age in whole seconds, such as ``4m12s``. A negative age (clock skew) is ``0s``."""
     return format_duration(max(nanos // NANOS, 0) * NANOS)
 
 
 def format_size(number: int) -> str:
-    """``64MiB`` of bytes."""
+    """Format a number of bytes, as in ``64MiB``."""
     amount = float(number)
     for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
         if amount < 1024 or unit == "TiB":

@@ -1,4 +1,4 @@
-"""The labels of a release in steps (docs/releases.md)."""
+"""The labels of a canary release, an update in steps (docs/releases.md)."""
 
 import math
 import re
@@ -25,7 +25,7 @@ OLD_TASKS: Final = "{{old}}"
 
 
 class ReleaseStep(NamedTuple):
-    """A percentage of new connections, and nanoseconds to keep it; None is until a promotion."""
+    """One step: the canaries' percentage of new connections, and its nanoseconds (None: manual)."""
 
     share: int
     duration: int | None
@@ -98,7 +98,7 @@ QUERY_MAX: Final = Label(
     "NUMBER",
     "Highest result of --update-query that passes.",
 )
-#: An order that comes with one update. It is never stored.
+#: Promotes a release. It is sent with one update, and never stored.
 PROMOTE: Final = Label("swarmlet.update.promote", one_of("next", "full"))
 
 

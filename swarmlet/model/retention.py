@@ -1,4 +1,4 @@
-"""Which backups are kept: the last ones, and one for each of some days, weeks and months."""
+"""Which backups are kept: the last ones, and one per day, week and month."""
 
 import datetime as dt
 import re
@@ -25,7 +25,7 @@ class Retention(NamedTuple):
     months: int = 0
 
     def kept(self, times: Sequence[int]) -> set[int]:
-        """The positions of the backups to keep, of these times in nanoseconds, the oldest first.
+        """The indexes of the backups to keep. ``times`` are in nanoseconds, oldest first.
 
         Each period keeps its last backup. Periods are those of UTC, and count only if they have a
         backup, so a long outage does not use them up.
@@ -47,7 +47,7 @@ class Retention(NamedTuple):
 
 
 def parse_retention(text: str) -> Retention:
-    """``14``, ``7d,4w,12m``, or both kinds together."""
+    """Parse a retention such as ``14``, ``7d,4w,12m``, or both kinds together."""
     counts: dict[str, int] = {}
     for part in text.split(","):
         match = re.fullmatch(r"\s*(\+?[0-9]+)\s*([a-z]*)\s*", part.lower())

@@ -21,7 +21,7 @@ from swarmlet.model.quantities import (
 if TYPE_CHECKING:
     from swarmlet.model.specs import ServiceSpec
 
-#: Tasks of one service: ten times what a large cluster runs; a typing error asks for more.
+#: Maximum tasks of one service: ten times what a large cluster runs, to catch typing errors.
 MAX_REPLICAS: Final = 100_000
 
 #: The replicated format that has the autoscaler's command.
@@ -40,11 +40,11 @@ class ScalingTarget(NamedTuple):
 
 
 class ScalingLimit(NamedTuple):
-    """At most so many ``tasks``, or this ``share`` of them, within ``period`` seconds."""
+    """A rate limit for scaling: a number of ``tasks``, or a ``share`` of them, per ``period``."""
 
     tasks: int
     share: float
-    period: float
+    period: float  # seconds
 
 
 class ScalingPolicy(NamedTuple):
@@ -72,16 +72,16 @@ class ScalingPolicy(NamedTuple):
 
     @property
     def needs_traffic(self) -> bool:
-        """Whether nodes must count its connections."""
+        """Whether nodes must count the service's connections."""
         return self.sleeps or any(t.metric in {"connections", "rate"} for t in self.targets)
 
     @property
     def needs_usage(self) -> bool:
-        """Whether it has a target for CPU or memory."""
+        """Whether the policy has a target for CPU or memory."""
         return any(target.metric in {"cpu", "memory"} for target in self.targets)
 
     def clamp(self, replicas: int) -> int:
-        """The nearest number that it may have while awake. Without targets, that is the maximum."""
+        """Limit ``replicas`` to the range of an awake service. Without targets: the maximum."""
         return min(max(replicas, self.minimum, 1), self.maximum) if self.targets else self.maximum
 
 
@@ -105,7 +105,7 @@ def _number(text: str) -> float:
 
 
 def _amount(parse: Callable[[str], int], text: str) -> tuple[int, float]:
-    """An absolute amount and a share; one of them is 0."""
+    """Parse an amount or a percentage as (amount, share); one of the two is 0."""
     amount = (0, parse_percent(text)) if "%" in text else (parse(text), 0.0)
     if not any(amount):
         raise ValueError("must be above 0")
@@ -215,14 +215,14 @@ _UP_LIMITS: Final = (ScalingLimit(4, 0, 15), ScalingLimit(0, 1, 15))
 
 
 def replica_range(labels: Mapping[str, str]) -> tuple[int, int] | None:
-    """The minimum and the maximum; None if the labels do not ask for autoscaling."""
+    """The minimum and maximum replicas; None if the labels do not enable autoscaling."""
     if MIN.name not in labels and MAX.name not in labels:
         return None
     return MIN.get(labels, 1), MAX.get(labels, 1)
 
 
 def scaling_policy(spec: "ServiceSpec") -> ScalingPolicy | None:
-    """The policy of a service; None if it has none, or an invalid one."""
+    """The scaling policy of a service; None if it has none, or an invalid one."""
     labels = spec.labels
     bounds = replica_range(labels)
     if bounds is None:
@@ -249,7 +249,7 @@ def scaling_policy(spec: "ServiceSpec") -> ScalingPolicy | None:
 
 
 def is_asleep(spec: "ServiceSpec") -> bool:
-    """Whether the service has no replicas until it is needed."""
+    """Whether the service is scaled to zero and wakes on demand."""
     policy = None if spec.replicas else scaling_policy(spec)
     return policy is not None and policy.sleeps
 

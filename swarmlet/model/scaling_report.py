@@ -1,10 +1,10 @@
-"""What the leader tells of an autoscaled service, as the API spells it."""
+"""The leader's report on an autoscaled service, in the API's format."""
 
 import msgspec
 
 
 class MetricSummary(msgspec.Struct, frozen=True, rename="pascal"):
-    """A metric over so many seconds of the past: of the whole service, and per task."""
+    """Median and peak of a metric over the last ``seconds``, for the service and per task."""
 
     metric: str
     seconds: int
@@ -15,7 +15,7 @@ class MetricSummary(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class ReplayStep(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """Ten seconds of a dry run. ``time`` is Unix time; ``actual`` tasks really ran."""
+    """Ten seconds of a dry run, at Unix ``time``. ``actual`` counts the tasks that really ran."""
 
     time: int
     before: int
@@ -26,7 +26,7 @@ class ReplayStep(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class ScalingReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """The present figures in ``notes``, or a dry run with its warnings there."""
+    """The autoscaler's current figures (``notes``), or a dry run with its warnings in ``notes``."""
 
     notes: tuple[str, ...] = ()
     metrics: tuple[MetricSummary, ...] = ()

@@ -11,7 +11,7 @@ from swarmlet.model.quantities import NANOS, parse_bool, parse_count, parse_dura
 if TYPE_CHECKING:
     from swarmlet.model.specs import ServiceSpec
 
-#: Tasks of one run of a replicated job. The leader looks at all of them in one step.
+#: Maximum tasks of one run of a replicated job. The leader checks all of them in one step.
 MAX_TASKS: Final = 1_000
 
 #: Retries of a task with the restart condition on-failure and no limit. A run must end.
@@ -39,7 +39,7 @@ SUSPEND: Final = Label(
 
 
 def _parse_timeout(text: str) -> int:
-    """A number without a unit is seconds: earlier releases took the label with any value."""
+    """Parse a run's timeout. A bare number is seconds: earlier versions accepted any value."""
     nanos = parse_duration(f"{text}s" if text.isdigit() else text)
     if nanos and not NANOS <= nanos <= parse_duration("366d"):
         raise ValueError("must be between 1s and 366d, or 0 for no limit")
@@ -69,11 +69,11 @@ _QUERY_REGISTRY: Final = Label("swarm.cronjob.query-registry", parse_bool)
 
 
 class SchedulePolicy(NamedTuple):
-    """What the labels of a service ask for.
+    """The schedule settings of a service, from its labels.
 
-    ``is_cronjob``: they are swarm-cronjob's. ``restarts``: the service is no job, and is restarted
-    at the due times, as that tool does. ``tasks`` and ``parallelism`` are for replicated jobs.
-    ``timeout`` is the time limit of a run in nanoseconds, 0 for none.
+    ``is_cronjob``: the labels are swarm-cronjob's. ``restarts``: the service is no job, and is
+    restarted at the due times, as that tool does. ``tasks`` and ``parallelism`` are for replicated
+    jobs. ``timeout`` is the time limit of a run in nanoseconds, 0 for none.
     """
 
     expression: str
@@ -90,7 +90,7 @@ class SchedulePolicy(NamedTuple):
 
 
 def schedule_policy(spec: "ServiceSpec") -> SchedulePolicy | None:
-    """The policy of a service; None if it has no valid schedule."""
+    """The schedule policy of a service; None if it has no valid schedule."""
     labels = spec.labels
     is_cronjob = SCHEDULE.name not in labels
     label = _CRONJOB_SCHEDULE if is_cronjob else SCHEDULE
@@ -118,7 +118,7 @@ def schedule_policy(spec: "ServiceSpec") -> SchedulePolicy | None:
 
 
 def has_schedule(labels: dict[str, str]) -> bool:
-    """Whether these labels give a job a schedule, of either kind."""
+    """Whether these labels give a job a schedule, swarmlet's or swarm-cronjob's."""
     is_cronjob = CRONJOB_ENABLE.read(labels) and _CRONJOB_SCHEDULE.read(labels)
     return SCHEDULE.name in labels or bool(is_cronjob)
 
@@ -173,7 +173,7 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
 
 
 def cronjob_warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
-    """Labels of swarm-cronjob that swarmlet does not follow. They never make a spec invalid."""
+    """Warnings for the swarm-cronjob labels that swarmlet ignores. They are never errors."""
     for label in (CRONJOB_ENABLE, _CRONJOB_SCHEDULE, _SKIP_RUNNING, CRONJOB_REPLICAS):
         if reason := label.problem(spec.labels):
             yield label.name, f"is ignored: {reason}"

@@ -1,4 +1,4 @@
-"""Secrets and configs as files in a container: which, where, whose."""
+"""The files of a container's secrets and configs: their paths, owners and modes."""
 
 import posixpath
 from collections.abc import Iterator
@@ -8,16 +8,16 @@ import msgspec
 
 from swarmlet.model.specs import ConfigReference, ContainerSpec, FileTarget, SecretReference
 
-#: Where a target that is not absolute is meant from.
+#: The base folders of relative targets.
 SECRETS_AT: Final = "/run/secrets"
 CONFIGS_AT: Final = "/"
 
-#: Bits of a mode that count; Go's others (setuid and the like) have other places in a number.
+#: The mode bits that are used. Go stores the others (setuid and the like) at other positions.
 PERMISSIONS: Final = 0o777
 
 
 class ContainerFile(msgspec.Struct, frozen=True, kw_only=True):
-    """A file that a container is promised. ``path`` is absolute; ``mode`` is permission bits."""
+    """The file of a secret or config. ``path`` is absolute; ``mode`` is permission bits."""
 
     kind: str
     ident: str
@@ -29,12 +29,12 @@ class ContainerFile(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def key(self) -> str:
-        """A name that two files share if nothing but their places tells them apart."""
+        """A key that is equal for files that differ only in their paths."""
         return f"{self.ident}.{self.uid}.{self.gid}.{self.mode:o}"
 
 
 def files_of(container: ContainerSpec) -> list[ContainerFile]:
-    """The files of a sound container spec (:mod:`swarmlet.model.validate.container`)."""
+    """The secret and config files of a valid container spec."""
     return [
         _file(kind, ident, name, reference.file, path_of(reference))
         for kind, ident, name, reference in _references(container)
@@ -50,7 +50,7 @@ def payloads_of(container: ContainerSpec) -> frozenset[str]:
 
 
 def path_of(reference: SecretReference | ConfigReference) -> str:
-    """Where a reference's file is in the container."""
+    """The absolute path of a secret's or config's file in the container."""
     name = reference.file.name if reference.file else ""
     start = SECRETS_AT if isinstance(reference, SecretReference) else CONFIGS_AT
     return posixpath.normpath(posixpath.join(start, name))

@@ -1,4 +1,4 @@
-"""Sizes as people write them. Pure; a ValueError says what is wanted, for a user."""
+"""Parses and formats sizes. Pure; a ValueError has a message for the user."""
 
 import re
 from typing import Final
@@ -14,7 +14,7 @@ SIZE_WORDS: Final = "a size such as 64M, 1.5G or a number of bytes"
 
 
 def parse_size(text: str) -> int:
-    """Bytes of ``64M``, ``1.5GiB``, ``4096``; powers of 1024, as Docker takes them."""
+    """Parse ``64M``, ``1.5GiB`` or ``4096`` into bytes; units are powers of 1024, as in Docker."""
     match = _SIZE.fullmatch(text.strip())
     if match is None:
         raise ValueError(f"{SIZE_WORDS} is wanted, not {quote_input(text)}")
@@ -25,7 +25,7 @@ def parse_size(text: str) -> int:
 
 
 def format_bytes(size: float) -> str:
-    """Bytes as people read them: ``12B``, ``1.5GiB``."""
+    """Format a number of bytes, as in ``12B`` or ``1.5GiB``."""
     power = 0
     while size >= 1024 and power < len(_UNITS) - 1:
         size, power = size / 1024, power + 1
@@ -33,5 +33,5 @@ def format_bytes(size: float) -> str:
 
 
 def quote_input(text: str) -> str:
-    """What the user wrote, cut to a sane length, for a message."""
+    """Quote user input for a message, cut to 40 characters."""
     return f'"{text if len(text) <= 40 else text[:39] + "…"}"'

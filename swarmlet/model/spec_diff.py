@@ -1,17 +1,17 @@
-"""Two specs of a service compared, field by field, as the Engine API shows them."""
+"""Compares two service specs in the Engine API's format, field by field."""
 
 from collections.abc import Hashable, Iterator
 from typing import Any, Final, NamedTuple
 
 Json = Any
 
-#: What the server fills in when nobody says otherwise; and in the settings of an update.
+#: The server's defaults: in general, and for update settings.
 _DEFAULTS: Final[Json] = {"Mode": "vip", "Runtime": "container", "Isolation": "default"}
 _UPDATE_DEFAULTS: Final[Json] = {"FailureAction": "pause", "Order": "stop-first", "Delay": 0}
 _NESTED_DEFAULTS: Final = {"UpdateConfig": _UPDATE_DEFAULTS, "RollbackConfig": _UPDATE_DEFAULTS}
-#: Maps whose keys are the user's: nothing in them is a default.
+#: Maps with user-defined keys: no entry in them is a default.
 _VERBATIM: Final = ("Labels", "Sysctls", "Options")
-#: What a service publishes; nobody cares in which order, and clients differ in it.
+#: The order of published ports has no meaning, and differs between clients.
 _PORTS: Final = "Ports"
 #: Zero is a value here: no replicas, no delay, no grace, all tasks at once; a mode has no fields.
 _ZEROS: Final = (
@@ -19,14 +19,14 @@ _ZEROS: Final = (
     "Delay", "StopGracePeriod", "Window", "Init", "SwapBytes", "MemorySwappiness",
 )  # fmt: skip
 
-#: Lists whose items are compared one by one: of thirty variables one has changed.
+#: Lists that are compared item by item, so that a diff shows only the changed variable.
 _ITEMS: Final = (
     "Env", "Mounts", "Secrets", "Configs", "Networks", "Ports", "Constraints", "Hosts", "Groups",
 )  # fmt: skip
 
 
 class FieldDiff(NamedTuple):
-    """A field that changes: its path, and its values before and after; None for none."""
+    """A changed field: its path, and its values before and after (None if absent)."""
 
     path: str
     before: Json
@@ -34,7 +34,7 @@ class FieldDiff(NamedTuple):
 
 
 def diff_specs(before: Json, after: Json, path: str = "") -> Iterator[FieldDiff]:
-    """Each field in which two specs differ, at its depth. A spec may be None: it was not there."""
+    """Yield each nested field in which two specs differ. An absent spec is None."""
     if before == after:
         return
     if _are_mappings(before, after):
@@ -49,12 +49,12 @@ def diff_specs(before: Json, after: Json, path: str = "") -> Iterator[FieldDiff]
 
 
 def _are_mappings(*values: Json) -> bool:
-    """Whether both are mappings, or one is and the other is not there; an empty one is a value."""
+    """Whether both values are mappings or None, and at least one is not empty."""
     return any(values) and all(value is None or isinstance(value, dict) for value in values)
 
 
 def _without_common(before: Json, after: Json) -> tuple[Json, Json]:
-    """Two lists without what is in both; in full where only their order differs."""
+    """Two lists without their common items; unchanged if only their order differs."""
     removed, new = _difference(before, after), _difference(after, before)
     return (removed or None, new or None) if removed or new else (before, after)
 
@@ -73,7 +73,7 @@ def _hashable(value: Json) -> Hashable:
 
 
 def comparable(value: Json, default_values: Json = _DEFAULTS) -> Json:
-    """A spec without zero values and without the server's defaults: equal if they mean the same.
+    """A spec without zero values and server defaults, so that equivalent specs are equal.
 
     ``default_values`` are the defaults of the fields of this mapping.
     """
@@ -97,5 +97,5 @@ def comparable(value: Json, default_values: Json = _DEFAULTS) -> Json:
 
 
 def _is_significant(key: str, value: Json) -> bool:
-    """Whether a field says something."""
+    """Whether a field's value differs in meaning from an absent field."""
     return value is not None and (key in _ZEROS or value not in ("", [], {}, 0))

@@ -1,9 +1,9 @@
-"""What a user asks for: specs of services, nodes and the cluster, as the Engine API spells them.
+"""The specs of services, nodes and the cluster, in the Engine API's format.
 
-Every struct holds what the user said and no more: the default of each field is the API's zero
-value ("" / 0 / None / empty), so that a spec goes out as it came in. What a zero value *means* is
-in :mod:`swarmlet.model.defaults`. Lengths of time are nanoseconds, memory is bytes, CPU is
-billionths of a core (``NanoCPUs``). Source: Engine API v1.41 to v1.55, ``ServiceSpec`` and below.
+Every struct holds only what the user sent: the default of each field is the API's zero value ("" /
+0 / None / empty), so that a spec is returned as it came in. :mod:`swarmlet.model.defaults` defines
+what a zero value means. Durations are nanoseconds, memory is bytes, CPU is billionths of a core
+(``NanoCPUs``). Source: Engine API v1.41 to v1.55, ``ServiceSpec`` and below.
 """
 
 import enum
@@ -19,11 +19,11 @@ from swarmlet.model.naming import docker_name
 class Spec(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename=docker_name, gc=False
 ):
-    """Base of all specs: immutable, spelled as Docker spells it, zero values left out."""
+    """Base of all specs: immutable, with Docker's field names, encoded without zero values."""
 
 
 def _visible_labels() -> dict[str, str]:
-    """Empty labels that stay visible: the API shows ``Labels: {}`` on objects, not inside them."""
+    """A default for labels that is always encoded: the API shows ``Labels: {}`` on objects."""
     return {}
 
 
@@ -34,7 +34,7 @@ Labels = dict[str, str]
 
 
 class HealthConfig(Spec, frozen=True):
-    """How a container is probed. ``test[0]`` is NONE, CMD or CMD-SHELL; empty: the image."""
+    """A health check. ``test[0]`` is NONE, CMD or CMD-SHELL; an empty ``test`` uses the image's."""
 
     test: tuple[str, ...] = ()
     interval: int = 0
@@ -117,7 +117,7 @@ class FileTarget(Spec, frozen=True):
 
 
 class SecretReference(Spec, frozen=True):
-    """A secret that a container asks for."""
+    """A container's reference to a secret."""
 
     file: FileTarget | None = None
     secret_id: str = ""
@@ -125,7 +125,7 @@ class SecretReference(Spec, frozen=True):
 
 
 class ConfigReference(Spec, frozen=True):
-    """A config that a container asks for."""
+    """A container's reference to a config."""
 
     file: FileTarget | None = None
     runtime: dict[str, str] | None = None
@@ -134,7 +134,7 @@ class ConfigReference(Spec, frozen=True):
 
 
 class SecretSpec(Spec, frozen=True):
-    """What a user says of a secret, but for its data."""
+    """The spec of a secret, without its data."""
 
     name: str = ""
     labels: Labels = msgspec.field(default_factory=_visible_labels)
@@ -143,7 +143,7 @@ class SecretSpec(Spec, frozen=True):
 
 
 class ConfigSpec(Spec, frozen=True):
-    """What a user says of a config, but for its data."""
+    """The spec of a config, without its data."""
 
     name: str = ""
     labels: Labels = msgspec.field(default_factory=_visible_labels)
@@ -151,7 +151,7 @@ class ConfigSpec(Spec, frozen=True):
 
 
 class CredentialSpec(Spec, frozen=True):
-    """Windows credentials (refused)."""
+    """A Windows credential spec, which validation refuses."""
 
     config: str = ""
     file: str = ""
@@ -192,7 +192,7 @@ class Privileges(Spec, frozen=True):
 
 
 class ContainerSpec(Spec, frozen=True):
-    """What runs in a task. ``command`` replaces the entry point, ``args`` the command."""
+    """A task's container. ``command`` replaces the entry point, ``args`` the command."""
 
     image: str = ""
     labels: Labels = msgspec.field(default_factory=dict)
@@ -249,7 +249,7 @@ class GenericResource(Spec, frozen=True):
 
 
 class Resources(Spec, frozen=True):
-    """Amounts of a node's resources; 0 means none asked for, or no limit."""
+    """Amounts of a node's resources; 0 means no reservation, or no limit."""
 
     nano_cpus: int = 0
     memory_bytes: int = 0
@@ -258,10 +258,10 @@ class Resources(Spec, frozen=True):
 
 
 class ResourceRequirements(Spec, frozen=True):
-    """Limits bound the container (engine); reservations are the scheduler's business only.
+    """A task's limits, which the engine enforces, and reservations, which the scheduler uses.
 
-    ``swap_bytes`` come on top of the memory limit. -1 is no limit of them, and for
-    ``memory_swappiness`` the host's own value.
+    ``swap_bytes`` is in addition to the memory limit; -1 is unlimited. A ``memory_swappiness`` of
+    -1 is the host's value.
     """
 
     limits: Resources | None = None
@@ -286,7 +286,7 @@ class SpreadOver(Spec, frozen=True):
 
 
 class PlacementPreference(Spec, frozen=True):
-    """One level of the spread tree."""
+    """A placement preference: one label over whose values tasks are spread."""
 
     spread: SpreadOver | None = None
 
@@ -299,7 +299,7 @@ class Platform(Spec, frozen=True):
 
 
 class Placement(Spec, frozen=True):
-    """Where tasks may run, and where they should."""
+    """The constraints and preferences for the nodes of a service's tasks."""
 
     constraints: tuple[str, ...] = ()
     preferences: tuple[PlacementPreference, ...] = ()
@@ -336,12 +336,12 @@ class TaskSpec(Spec, frozen=True):
 
     @property
     def reservations(self) -> Resources:
-        """What one task needs of its node."""
+        """The resources that one task reserves on its node."""
         return (self.resources and self.resources.reservations) or Resources()
 
     @property
     def limits(self) -> Resources:
-        """What one task may use at most."""
+        """The resource limits of one task."""
         return (self.resources and self.resources.limits) or Resources()
 
     @property
@@ -354,28 +354,28 @@ class TaskSpec(Spec, frozen=True):
 
 
 class Replicated(Spec, frozen=True):
-    """So many tasks, anywhere. None means one."""
+    """Service mode: a number of tasks on any nodes. None means one."""
 
     replicas: int | None = None
 
 
 class Global(Spec, frozen=True):
-    """One task on each node that fits."""
+    """Service mode: one task on each eligible node."""
 
 
 class ReplicatedJob(Spec, frozen=True):
-    """So many tasks that run to completion."""
+    """Service mode: a number of tasks that run to completion."""
 
     max_concurrent: int | None = None
     total_completions: int | None = None
 
 
 class GlobalJob(Spec, frozen=True):
-    """One task to completion on each node that fits."""
+    """Service mode: one task on each eligible node, run to completion."""
 
 
 class ServiceMode(Spec, frozen=True):
-    """Exactly one of its fields is set; none set means one replica."""
+    """The mode of a service. At most one field is set; none means one replica."""
 
     replicated: Replicated | None = None
     global_: Global | None = None
@@ -395,7 +395,7 @@ class UpdateConfig(Spec, frozen=True):
 
 
 class PortConfig(Spec, frozen=True):
-    """A published port. In mode ``host`` it is bound on the nodes that run a task only."""
+    """A published port. In mode ``host`` it is bound only on the nodes that run a task."""
 
     name: str = ""
     protocol: Literal["", "tcp", "udp", "sctp"] = ""
@@ -412,7 +412,7 @@ class EndpointSpec(Spec, frozen=True):
 
 
 class ServiceSpec(Spec, frozen=True):
-    """A service as a user asks for it."""
+    """The spec of a service, as a user submits it."""
 
     name: str = ""
     labels: Labels = msgspec.field(default_factory=_visible_labels)
@@ -425,12 +425,12 @@ class ServiceSpec(Spec, frozen=True):
 
     @property
     def effective_networks(self) -> tuple[NetworkAttachment, ...]:
-        """The networks of its tasks. Clients name them in two places: the template's count."""
+        """The tasks' networks: those of the task template, or else those of the service spec."""
         return self.task_template.networks or self.networks
 
     @property
     def template(self) -> TaskSpec:
-        """What its tasks are made of: ``task_template``, and what stands beside it for them."""
+        """The task template, with the service's networks and host access labels merged in."""
         template = self.task_template
         if self.effective_networks != template.networks:
             template = replace(template, networks=self.effective_networks)
@@ -442,17 +442,17 @@ class ServiceSpec(Spec, frozen=True):
 
     @property
     def is_global(self) -> bool:
-        """Whether it wants one task on each node."""
+        """Whether the service runs one task on each node."""
         return self.mode.global_ is not None or self.mode.global_job is not None
 
     @property
     def is_job(self) -> bool:
-        """Whether its tasks are to complete, rather than to run on."""
+        """Whether the service's tasks run to completion."""
         return self.mode.replicated_job is not None or self.mode.global_job is not None
 
     @property
     def replicas(self) -> int:
-        """How many tasks a replicated service wants; 0 for other modes."""
+        """The desired number of tasks of a replicated service; 0 for other modes."""
         if self.is_global or self.is_job:
             return 0
         replicated = self.mode.replicated
@@ -466,7 +466,7 @@ class ServiceSpec(Spec, frozen=True):
 
     @property
     def ports(self) -> tuple[PortConfig, ...]:
-        """Its published ports."""
+        """The service's published ports."""
         return self.endpoint_spec.ports if self.endpoint_spec else ()
 
 
@@ -474,14 +474,14 @@ class ServiceSpec(Spec, frozen=True):
 
 
 class Role(enum.StrEnum):
-    """What a node may be asked to do."""
+    """The role of a node in the cluster."""
 
     WORKER = "worker"
     MANAGER = "manager"
 
 
 class Availability(enum.StrEnum):
-    """What a node's operator allows: tasks, no new tasks, no tasks."""
+    """Whether a node accepts tasks (active), no new tasks (pause), or no tasks (drain)."""
 
     ACTIVE = "active"
     PAUSE = "pause"
@@ -489,7 +489,7 @@ class Availability(enum.StrEnum):
 
 
 class NodeSpec(Spec, frozen=True, kw_only=True):
-    """What an operator asks of a node. Role and availability are always given (no zero value)."""
+    """The spec of a node. Role and availability are required: they have no zero value."""
 
     name: str = ""
     labels: Labels = msgspec.field(default_factory=_visible_labels)
@@ -504,7 +504,7 @@ class OrchestrationConfig(Spec, frozen=True):
 
 
 class RaftConfig(Spec, frozen=True):
-    """Kept for clients; swarmlet sizes its own log (entries and ticks as etcd counts them)."""
+    """Docker's Raft settings, stored only for clients: swarmlet sizes its own log."""
 
     snapshot_interval: int = 0
     keep_old_snapshots: int | None = None
@@ -514,13 +514,13 @@ class RaftConfig(Spec, frozen=True):
 
 
 class DispatcherConfig(Spec, frozen=True):
-    """How often agents say that they live."""
+    """The interval of the agents' heartbeats."""
 
     heartbeat_period: int = 0
 
 
 class CaConfig(Spec, frozen=True):
-    """The certificate authority: life of node certificates."""
+    """Settings of the certificate authority, such as the validity of node certificates."""
 
     node_cert_expiry: int = 0
     external_cas: tuple[dict[str, object], ...] = msgspec.field(default=(), name="ExternalCAs")
@@ -536,13 +536,13 @@ class EncryptionConfig(Spec, frozen=True):
 
 
 class TaskDefaults(Spec, frozen=True):
-    """What tasks get unless their service says otherwise."""
+    """The cluster's defaults for tasks, which a service can override."""
 
     log_driver: Driver | None = None
 
 
 class ClusterSpec(Spec, frozen=True):
-    """Cluster settings. Those of swarmlet are labels ``swarmlet.…`` (docs: failure detection)."""
+    """The cluster's settings. swarmlet's own settings are the labels ``swarmlet.…``."""
 
     name: str = ""
     labels: Labels = msgspec.field(default_factory=_visible_labels)

@@ -19,7 +19,7 @@ from swarmlet.model.templates import (
 
 
 class TemplateContext(msgspec.Struct, frozen=True, kw_only=True):
-    """What templates can say of a task. ``slot`` and ``job`` are as in an assignment."""
+    """The values that a task's templates can use. ``slot`` and ``job`` are as in an assignment."""
 
     service_id: str
     service_name: str
@@ -34,7 +34,7 @@ class TemplateContext(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def fields(self) -> dict[str, TemplateValue]:
-        """By their names in templates."""
+        """The values by their names in templates, such as ``.Service.ID``."""
         return {
             ".Service.ID": self.service_id,
             ".Service.Name": self.service_name,
@@ -50,7 +50,7 @@ class TemplateContext(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def template_problems(path: str, container: ContainerSpec) -> FieldProblems:
-    """Templates of a spec that cannot be read."""
+    """A problem for each template in a container spec that cannot be parsed."""
     for field, text in _texts(container):
         if is_template(text):
             try:
@@ -61,12 +61,12 @@ def template_problems(path: str, container: ContainerSpec) -> FieldProblems:
 
 
 def has_templates(container: ContainerSpec) -> bool:
-    """Whether there is anything to fill in."""
+    """Whether any field of a container spec contains a template."""
     return any(is_template(text) for _, text in _texts(container))
 
 
 def _texts(container: ContainerSpec) -> Iterator[tuple[str, str]]:
-    """What may be a template, by its place."""
+    """Yield the path and text of each field that may contain a template."""
     yield "Hostname", container.hostname
     for i, entry in enumerate(container.env):
         if is_template(entry):  # there may be tens of thousands
@@ -84,9 +84,9 @@ def _texts(container: ContainerSpec) -> Iterator[tuple[str, str]]:
                 yield f"{path}.VolumeOptions.DriverConfig.Options.{name}", text
 
 
-def expand_spec(container: ContainerSpec, facts: TemplateContext) -> ContainerSpec:
+def expand_spec(container: ContainerSpec, context: TemplateContext) -> ContainerSpec:
     """The spec with its templates filled in. Raises BadTemplate."""
-    scope = TemplateScope(facts.fields)
+    scope = TemplateScope(context.fields)
     return replace(
         container,
         hostname=expand_text(container.hostname, scope),

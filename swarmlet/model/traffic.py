@@ -17,7 +17,7 @@ class TaskTraffic(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
     rate: _Amount = 0.0
     #: Total of new connections and UDP flows, including those that failed.
     opened: _Count = 0
-    #: Total of those that the task refused or reset.
+    #: Total of the connections that the task refused or reset.
     failed: _Count = 0
     #: Seconds since the task last had traffic, or since it began to serve.
     idle: _Amount = 0.0

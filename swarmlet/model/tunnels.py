@@ -1,7 +1,7 @@
-"""A node's keys for the packets of encrypted networks, and where it takes such packets.
+"""A node's WireGuard keys and ports for encrypted networks.
 
-A node has two lanes, each of them a WireGuard interface with a key and a UDP port of its own. It
-sends by one of them; both receive, so that a key can be replaced without losing a packet.
+A node has two lanes: WireGuard interfaces, each with its own key and UDP port. It sends through
+one; both receive, so that a key can be replaced without losing a packet.
 """
 
 import base64
@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-#: The lanes' UDP ports, as distances from that of the data path. Not the next numbers: network
-#: cards give 4790 (VXLAN-GPE) and 4791 (RoCE) to other engines than the kernel's.
+#: The lanes' UDP ports, as offsets from the data port. Not 1 and 2: network cards may handle 4790
+#: (VXLAN-GPE) and 4791 (RoCE) themselves, bypassing the kernel.
 LANE_PORTS: Final = (4, 5)
 
 LANES: Final = range(2)
@@ -22,9 +22,9 @@ KEY_BYTES: Final = 32
 
 
 class TunnelKeys(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """The public keys of a node's lanes, "" for a lane that is not there; base64, as ``wg`` has it.
+    """The public keys of a node's two WireGuard interfaces, in base64; "" for a missing one.
 
-    ``lane`` is the one by which the node sends, and wants to be sent to.
+    ``lane`` is the interface through which the node sends and prefers to receive.
     """
 
     lanes: tuple[str, str] = ("", "")
@@ -32,19 +32,19 @@ class TunnelKeys(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def usable(self) -> bool:
-        """Whether packets can be exchanged with this node; what others say may be anything."""
+        """Whether the active lane has a valid key. These values come unchecked from other nodes."""
         return self.lane in LANES and is_key(self.lanes[self.lane])
 
 
 def lane_ports(data_port: int) -> tuple[int, int]:
-    """The UDP ports of the lanes."""
+    """The UDP ports of a node's two WireGuard interfaces."""
     first, second = (data_port + distance for distance in LANE_PORTS)
     return first, second
 
 
 @functools.lru_cache(maxsize=16_384)
 def is_key(text: str) -> bool:
-    """Whether it is a key in its one proper spelling, and so may be put into a command."""
+    """Whether a text is a key in canonical base64, and so is safe to put into a command."""
     try:
         raw = base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError):

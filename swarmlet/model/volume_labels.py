@@ -19,7 +19,7 @@ DEFAULT_FAILOVER_AFTER: Final = 300 * _SECOND
 DEFAULT_MAX_PAUSE: Final = 60 * _SECOND
 MAX_COPIES: Final = 5
 
-#: What the default of ``max-age`` allows beyond three times ``every``.
+#: The default of ``max-age`` is three times ``every`` plus this time.
 _AGE_SLACK: Final = 30 * _SECOND
 
 #: The names that engines accept, with room for the suffix of data that is set aside.
@@ -62,7 +62,7 @@ def _parse_verify(text: str) -> CronSchedule | bool:
 
 
 def parse_repository(text: str) -> str:
-    """A place for backups. The message does not repeat the text, which may hold a password."""
+    """Validate a backup location. Errors omit the text, which may contain a password."""
     if len(text) > 1000 or not text.isprintable() or not text.startswith(("/", "s3:")):
         raise ValueError("an absolute path or s3:https://HOST/BUCKET is wanted")
     if text.startswith("s3:") and "@" in text:
@@ -71,7 +71,7 @@ def parse_repository(text: str) -> str:
 
 
 def parse_backup_secret(data: bytes, repository: str) -> dict[str, str]:
-    """The ``NAME=VALUE`` lines of a secret, as restic's environment. No message repeats one."""
+    """Parse a secret's ``NAME=VALUE`` lines as restic's environment. Errors quote no value."""
     values: dict[str, str] = {}
     for number, line in enumerate(data.removeprefix(b"\xef\xbb\xbf").splitlines(), 1):
         name, _, value = line.decode(errors="surrogateescape").partition("=")
@@ -87,7 +87,7 @@ def parse_backup_secret(data: bytes, repository: str) -> dict[str, str]:
 
 
 def is_archive(repository: str) -> bool:
-    """Whether a place for backups is a tar file, and no repository of restic."""
+    """Whether a backup location is a tar file rather than a restic repository."""
     return repository.startswith("/") and repository.endswith(".tar")
 
 
@@ -198,18 +198,18 @@ _REQUIRES: Final = (
 
 
 def max_age(labels: Mapping[str, str]) -> int:
-    """How much time of writes a copy may lack and still take over by itself."""
+    """The maximum age of a volume copy for an automatic failover, in nanoseconds."""
     return MAX_AGE.get(labels, 3 * EVERY.get(labels, DEFAULT_EVERY) + _AGE_SLACK)
 
 
 def is_opted_out(labels: Mapping[str, str]) -> bool:
-    """Whether a service says that each node may have its own volume."""
+    """Whether a service's volume policy is ``none``: each node may have its own volume."""
     return labels.get(POLICY.name) == "none"
 
 
 def is_managed(spec: "ServiceSpec") -> bool:
-    """Whether a service asks to stay with its data. Each of the labels implies that."""
-    is_unlabelled = spec.labels.keys().isdisjoint(_NAMES)  # this way round it reads the fewer
+    """Whether a service's tasks must stay with their volumes. Any volume label implies this."""
+    is_unlabelled = spec.labels.keys().isdisjoint(_NAMES)  # iterates over the smaller set
     return not (is_unlabelled or is_opted_out(spec.labels) or spec.is_global)
 
 
@@ -240,7 +240,7 @@ def _local_sources(spec: "ServiceSpec") -> list[str]:
 
 
 def exclusive_sources(spec: "ServiceSpec") -> list[str]:
-    """The local volumes that one task alone writes: replicas do not share them."""
+    """The names of the local volumes that only one task writes, unshared by replicas."""
     return [
         mount.source
         for mount in spec.task_template.container.mounts

@@ -1,4 +1,4 @@
-"""What managers ask of a node about its volumes, and what it answers."""
+"""The requests that managers send to a node about its volumes, and the replies."""
 
 from typing import Annotated, Final
 
@@ -8,18 +8,18 @@ from swarmlet.model.volume_labels import VOLUME_NAME
 from swarmlet.model.volumes import BackupRecord, BackupSpec
 from swarmlet.runtime.clock import Instant
 
-#: On a volume that was set aside: the name that it had.
+#: Label of a volume that was set aside: its former name.
 ASIDE_LABEL: Final = "swarmlet.set-aside-from"
 
-#: On a volume that was restored under another name: its name in the backup, and the request that
-#: restored it and its companions.
+#: Labels of a volume that was restored under another name: its name in the backup, and the ID of
+#: the restore request.
 RESTORED_LABEL: Final = "swarmlet.restored-from"
 RESTORE_ID_LABEL: Final = "swarmlet.restore-id"
 
-#: On the container and the volumes with which a backup is verified.
+#: Label of the container and the volumes that verify a backup.
 VERIFY_LABEL: Final = "swarmlet.verifies"
 
-#: The folder of snapshots. An engine takes it for a volume if it lies among its volumes.
+#: The folder of snapshots. An engine lists it as a volume if it is in the engine's volume folder.
 SNAPSHOTS: Final = "swarmlet-snapshots"
 
 #: Names become paths, so they are checked when a request is decoded.
@@ -42,9 +42,9 @@ class ListBackups(msgspec.Struct, frozen=True, tag=True):
 
 
 class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Ends all requests of earlier attempts at these volumes, and refuses them from now on.
+    """A request that cancels earlier attempts on these volumes, and blocks them from now on.
 
-    Background requests are counted apart. The primary refuses to work on volumes below ``stamp``.
+    Background requests have their own counter. The primary refuses volumes stamped below ``stamp``.
     """
 
     names: tuple[VolumeName, ...]
@@ -54,15 +54,15 @@ class FencedRequest(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class ProtectVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Note that the cluster relies on these volumes."""
+    """Stamp these volumes and exclude them from prunes, because the cluster relies on them."""
 
 
 class ReceiveVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Let ``source`` send. All snapshots but those in ``keep`` may go."""
+    """Accept a transfer from node ``source``. Snapshots that are not in ``keep`` may be deleted."""
 
     source: str
     keep: tuple[int, ...]
-    #: They will replace the volumes of their names.
+    #: The received data will replace the volumes with these names.
     installs: bool
 
 
@@ -79,14 +79,14 @@ class SendVolumes(FencedRequest, frozen=True, kw_only=True):
 
 
 class InstallVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Turn a snapshot into the volumes. What they hold is set aside."""
+    """Turn a snapshot into the volumes. Their previous data is set aside."""
 
     snapshot: int
     labels: dict[str, dict[str, str]]
 
 
 class CleanVolumes(FencedRequest, frozen=True, kw_only=True):
-    """See :class:`swarmlet.model.volumes.StaleData`."""
+    """Remove a node's unneeded snapshots and outdated volumes (:class:`.volumes.StaleData`)."""
 
     volumes: tuple[VolumeName, ...]
     moved_as: int
@@ -94,7 +94,7 @@ class CleanVolumes(FencedRequest, frozen=True, kw_only=True):
 
 
 class RemoveVolumes(FencedRequest, frozen=True, kw_only=True):
-    """Remove volumes and their snapshots, as a user asked."""
+    """Remove volumes and their snapshots, at a user's request."""
 
     snapshots_only: bool
 
@@ -102,7 +102,7 @@ class RemoveVolumes(FencedRequest, frozen=True, kw_only=True):
 class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     """Make a backup. Its command runs in ``container``.
 
-    ``last`` is the backup before it. Without one, those in the repository are of other volumes,
+    ``last`` is the backup before it. Without it, the repository's backups belong to other volumes,
     unless the cluster is too old to keep records (``inherits``).
     """
 
@@ -122,7 +122,7 @@ class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
 
     backup: BackupSpec
     secret: bytes
-    #: It will replace the volumes of these names.
+    #: The snapshot will replace the volumes with these names.
     installs: bool = True
 
 
@@ -152,7 +152,7 @@ class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     name: str
     driver: str = "local"
-    #: What holds the data ("nfs", a plugin); "" for a plain folder of the engine.
+    #: The storage backend ("nfs", a plugin); "" for a plain folder of the engine.
     storage: str = ""
     labels: dict[str, str] = {}
     created_at: Instant = Instant(0)
@@ -165,7 +165,7 @@ class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class ListedBackup(msgspec.Struct, frozen=True):
-    """A complete backup. That of a tar file has no identifier."""
+    """A complete backup. ``id`` is empty for a tar file."""
 
     id: str
     data_at: Instant
@@ -173,7 +173,7 @@ class ListedBackup(msgspec.Struct, frozen=True):
 
 
 class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An answer. ``message`` is for users; ``names`` and ``data_at`` describe a fetched backup."""
+    """A node's reply to a volume request. ``names`` and ``data_at`` describe a fetched backup."""
 
     error: str = ""
     message: str = ""
@@ -181,11 +181,11 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     volumes: tuple[NodeVolume, ...] = ()
     names: tuple[str, ...] = ()
     data_at: Instant = Instant(0)
-    #: Between two nodes: names the state of the receiver's files.
+    #: In a transfer between nodes: identifies the state of the receiver's files.
     token: str = ""
-    #: The stamp that the volumes have now, or with an error: theirs is too low.
+    #: The volumes' current stamp. ``outdated`` comes with an error if it is too low.
     stamp: int = 0
     outdated: bool = False
-    #: The backup that was made or fetched, and those that were asked for.
+    #: The backup that was made or fetched, and the result of :class:`ListBackups`.
     record: BackupRecord | None = None
     backups: tuple[ListedBackup, ...] = ()

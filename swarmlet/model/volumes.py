@@ -1,4 +1,4 @@
-"""What the cluster stores of local volumes (docs/design/volumes.md)."""
+"""The cluster's records of local volumes, their copies and backups (docs/design/volumes.md)."""
 
 import enum
 import posixpath
@@ -13,12 +13,12 @@ from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volume_labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
 from swarmlet.runtime.clock import Instant
 
-#: From this format on, groups have stamps and a background operation; nodes that read it too.
+#: The first format, of the log and of nodes, with stamps and background operations.
 STAMP_FORMAT: Final = 7
 
 
 class OperationKind(enum.StrEnum):
-    """What is done with a group of volumes."""
+    """The kind of an operation on a group of volumes."""
 
     MOVE = "move"
     COPY = "copy"
@@ -27,16 +27,16 @@ class OperationKind(enum.StrEnum):
     RESTORE = "restore"
     #: Restores the latest backup beside production, and checks that the service starts on it.
     VERIFY = "verify"
-    #: Tells the primary that prunes must spare the volumes, and stamps them.
+    #: Stamps the volumes on the primary node, and excludes them from prunes.
     PROTECT = "protect"
-    #: Removes or sets aside what a node no longer needs.
+    #: Removes or sets aside the data that a node no longer needs.
     CLEANUP = "cleanup"
 
 
 class OperationPhase(enum.StrEnum):
-    """How far an operation is."""
+    """The phase of a volume operation."""
 
-    #: Tasks run.
+    #: The bulk of the work, while tasks keep running.
     PREPARE = "prepare"
     #: Tasks are paused or stopped, and the last changes complete a snapshot on the target.
     SNAPSHOT = "snapshot"
@@ -47,7 +47,7 @@ class OperationPhase(enum.StrEnum):
 
 
 class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Where a backup is and how it is made. ``command`` runs in a task of ``service_id``.
+    """The location and settings of a backup. ``command`` runs in a task of ``service_id``.
 
     Without a ``repository``, a restore takes the ``sources`` from the volumes of its node.
     """
@@ -60,11 +60,11 @@ class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     keep: int = 0
     #: The backup to restore; "" is the latest.
     backup_id: str = ""
-    #: In place of ``keep``, if that is more than a number: an older node then forgets nothing.
+    #: Replaces ``keep`` if that is more than a number; an older node then deletes no backup.
     retention: Retention | None = None
     #: For a restore: the name in the backup, for each volume that has another one.
     sources: dict[str, str] = {}
-    #: A user has said that the repository may be another one than last time.
+    #: A user has confirmed that the repository may differ from the last one.
     is_new: bool = False
 
 
@@ -72,7 +72,7 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """The latest backup of a group in one repository of restic."""
 
     repository: str
-    #: What restic calls the repository; "" if a release made the backup that did not record it.
+    #: restic's ID of the repository; "" if an older version of swarmlet made the backup.
     repository_id: str = ""
     backup_id: str = ""
     #: Backups before this time are of another volume with the same name, and never expire.
@@ -80,13 +80,13 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 def repository_key(repository: str) -> str:
-    """The same text for all usual spellings of one place for backups."""
+    """A canonical key for a backup location, equal for all its usual spellings."""
     place = re.sub("^s3:(https?://|//)?", "s3:", repository)
     return f"repository {posixpath.normpath(re.sub('/+', '/', place))}"
 
 
 class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One operation. ``request_id`` is "" unless a user asked for it."""
+    """An operation on a volume group. ``request_id`` is "" unless a user requested it."""
 
     kind: OperationKind
     target: str
@@ -95,20 +95,20 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     phase: OperationPhase = OperationPhase.PREPARE
     #: A fencing token: it grows with each try of a phase, and nodes refuse lower ones.
     attempt: int = 0
-    #: A try of the install has failed.
+    #: An attempt to install the snapshot has failed.
     failed: bool = False
     #: The snapshot to install, by the attempt that made it, and the time of its data.
     snapshot: int = 0
     data_at: Instant = Instant(0)
     backup: BackupSpec | None = None
-    #: It is the group's ``background`` operation.
+    #: Whether this is the group's ``background`` operation.
     is_background: bool = False
-    #: What an earlier phase has to say in the result.
+    #: Warnings of earlier phases, for the result.
     warnings: tuple[str, ...] = ()
 
     @property
     def repository(self) -> str:
-        """The :func:`repository_key` of what it needs for itself; "" for nothing."""
+        """The :func:`repository_key` of the repository that the operation locks; "" for none."""
         backup = self.backup if self.phase is OperationPhase.PREPARE else None
         return repository_key(backup.repository) if backup and backup.repository else ""
 
@@ -120,7 +120,7 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
 
 class OperationResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """How the last operation of a kind ended. ``failures`` counts those in a row."""
+    """How the last operation of a kind ended. ``failures`` counts consecutive failures."""
 
     kind: OperationKind
     target: str
@@ -157,10 +157,10 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     names: tuple[str, ...]
     version: int = 0
-    #: The node with the data. It is "" until a task is placed, or a user picks a candidate.
+    #: The node with the data. Empty until a task is placed, or a user picks a candidate.
     primary: str = ""
     candidates: tuple[str, ...] = ()
-    #: The engines have it on shared storage, so it is left alone.
+    #: The volumes are on shared storage, so swarmlet does not manage them.
     shared: bool = False
     #: A restore has begun to replace the primary's data.
     incomplete: bool = False
@@ -177,9 +177,9 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     backed_up_at: Instant = Instant(0)
     #: The next scheduled backup is the first one after this time.
     scheduled_at: Instant = Instant(0)
-    #: Work on a repository. It runs beside ``operation``, so that it cannot hold up copies.
+    #: Work on a repository. It runs in parallel with ``operation``, so that it cannot delay copies.
     background: VolumeOperation | None = None
-    #: The primary's volumes carry at least this number. Others of their names have a lower one.
+    #: The primary's volumes have at least this stamp; same-named volumes elsewhere a lower one.
     stamp: int = 0
     #: The primary has found its volumes missing, or with a lower stamp.
     outdated: bool = False
@@ -187,30 +187,30 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     empty: bool = False
     #: The index since which no task was placed, or 0. A later copy has all writes.
     idle_since: int = 0
-    #: When the primary was last heard, if it is lost.
+    #: The time of the last contact with the primary, if it is lost.
     lost_at: Instant = Instant(0)
-    #: It was not drained when it was lost.
+    #: The primary was not drained when it was lost.
     lost_in_service: bool = False
     backups: tuple[BackupRecord, ...] = ()
     #: The last backup that the service has started on, and when that was.
     verified_id: str = ""
     verified_at: Instant = Instant(0)
-    #: The latest backup, if it has failed a user's verification. No scheduled one may pass it.
+    #: The latest backup, if it failed a manual verification; a scheduled one cannot pass it.
     refuted_id: str = ""
 
     @property
     def id(self) -> str:
-        """Its first name."""
+        """The group's ID: the name of its first volume."""
         return self.names[0]
 
     @property
     def title(self) -> str:
-        """What messages call it."""
+        """The group's name in messages."""
         return f"volume {' + '.join(self.names)}"
 
     @property
     def operations(self) -> list[VolumeOperation]:
-        """What is under way."""
+        """The operations in progress."""
         return [op for op in (self.operation, self.background) if op]
 
     def backup_record(self, repository: str) -> BackupRecord | None:
@@ -228,7 +228,7 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 def slot_volumes(spec: TaskSpec, service_id: str, service_name: str, number: int) -> list[str]:
-    """The names of a slot's local volumes. Those that depend on node or task are left out."""
+    """The names of a slot's local volumes. Names that depend on node or task are omitted."""
     values = {"Service.ID": service_id, "Service.Name": service_name, "Task.Slot": str(number)}
     names = {
         re.sub(STABLE_TEMPLATE, lambda match: values[match[1]], mount.source)
@@ -239,7 +239,7 @@ def slot_volumes(spec: TaskSpec, service_id: str, service_name: str, number: int
 
 
 def task_volumes(task: Task) -> list[str]:
-    """The same for a task. One of a global service has none: its volumes belong to its node."""
+    """The names of a task's local volumes. Empty for a global service: they belong to the node."""
     if not task.slot or not task.spec.container.mounts:
         return []
     return slot_volumes(task.spec, task.service_id, task.service_name, task.number)

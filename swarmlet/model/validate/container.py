@@ -33,11 +33,11 @@ from swarmlet.model.template_expansion import template_problems
 from swarmlet.model.templates import is_template
 from swarmlet.model.validate.secrets import MODE_MAX, file_problems
 
-#: The engine refuses containers below this (daemon/container_linux.go, linuxMinMemory: 6 MiB; the
-#: scheduler's own bound, which clients match, is 4 MiB).
+#: The smallest memory value: 4 MiB, swarmkit's bound, whose message clients match. The engine
+#: itself refuses containers below 6 MiB (linuxMinMemory in daemon/container_linux.go).
 _MEMORY_MIN: Final = 4 * 1024 * 1024
 
-#: A hundredth of a hundredth of a core: the kernel's smallest quota (1 ms of 100 ms) is more.
+#: A thousandth of a core. The kernel's smallest quota (1 ms of 100 ms) is larger.
 _CPU_MIN: Final = 1_000_000
 
 _HEALTH_MIN: Final = 1_000_000  # the engine's minimumDuration: 1 ms
@@ -90,7 +90,7 @@ def _unsupported_fields(path: str, container: ContainerSpec) -> FieldProblems:
 
 
 def is_name_server(text: str) -> bool:
-    """Whether a container can ask it for names: resolv.conf takes addresses alone."""
+    """Whether a text is valid as a name server: resolv.conf accepts only IP addresses."""
     try:
         ipaddress.ip_address(text)
     except ValueError:
@@ -184,7 +184,7 @@ def _mounts(path: str, mounts: Sequence[Mount]) -> FieldProblems:
 
 
 def _mount(path: str, mount: Mount) -> FieldProblems:
-    yield from problem_if(  # a named pipe is of Windows: its service waits for such a node
+    yield from problem_if(  # named pipes are for Windows: the service stays pending
         mount.type != "npipe" and not mount.target.startswith("/"),
         f"{path}.Target",
         f'invalid mount target, must be an absolute path: "{mount.target}"',
@@ -213,7 +213,7 @@ def _mount(path: str, mount: Mount) -> FieldProblems:
 
 
 def mount_warnings(mounts: tuple[Mount, ...]) -> list[str]:
-    """Mounts that clients may ask for, and no engine makes."""
+    """Warnings for mounts that the API accepts and every engine refuses."""
     return [
         f"TaskTemplate.ContainerSpec.Mounts[{i}].Source: {reason}; no task can start"
         for i, mount in enumerate(mounts)

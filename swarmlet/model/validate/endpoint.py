@@ -22,7 +22,7 @@ def endpoint_problems(spec: ServiceSpec) -> FieldProblems:
 
 
 def node_local_problems(spec: ServiceSpec) -> FieldProblems:
-    """What a service cannot have that is in a network of its nodes' own (:data:`NODE_LOCAL`)."""
+    """The problems of a service in a node-local network: other networks, or ingress ports."""
     targets = [network.target for network in spec.effective_networks]
     local = [target for target in targets if target in NODE_LOCAL]
     if not local:
@@ -41,7 +41,7 @@ def node_local_problems(spec: ServiceSpec) -> FieldProblems:
 
 
 def endpoint_warnings(spec: ServiceSpec) -> list[str]:
-    """Settings that are kept, and have no effect."""
+    """Warnings for the network settings of a service that are stored but have no effect."""
     is_ignored = spec.networks and spec.effective_networks != spec.networks
     warnings = ["Networks have no effect: those of TaskTemplate count"] if is_ignored else []
     return warnings + [

@@ -1,6 +1,6 @@
 """Validates network specs and the address pools of a cluster.
 
-The words are Docker's where it has words for it (swarmkit's controlapi, the CLI's own checks).
+The messages are Docker's where Docker has one (swarmkit's controlapi, the CLI's own checks).
 """
 
 import ipaddress
@@ -83,7 +83,7 @@ def network_problems(spec: NetworkSpec) -> list[FieldProblem]:
 
 
 def network_warnings(spec: NetworkSpec) -> list[str]:
-    """Settings that are kept, and have no effect."""
+    """Warnings for the settings of a network that are stored but have no effect."""
     options = [f"Options.{name}" for name in sorted(spec.options) if name not in {ENCRYPTED, MTU}]
     options += [f"IPAM.Options.{name}" for name in sorted(spec.ipam.options if spec.ipam else ())]
     of_labels = label_places.describe(spec.labels, Place.NETWORK)
@@ -157,7 +157,7 @@ def _special_range_problems(path: str, subnet: ipaddress.IPv4Network) -> FieldPr
 
 
 def _network(text: str) -> ipaddress.IPv4Network:
-    """Read ``10.0.0.0/24``. Raises ValueError with the end of a sentence that began with it."""
+    """Parse a subnet such as ``10.0.0.0/24``. Raises ValueError with a suffix for the message."""
     try:
         interface = ipaddress.ip_interface(text)
     except ValueError:
@@ -204,7 +204,7 @@ def _address(path: str, subnet: ipaddress.IPv4Network, kind: str, text: str) -> 
 
 
 def pool_problems(pools: tuple[str, ...], size: int, port: int) -> list[FieldProblem]:
-    """What is wrong with the settings of ``swarm init`` for networks; 0 means the default."""
+    """The problems of the network settings of ``swarm init``; 0 means the default."""
     return list(chain(_pools(pools, size), _data_port(port)))
 
 

@@ -19,7 +19,7 @@ from swarmlet.model.templates import LOOKUPS, BadTemplate, Template
 
 # --- secrets and configs ------------------------------------------------------------------------
 
-#: Bytes of data that are too many (swarmkit's MaxSecretSize and MaxConfigSize).
+#: Data must be smaller than this (swarmkit's MaxSecretSize and MaxConfigSize).
 SECRET_BYTES: Final = 500 * 1024
 CONFIG_BYTES: Final = 1000 * 1024
 
@@ -91,7 +91,7 @@ def _size(kind: str, data: bytes, limit: int) -> FieldProblems:
 # --- references ---------------------------------------------------------------------------------
 # The state machine checks that the secrets and configs exist.
 
-#: The last identifier of a user or a group; the next one means nobody (chown(2)).
+#: The highest user or group ID; the next one means "unchanged" in chown(2).
 _ID_MAX: Final = 2**32 - 2
 
 #: A FileMode of Go has 32 bits.
@@ -161,7 +161,7 @@ def _conflicts(kind: str, references: list[tuple[str, FileTarget | None]]) -> Fi
 
 
 def _collisions(prefix: str, container: ContainerSpec) -> FieldProblems:
-    """Two things in one place: the engine would refuse them, or hide one."""
+    """Mounts, secrets and configs with the same path: the engine would refuse or hide one."""
     targets = {mount.target.rstrip("/") for mount in container.mounts}
     references: list[SecretReference | ConfigReference] = [*container.secrets, *container.configs]
     for reference in references:

@@ -1,8 +1,8 @@
 """Validates the specs of services, nodes and the cluster, and reports all problems at once.
 
-Where clients or scripts match Docker's words, these are Docker's. A field that swarmlet cannot
-honour yet is a problem too, or a warning when the service is useful without it: nothing that a user
-sets is dropped in silence. Placement is checked by the module that evaluates it
+Messages that clients or scripts match are the same as Docker's. A field that swarmlet cannot honour
+yet is a problem too, or a warning when the service is useful without it: nothing that a user sets
+is dropped silently. Placement is checked by the module that evaluates it
 (:mod:`swarmlet.model.constraints`).
 """
 
@@ -94,7 +94,7 @@ def _misplaced(labels: Labels, place: Place) -> Iterator[tuple[str, str]]:
 
 
 def service_change_problems(old: ServiceSpec, new: ServiceSpec) -> list[FieldProblem]:
-    """What an update may not change."""
+    """The problems of an update that changes a service's name or mode."""
     return list(
         chain(
             problem_if(old.name != new.name, "", "renaming services is not supported"),
@@ -120,13 +120,13 @@ def _mode(mode: ServiceMode) -> FieldProblems:
 
 
 def _modes(mode: ServiceMode) -> set[str]:
-    """The modes that are chosen; none is replicated."""
+    """The names of the modes that are set; replicated if none is."""
     modes = {field for field in mode.__struct_fields__ if getattr(mode, field) is not None}
     return modes or {"replicated"}
 
 
 def _job(spec: ServiceSpec) -> FieldProblems:
-    """A job is not updated task by task, but carried out anew."""
+    """Refuse update and rollback settings on a job: an update runs the whole job again."""
     if spec.is_job:
         prefix = "Jobs may not have"
         yield from problem_if(spec.update_config is not None, "", f"{prefix} an update config")
@@ -178,7 +178,7 @@ def _update(path: str, config: UpdateConfig | None, option: str) -> FieldProblem
 
 
 def service_warnings(spec: ServiceSpec) -> list[str]:
-    """Settings that are kept, and cannot have the effect they ask for."""
+    """Warnings for the settings of a service that are stored but cannot have their effect."""
     warnings = chain(
         _order_warnings("UpdateConfig", spec.update_config, spec),
         _order_warnings("RollbackConfig", spec.rollback_config, spec),
@@ -212,8 +212,8 @@ def _restart_warnings(spec: ServiceSpec) -> Iterator[str]:
 def restart_limit_warning(spec: ServiceSpec) -> str:
     """Why the limit of restarts can never be reached; "" if it can, or if there is none.
 
-    The delay comes before each restart that counts; of a job, only between them. Without a delay,
-    the guard against hot loops slows them down.
+    The delay precedes each counted restart; in a job it only lies between them. Without a delay,
+    the guard against hot loops slows restarts down.
     """
     policy = defaults.restart_policy(spec.task_template)
     guarded = policy.attempts // (defaults.GUARD_STARTS + 1) * defaults.GUARD_PERIOD
@@ -244,7 +244,7 @@ def _swappiness_warnings(needs: ResourceRequirements | None) -> Iterator[str]:
 
 
 def _order_warnings(path: str, config: UpdateConfig | None, spec: ServiceSpec) -> Iterator[str]:
-    """Two tasks on one node cannot bind the same port of it."""
+    """Warn of start-first with a host port: two tasks on one node cannot bind the same port."""
     bound = any(port.publish_mode == "host" and port.published_port for port in spec.ports)
     if config is None or config.order != "start-first" or not bound:
         return
@@ -271,7 +271,7 @@ def node_problems(spec: NodeSpec) -> list[FieldProblem]:
 #: swarmkit's bound: a certificate must live long enough to be renewed in its second half.
 _CERT_MIN: Final = 3600 * SECOND
 
-#: A heartbeat lost is noticed after this; agents beat up to ten times faster.
+#: The shortest heartbeat period that a cluster may set.
 _HEARTBEAT_MIN: Final = SECOND // 10
 
 

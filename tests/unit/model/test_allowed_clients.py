@@ -30,7 +30,7 @@ def limited(text: str, *ports: PortConfig):
         ("stored by an older release", ()),
     ],
 )
-def test_a_port_has_its_own_ranges_or_those_of_the_service(text, ranges):
+def test_a_port_allows_its_own_ranges_or_else_those_for_all_ports(text, ranges):
     assert allowed_ranges({ALLOW.name: text}, "tcp", 8080) == ranges
 
 
@@ -50,13 +50,13 @@ def test_a_port_has_its_own_ranges_or_those_of_the_service(text, ranges):
         ("8081=192.0.2.7", "cannot limit port 8081"),
     ],
 )
-def test_a_limit_that_would_not_hold_is_refused(text, reason):
+def test_a_malformed_or_unenforceable_client_limit_is_refused(text, reason):
     ((name, problem),) = service_labels.problems(limited(text, WEB, ON_HOST).spec)
     assert name == ALLOW.name
     assert reason in problem
 
 
-def test_the_limit_reaches_the_record_and_older_nodes_are_named():
+def test_client_limits_reach_the_forwarding_record_and_old_nodes_get_a_warning():
     world = World()
     for name, version in (("old", 0), ("new", 1)):
         node = a_node(name)

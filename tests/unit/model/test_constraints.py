@@ -1,4 +1,4 @@
-"""Constraint expressions: swarmkit's syntax and words."""
+"""Placement constraints have swarmkit's syntax and error messages."""
 
 import pytest
 from swarmlet.model.constraints import (
@@ -55,7 +55,7 @@ NODE = Node(
         ("engine.labels.com.example.disk != ssd", False),
     ],
 )
-def test_matching(expression, met):
+def test_a_constraint_matches_a_node_by_its_attributes(expression, met):
     assert not constraint_problems([expression])
     assert node_matches((expression,), NODE) == met
 
@@ -74,7 +74,7 @@ def test_matching(expression, met):
         ("node.ip == here", "value 'here' is invalid: not an IP address or CIDR"),
     ],
 )
-def test_every_problem_is_named(expression, problem):
+def test_an_invalid_constraint_gets_its_error_and_matches_no_node(expression, problem):
     assert parse_constraint(expression) == problem
     assert constraint_problems(["node.id == a", expression, expression]) == [problem, problem]
     assert not node_matches((expression,), NODE)
@@ -88,7 +88,7 @@ def test_a_node_that_never_connected_has_no_hostname():
     assert node_attribute("engine.labels.a", node) == ""
 
 
-def test_all_expressions_must_hold():
+def test_a_node_must_satisfy_all_constraints():
     assert node_matches(("node.id == abc", "node.role == manager"), NODE)
     assert not node_matches(("node.id == abc", "node.role == worker"), NODE)
     assert node_matches((), NODE)

@@ -26,7 +26,7 @@ def at(text):
         ("0 1 13 * fri", "01-03T00:00 01-09T00:00 01-13T00:00 01-16T00:00"),
     ],
 )
-def test_due_times(expression, times):
+def test_due_times_match_cron_also_across_summer_time_changes(expression, times):
     schedule = parse_cron(expression, parse_zone("Europe/Berlin"))
     start, *expected = map(at, times.split())
     previous = None
@@ -51,6 +51,6 @@ def test_due_times(expression, times):
         ("1," * 300, "at most 500"),
     ],
 )
-def test_a_wrong_expression_is_refused(expression, message):
+def test_an_invalid_cron_expression_is_refused(expression, message):
     with pytest.raises(ValueError, match=message):
         parse_cron(expression)

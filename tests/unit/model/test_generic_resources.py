@@ -1,11 +1,11 @@
-"""Generic resources: what is free, what is chosen, and what a container is told."""
+"""Generic resources: counting, assignment to tasks, and a container's environment variables."""
 
 from swarmlet.model.generic_resources import ResourceInventory, count_by_kind, resource_env
 
 from tests.fakes.world import counted, named
 
 
-def test_named_ones_are_given_in_order_and_counted_ones_by_number():
+def test_named_resources_are_assigned_in_order_and_counted_ones_by_number():
     free = ResourceInventory((*named("gpu", "a", "b", "c"), *counted("ssd", 4)))
     assert free.claim((*named("gpu", "b"), *counted("ssd", 1)))
     assert free.choose((*counted("gpu", 2), *counted("ssd", 3))) == (
@@ -18,7 +18,7 @@ def test_named_ones_are_given_in_order_and_counted_ones_by_number():
     assert free.choose(()) == ()
 
 
-def test_who_asks_for_a_name_gets_that_one():
+def test_a_request_for_a_named_resource_gets_that_resource():
     free = ResourceInventory(named("gpu", "a", "b"))
     assert free.choose(named("gpu", "b")) == named("gpu", "b")
     assert free.choose((*counted("gpu", 1), *named("gpu", "a"))) == named("gpu", "a", "b")
@@ -26,7 +26,7 @@ def test_who_asks_for_a_name_gets_that_one():
     assert free.choose(named("gpu", "c")) is None
 
 
-def test_what_an_engine_lost_is_told():
+def test_claiming_a_resource_that_the_node_no_longer_has_fails():
     free = ResourceInventory((*named("gpu", "a"), *counted("ssd", 1)))
     assert not free.claim(named("gpu", "gone"))
     assert not free.claim(counted("ssd", 2))
@@ -34,7 +34,7 @@ def test_what_an_engine_lost_is_told():
     assert free.choose(counted("ssd", 1)) is None
 
 
-def test_amounts_add_up_and_nothing_is_no_amount():
+def test_resources_are_summed_by_kind_and_zero_counts_are_omitted():
     given = (*named("gpu", "a", "b"), *counted("ssd", 2), *counted("ssd", 1), *counted("fpga", 0))
     assert count_by_kind(given) == {"gpu": 2, "ssd": 3}
 

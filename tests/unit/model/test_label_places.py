@@ -1,4 +1,4 @@
-"""A label that is meant for swarmlet and has no effect is named, with its spelling or place."""
+"""A swarmlet label without effect gets a warning with the right spelling or place."""
 
 import msgspec
 import pytest
@@ -38,12 +38,12 @@ def reason(name, place=Place.SERVICE):
         ("swarmlet.swarmlet.schedule", "schedule"),
     ],
 )
-def test_a_misspelt_label_gets_its_spelling(name, meant):
+def test_a_misspelt_label_gets_a_spelling_suggestion(name, meant):
     assert reason(name) == f"swarmlet has no such label; did you mean swarmlet.{meant}?"
 
 
 @pytest.mark.parametrize("place", Place)
-def test_unknown_labels_are_all_named_also_without_a_near_match(place):
+def test_every_unknown_label_gets_a_warning_even_without_a_near_match(place):
     names = [f"swarmlet.zebra{number}" for number in range(50)]
     assert dict(label_places.warnings(names, place)) == dict.fromkeys(
         names, "swarmlet has no such label"
@@ -63,18 +63,18 @@ def test_unknown_labels_are_all_named_also_without_a_near_match(place):
         ("swarm.cronjob.enable", Place.CONTAINER, "on the service"),
     ],
 )
-def test_a_misplaced_label_gets_its_place(name, place, advice):
+def test_a_misplaced_label_gets_advice_on_where_to_set_it(name, place, advice):
     assert f"set it {advice}" in reason(name, place)
 
 
 @pytest.mark.parametrize(
     "name", ["traefik.enable", "swarm.cronjob.schedule", "swarmpit.agent", "swarmnet.zone", "app"]
 )
-def test_labels_of_others_are_left_alone(name):
+def test_labels_of_other_tools_get_no_warning(name):
     assert reason(name) is None
 
 
-def test_the_api_warns_of_a_service_its_containers_its_volumes_and_a_network():
+def test_unknown_labels_on_services_containers_volumes_and_networks_get_warnings():
     mount = {"Type": "volume", "Target": "/d", "VolumeOptions": {"Labels": {"swarmlet.c": ""}}}
     container = {"Labels": {"swarmlet.b": "", "swarmlet.gpus": "1"}, "Mounts": [mount]}
     labels = {"swarmlet.a": "", "swarmlet.scale.current": "1"}
@@ -92,7 +92,7 @@ def test_the_notes_of_a_service_name_its_labels_without_effect():
     assert ("label", "swarmlet.a: swarmlet has no such label") in notes
 
 
-def test_a_stack_file_names_each_label_at_its_line():
+def test_a_stack_file_warns_of_each_unknown_label_at_its_line():
     stack = stack_of("""\
 services:
   web:
@@ -104,12 +104,12 @@ volumes: {data: {labels: {swarmlet.d: 1}}}
 secrets: {key: {content: a, labels: {swarmlet.e: 1}}}
 configs: {page: {content: a, labels: {swarmlet.f: 1}}}
 """)
-    found = [(warning.mark.line + 1, warning.path[-1]) for warning in stack.warnings]
-    assert found == list(zip(range(4, 10), "abcdef", strict=True))
+    locations = [(warning.mark.line + 1, warning.path[-1]) for warning in stack.warnings]
+    assert locations == list(zip(range(4, 10), "abcdef", strict=True))
 
 
 @pytest.mark.parametrize(
-    ("label", "on_service", "is_named"),
+    ("label", "on_service", "is_warned"),
     [
         ("traefik.enable", {}, True),
         ("traefik.enable", {"traefik.enable": "true"}, False),
@@ -117,7 +117,9 @@ configs: {page: {content: a, labels: {swarmlet.f: 1}}}
         ("swarmlet.scale.paused", {"swarmlet.scale.paused": "true"}, False),
     ],
 )
-def test_a_label_of_containers_is_named_unless_the_service_has_it_too(label, on_service, is_named):
+def test_a_misplaced_container_label_gets_a_warning_unless_the_service_has_it_too(
+    label, on_service, is_warned
+):
     template = {"ContainerSpec": {"Labels": {label: "true"}}}
     spec = msgspec.convert({"Labels": on_service, "TaskTemplate": template}, ServiceSpec)
-    assert (label in dict(label_places.service_warnings(spec))) == is_named
+    assert (label in dict(label_places.service_warnings(spec))) == is_warned

@@ -1,4 +1,4 @@
-"""Whether a cluster's state continues the state that a node has obeyed."""
+"""Checks that a leader's state continues the state of the last leader that a node followed."""
 
 import pytest
 from swarmlet.model.lineage import (
@@ -64,7 +64,7 @@ def test_a_state_continues_a_position_that_it_contains():
     assert judge(LeaderPosition(epoch="a", index=15, voters=THREE)) is Descent.CONTINUES
 
 
-def test_a_forced_new_cluster_continues_whatever_nodes_obeyed_before():
+def test_a_forced_new_cluster_is_accepted_whatever_leader_a_node_last_followed():
     lost = LeaderPosition(epoch="lost", index=99, voters=THREE)
     assert judge(lost, generation=1, voters=("m1",)) is Descent.CONTINUES
 
@@ -84,20 +84,20 @@ def test_a_state_from_before_a_forced_new_cluster_does_not_continue_it():
         pytest.param(("m1",), ("m2", "m3"), Descent.ROLLED_BACK, id="the only manager"),
     ],
 )
-def test_managers_were_rolled_back_if_most_of_them_had_the_state_that_they_lack(
+def test_a_missing_position_is_a_rollback_if_most_managers_were_its_voters(
     voters, voters_then, descent
 ):
     position = LeaderPosition(epoch="lost", index=25, voters=voters_then)
     assert judge(position, voters=voters) is descent
 
 
-def test_a_cluster_that_was_forced_to_split_off_is_given_up_by_removing_its_managers():
+def test_removing_the_managers_of_a_forced_split_off_cluster_abandons_it():
     forced = LeaderPosition(generation=1, epoch="split", index=25, voters=("m3",))
     assert judge(forced, voters=("m1", "m2")) is Descent.OTHER_CLUSTER
     assert judge(forced, voters=("m1", "m2"), removed=("m3",)) is Descent.CONTINUES
 
 
 def test_unknown_managers_of_the_same_generation_are_another_cluster():
-    """They may have joined after the copy that this state was started from."""
+    """Such managers may have joined after the disk copy that this state started from."""
     position = LeaderPosition(epoch="later", index=25, voters=("m4",))
     assert judge(position, removed=("m4",)) is Descent.OTHER_CLUSTER

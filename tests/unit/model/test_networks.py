@@ -1,4 +1,4 @@
-"""What counts as an address."""
+"""The check for IPv4 addresses."""
 
 import ipaddress
 
@@ -9,8 +9,8 @@ from swarmlet.model.networks import is_address
 
 
 @given(st.one_of(st.ip_addresses(v=4).map(str), st.from_regex(r"\d{1,4}(\.\d{1,4}){2,4}\n?")))
-def test_addresses_are_those_of_the_standard_library(text):
-    """Without what it costs there: each task's address is looked at."""
+def test_is_address_agrees_with_the_ipaddress_module(text):
+    """A regular expression replaces the module for speed: each task's address is checked."""
     try:
         ipaddress.IPv4Address(text)
     except ValueError:
@@ -22,5 +22,5 @@ def test_addresses_are_those_of_the_standard_library(text):
 @pytest.mark.parametrize(
     "text", ["", "10.1.0", "10.01.0.1", "10.1.0.256", "10.1.0.1\n", "\u0661.1.1.1"]
 )
-def test_what_is_no_address_gets_into_no_command(text):
+def test_malformed_ipv4_addresses_are_rejected(text):
     assert not is_address(text)

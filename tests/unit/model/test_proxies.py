@@ -1,4 +1,4 @@
-"""What Traefik's labels say of a service, and which settings cannot work behind it."""
+"""The shutdown delay behind Traefik, and warnings for settings that cannot work behind it."""
 
 import pytest
 from msgspec.structs import replace
@@ -21,8 +21,7 @@ START_FIRST = UpdateConfig(parallelism=1, order="start-first")
 
 def warnings(labels, **options):
     spec = a_service(labels=labels, networks=("front",), **options).spec
-    found = service_labels.warnings(spec)
-    return {name: text for name, text in found if "Traefik" in text}
+    return {name: text for name, text in service_labels.warnings(spec) if "Traefik" in text}
 
 
 @pytest.mark.parametrize(
@@ -40,23 +39,23 @@ def warnings(labels, **options):
         ({DELAY: "45s"}, 45),
     ],
 )
-def test_only_a_proxy_that_lists_tasks_gets_a_delay(labels, seconds):
+def test_the_shutdown_delay_applies_by_default_only_if_traefik_routes_to_tasks(labels, seconds):
     assert shutdown_delay(a_service(labels=labels).spec) == seconds * NANOS
 
 
-def test_a_job_has_no_delay_and_says_so():
+def test_a_shutdown_delay_on_a_job_is_ignored_with_a_warning():
     spec = replace(a_job().spec, labels=TASKS | {DELAY: "5s"})
     assert shutdown_delay(spec) == 0
     assert "has no effect" in dict(service_labels.warnings(spec))[DELAY]
 
 
 @pytest.mark.parametrize("text", ["20", "-1s", "6m", ""])
-def test_a_bad_delay_is_refused(text):
+def test_an_invalid_shutdown_delay_is_refused(text):
     assert DELAY in dict(service_labels.problems(a_service(labels={DELAY: text}).spec))
 
 
 @pytest.mark.parametrize(
-    ("labels", "place", "way_out"),
+    ("labels", "place", "remedy"),
     [
         (TASKS | SLEEP, "swarmlet.scale.min", "set the label traefik.swarm.lbswarm=true"),
         (TASKS | STEPS, "swarmlet.update.steps", "set the label traefik.swarm.lbswarm=true"),
@@ -67,26 +66,26 @@ def test_a_bad_delay_is_refused(text):
         (VIP | {"traefik.docker.network": "a"}, "traefik.docker.network", "as traefik.swarm.*"),
     ],
 )
-def test_a_warning_names_the_setting_and_the_way_out(labels, place, way_out):
+def test_a_traefik_warning_names_the_label_and_the_remedy(labels, place, remedy):
     ((name, text),) = warnings(labels).items()
     assert name == place
-    assert way_out in text
+    assert remedy in text
 
 
 @pytest.mark.parametrize(
     "labels", [TASKS, VIP, VIP | SLEEP | STEPS, SLEEP | STEPS | STICKY, TASKS | {COOKIE: "true"}]
 )
-def test_what_works_has_no_warning(labels):
+def test_settings_that_work_behind_traefik_get_no_warning(labels):
     assert not warnings(labels, update=START_FIRST)
 
 
-def test_dnsrr_has_no_virtual_address():
+def test_traefik_lbswarm_with_dnsrr_gets_a_warning():
     assert "use mode vip" in warnings(VIP, endpoint="dnsrr")["traefik.swarm.lbswarm"]
     assert not warnings(TASKS, endpoint="dnsrr")
 
 
 @pytest.mark.parametrize(("labels", "warns"), [(TASKS, True), (VIP, False)])
-def test_weights_need_the_virtual_address(labels, warns):
+def test_weights_get_a_warning_unless_traefik_uses_the_virtual_address(labels, warns):
     spec = a_service(labels=labels).spec
     container = replace(spec.task_template.container, labels={"swarmlet.lb.weight": "5"})
     spec = replace(spec, task_template=replace(spec.task_template, container_spec=container))

@@ -15,12 +15,12 @@ from swarmlet.model.retention import Retention, parse_retention
         (" 3, 7 Days ,6mo", Retention(last=3, days=7, months=6)),
     ],
 )
-def test_numbers_and_periods_are_read(text, expected):
+def test_a_retention_is_parsed_from_counts_and_periods(text, expected):
     assert parse_retention(text) == expected
 
 
 @pytest.mark.parametrize("text", ["", "-1", "7h", "7d,3d", "d", "7d 4w", "1.5w", "9" * 30])
-def test_anything_else_is_refused(text):
+def test_a_malformed_retention_is_refused(text):
     with pytest.raises(ValueError, match="is wanted"):
         parse_retention(text)
 
@@ -48,5 +48,5 @@ TIMES = [
         ("2,2m", [3, 5, 6]),
     ],
 )
-def test_each_period_that_has_a_backup_keeps_its_last(text, positions):
+def test_retention_keeps_the_last_backup_of_each_period(text, positions):
     assert kept(text, TIMES) == [TIMES[position] for position in positions]

@@ -11,7 +11,7 @@ from tests.fakes.world import a_service
 
 
 def spec_with(replicas=1, **labels):
-    """It reserves one CPU, and may use two."""
+    """An autoscaled spec that reserves one CPU and may use two."""
     spec = a_service(replicas=replicas, labels=scale_labels(**{"max": 5, "cpu": 1} | labels)).spec
     resources = ResourceRequirements(
         reservations=Resources(nano_cpus=10**9), limits=Resources(nano_cpus=2 * 10**9)
@@ -37,7 +37,7 @@ def spec_with(replicas=1, **labels):
         ({"interval": "0s"}, "between 1s and 1h"),
     ],
 )
-def test_wrong_labels_have_one_reason_and_no_effect(labels, reason):
+def test_invalid_scaling_labels_give_one_error_and_no_policy(labels, reason):
     [(_, message)] = service_labels.problems(spec_with(**labels))
     assert reason in message
     assert scaling_policy(spec_with(**labels)) is None
@@ -52,12 +52,12 @@ def test_wrong_labels_have_one_reason_and_no_effect(labels, reason):
         ({"idle": "1m"}, "has no effect"),
     ],
 )
-def test_likely_mistakes_get_a_warning(labels, reason):
+def test_likely_mistakes_in_scaling_labels_get_a_warning(labels, reason):
     [(_, message)] = service_labels.warnings(spec_with(**labels))
     assert reason in message
 
 
-def test_a_percentage_is_of_the_reservation_or_else_of_the_limit():
+def test_a_cpu_percentage_refers_to_the_reservation_or_else_the_limit():
     spec = spec_with(cpu="50%")
     assert scaling_policy(spec).targets[0].value == 0.5e9
     resources = replace(spec.task_template.resources, reservations=None)

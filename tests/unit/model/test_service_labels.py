@@ -66,7 +66,7 @@ def test_flags_set_check_and_remove_labels():
         ("x-swarmlet: {shedule: 0 2 * * *}", "did you mean schedule?"),
     ],
 )
-def test_a_wrong_setting_is_reported_at_its_line(line, message):
+def test_an_invalid_setting_in_a_stack_file_is_reported_at_its_line(line, message):
     with pytest.raises(StackError) as error:
         stack_of(JOB + line)
     [problem] = error.value.problems

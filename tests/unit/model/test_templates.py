@@ -1,4 +1,4 @@
-"""Templates, read and filled in as Go does it, or refused with their place."""
+"""Templates are parsed and rendered as in Go; errors have a line and a column."""
 
 import pytest
 from hypothesis import given
@@ -7,7 +7,7 @@ from swarmlet.model.specs import ContainerSpec, Driver, Mount, Platform, VolumeO
 from swarmlet.model.template_expansion import TemplateContext, expand_spec, has_templates
 from swarmlet.model.templates import LOOKUPS, RESULT, BadTemplate, Template, TemplateScope
 
-FACTS = TemplateContext(
+CONTEXT = TemplateContext(
     service_id="sid",
     service_name="web",
     labels={"tier": "front", "a.b": "dotted"},
@@ -20,7 +20,7 @@ FACTS = TemplateContext(
 )
 
 SCOPE = TemplateScope(
-    FACTS.fields,
+    CONTEXT.fields,
     {
         "env": lambda name: {"A": "1"}.get(name, ""),
         "secret": {"key": "s3cret"}.get,
@@ -29,7 +29,7 @@ SCOPE = TemplateScope(
 )
 
 
-def filled(text: str) -> str:
+def render(text: str) -> str:
     return Template(text, LOOKUPS).render(SCOPE)
 
 
@@ -71,8 +71,8 @@ def filled(text: str) -> str:
         ("a {{-1}}", "a -1"),
     ],
 )
-def test_filled_in_as_by_go(text, result):
-    assert filled(text) == result
+def test_templates_render_as_in_go(text, result):
+    assert render(text) == result
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_filled_in_as_by_go(text, result):
         ("{{if true}}" * 21 + "{{end}}" * 21, "line 1, column 223", "more than 20 levels"),
     ],
 )
-def test_what_cannot_be_read_is_refused(text, place, reason):
+def test_a_template_syntax_error_is_reported_with_line_and_column(text, place, reason):
     with pytest.raises(BadTemplate) as refusal:
         Template(text, LOOKUPS)
     assert str(refusal.value).startswith(f"template, {place}: ")
@@ -135,14 +135,14 @@ def test_what_cannot_be_read_is_refused(text, place, reason):
         ("{{ join `,` 1 }}", "join cannot take these arguments"),
     ],
 )
-def test_what_cannot_be_filled_in_is_said(text, reason):
+def test_a_template_render_error_is_reported_with_line_and_column(text, reason):
     template = Template(f"\n{text}", LOOKUPS)
     with pytest.raises(BadTemplate) as refusal:
         template.render(SCOPE)
     assert str(refusal.value) == f"template, line 2, column 4: {reason}"
 
 
-def test_specs_have_no_lookups():
+def test_templates_in_specs_cannot_read_secrets():
     with pytest.raises(
         BadTemplate, match="there is no such function; the functions here are and, eq,"
     ):
@@ -152,13 +152,13 @@ def test_specs_have_no_lookups():
 @pytest.mark.parametrize(
     "text", ["{{print " + "1 " * 80_000 + "}}", '{{"a"' + " | print" * 3_000 + "}}"]
 )
-def test_a_long_action_is_refused_at_once(text):
+def test_a_template_action_with_too_many_words_is_refused(text):
     with pytest.raises(BadTemplate, match="words in one action"):
         Template(text, LOOKUPS)
 
 
-def test_the_longest_pipeline_is_filled_in():
-    assert filled('{{"a"' + " | print" * 99 + "}}") == "a"
+def test_the_longest_allowed_pipeline_renders():
+    assert render('{{"a"' + " | print" * 99 + "}}") == "a"
 
 
 @pytest.mark.parametrize(
@@ -170,18 +170,18 @@ def test_the_longest_pipeline_is_filled_in():
         '{{join (secret "key") "a" "b" "c" "d" | eq ""}}',
     ],
 )
-def test_a_result_has_a_bound(text):
+def test_the_size_of_a_rendered_template_is_limited(text):
     """A short template could name a large secret many thousand times."""
-    scope = TemplateScope(FACTS.fields, {"secret": lambda _: "x" * (RESULT // 2)})
+    scope = TemplateScope(CONTEXT.fields, {"secret": lambda _: "x" * (RESULT // 2)})
     assert len(Template('{{secret "key"}}' * 2, LOOKUPS).render(scope)) == RESULT
     with pytest.raises(BadTemplate, match=r"longer than|cannot take"):
         Template(text, LOOKUPS).render(scope)
 
 
-def test_no_refusal_quotes_the_text():
+def test_template_errors_never_quote_the_template():
     for text in ('{{ hidden "x" }}', "{{ .Hidden }}", "hidden {{", '{{ printf "hidden%d" }}'):
         with pytest.raises(BadTemplate) as refusal:
-            filled(text)
+            render(text)
         assert "idden" not in str(refusal.value)
 
 
@@ -195,22 +195,22 @@ PIECES = st.sampled_from(
 
 
 @given(st.lists(PIECES, max_size=25).map("".join))
-def test_any_text_is_filled_in_or_refused(text):
+def test_any_text_renders_or_raises_bad_template(text):
     try:
-        filled(text)
+        render(text)
     except BadTemplate as exc:
-        assert str(exc).startswith("template, line ")  # noqa: PT017 - that it may be one is the claim
+        assert str(exc).startswith("template, line ")  # noqa: PT017 - success is allowed too
 
 
 @given(st.text().filter(lambda text: "{{" not in text))
-def test_text_without_actions_stays_as_it_is(text):
-    assert filled(text) == text
+def test_text_without_template_actions_is_unchanged(text):
+    assert render(text) == text
 
 
 # --- specs --------------------------------------------------------------------------------------
 
 
-def test_places_of_a_spec_are_filled_in():
+def test_templates_in_hostname_env_and_mounts_are_expanded():
     container = ContainerSpec(
         hostname="{{.Service.Name}}-{{.Task.Slot}}",
         env=("{{A}}={{.Node.Hostname}}", "BARE", "B=x={{.Task.ID}}", "C="),
@@ -229,7 +229,7 @@ def test_places_of_a_spec_are_filled_in():
         ),
     )
     assert has_templates(container)
-    assert expand_spec(container, FACTS) == ContainerSpec(
+    assert expand_spec(container, CONTEXT) == ContainerSpec(
         hostname="web-3",
         env=("{{A}}=h1", "BARE", "B=x=tid", "C="),
         args=("{{.Task.ID}}",),
@@ -247,4 +247,4 @@ def test_places_of_a_spec_are_filled_in():
     )
     plain = ContainerSpec(hostname="h", env=("A=b",))
     assert not has_templates(plain)
-    assert expand_spec(plain, FACTS) == plain
+    assert expand_spec(plain, CONTEXT) == plain

@@ -1,4 +1,4 @@
-"""Specs that are refused, each for the one field that is wrong; and that sound ones are not."""
+"""Validation refuses a spec for each invalid field, and accepts valid specs."""
 
 from typing import Any
 
@@ -34,8 +34,8 @@ def mount(**fields: Json) -> ServiceSpec:
     return container(Mounts=[fields])
 
 
-def ports(*given: Json, mode: str = "vip") -> ServiceSpec:
-    return service(EndpointSpec={"Mode": mode, "Ports": list(given)})
+def ports(*configs: Json, mode: str = "vip") -> ServiceSpec:
+    return service(EndpointSpec={"Mode": mode, "Ports": list(configs)})
 
 
 def resources(kind: str = "Limits", **amounts: Json) -> ServiceSpec:
@@ -110,7 +110,7 @@ HOST = {"TargetPort": 80, "PublishedPort": 8080, "PublishMode": "host"}
         mount(Source="/a", Target="/b"),
     ],
 )
-def test_a_sound_service_has_no_problems(spec):
+def test_a_valid_service_has_no_problems_or_warnings(spec):
     assert service_problems(spec) == []
     assert service_warnings(spec) == []
 
@@ -235,14 +235,14 @@ def test_a_sound_service_has_no_problems(spec):
         (service(RollbackConfig={"Monitor": -1}), "rollback-monitor cannot be negative"),
     ],
 )  # fmt: skip
-def test_one_wrong_field_is_named(spec, text):
-    """One problem each, but for the port whose endpoint mode is wrong as well."""
-    found = [str(problem) for problem in service_problems(spec)]
-    assert any(text in message for message in found), found
-    assert len(found) <= 2
+def test_an_invalid_field_of_a_service_is_named_in_the_error(spec, text):
+    """Each case has one problem, except the port whose endpoint mode is wrong as well."""
+    messages = [str(problem) for problem in service_problems(spec)]
+    assert any(text in message for message in messages), messages
+    assert len(messages) <= 2
 
 
-def test_an_update_keeps_name_and_mode():
+def test_an_update_cannot_change_the_name_or_the_mode():
     changed = service(Name="other", Mode={"Global": {}})
     assert [p.message for p in service_change_problems(service(), changed)] == [
         "renaming services is not supported",
@@ -269,8 +269,8 @@ def test_settings_without_effect_are_warned_of():
         (mount(Source="rel", Target="/v"), "invalid bind mount source, must be an absolute path"),
     ],
 )
-def test_a_mount_that_no_engine_makes_is_taken_with_a_warning(spec, text):
-    """Swarm stores such a service too; its tasks then say what the engine said."""
+def test_a_mount_that_engines_refuse_is_accepted_with_a_warning(spec, text):
+    """Swarm stores such a service too; its tasks then show the engine's error."""
     assert service_problems(spec) == []
     (warning,) = service_warnings(spec)
     assert text in warning
@@ -300,7 +300,7 @@ def test_start_first_with_host_ports_is_warned_of(mode, words):
 @pytest.mark.parametrize(
     ("policy", "warned"),
     [
-        ({"MaxAttempts": 3, "Window": 10}, True),  # the delay is 5 s unless it is said
+        ({"MaxAttempts": 3, "Window": 10}, True),  # the default delay is 5 s
         ({"MaxAttempts": 3, "Window": 15, "Condition": "on-failure"}, True),
         ({"MaxAttempts": 3, "Window": 16}, False),
         ({"MaxAttempts": 3, "Window": 20, "Delay": 1}, False),
@@ -314,10 +314,10 @@ def test_start_first_with_host_ports_is_warned_of(mode, words):
 )
 def test_a_restart_limit_that_is_never_reached_is_warned_of(policy, *, warned):
     seconds = {key: policy[key] * SECOND for key in ("Window", "Delay") if key in policy}
-    found = service_warnings(template(RestartPolicy=policy | seconds))
-    assert len(found) == warned
+    warnings = service_warnings(template(RestartPolicy=policy | seconds))
+    assert len(warnings) == warned
     if warned:
-        assert found[0].startswith(
+        assert warnings[0].startswith(
             f"TaskTemplate.RestartPolicy.Window: the limit of {policy['MaxAttempts']} restarts is "
             "never reached: only restarts within the window of "
         )
@@ -337,11 +337,11 @@ def test_a_restart_limit_that_is_never_reached_is_warned_of(policy, *, warned):
         ),
     ],
 )
-def test_wrong_cluster_settings_are_named(spec, path):
+def test_invalid_cluster_settings_are_reported_with_their_paths(spec, path):
     assert [p.path for p in cluster_problems(msgspec.convert(spec, ClusterSpec))] == [path]
 
 
-def test_all_history_may_be_kept():
+def test_a_negative_task_history_limit_is_valid():
     spec = msgspec.convert({"Orchestration": {"TaskHistoryRetentionLimit": -1}}, ClusterSpec)
     assert cluster_problems(spec) == []
 
